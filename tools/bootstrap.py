@@ -2,7 +2,7 @@
 
     python3 tools/bootstrap.py [--mpi openmpi|mpich|system] [--for-tests]
 
-Needs Python 3.10 to 3.12 with venv, a C++ compiler and make, but neither root nor a GPU. All packages come from pip.
+Needs Python 3.10 or newer with venv, a C++ compiler and make, but neither root nor a GPU. All packages come from pip.
 Completed steps are skipped. Each leaves a file in `.venv/steps` with the versions it used, so that a changed version
 repeats only that step. The Horovod wheel is cached outside the clone, for other clones.
 To build Horovod for GPUs, set the variables of its own build, such as HOROVOD_GPU_OPERATIONS=NCCL, and keep them set.
@@ -102,8 +102,8 @@ def run_step(name: str, done_with: Callable[[], str], do: Callable[[], object]) 
 
 def check() -> None:
     """Check the requirements that no step can install, before anything is downloaded."""
-    if not (3, 10) <= sys.version_info[:2] <= (3, 12):
-        raise Failed(f"Python is {platform.python_version()}; 3.10 to 3.12 works (make PYTHON=python3.12 ...)")
+    if sys.version_info < (3, 10):  # noqa: UP036 (any Python may start this file)
+        raise Failed(f"Python is {platform.python_version()}; 3.10 or newer is needed (make PYTHON=python3.13 ...)")
     compiler = os.environ.get("CXX", "c++").split()[0]
     if shutil.which(compiler) is None:
         raise Failed(f"no C++ compiler: {compiler} is not on PATH (Debian, Ubuntu: apt install g++)")
