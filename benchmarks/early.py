@@ -16,7 +16,7 @@ signal.signal(signal.SIGUSR2, lambda _number, _frame: os._exit(143))
 
 def answer(description: str, default_recipe: str, *extras: str) -> None:
     """Answer --help, mistakes in the options and missing packages of `extras`; then say what takes time."""
-    from horovod_dpsgd.processes import environment_rank, environment_size  # after the signals are seen to
+    from horovod_dpsgd.system.processes import environment_rank, environment_size  # after the signals are seen to
     from horovod_dpsgd.training import arguments
 
     arguments.parse(description, default_recipe, extras)

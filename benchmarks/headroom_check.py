@@ -17,15 +17,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.experiments.launch import REPOSITORY, Job, Place, run_all
-from horovod_dpsgd.command_line import OneLineParser, count, give_up
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom.__main__ import look
 from horovod_dpsgd.headroom.judgement import is_stable
 from horovod_dpsgd.headroom.probe import ALGORITHMS, Probe, Request
 from horovod_dpsgd.headroom.search import Boundary
-from horovod_dpsgd.launching import mpirun
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.system.launching import mpirun
+from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up
 
 HEADER = ["recipe", "lr", "algorithm", "probe", "full runs stable", "held-out error %", ""]
 

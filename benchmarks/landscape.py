@@ -27,12 +27,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from benchmarks.instruments.picture import Options
 from benchmarks.instruments.pictures import PICTURES
 from benchmarks.instruments.solutions import open_runs
-from horovod_dpsgd import hardware
-from horovod_dpsgd.command_line import RaisingParser, give_up
 from horovod_dpsgd.diagnostics.points import measure_all
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.learners import Learners, refuse, start
-from horovod_dpsgd.processes import environment_local_rank
+from horovod_dpsgd.job import hardware
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.shutdown import refuse
+from horovod_dpsgd.system.processes import environment_local_rank
+from horovod_dpsgd.terminal.command_line import RaisingParser, give_up
 
 LEAST = {"points": 2, "seed": 0, "top": 1, "probes": 1, "lanczos_steps": 1, "pairs": 1, "samples": 1, "batch_size": 1}
 POSITIVE = ("extent", "sigma")
@@ -44,7 +46,7 @@ def main() -> None:
         options = _options(args)
     except UserError as error:
         give_up(error, speaks=environment_local_rank() == 0)
-    learners = start()
+    learners = connect()
     hardware.use_threads(learners)
     try:
         _look(args, options, learners)

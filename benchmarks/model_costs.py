@@ -24,12 +24,14 @@ import torch
 from benchmarks import tasks
 from benchmarks.timing.loops import Timed, train_bare
 from benchmarks.timing.output import duration
-from horovod_dpsgd import hardware, machine
-from horovod_dpsgd.command_line import OneLineParser, give_up
 from horovod_dpsgd.diagnostics.points import Point, Points, load, measure_all
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.learners import refuse, start
+from horovod_dpsgd.job import hardware
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.report import table
+from horovod_dpsgd.system import machine
+from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
 from horovod_dpsgd.training import Recipe, Task, recipe_file
 
 RECIPES = Path(__file__).resolve().parent
@@ -88,7 +90,7 @@ NETS = [
 
 def main() -> None:
     args = parser().parse_args()
-    learners = start()
+    learners = connect()
     if learners.size > 1:
         refuse(learners, f"this needs one learner, not {learners.size}")
     os.sched_setaffinity(0, range(os.cpu_count() or 1))  # a launcher may have bound it to one of its cores

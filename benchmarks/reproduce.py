@@ -48,10 +48,10 @@ from benchmarks.experiments import (  # noqa: E402
     table_6,
 )
 from benchmarks.experiments.experiment import Experiment  # noqa: E402
-from horovod_dpsgd import launching  # noqa: E402
-from horovod_dpsgd.command_line import OneLineParser, count, give_up, split_arguments  # noqa: E402
 from horovod_dpsgd.errors import UserError  # noqa: E402
 from horovod_dpsgd.report.runs import Run  # noqa: E402
+from horovod_dpsgd.system import launching  # noqa: E402
+from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up, split_arguments  # noqa: E402
 
 EXPERIMENTS: dict[str, Experiment] = listing.in_order(
     {

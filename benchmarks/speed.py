@@ -30,10 +30,11 @@ from benchmarks.cv import image_task
 from benchmarks.timing import loops, measure, shared_options
 from benchmarks.timing.loops import BARE, OURS, Timed
 from benchmarks.timing.output import Output, duration
-from horovod_dpsgd import hardware
-from horovod_dpsgd.command_line import count
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.learners import refuse, start
+from horovod_dpsgd.job import hardware
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.shutdown import refuse
+from horovod_dpsgd.terminal.command_line import count
 from horovod_dpsgd.training import Recipe, recipe_file
 
 BENCHMARKS = Path(__file__).resolve().parent
@@ -88,7 +89,7 @@ def main(benchmark: str) -> None:
         others = [(name, recipe, _timed(recipe)) for name, recipe in variants]
     except UserError as error:
         parser.error(str(error))
-    learners = start()
+    learners = connect()
     if learners.size > 1:
         refuse(learners, f"this needs one learner, not {learners.size}")
     hardware.use_threads(learners)

@@ -10,18 +10,20 @@ Needs torch and numpy, and MPI only for jobs that mpirun starts; Horovod is neit
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, cast
 
-from horovod_dpsgd import lazily
+from horovod_dpsgd import lazily, moved
 
 if TYPE_CHECKING:
-    from horovod_dpsgd.learners import Learners
-    from horovod_dpsgd.optimizer import DecentralizedOptimizer
+    from horovod_dpsgd.job.learners import Learners
+    from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
     from horovod_dpsgd.topology import Topology
 
 __version__ = "0.1.0"
 __all__ = ["DecentralizedOptimizer", "Topology", "init", "local_rank", "local_size", "rank", "size"]
-__getattr__ = lazily.importer(__name__, {"DecentralizedOptimizer": "optimizer", "Topology": "topology"})
+__getattr__ = lazily.importer(__name__, {"DecentralizedOptimizer": "script.optimizer", "Topology": "topology"})
+sys.meta_path.append(moved.OldNames())
 
 
 def __dir__() -> list[str]:
@@ -35,14 +37,14 @@ def init() -> Learners:
     a learner has started, as a DataLoader does, nothing is connected, and what is returned has that learner's `rank`,
     `size`, `local_rank` and `local_size` only.
     """
-    from horovod_dpsgd.processes import learner_above
+    from horovod_dpsgd.system.processes import learner_above
 
     place = learner_above()
     if place is not None:
         return cast("Learners", place)
-    from horovod_dpsgd.learners import start
+    from horovod_dpsgd.job.connecting import connect
 
-    return start()
+    return connect()
 
 
 def rank() -> int:

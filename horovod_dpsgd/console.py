@@ -18,8 +18,8 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from horovod_dpsgd.command_line import give_up
-from horovod_dpsgd.processes import environment_local_rank
+from horovod_dpsgd.system.processes import environment_local_rank
+from horovod_dpsgd.terminal.command_line import give_up
 
 MODULES = ("report", "export", "headroom", "doctor", "restart")
 SCRIPTS = {"train": ("cv", "asr", "nlp"), "prepare": ("asr", "nlp")}

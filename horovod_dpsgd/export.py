@@ -15,16 +15,16 @@ import io
 import sys
 from pathlib import Path
 
-from horovod_dpsgd.installed import end_without
+from horovod_dpsgd.terminal.installed import end_without
 
 end_without("train", program="python -m horovod_dpsgd.export")
 
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.command_line import OneLineParser, give_up
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.files import write_whole
+from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
 from horovod_dpsgd.training import checkpoint
 from horovod_dpsgd.training.checkpoint import Manifest
 

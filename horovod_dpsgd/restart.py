@@ -27,8 +27,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
 
-from horovod_dpsgd.command_line import BAD_INPUT, OneLineParser, amount, count, count_from_zero
-from horovod_dpsgd.processes import end_with_parent
+from horovod_dpsgd.system.processes import end_with_parent
+from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount, count, count_from_zero
 
 INTERRUPTED, NOT_STARTED, LOST = 143, 127, 1  # statuses
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)

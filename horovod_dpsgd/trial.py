@@ -22,8 +22,8 @@ import torch
 from torch import Tensor
 from torch.utils.data.distributed import DistributedSampler
 
-from horovod_dpsgd.files import write_json
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system.files import write_json
 
 WISH = "DPSGD_TRIAL"  # in the environment of learner 0
 SETTLED = 0.2  # of a run's steps are not timed: caches and buckets are new

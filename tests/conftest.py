@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from horovod_dpsgd import cgroups, launching
+from horovod_dpsgd.system import cgroups, launching
 
 # PyTorch reads this when it is loaded. More threads would not help, as the tensors are small and the cores are busy.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -222,9 +222,9 @@ placements = pytest.mark.parametrize("placements", PLACEMENTS, ids="-".join)
 @pytest.fixture(scope="session")
 def learners():
     """The learners of a process without mpirun: one."""
-    from horovod_dpsgd.learners import start  # loads PyTorch
+    from horovod_dpsgd.job.connecting import connect  # loads PyTorch
 
-    return start()
+    return connect()
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from typing import NoReturn
 
 sys.path.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))  # -S leaves out site-packages
 
-from horovod_dpsgd.processes import end_with_parent
+from horovod_dpsgd.system.processes import end_with_parent
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
 

@@ -20,8 +20,9 @@ from benchmarks.comm import run as run_all
 from benchmarks.nlp import speed
 from benchmarks.timing import loops, measure, output, shared_options
 from benchmarks.two_hosts.netns import why_not
-from horovod_dpsgd import gossip, learners
-from horovod_dpsgd.launching import mpirun_on
+from horovod_dpsgd import gossip
+from horovod_dpsgd.job import connecting
+from horovod_dpsgd.system.launching import mpirun_on
 
 COMM = REPOSITORY / "benchmarks" / "comm"
 
@@ -54,14 +55,14 @@ def test_ratios_are_taken_turn_by_turn_between_the_slowest_learners():
 
 def test_contenders_take_turns():
     order: list[str] = []
-    stopwatch = measure.Stopwatch(learners.start(), turns=3)
+    stopwatch = measure.Stopwatch(connecting.connect(), turns=3)
     times = stopwatch.compare({name: lambda name=name: order.append(name) for name in "ABC"}, calls=2, warm_up=1)
     assert "".join(order) == "ABC" + 3 * "AABBCC"
     assert all(found.seconds.shape == (1, 3) for found in times.values())
 
 
 def test_a_spent_budget_leaves_three_turns():
-    stopwatch = measure.Stopwatch(learners.start(), turns=100, budget=0.0)
+    stopwatch = measure.Stopwatch(connecting.connect(), turns=100, budget=0.0)
     assert stopwatch.compare({"A": lambda: None})["A"].seconds.shape == (1, measure.LEAST_TURNS)
 
 
@@ -132,7 +133,7 @@ def test_one_learner_says_it(mpirun, words):
 
 
 def test_every_option_of_gossip_is_that_of_the_exchange_that_is_timed():
-    job, buffers = learners.start(), methods.Buffers(1024)
+    job, buffers = connecting.connect(), methods.Buffers(1024)
     for options, kind, name in (
         ({}, gossip.NeighbourExchange, "gossip exchange"),
         ({"topology_name": "ring"}, gossip.NeighbourExchange, "gossip exchange (ring)"),

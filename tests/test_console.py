@@ -9,8 +9,9 @@ from types import ModuleType
 import pytest
 from conftest import HUNG, REPOSITORY, run
 
-from horovod_dpsgd import console, installed
+from horovod_dpsgd import console
 from horovod_dpsgd.errors import MachineError, UserError
+from horovod_dpsgd.terminal import installed
 
 
 @pytest.mark.parametrize(

@@ -32,8 +32,8 @@ from benchmarks.cv import class_folders, datasets, image_task, in_memory
 from benchmarks.cv.image_task import ImageTask
 from benchmarks.cv.images import Request, first_of_each_class
 from benchmarks.cv.on_disk import OnDiskImages, Prepared
-from horovod_dpsgd import launching
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.system import launching
 from horovod_dpsgd.training import Recipe, recipe_file
 from horovod_dpsgd.training.evaluation import evaluate_own
 from horovod_dpsgd.training.task import Part, Sampler

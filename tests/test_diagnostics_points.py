@@ -10,7 +10,7 @@ from known_landscapes import one_thread  # noqa: F401
 
 from horovod_dpsgd.diagnostics import points
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 
 
 def squares(learners, path, wanted, measured, setup=None):

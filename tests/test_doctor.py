@@ -13,12 +13,12 @@ import torch
 from conftest import HUNG, REPOSITORY, mpi_library
 
 from benchmarks.two_hosts.netns import run_on_host1, why_not
-from horovod_dpsgd.command_line import bytes_of
 from horovod_dpsgd.doctor import __main__ as command
 from horovod_dpsgd.doctor import findings, probes
 from horovod_dpsgd.doctor.findings import Facts
 from horovod_dpsgd.gossip import shared_memory
-from horovod_dpsgd.launching import is_mpich
+from horovod_dpsgd.system.launching import is_mpich
+from horovod_dpsgd.terminal.command_line import bytes_of
 
 OPEN_MPI_5 = "Open MPI v5.0.11, package: Open MPI user@localhost Distribution, ident: 5.0.11, repo rev: v5.0.11rc1\0"
 OPEN_MPI_418 = "Open MPI v4.1.8, package: Open MPI user@localhost Distribution, ident: 4.1.8, repo rev: v4.1.8\0"
@@ -388,8 +388,8 @@ def test_a_window_of_all_that_mpi_refuses_is_a_warning(mpirun, problem: str) -> 
 def test_a_check_in_which_learners_hang_ends_in_words(mpirun, work: str, words: str) -> None:
     """Learner 1 sleeps, or fails while learner 0 waits for it."""
     program = (
-        "import time; from horovod_dpsgd import learners; from horovod_dpsgd.doctor import probes\n"
-        "us = learners.start()\n"
+        "import time; from horovod_dpsgd.job import connecting; from horovod_dpsgd.doctor import probes\n"
+        "us = connecting.connect()\n"
         f"probes.attempt(us, 'window', lambda: [{work}] if us.rank else us.barrier() or [], 2)"
     )
     done = mpirun(2, "-c", program, status=None)

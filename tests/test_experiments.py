@@ -42,8 +42,8 @@ from benchmarks.nlp import language_task
 from benchmarks.nlp import models as language_models
 from benchmarks.options import parse
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.launching import mpirun
 from horovod_dpsgd.report import runs
+from horovod_dpsgd.system.launching import mpirun
 from horovod_dpsgd.training import cli, recipe_file
 
 SCALES = ("cpu", "paper")

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from horovod_dpsgd import hardware
+from horovod_dpsgd.job import hardware
 from horovod_dpsgd.training.delays import Stopwatch
 
 PROGRAMS = Path(__file__).parent / "programs"

@@ -22,8 +22,8 @@ from horovod_dpsgd.headroom import probe as probes
 from horovod_dpsgd.headroom.judgement import end_loss, is_stable
 from horovod_dpsgd.headroom.ladder import MAKERS, Recipe, Rung, ladder
 from horovod_dpsgd.headroom.search import Boundary, find_boundary
-from horovod_dpsgd.launching import mpirun
 from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.system.launching import mpirun
 from horovod_dpsgd.training import cli, recipe_file
 from horovod_dpsgd.training.from_recipe import make_schedule
 from horovod_dpsgd.trial import Wish

@@ -20,8 +20,8 @@ from benchmarks.instruments.picture import Options
 from benchmarks.instruments.pictures import PICTURES
 from horovod_dpsgd.diagnostics import points, smoothing
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.files import sha256
 from horovod_dpsgd.report import figures
+from horovod_dpsgd.system.files import sha256
 from horovod_dpsgd.training import Recipe, checkpoint
 
 SCRIPT = REPOSITORY / "benchmarks/landscape.py"

@@ -12,7 +12,7 @@ def python(code: str) -> subprocess.CompletedProcess[str]:
 
 def test_importing_starts_neither_mpi_nor_horovod():
     done = python(
-        "import sys, horovod_dpsgd.optimizer, horovod_dpsgd.gossip, horovod_dpsgd.topology\n"
+        "import sys, horovod_dpsgd.script.optimizer, horovod_dpsgd.gossip, horovod_dpsgd.topology\n"
         "loaded = [m for m in ('mpi4py.MPI', 'horovod', 'yaml', 'pydantic', 'torchvision') if m in sys.modules]\n"
         "sys.exit(str(loaded) if loaded else 0)"
     )

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 from conftest import HUNG, REPOSITORY, environment
 
-from horovod_dpsgd import launching, restart
+from horovod_dpsgd import restart
+from horovod_dpsgd.system import launching
 
 RESTART = [sys.executable, "-m", "horovod_dpsgd.restart", "--pause", "0"]
 COUNT_STARTS = "echo start >>{log}; n=$(wc -l <{log}); "  # sets n to the number of starts

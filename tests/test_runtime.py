@@ -28,7 +28,8 @@ from benchmarks.runtime.idling import Times
 from benchmarks.runtime.step_times import Cluster, Shared, Way, step_seconds
 from horovod_dpsgd import topology
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.learners import Learners, start
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import TOPOLOGIES
 
 RAW = REPOSITORY / "results" / "runtime" / "raw" / "comm"
@@ -427,7 +428,7 @@ def test_measurements_say_in_a_line_what_they_cannot_do(monkeypatch, capsys, scr
     class FakeLearners(Learners):
         size = property(lambda self: learners)
 
-    job = FakeLearners(**vars(start()))
+    job = FakeLearners(**vars(connect()))
     monkeypatch.setattr(script, "start", lambda: job)
     monkeypatch.setattr(sys, "argv", ["script.py", *words])
     with pytest.raises(SystemExit) as ended:

@@ -9,7 +9,8 @@ import torch
 import yaml
 from conftest import PROGRAMS, REPOSITORY
 
-from horovod_dpsgd import command_line, training
+from horovod_dpsgd import training
+from horovod_dpsgd.terminal import command_line
 
 pytestmark = pytest.mark.mpi
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"

@@ -16,9 +16,9 @@ import pytest
 import torch
 from conftest import HUNG, PROGRAMS, REPOSITORY, environment, mpi_library
 
-from horovod_dpsgd import launching
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.export import save
+from horovod_dpsgd.system import launching
 from horovod_dpsgd.training import checkpoint
 from horovod_dpsgd.training.checkpoint import CheckpointError, Manifest
 

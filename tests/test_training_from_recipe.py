@@ -8,8 +8,8 @@ import pytest
 import torch
 from sample_recipes import BASE, error_line, load
 
+from horovod_dpsgd.job.seeds import seed_everything
 from horovod_dpsgd.lamb import LAMB
-from horovod_dpsgd.learners import seed_everything
 from horovod_dpsgd.training.from_recipe import make_optimizer, make_schedule
 
 

@@ -32,8 +32,8 @@ from benchmarks.asr.features import MELS, MeanAndVariance
 from benchmarks.asr.prepared import Manifest
 from benchmarks.asr.writing import PartWriter, PreparedWriter, Utterance, check_free
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.files import write_whole
-from horovod_dpsgd.progress import bar, say
+from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.terminal.progress import bar, say
 
 if TYPE_CHECKING:
     from tqdm import tqdm

@@ -15,9 +15,9 @@ import numpy as np
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.asr.prepared import PARTS, Prepared
-from horovod_dpsgd.command_line import OneLineParser, give_up
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures, table
+from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
 
 HEAD = (10, 100, 1000)  # the table has the share of the 10, 100 and 1000 most frequent states
 

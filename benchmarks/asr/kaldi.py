@@ -29,9 +29,9 @@ import numpy as np
 from benchmarks.asr.features import with_deltas
 from benchmarks.asr.kaldi_tables import located, one_form, read_table
 from benchmarks.asr.writing import PartWriter, Utterance
-from horovod_dpsgd import text_files
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.progress import bar, say
+from horovod_dpsgd.system import text_files
+from horovod_dpsgd.terminal.progress import bar, say
 
 log = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import unicodedata
 from pathlib import Path
 
-from horovod_dpsgd import text_files
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system import text_files
 
 
 def read_table(path: Path) -> dict[str, str]:

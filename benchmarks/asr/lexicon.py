@@ -16,8 +16,8 @@ from functools import cache
 from pathlib import Path
 
 from benchmarks.asr.kaldi_tables import one_form
-from horovod_dpsgd import text_files
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system import text_files
 
 CMUDICT = "AA AE AH AO AW AY B CH D DH EH ER EY F G HH IH IY JH K L M N NG OW OY P R S SH T TH UH UW V W Y Z ZH"
 PHONES = frozenset(CMUDICT.split())

@@ -20,10 +20,10 @@ sys.path.insert(0, str(HERE.parents[1]))
 
 from benchmarks.asr.prepared import FRAME_TYPES, Manifest  # noqa: E402
 from benchmarks.asr.writing import PreparedWriter, summary  # noqa: E402
-from horovod_dpsgd import cgroups  # noqa: E402
-from horovod_dpsgd.command_line import RaisingParser, give_up  # noqa: E402
 from horovod_dpsgd.errors import RecipeError, UserError  # noqa: E402
-from horovod_dpsgd.installed import remedy  # noqa: E402
+from horovod_dpsgd.system import cgroups  # noqa: E402
+from horovod_dpsgd.terminal.command_line import RaisingParser, give_up  # noqa: E402
+from horovod_dpsgd.terminal.installed import remedy  # noqa: E402
 
 
 def parser() -> RaisingParser:

@@ -12,7 +12,7 @@ import numpy as np
 
 from benchmarks.asr.prepared import FRAME_TYPES, MANIFEST, PARTS, Manifest, PartSummary, shard_files
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.files import write_whole
+from horovod_dpsgd.system.files import write_whole
 
 SHARD_BYTES = 2**32  # of frames, at most: few files, but none too large to copy
 

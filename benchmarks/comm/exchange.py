@@ -40,8 +40,9 @@ from benchmarks.comm.methods import (
 )
 from benchmarks.timing import measure, shared_options
 from benchmarks.timing.output import Output, duration, size_name
-from horovod_dpsgd import hardware
-from horovod_dpsgd.learners import Learners, start
+from horovod_dpsgd.job import hardware
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.learners import Learners
 
 SIZES = "1KB,4KB,16KB,64KB,256KB,1MB,4MB,16MB,44MB,64MB,256MB,512MB"  # 44 MB: the weights of a ResNet-18
 BYTES_A_TURN = 2**27  # so that small buffers are averaged several times per turn
@@ -57,7 +58,7 @@ def main() -> None:
     shared_options.add_exchange(parser)
     args = parser.parse_args()
     shared_options.check_exchange(parser, args)
-    learners = start()
+    learners = connect()
     hardware.use_threads(learners)
     output = Output(args, "exchange", learners)
     stopwatch = measure.Stopwatch(learners, args.turns, args.budget)

@@ -11,7 +11,7 @@ from typing import Any
 from benchmarks.experiments.launch import REPOSITORY
 from benchmarks.timing.output import read_lines
 from benchmarks.two_hosts import netns
-from horovod_dpsgd.launching import mpirun, mpirun_on
+from horovod_dpsgd.system.launching import mpirun, mpirun_on
 
 EXCHANGE, STEP = "exchange.py", "step_overhead.py"
 PEER = "decent-dp"

@@ -13,7 +13,7 @@ from torch import nn
 
 from benchmarks.timing import measure, shared_options
 from horovod_dpsgd import gossip, topology
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Method(ABC):
         MPI's own wait is fastest, but it spins: with more learners than cores it slows down those it waits for.
         """
         if self.polite:
-            self.learners.wait(request, self.name)
+            self.learners.wait_until(request.Test, self.name)
         else:
             request.Wait()
 

@@ -37,10 +37,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from benchmarks.comm import report
 from benchmarks.comm.measurements import PEER, Job, all_jobs, jobs_between, load, parse
 from benchmarks.two_hosts.netns import why_not
-from horovod_dpsgd.command_line import OneLineParser, give_up
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.files import write_whole
-from horovod_dpsgd.launching import environment
+from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.system.launching import environment
+from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
 
 PACKAGES = (PEER, "loguru")  # installed by --install-peers
 

@@ -41,11 +41,12 @@ from benchmarks.timing import measure, models, shared_options
 from benchmarks.timing.models import Workload
 from benchmarks.timing.output import Output, duration
 from benchmarks.timing.steps import AlgorithmSteps, LocalSteps, PeerSteps, ScriptSteps
-from horovod_dpsgd import hardware
-from horovod_dpsgd.command_line import count, count_from_zero
-from horovod_dpsgd.groups import torch_distributed
 from horovod_dpsgd.integrations import process_group
-from horovod_dpsgd.learners import Learners, describe, start
+from horovod_dpsgd.job import hardware
+from horovod_dpsgd.job.connecting import connect, describe
+from horovod_dpsgd.job.groups import torch_distributed
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.terminal.command_line import count, count_from_zero
 
 COMPARED = ("dpsgd", "adpsgd", "ssgd")  # ssgd last, as Horovod's thread stays
 SCRIPT = "script"  # DPSGD by DecentralizedOptimizer
@@ -60,7 +61,7 @@ COPIES = 8  # of the weights in memory with --compare: weights, gradients and mo
 
 def main() -> None:
     args = _arguments()
-    learners = start()
+    learners = connect()
     threads = hardware.use_threads(learners)
     output = Output(args, "step_overhead", learners)
     workload = models.make(args.model, args.batch_size, args.image_size, seed=learners.rank)
@@ -187,11 +188,11 @@ def _steps_by(
     if algo == SCRIPT:
         return ScriptSteps(workload, args.topology, compressed)
     if algo in (PEER, *WITHOUT_MPI):
-        process_group.start()
+        process_group.imitate_torchrun()
     if algo == PEER:
         return PeerSteps(workload)
     if algo in WITHOUT_MPI:
-        algo, learners = WITHOUT_MPI[algo], describe(torch_distributed.start())
+        algo, learners = WITHOUT_MPI[algo], describe(torch_distributed.everyone())
     late = (args.local_steps, args.mixing_delay) if algo == "dpsgd" else (1, 0)
     return AlgorithmSteps(algo, workload, learners, args.topology, compressed, *late)
 

@@ -18,8 +18,8 @@ from PIL import Image
 from benchmarks.cv import pixels
 from benchmarks.cv.pixels import Ranges
 from benchmarks.litter import is_litter
-from horovod_dpsgd import text_files
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system import text_files
 
 SUFFIXES = (  # first those of torchvision, then others that Pillow decodes
     ".jpg", ".jpeg", ".png", ".ppm", ".bmp", ".pgm", ".tif", ".tiff", ".webp",

@@ -36,7 +36,7 @@ from benchmarks.cv.augment import CropAndFlip
 from benchmarks.cv.class_folders import ClassFolders
 from benchmarks.cv.in_memory import Decoded, Source
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.progress import bar
+from horovod_dpsgd.terminal.progress import bar
 
 Colour = tuple[float, ...]  # one number for each channel
 

@@ -23,7 +23,7 @@ from benchmarks.cv.pixels import USUAL, Range, Ranges
 from benchmarks.options import Options, parse
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.learners import seed_for
+from horovod_dpsgd.job.seeds import seed_for
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 
 log = logging.getLogger(__name__)

@@ -29,9 +29,9 @@ import numpy as np
 import torch
 
 from benchmarks.cache import cache_folder
-from horovod_dpsgd.command_line import OneLineParser, give_up
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.text_files import GZIP
+from horovod_dpsgd.system.text_files import GZIP
+from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
 
 log = logging.getLogger(__name__)
 

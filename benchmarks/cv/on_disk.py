@@ -21,7 +21,7 @@ from torchvision.transforms import v2
 from benchmarks.cv.class_folders import ClassFolders
 from benchmarks.cv.images import Images, Request
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.processes import sparing_children
+from horovod_dpsgd.system.processes import sparing_children
 
 log = logging.getLogger(__name__)
 

@@ -12,13 +12,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from horovod_dpsgd.command_line import BAD_INPUT
 from horovod_dpsgd.diagnostics.points import Points
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.launching import environment
-from horovod_dpsgd.processes import end_with_parent
 from horovod_dpsgd.report import archive, runs
 from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.system.launching import environment
+from horovod_dpsgd.system.processes import end_with_parent
+from horovod_dpsgd.terminal.command_line import BAD_INPUT
 from horovod_dpsgd.training import checkpoint
 from horovod_dpsgd.training.cli import INTERRUPTED_STATUS, recipe_of
 from horovod_dpsgd.training.recipe import shaping

@@ -22,9 +22,9 @@ from benchmarks.experiments.cells import DPSGD, SSGD
 from benchmarks.experiments.experiment import Experiment, Line, Scale
 from benchmarks.experiments.launch import Job, Loaded, Place, without_seed
 from benchmarks.two_hosts import netns
-from horovod_dpsgd import machine
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.system import machine
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

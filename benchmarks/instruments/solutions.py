@@ -15,8 +15,8 @@ from torch import Tensor
 from benchmarks import tasks
 from horovod_dpsgd.diagnostics.objective import Objective
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.hardware import use_device
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.hardware import use_device
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.training import Batch, Recipe, Task, checkpoint, recipe_file
 from horovod_dpsgd.training.checkpoint import Manifest
 from horovod_dpsgd.training.cli import make_task

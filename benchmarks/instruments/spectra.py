@@ -15,7 +15,7 @@ from horovod_dpsgd.diagnostics import hessian
 from horovod_dpsgd.diagnostics.intervals import mean_and_error
 from horovod_dpsgd.diagnostics.points import Point
 from horovod_dpsgd.diagnostics.stability import largest_stable_rate
-from horovod_dpsgd.learners import generator
+from horovod_dpsgd.job.seeds import generator
 from horovod_dpsgd.report.table import markdown
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from benchmarks.instruments.spectra import extremes
 from horovod_dpsgd.diagnostics import planes
 from horovod_dpsgd.diagnostics.points import Point
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.learners import generator
+from horovod_dpsgd.job.seeds import generator
 from horovod_dpsgd.report.table import markdown
 
 if TYPE_CHECKING:

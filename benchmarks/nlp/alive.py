@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from horovod_dpsgd.progress import SECONDS_BETWEEN_LINES, say
+from horovod_dpsgd.terminal.progress import SECONDS_BETWEEN_LINES, say
 
 
 @contextmanager

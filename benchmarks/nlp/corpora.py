@@ -23,7 +23,7 @@ from benchmarks.cache import alone_in, cache_folder
 from benchmarks.nlp import layouts
 from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.progress import say
+from horovod_dpsgd.terminal.progress import say
 
 ON_THE_HUB = ("Salesforce/wikitext", "wikitext-103-v1")
 WIKITEXT_HELP = (

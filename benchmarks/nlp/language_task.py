@@ -17,7 +17,7 @@ from benchmarks.nlp.token_files import Tokens
 from benchmarks.nlp.tokenizing import Given, Tokenizing, TrainedHere
 from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.progress import say
+from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Order, Recipe, Score, Task
 
 EVALUATION_LOGITS = {"cpu": 2**24, "cuda": 2**28}  # in a held-out batch

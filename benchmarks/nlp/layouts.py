@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from benchmarks.litter import is_litter
 from benchmarks.nlp.texts import JsonText, PlainText, TableText, Text
-from horovod_dpsgd import text_files
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system import text_files
 
 NAMES = {"train": ("train",), "valid": ("valid", "validation", "val", "dev"), "test": ("test",)}
 SINGLE = ("wiki.{}.tokens", "wiki.{}.raw", "{}.txt", "{}.txt.gz")

@@ -13,8 +13,8 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[1]))
 
 from benchmarks.nlp.language_task import LanguageTask  # noqa: E402
-from horovod_dpsgd.command_line import OneLineParser, give_up  # noqa: E402
 from horovod_dpsgd.errors import UserError  # noqa: E402
+from horovod_dpsgd.terminal.command_line import OneLineParser, give_up  # noqa: E402
 from horovod_dpsgd.training import recipe_file  # noqa: E402
 
 

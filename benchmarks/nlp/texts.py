@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from benchmarks.nlp.alive import telling
-from horovod_dpsgd import text_files
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.files import sha256
-from horovod_dpsgd.installed import remedy
+from horovod_dpsgd.system import text_files
+from horovod_dpsgd.system.files import sha256
+from horovod_dpsgd.terminal.installed import remedy
 
 if TYPE_CHECKING:
     import pyarrow

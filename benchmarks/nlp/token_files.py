@@ -23,8 +23,8 @@ from benchmarks.nlp.alive import telling
 from benchmarks.nlp.texts import Part, Text
 from benchmarks.nlp.tokenizing import Encoder, Tokenizing
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.files import sha256, sync, write_whole
-from horovod_dpsgd.progress import bar, say
+from horovod_dpsgd.system.files import sha256, sync, write_whole
+from horovod_dpsgd.terminal.progress import bar, say
 
 FORMAT = 3  # of the cached files: increase it when the same text gives other tokens
 TOKENS, MANIFEST, PARTIAL, PROGRESS = "tokens.bin", "manifest.json", "tokens.partial", "progress.json"

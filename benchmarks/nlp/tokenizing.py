@@ -18,10 +18,10 @@ import numpy as np
 from benchmarks.cache import alone_in, cache_folder
 from benchmarks.nlp.alive import telling
 from benchmarks.nlp.texts import Part, Text
-from horovod_dpsgd import text_files
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.files import write_whole
-from horovod_dpsgd.progress import bar, say
+from horovod_dpsgd.system import text_files
+from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.terminal.progress import bar, say
 
 if TYPE_CHECKING:
     import tokenizers

@@ -21,10 +21,10 @@ from pathlib import Path
 
 from benchmarks.experiments.launch import REPOSITORY
 from benchmarks.reliability import faults
-from horovod_dpsgd import machine
-from horovod_dpsgd.command_line import OneLineParser
-from horovod_dpsgd.launching import environment, mpirun
 from horovod_dpsgd.report import table
+from horovod_dpsgd.system import machine
+from horovod_dpsgd.system.launching import environment, mpirun
+from horovod_dpsgd.terminal.command_line import OneLineParser
 from horovod_dpsgd.training.run_log import git_revision, versions
 
 SOAK = "benchmarks/reliability/soak.py"

@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 
 from benchmarks.experiments.launch import REPOSITORY
-from horovod_dpsgd.launching import environment, mpirun
+from horovod_dpsgd.system.launching import environment, mpirun
 from horovod_dpsgd.training import checkpoint
 
 PROGRAM = REPOSITORY / "benchmarks/reliability/faulty_train.py"

@@ -24,9 +24,9 @@ from torch import Tensor  # noqa: E402
 from torch.utils.data import DataLoader  # noqa: E402
 
 from benchmarks.cv.mnist_task import MnistTask  # noqa: E402
-from horovod_dpsgd.blocks import Block  # noqa: E402
+from horovod_dpsgd.gossip.blocks import Block  # noqa: E402
 from horovod_dpsgd.gossip.exchange import Exchange  # noqa: E402
-from horovod_dpsgd.processes import environment_rank  # noqa: E402
+from horovod_dpsgd.system.processes import environment_rank  # noqa: E402
 from horovod_dpsgd.training import Batch, checkpoint, main  # noqa: E402
 
 kind, rank, at_step = (os.environ.get("FAULT", "none:0:0")).split(":")

@@ -24,9 +24,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import numpy as np
 import torch
 
-from horovod_dpsgd import algorithms, hardware, topology
-from horovod_dpsgd.command_line import OneLineParser
-from horovod_dpsgd.learners import start
+from horovod_dpsgd import algorithms, topology
+from horovod_dpsgd.job import hardware
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.terminal.command_line import OneLineParser
 
 SETTLED = 0.2  # share of the run after which memory must not grow
 MB = 1e6
@@ -35,7 +36,7 @@ SAMPLES = 40
 
 
 class Stalls(logging.Handler):
-    """Collects the warnings of `horovod_dpsgd.waiting`."""
+    """Collects the warnings of `horovod_dpsgd.job.waiting`."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -47,7 +48,7 @@ class Stalls(logging.Handler):
 
 def main() -> int:
     args = _arguments()
-    learners = start()
+    learners = connect()
     hardware.use_threads(learners)
     stalls = Stalls()
     logging.getLogger("horovod_dpsgd").addHandler(stalls)

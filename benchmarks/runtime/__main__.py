@@ -26,9 +26,9 @@ from benchmarks.runtime.predict import Question
 from benchmarks.runtime.step_times import OTHER_WAYS, WAYS
 from benchmarks.timing import shared_options
 from benchmarks.timing.shared_options import bits_per_second
-from horovod_dpsgd.command_line import RaisingParser, amount, count, give_up
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures, table
+from horovod_dpsgd.terminal.command_line import RaisingParser, amount, count, give_up
 from horovod_dpsgd.topology import TOPOLOGIES
 
 PROGRAM = "python -m benchmarks.runtime"

@@ -21,10 +21,14 @@ from benchmarks.cv.mnist_task import MnistTask
 from benchmarks.runtime import mixing_speed
 from benchmarks.timing import shared_options
 from benchmarks.timing.output import Output, off_by
-from horovod_dpsgd import algorithms, hardware, topology
-from horovod_dpsgd.command_line import count
+from horovod_dpsgd import algorithms, topology
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.learners import Learners, refuse, seed_everything, start
+from horovod_dpsgd.job import hardware
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.seeds import seed_everything
+from horovod_dpsgd.job.shutdown import refuse
+from horovod_dpsgd.terminal.command_line import count
 from horovod_dpsgd.topology import Complete, Hierarchical
 from horovod_dpsgd.training import Recipe, Task, recipe_file
 from horovod_dpsgd.training.cli import make_task
@@ -45,7 +49,7 @@ def main() -> None:
     p.add_argument("--data-dir", type=Path, metavar="DIR")
     p.add_argument("--synthetic", action="store_true", help="random digits")
     args = p.parse_args()
-    learners = start()
+    learners = connect()
     shared_options.need_others(learners, "the distance between learners")
     hardware.use_threads(learners)
     changes = {"batch_size": args.batch_size * learners.size, "max_steps": args.steps, "lr": args.lr}

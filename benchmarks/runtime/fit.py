@@ -17,8 +17,8 @@ import numpy as np
 from benchmarks.runtime.costs import ALL_REDUCES, Cost
 from benchmarks.runtime.step_times import BACKWARD, Cluster, Shared
 from benchmarks.timing.output import read_lines
-from horovod_dpsgd import machine, text_files
 from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.system import machine, text_files
 
 Row = dict[str, Any]
 FLOOR, GOSSIP, HOROVOD = "floor: torch.lerp in private memory", "gossip exchange", "Horovod all-reduce"

@@ -27,8 +27,8 @@ import yaml
 
 from benchmarks import tasks
 from benchmarks.stacked.training import FREE, Outcome, Training, check
-from horovod_dpsgd.command_line import OneLineParser, count, give_up
 from horovod_dpsgd.errors import RecipeError, UserError
+from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up
 from horovod_dpsgd.training import recipe_file
 from horovod_dpsgd.training.recipe import Recipe
 

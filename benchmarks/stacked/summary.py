@@ -23,11 +23,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from benchmarks.experiments.tables import draw_runs, name_places
-from horovod_dpsgd import text_files
-from horovod_dpsgd.command_line import OneLineParser, amount
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import INDIFFERENT
+from horovod_dpsgd.system import text_files
+from horovod_dpsgd.terminal.command_line import OneLineParser, amount
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

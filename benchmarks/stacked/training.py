@@ -21,9 +21,9 @@ from tqdm import tqdm
 from benchmarks.stacked.networks import Networks
 from horovod_dpsgd import topology
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.learners import seed_everything
+from horovod_dpsgd.job.seeds import seed_everything
 from horovod_dpsgd.training import Batch, Recipe, Task
-from horovod_dpsgd.training.from_recipe import make_schedule, make_topology
+from horovod_dpsgd.training.from_recipe import make_schedule, make_settings
 from horovod_dpsgd.training.task import Part, Sampler
 
 ALGORITHMS = ("ssgd", "ssgd-star", "dpsgd")
@@ -86,7 +86,7 @@ class Training:
             tuple(getattr(recipe, key) for key in MIXING) for recipe in mixing
         ]  # runs often share a topology
         self._topologies = {
-            mixer: make_topology(recipe, task.samples, learners, range(learners))
+            mixer: make_settings(recipe, task.samples, learners, range(learners)).topology
             for mixer, recipe in dict(zip(self._mixers, mixing, strict=True)).items()
         }
         self.weights = self._start()

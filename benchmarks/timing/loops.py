@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.timing import measure
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.training import Batch, Recipe, Task
 from horovod_dpsgd.training.from_recipe import make_optimizer
 from horovod_dpsgd.training.loop import Trainer

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 
 LEAST_TURNS = 3  # run even if the time budget is spent
 LEAD = 1e-3  # seconds a learner between agreeing on a start time and starting: sleeping learners have to wake up first

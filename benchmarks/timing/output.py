@@ -17,10 +17,11 @@ from typing import Any
 import torch
 
 from benchmarks.timing import measure
-from horovod_dpsgd import machine
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.learners import Learners, refuse
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.report import table
+from horovod_dpsgd.system import machine
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 

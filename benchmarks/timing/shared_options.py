@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from benchmarks.timing import models
-from horovod_dpsgd.command_line import OneLineParser, amount, bytes_of, count
-from horovod_dpsgd.learners import Learners, refuse
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.shutdown import refuse
+from horovod_dpsgd.terminal.command_line import OneLineParser, amount, bytes_of, count
 from horovod_dpsgd.topology import TOPOLOGIES, Matching
 
 BFLOAT16 = "bfloat16"

@@ -11,8 +11,8 @@ from torch import Tensor
 
 from benchmarks.timing.models import Workload
 from horovod_dpsgd import algorithms, topology
-from horovod_dpsgd.learners import Learners
-from horovod_dpsgd.optimizer import DecentralizedOptimizer
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
 LR, MOMENTUM = 0.001, 0.9
 

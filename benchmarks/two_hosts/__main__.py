@@ -10,7 +10,7 @@ import subprocess
 import sys
 
 from benchmarks.two_hosts.netns import run_on_host1, why_not
-from horovod_dpsgd.command_line import OneLineParser, count
+from horovod_dpsgd.terminal.command_line import OneLineParser, count
 
 IMPOSSIBLE = 3
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from horovod_dpsgd import lazily
+from horovod_dpsgd import lazily, mixing
 
 if TYPE_CHECKING:
     from horovod_dpsgd.algorithms.base import Algorithm, Outer, Settings
@@ -30,15 +30,12 @@ class Entry:
     without_mpi: str | None = None
 
 
-# recipe keys of the ways of mixing beside eq. 2
-MIXING = ("local_steps", "mixing_strength", "mixing_delay", "mix_after_update", "outer_lr")
-
 ALGORITHMS = {
     "ssgd": Entry(
         "ssgd:SSGD", takes=frozenset({"power_sgd_rank"}), needs="horovod", without_mpi="ssgd_ddp:DistributedSSGD"
     ),
     "ssgd-star": Entry("ssgd_star:SSGDStar", takes=frozenset({"noise_std"}), needs="horovod"),
-    "dpsgd": Entry("dpsgd:DPSGD", takes=frozenset({"topology", "compression", "mix_moments", *MIXING})),
+    "dpsgd": Entry("dpsgd:DPSGD", takes=frozenset({"topology", "mix_moments", *mixing.DEFAULTS})),
     "adpsgd": Entry("adpsgd:ADPSGD", asynchronous=True, takes=frozenset({"topology", "local_steps"})),
 }
 

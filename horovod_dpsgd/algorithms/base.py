@@ -21,9 +21,10 @@ import torch
 from torch import nn
 
 from horovod_dpsgd.errors import ModelError
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters
-from horovod_dpsgd.topology import Topology
+from horovod_dpsgd.topology import Topology, lazy
 
 
 class Outer(NamedTuple):
@@ -38,15 +39,12 @@ class Settings:
     """The options of all algorithms. Each algorithm reads those that concern it.
 
     topology: which learners mix their weights at each step.
-    compressed: exchange weights rounded to bfloat16.
+    compressed, mixing_delay, mix_after_update, outer: see `Mixing`, from which `of` makes them.
     noise_std: standard deviation of SSGD*'s weight noise.
     seed: of all random numbers.
     clip_norm: scale gradients down to this 2-norm (None: no clipping).
     accumulate: backward passes per step.
     mix_moments: DPSGD mixes the optimizer's moments like the weights.
-    mixing_delay: steps between the publishing of weights and their mixing; below the local steps.
-    mix_after_update: DPSGD mixes the updated weights, not those at which the gradient was taken.
-    outer: DPSGD's optimizer over rounds of local steps. It needs `mix_after_update`.
     power_sgd_rank: of the matrices that PowerSGD sends in place of SSGD's gradients (0: none).
     ahead: nothing but the algorithm changes the weights between two steps, so DPSGD publishes them when a step ends.
     """
@@ -63,6 +61,18 @@ class Settings:
     outer: Outer | None = None
     ahead: bool = True
     power_sgd_rank: int = 0
+
+    @classmethod
+    def of(cls, graph: Topology, mixing: Mixing, **others: Any) -> Settings:
+        """Return the settings for these ways of mixing. Local steps and the strength become part of the topology."""
+        return cls(
+            lazy(graph, mixing.local_steps, mixing.mixing_strength),
+            compressed=mixing.compression == "bfloat16",
+            mixing_delay=mixing.mixing_delay,
+            mix_after_update=mixing.mix_after_update or mixing.outer_lr is not None,
+            outer=None if mixing.outer_lr is None else Outer(mixing.outer_lr, mixing.outer_momentum),
+            **others,
+        )
 
 
 class Algorithm(ABC):

@@ -18,8 +18,8 @@ from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.base import Algorithm, Settings, broadcast_parameters
 from horovod_dpsgd.algorithms.masters import SEARCHED, Masters, is_narrow
 from horovod_dpsgd.gossip import Exchange, PairAveraging
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.lamb import LAMB
-from horovod_dpsgd.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.topology import Topology
 

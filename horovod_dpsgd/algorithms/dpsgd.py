@@ -20,7 +20,7 @@ from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.moments import LocalMoments, MixedMoments
 from horovod_dpsgd.algorithms.outer import OuterUpdate
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 
 

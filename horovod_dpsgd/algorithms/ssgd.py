@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms.averaging import averaged
 from horovod_dpsgd.algorithms.base import Algorithm, Settings
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 
 BUCKET_BYTES = 25 * 2**20  # the default of PyTorch's DistributedDataParallel
 

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import Topology
 
 

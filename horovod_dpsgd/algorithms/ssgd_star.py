@@ -13,7 +13,8 @@ from torch import nn
 
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.ssgd import SSGD
-from horovod_dpsgd.learners import Learners, generator
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.seeds import generator
 
 
 class SSGDStar(SSGD):

@@ -32,7 +32,7 @@ from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.diagnostics.derivatives import gradient, hessian_product, same_draws, twice_differentiable
 from horovod_dpsgd.diagnostics.intervals import Estimate, Mean, SampleMean, jackknife
 from horovod_dpsgd.diagnostics.lanczos import Product
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 
 Batch = tuple[Tensor, ...]
 Loss = Callable[[Batch], Tensor]

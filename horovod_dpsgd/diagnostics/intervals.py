@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 
 GROUPS = 10  # the least number of groups of samples, over all learners
 CONFIDENCE = 0.95

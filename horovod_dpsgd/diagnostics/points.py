@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.files import json_numbers, write_whole
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system.files import json_numbers, write_whole
 
 Point = dict[str, Any]  # a point's coordinates and the values measured there: numbers, strings and lists of numbers
 

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from horovod_dpsgd.diagnostics.intervals import mean_and_error
 from horovod_dpsgd.diagnostics.objective import Objective
-from horovod_dpsgd.learners import generator
+from horovod_dpsgd.job.seeds import generator
 
 
 class Smoothed(NamedTuple):

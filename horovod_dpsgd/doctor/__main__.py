@@ -12,7 +12,6 @@ import argparse
 import os
 import sys
 
-from horovod_dpsgd.command_line import OneLineParser, bytes_of
 from horovod_dpsgd.doctor.findings import (
     WORLD_WINDOW,
     Finding,
@@ -37,10 +36,13 @@ from horovod_dpsgd.doctor.probes import (
     collect,
 )
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.groups.mpi import MPIGroup
-from horovod_dpsgd.hardware import use_threads
-from horovod_dpsgd.learners import Learners, abort, describe, start
-from horovod_dpsgd.processes import environment_rank
+from horovod_dpsgd.job.connecting import connect, describe
+from horovod_dpsgd.job.groups.mpi import MPIGroup
+from horovod_dpsgd.job.hardware import use_threads
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.shutdown import abort
+from horovod_dpsgd.system.processes import environment_rank
+from horovod_dpsgd.terminal.command_line import OneLineParser, bytes_of
 
 DEFAULT_MODEL = "507MB"  # VGG11, the largest of the paper's
 RDMA_DEVICES = ("/sys/class/infiniband", "/sys/class/cxi")
@@ -129,7 +131,7 @@ def try_out(learners: Learners, args: argparse.Namespace, report: Report) -> Non
 def main() -> int:
     args = arguments()
     try:
-        learners = start()
+        learners = connect()
     except (ImportError, RuntimeError) as error:
         reason = f"mpi4py cannot load one: {error}".replace("\n", "; ")
         Report(environment_rank() == 0).add(Finding("FAIL", "MPI library", reason))

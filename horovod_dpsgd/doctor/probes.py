@@ -15,7 +15,7 @@ from importlib import metadata
 
 import torch
 
-from horovod_dpsgd import __version__, cgroups
+from horovod_dpsgd import __version__
 from horovod_dpsgd.doctor.findings import (
     MESSAGE_BYTES,
     WORLD_WINDOW,
@@ -30,8 +30,10 @@ from horovod_dpsgd.gossip.counter import SharedCounter
 from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.shared_memory import MAPS, backing_folder, free_space
 from horovod_dpsgd.gossip.window import Window
-from horovod_dpsgd.learners import CallError, Learners, abort
-from horovod_dpsgd.waiting import wait_until
+from horovod_dpsgd.job.learners import CallError, Learners
+from horovod_dpsgd.job.shutdown import abort
+from horovod_dpsgd.job.waiting import wait_until
+from horovod_dpsgd.system import cgroups
 
 HEAD_START = 0.2  # seconds after which the sender of a message has certainly begun to compute
 TIME_LIMIT = 60.0  # seconds for a check, without the time that it computes on purpose

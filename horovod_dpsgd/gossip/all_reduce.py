@@ -10,7 +10,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.blocks import Block
+from horovod_dpsgd.gossip.blocks import Block
 from horovod_dpsgd.gossip.engine import completion
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
 

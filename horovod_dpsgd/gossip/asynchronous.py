@@ -34,8 +34,8 @@ from horovod_dpsgd.gossip.engine import (
 )
 from horovod_dpsgd.gossip.exchange import looks_finite, mix_into
 from horovod_dpsgd.gossip.window import Window
-from horovod_dpsgd.groups.mpi import all_done, parts
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.groups.mpi import all_done, parts
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 
 AVERAGES = 0  # the counter: how many averages have changed x_j; written under its lock

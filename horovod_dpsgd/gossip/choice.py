@@ -7,7 +7,7 @@ from horovod_dpsgd.gossip.exchange import Exchange
 from horovod_dpsgd.gossip.neighbours import NeighbourExchange
 from horovod_dpsgd.gossip.nodes import NodeExchange
 from horovod_dpsgd.gossip.peers import PeerExchange
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Complete, Hierarchical, Topology
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 
 
 class SharedCounter:

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
-from horovod_dpsgd.groups.mpi import all_done, parts
-from horovod_dpsgd.learners import Learners, abort
+from horovod_dpsgd.job.groups.mpi import all_done, parts
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.shutdown import abort
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -24,9 +24,9 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.blocks import Block, Blocks
+from horovod_dpsgd.gossip.blocks import Block, Blocks
 from horovod_dpsgd.gossip.engine import ProgressEngine
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Topology
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 
 JOINED, BEGINS = "has joined after so many steps", "begins its step of this number"  # what messages say
 

@@ -19,11 +19,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.blocks import BLOCK_ELEMENTS, Block
+from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, Block
 from horovod_dpsgd.gossip.engine import IDLE, Job
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
 from horovod_dpsgd.gossip.window import Window
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import Hierarchical
 
 PUBLISHED, MIXED = 0, 1  # the counters: the number of steps with published weights, and with a mixed segment

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from torch import Tensor
 
-from horovod_dpsgd.blocks import Block
+from horovod_dpsgd.gossip.blocks import Block
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
 
 

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, distributed
 
 from horovod_dpsgd.gossip.partners import PartnerExchange
-from horovod_dpsgd.groups import Group
-from horovod_dpsgd.groups.torch_distributed import TorchGroup
+from horovod_dpsgd.job.groups import Group
+from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 
 RATE_BYTES = 64  # what follows the weights in a message: the learning rate, and padding to a whole cache line
 

@@ -6,7 +6,7 @@ import os
 import re
 from pathlib import Path
 
-from horovod_dpsgd import cgroups
+from horovod_dpsgd.system import cgroups
 
 MAPS = Path("/proc/self/maps")
 CGROUP = "the job's share of memory (cgroup)"

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.gossip.shared_memory import MAPS, backing_folder, free_space, how_to_enlarge
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 
 if TYPE_CHECKING:
     from mpi4py import MPI

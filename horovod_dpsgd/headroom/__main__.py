@@ -24,11 +24,11 @@ import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from horovod_dpsgd.command_line import RaisingParser, give_up, split_arguments
 from horovod_dpsgd.console import SCRIPTS, script
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom.jobs import Request
-from horovod_dpsgd.installed import check_extra
+from horovod_dpsgd.terminal.command_line import RaisingParser, give_up, split_arguments
+from horovod_dpsgd.terminal.installed import check_extra
 
 if TYPE_CHECKING:
     from horovod_dpsgd.headroom import probe

@@ -12,12 +12,12 @@ from typing import Any
 
 import numpy as np
 
-from horovod_dpsgd.files import write_json
 from horovod_dpsgd.headroom.judgement import LAST
 from horovod_dpsgd.headroom.limits import ALGORITHMS
 from horovod_dpsgd.headroom.search import Boundary, helps
 from horovod_dpsgd.headroom.trials import Outcome, Trials, command
-from horovod_dpsgd.optimizer import ALGO
+from horovod_dpsgd.script.optimizer import ALGO
+from horovod_dpsgd.system.files import write_json
 
 HEADROOM = "headroom.json"
 NOTICEABLE = 0.02  # of the loss: smaller differences say little after so few steps

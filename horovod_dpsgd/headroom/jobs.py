@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.files import write_json
-from horovod_dpsgd.launching import environment
-from horovod_dpsgd.processes import end_with_parent
+from horovod_dpsgd.system.files import write_json
+from horovod_dpsgd.system.launching import environment
+from horovod_dpsgd.system.processes import end_with_parent
 
 TAKE_SCRIPTS = ("torchrun", "accelerate", "python", "deepspeed")  # launchers that start Python themselves
 LOG_LINES = 15

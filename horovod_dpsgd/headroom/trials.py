@@ -17,12 +17,12 @@ from statistics import median
 from typing import Any
 
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.files import sha256, write_json
 from horovod_dpsgd.headroom import jobs
 from horovod_dpsgd.headroom.jobs import Request, say
 from horovod_dpsgd.headroom.judgement import LAST, has_learnt, is_stable_beside, median_between
 from horovod_dpsgd.headroom.limits import ALGORITHMS, Limits
-from horovod_dpsgd.optimizer import ALGO
+from horovod_dpsgd.script.optimizer import ALGO
+from horovod_dpsgd.system.files import sha256, write_json
 from horovod_dpsgd.trial import WISH, Wish
 
 FIRST = "dpsgd"  # whose runs show whether learners have unequal numbers of batches, which SSGD under DDP must know

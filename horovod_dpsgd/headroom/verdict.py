@@ -7,11 +7,11 @@ from typing import Any
 
 import numpy as np
 
-from horovod_dpsgd.files import write_json
 from horovod_dpsgd.headroom.judgement import end_loss
 from horovod_dpsgd.headroom.probe import ALGORITHMS, Probe
 from horovod_dpsgd.headroom.search import Boundary, helps
 from horovod_dpsgd.report import table
+from horovod_dpsgd.system.files import write_json
 
 HEADROOM = "headroom.json"
 WHAT = {

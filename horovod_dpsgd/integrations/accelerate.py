@@ -29,7 +29,7 @@ from torch import nn
 from horovod_dpsgd.integrations import process_group
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
-from horovod_dpsgd.optimizer import DecentralizedOptimizer
+from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
 OPTIONS = inspect.signature(DecentralizedOptimizer).parameters.keys() - {"optimizer", "model"}
 DIVIDE_THE_MODEL = (DistributedType.DEEPSPEED, DistributedType.FSDP, DistributedType.MEGATRON_LM)
@@ -45,7 +45,7 @@ class DecentralizedAccelerator(Accelerator):
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        process_group.start()
+        process_group.imitate_torchrun()
         super().__init__(*args, **{name: value for name, value in kwargs.items() if name not in OPTIONS})
         self.decentralize({name: value for name, value in kwargs.items() if name in OPTIONS})
 

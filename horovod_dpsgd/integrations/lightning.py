@@ -24,7 +24,7 @@ from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.integrations import process_group
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
-from horovod_dpsgd.optimizer import DecentralizedOptimizer
+from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
 
 class Environment(LightningEnvironment):
@@ -60,7 +60,7 @@ class DecentralizedStrategy(DDPStrategy):
     """
 
     def __init__(self, **options: Any) -> None:
-        process_group.start()
+        process_group.imitate_torchrun()
         super().__init__(cluster_environment=Environment())
         self.options = options
         self.mean = Mean()

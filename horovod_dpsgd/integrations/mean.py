@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from horovod_dpsgd import schedule_free
-from horovod_dpsgd.agreement import start_from_mean
-from horovod_dpsgd.optimizer import DecentralizedOptimizer
+from horovod_dpsgd.script import schedule_free
+from horovod_dpsgd.script.agreement import start_from_mean
+from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
 
 class Mean:

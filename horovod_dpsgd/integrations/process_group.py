@@ -8,13 +8,13 @@ import os
 import torch
 from torch import distributed
 
-from horovod_dpsgd import processes
-from horovod_dpsgd.hardware import use_threads
-from horovod_dpsgd.learners import Learners
-from horovod_dpsgd.learners import start as start_learners
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.hardware import use_threads
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system import processes
 
 
-def start() -> None:
+def imitate_torchrun() -> None:
     """Start MPI and, for several learners, PyTorch's process group, unless it is started. Collective.
 
     Only the frameworks use the group, to gather metrics for instance: weights and gradients do not go through it. In a
@@ -22,7 +22,7 @@ def start() -> None:
     """
     if processes.learner_above() is not None:
         return
-    learners = start_learners()
+    learners = connect()
     rank, size = learners.rank, learners.size
     if size == 1:
         return

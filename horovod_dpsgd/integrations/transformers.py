@@ -31,7 +31,7 @@ def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]
 
     Call it before you create TrainingArguments: they look for other processes.
     """
-    process_group.start()
+    process_group.imitate_torchrun()
     bases = (_Decentralized, trainer)
     return cast("type[AnyTrainer]", type(f"Decentralized{trainer.__name__}", bases, {"dpsgd_options": options}))
 

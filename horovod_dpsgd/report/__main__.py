@@ -9,14 +9,14 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from horovod_dpsgd.installed import end_without
+from horovod_dpsgd.terminal.installed import end_without
 
 end_without("train", program="python -m horovod_dpsgd.report")
 
-from horovod_dpsgd.command_line import OneLineParser, give_up
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.progress import say
 from horovod_dpsgd.report import archive, runs, table
+from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
+from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.run_log import RESULT
 
 SLOW = 50  # runs

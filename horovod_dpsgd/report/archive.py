@@ -19,9 +19,9 @@ from functools import lru_cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from horovod_dpsgd import text_files
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.files import write_whole
+from horovod_dpsgd.system import text_files
+from horovod_dpsgd.system.files import write_whole
 
 SUFFIX = ".zip"
 

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+from horovod_dpsgd import mixing
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.report.runs import INDIFFERENT, Run, by_settings
 
 # Keys that belong to the algorithm. Runs that differ in any other key that shapes a result have different conditions.
 METHOD = (
-    "algo", "power_sgd_rank", "topology", "noise_std", "compression", "mix_moments", "local_steps", "mixing_strength",
-    "mixing_strength_end", "mixing_delay", "mix_after_update", "outer_lr", "outer_momentum", "optimizer",
-    "slow_learner", "jitter",
+    "algo", "power_sgd_rank", "topology", "noise_std", "mix_moments", *mixing.DEFAULTS, "mixing_strength_end",
+    "optimizer", "slow_learner", "jitter",
 )  # fmt: skip
 NAMED = ("algo", "topology", "noise_std")  # keys of `METHOD` that `Run.label` has already
 FIRST = ("task", "model")  # name conditions by these first: other differences often follow from them

@@ -19,10 +19,10 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from horovod_dpsgd import __version__
-from horovod_dpsgd.progress import bar
 from horovod_dpsgd.report import figures, svg, table
 from horovod_dpsgd.report.compared import Comparison, Setting, short, written
 from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.terminal.progress import bar
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

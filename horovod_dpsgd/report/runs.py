@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from horovod_dpsgd import text_files
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.progress import say
 from horovod_dpsgd.report import archive
+from horovod_dpsgd.system import text_files
+from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.recipe import WATCHING, Recipe, shaping
 from horovod_dpsgd.training.run_log import METRICS, RESULT, whole_lines
 

@@ -8,11 +8,11 @@ import argparse
 from collections.abc import Iterable
 from pathlib import Path
 
-from horovod_dpsgd import installed
 from horovod_dpsgd.algorithms import ALGORITHMS, taking
-from horovod_dpsgd.command_line import RaisingParser, give_up
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.processes import environment_local_rank
+from horovod_dpsgd.system.processes import environment_local_rank
+from horovod_dpsgd.terminal import installed
+from horovod_dpsgd.terminal.command_line import RaisingParser, give_up
 from horovod_dpsgd.topology import TOPOLOGIES
 
 OPTIMIZERS = ("sgd", "adam", "adamw", "lamb")

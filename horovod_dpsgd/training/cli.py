@@ -17,13 +17,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from horovod_dpsgd import hardware
 from horovod_dpsgd.algorithms import ALGORITHMS, taking
-from horovod_dpsgd.command_line import give_up
 from horovod_dpsgd.errors import DataError, RecipeError, UserError
-from horovod_dpsgd.learners import Learners, refuse, start
-from horovod_dpsgd.processes import environment_local_rank
-from horovod_dpsgd.progress import bar, say
+from horovod_dpsgd.job import hardware
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.shutdown import refuse
+from horovod_dpsgd.system.processes import environment_local_rank
+from horovod_dpsgd.terminal.command_line import give_up
+from horovod_dpsgd.terminal.progress import bar, say
 from horovod_dpsgd.training import checkpoint, recipe_file
 from horovod_dpsgd.training.arguments import parser
 from horovod_dpsgd.training.consistency import check_consistency
@@ -50,7 +52,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
         recipe = _recipe(args, recipe_folder, default_recipe)
         if recipe.task not in tasks:
             raise RecipeError(f"unknown task {recipe.task!r}: choose one of {', '.join(tasks)}")
-        learners = replace(start(), stall_timeout=recipe.stall_timeout)
+        learners = replace(connect(), stall_timeout=recipe.stall_timeout)
         recipe.check_installed(learners.group.uses_mpi)
     except UserError as error:  # found by every process; on each host one speaks, for hosts may differ
         give_up(error, speaks=environment_local_rank() == 0)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import horovod_dpsgd
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.run_log import versions
 

@@ -7,7 +7,7 @@ import time
 
 import torch
 
-from horovod_dpsgd.learners import seed_for
+from horovod_dpsgd.job.seeds import seed_for
 
 RESOLUTION = 53  # bits of a double
 

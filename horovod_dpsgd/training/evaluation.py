@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms import Algorithm
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.training.task import Score, Task, to_device
 
 AT_ONCE = 2**24  # weights, converted to float64

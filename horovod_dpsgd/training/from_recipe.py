@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import torch
 
-from horovod_dpsgd import schedules, topology
-from horovod_dpsgd.algorithms import Outer, Settings
+from horovod_dpsgd import topology
+from horovod_dpsgd.algorithms import Settings
 from horovod_dpsgd.lamb import LAMB, without_adaptation
-from horovod_dpsgd.topology import Topology
+from horovod_dpsgd.training import schedules
 from horovod_dpsgd.training.recipe import Recipe
 
 
@@ -32,27 +33,20 @@ def make_schedule(recipe: Recipe, samples: int) -> schedules.Schedule:
 
 def make_settings(recipe: Recipe, samples: int, size: int, node_of: Sequence[int]) -> Settings:
     """What the algorithm is told, for a training set of so many samples; node_of: every learner's node."""
-    return Settings(
-        topology=make_topology(recipe, samples, size, node_of),
-        compressed=recipe.compression == "bfloat16",
+    mixing = recipe.mixing
+    if recipe.mixing_strength_end is not None:
+        line = schedules.linear(recipe.mixing_strength, recipe.mixing_strength_end, recipe.total_steps(samples))
+        mixing = replace(mixing, mixing_strength=line)
+    return Settings.of(
+        topology.create(recipe.topology, size, recipe.seed, node_of),
+        mixing,
         noise_std=recipe.noise_std,
         seed=recipe.seed,
         clip_norm=recipe.clip_norm,
         accumulate=recipe.accumulate,
         mix_moments=recipe.mix_moments,
-        mixing_delay=recipe.mixing_delay,
-        mix_after_update=recipe.mix_after_update,
         power_sgd_rank=recipe.power_sgd_rank,
-        outer=None if recipe.outer_lr is None else Outer(recipe.outer_lr, recipe.outer_momentum),
     )
-
-
-def make_topology(recipe: Recipe, samples: int, size: int, node_of: Sequence[int]) -> Topology:
-    graph = topology.create(recipe.topology, size, recipe.seed, node_of)
-    if recipe.mixing_strength_end is None:
-        return topology.lazy(graph, recipe.local_steps, recipe.mixing_strength)
-    line = schedules.linear(recipe.mixing_strength, recipe.mixing_strength_end, recipe.total_steps(samples))
-    return topology.lazy(graph, recipe.local_steps, line)
 
 
 def make_optimizer(recipe: Recipe, model: torch.nn.Module) -> torch.optim.Optimizer:

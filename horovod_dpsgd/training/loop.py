@@ -21,7 +21,8 @@ from torch import Tensor
 
 from horovod_dpsgd import algorithms
 from horovod_dpsgd.gossip.counter import SharedCounter
-from horovod_dpsgd.learners import Learners, seed_everything, seed_for
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.training import checkpoint, instruments
 from horovod_dpsgd.training.delays import Stopwatch, delay
 from horovod_dpsgd.training.divergence import DivergenceWatch

@@ -17,6 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validat
 from horovod_dpsgd.algorithms import ALGORITHMS, taking
 from horovod_dpsgd.diagnostics import intervals
 from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.topology import TOPOLOGIES
 from horovod_dpsgd.training import recipe_yaml
 
@@ -51,17 +52,19 @@ class Recipe(BaseModel):
     # By which algorithm
     algo: str = "dpsgd"
     topology: str = "matching"
-    compression: Literal["none", "bfloat16"] = "none"  # of the weights that are exchanged
     power_sgd_rank: int = Field(0, ge=0)  # SSGD under torchrun: PyTorch's PowerSGD sends gradients of this rank
     noise_std: float = Field(0.0, ge=0)  # SSGD*: standard deviation of the weight noise
     mix_moments: bool = False  # DPSGD: mix momentum, or Adam's moments, as the weights
-    local_steps: int = Field(1, gt=0)  # weights are mixed at every so many steps only
-    mixing_strength: float = Field(1.0, gt=0, le=1)  # gamma in w + gamma (T w - w)
-    mixing_strength_end: float | None = Field(None, gt=0, le=1)  # where gamma goes, linearly, by the end of the run
-    mixing_delay: int = Field(0, ge=0)  # steps between publishing weights and mixing them: time for a slow network
-    mix_after_update: bool = False  # mix the updated weights; false: update the mixed ones, as eq. 2 does
-    outer_lr: float | None = Field(None, gt=0)  # of an outer optimizer over the local steps
-    outer_momentum: float = Field(0.9, ge=0, lt=1)
+
+    # The ways of mixing, which `Mixing` describes and checks
+    compression: Literal["none", "bfloat16"] = Mixing.compression
+    local_steps: int = Mixing.local_steps
+    mixing_strength: float = 1.0
+    mixing_strength_end: float | None = Field(None, gt=0, le=1)  # where it goes, linearly, by the end of the run
+    mixing_delay: int = Mixing.mixing_delay
+    mix_after_update: bool = Mixing.mix_after_update
+    outer_lr: float | None = Mixing.outer_lr
+    outer_momentum: float = Mixing.outer_momentum
 
     # By which optimizer
     optimizer: Literal["sgd", "adam", "adamw", "lamb"] = "sgd"
@@ -165,19 +168,13 @@ class Recipe(BaseModel):
             raise ValueError("topology hierarchical is for device cpu")
         return self
 
-    def other_mixing(self) -> list[str]:
-        """Return the keys in use that make mixing differ from eq. 2."""
-        used = {
-            "local_steps": self.local_steps > 1,
-            "mixing_strength": self.mixing_strength < 1 or self.mixing_strength_end is not None,
-            "mixing_delay": self.mixing_delay > 0,
-            "mix_after_update": self.mix_after_update,
-            "outer_lr": self.outer_lr is not None,
-        }
-        return [key for key, is_used in used.items() if is_used]
+    @property
+    def mixing(self) -> Mixing:
+        return Mixing.among(vars(self))
 
     def _check_mixing(self, takes: Collection[str]) -> None:
-        for key in (key for key in self.other_mixing() if key not in takes):
+        used = self.mixing.used() + ["mixing_strength"] * (self.mixing_strength_end is not None)
+        for key in (key for key in used if key not in takes):
             raise ValueError(f"{key} is for algo {taking(key)}")
         if self.mixing_delay >= self.local_steps:
             raise ValueError(f"mixing_delay must be below local_steps, which are {self.local_steps}")

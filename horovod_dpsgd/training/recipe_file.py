@@ -9,8 +9,8 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from horovod_dpsgd import text_files
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.system import text_files
 from horovod_dpsgd.training import recipe_yaml
 from horovod_dpsgd.training.recipe import ELSEWHERE, LENGTHS, WORDS, Recipe
 

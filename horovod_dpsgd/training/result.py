@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from horovod_dpsgd import machine
 from horovod_dpsgd.algorithms import Algorithm
+from horovod_dpsgd.system import machine
 from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.evaluation import Heldout, consensus_distance
 from horovod_dpsgd.training.measured import Measured, mean, median

@@ -20,9 +20,10 @@ from typing import Any
 
 import numpy as np
 
-from horovod_dpsgd import __version__, progress
-from horovod_dpsgd.files import json_number, write_json, write_whole
-from horovod_dpsgd.learners import start
+from horovod_dpsgd import __version__
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.system.files import json_number, write_json, write_whole
+from horovod_dpsgd.terminal import progress
 from horovod_dpsgd.training.recipe import Recipe
 
 CONFIG, METRICS = "config.yaml", "metrics.jsonl"
@@ -127,7 +128,7 @@ def versions() -> dict[str, str]:
     """Return the versions of all that a result may depend on."""
     packages = ("torch", "torchvision", "numpy", "mpi4py", "horovod", "transformers", "tokenizers")
     installed = {name: _version(name) for name in packages}
-    library = start().group.name
+    library = connect().group.name
     return {"horovod_dpsgd": __version__, "python": platform.python_version(), **installed, "mpi_library": library}
 
 

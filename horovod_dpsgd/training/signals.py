@@ -20,9 +20,9 @@ from typing import Any
 
 import torch
 
-from horovod_dpsgd.groups import Done
-from horovod_dpsgd.learners import Learners
-from horovod_dpsgd.processes import sparing_children
+from horovod_dpsgd.job.groups import Done
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system.processes import sparing_children
 
 ROUND_SECONDS = 1.0  # of a round; a request is acted on after two rounds, or five steps, at most
 ROUND_STEPS = 2  # the least of a round: with one, learners would wait for the slowest at every step

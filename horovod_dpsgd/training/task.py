@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from horovod_dpsgd.learners import generator
+from horovod_dpsgd.job.seeds import generator
 
 Batch = tuple[Tensor, ...]
 Order = Literal["random", "sequential"]

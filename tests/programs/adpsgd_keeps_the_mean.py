@@ -18,8 +18,8 @@ from torch import nn
 from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms.adpsgd import initiates
 from horovod_dpsgd.gossip import PairAveraging
-from horovod_dpsgd.groups import mpi
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.groups import mpi
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 
 mpi.LARGEST = 2**20  # so that weights travel in several messages

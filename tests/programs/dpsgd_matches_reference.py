@@ -9,7 +9,7 @@ import torch
 from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 
 STEPS = 6
 CLIP_NORM = {"momentum": 0.5}  # by optimizer; the others do not clip

@@ -9,15 +9,15 @@ import pytest
 import torch
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd import learners
-from horovod_dpsgd.groups import mpi
+from horovod_dpsgd.job import connecting
+from horovod_dpsgd.job.groups import mpi
 
 parser = problems.parser()
 parser.add_argument("--topology", default="matching")
 given = parser.parse_args()
 job = problems.start(*given.nodes)
 if job.nodes > 1:  # the library must see the pretended nodes too
-    learners.start = lambda: job
+    connecting.connect = lambda: job
 net = problems.model()
 first, second = list(net.parameters())[:2], list(net.parameters())[2:]
 inner = torch.optim.SGD([{"params": first}, {"params": second, "lr": 0.05}], lr=0.1, momentum=0.9)

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import torch
 
-from horovod_dpsgd.learners import start
+from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.training import Recipe, Score, Task
 from horovod_dpsgd.training.loop import Trainer
 
-learners, folder = start(), Path(sys.argv[1])
+learners, folder = connect(), Path(sys.argv[1])
 
 
 class Two(Task):

@@ -13,7 +13,7 @@ import problems
 import torch
 
 from horovod_dpsgd.gossip.window import Window
-from horovod_dpsgd.waiting import wait_until
+from horovod_dpsgd.job.waiting import wait_until
 
 learners, times = problems.start(stall_timeout=10.0), int(sys.argv[1])
 window = Window(learners, lambda _: [1], torch.float32)

@@ -11,8 +11,8 @@ import torch
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.gossip import neighbours
 from horovod_dpsgd.gossip.staging import Staging
-from horovod_dpsgd.groups import mpi
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.groups import mpi
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 
 mpi.LARGEST = 100  # bytes, so that weights travel in several messages

@@ -8,7 +8,7 @@ import torch
 from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job.learners import Learners
 
 STEPS, HALF = 12, 5
 CLIP_NORM = 0.5

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from benchmarks.cv.mnist_task import MnistTask
-from horovod_dpsgd import learners
 from horovod_dpsgd.errors import ModelError
+from horovod_dpsgd.job import connecting
 from horovod_dpsgd.training import main
 
 RECIPES = Path(__file__).resolve().parents[2] / "benchmarks" / "cv" / "recipes"
@@ -12,7 +12,7 @@ RECIPES = Path(__file__).resolve().parents[2] / "benchmarks" / "cv" / "recipes"
 
 class Broken(MnistTask):
     def make_model(self):
-        if learners.start().rank == 1:
+        if connecting.connect().rank == 1:
             raise ModelError("the file of weights is damaged here")
         return super().make_model()
 

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import problems
 
-import horovod_dpsgd.learners
+import horovod_dpsgd.job.connecting
 
 parser = problems.parser()
 parser.add_argument("passed", type=Path)
 parser.add_argument("checks", nargs="+")
 options = parser.parse_args()
 learners = problems.start(*options.nodes)
-horovod_dpsgd.learners.start = lambda: learners  # the library, imported below, must see pretended nodes too
+horovod_dpsgd.job.connecting.connect = lambda: learners  # the library, imported below, must see pretended nodes too
 for check in options.checks:
     module, name = check.split(".")
     getattr(import_module(f"ordinary.{module}"), f"check_{name}")()

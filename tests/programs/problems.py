@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import nn
 
-from horovod_dpsgd import learners
-from horovod_dpsgd.groups.mpi import MPIGroup
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd.job import connecting
+from horovod_dpsgd.job.groups.mpi import MPIGroup
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import TOPOLOGIES, Topology
 
 OPTIMIZERS = {
@@ -46,10 +46,10 @@ Nodes = list[int] | None  # the node of every learner; None: the real nodes
 
 def start(node_of: Nodes = None, stall_timeout: float = 60.0) -> Learners:
     """The learners of this job. With `node_of` they act as if on those nodes, and exchange messages between them."""
-    job = learners.start()
+    job = connecting.connect()
     if node_of is None:
         return replace(job, stall_timeout=stall_timeout)
-    return learners.describe(MPIGroup(job.world, job.world.Split(node_of[job.rank], job.rank)), stall_timeout)
+    return connecting.describe(MPIGroup(job.world, job.world.Split(node_of[job.rank], job.rank)), stall_timeout)
 
 
 def on_each(placements: list[Nodes], check: Callable[[Learners], None]) -> None:
@@ -81,7 +81,8 @@ def _use_device(name: str) -> str:
 
 def topologies(names: Iterable[str] = TOPOLOGIES) -> list[str]:
     """The names of those topologies that the device and the library between the learners support."""
-    return [name for name in names if name != "hierarchical" or (DEVICE == "cpu" and learners.start().group.uses_mpi)]
+    has_nodes = DEVICE == "cpu" and connecting.connect().group.uses_mpi
+    return [name for name in names if name != "hierarchical" or has_nodes]
 
 
 def seed(number: int) -> None:

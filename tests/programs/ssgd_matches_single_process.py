@@ -14,7 +14,7 @@ from horovod_dpsgd.algorithms import Algorithm, Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.algorithms.ssgd_star import SSGDStar
-from horovod_dpsgd.learners import generator
+from horovod_dpsgd.job.seeds import generator
 from horovod_dpsgd.parameters import FlatParameters
 
 STEPS = 12

@@ -11,8 +11,9 @@ import torch
 from torch import nn
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd import learners, topology
-from horovod_dpsgd.learners import Learners
+from horovod_dpsgd import topology
+from horovod_dpsgd.job import connecting
+from horovod_dpsgd.job.learners import Learners
 
 STEPS, INTERRUPTED = 7, 3
 VARIANTS = {
@@ -84,7 +85,7 @@ def train(job: Learners, net: nn.Module, steps: range, state: dict | None = None
 
 
 def check(job: Learners) -> None:
-    learners.start = lambda: job  # with the placement of this check
+    connecting.connect = lambda: job  # with the placement of this check
     cases = {}
     for name, variant in VARIANTS.items():
         every = problems.topologies(("matching", "complete", "hierarchical"))

@@ -13,7 +13,7 @@ import pytest
 from conftest import HUNG, REPOSITORY
 
 from benchmarks.two_hosts.netns import run_on_host1, why_not
-from horovod_dpsgd.launching import is_mpich
+from horovod_dpsgd.system.launching import is_mpich
 
 WHO_IS_WHERE = str(Path(__file__).with_name("who_is_where.py"))
 FOUR_LEARNERS = [f"learner {rank} of 4 on host{1 + rank // 2} with 2 there, sum 6, {sys.prefix}" for rank in range(4)]
@@ -45,7 +45,7 @@ def test_hosts_with_a_bridge_of_docker_hear_which_setting_helps(loaded_python, t
         "ip link add docker0 type bridge && ip addr add 172.17.0.1/16 dev docker0 && ip link set docker0 up && "
         "ip link add cable type veth peer name inside && ip link set cable master docker0 up && ip link set inside up"
     )
-    program = "from horovod_dpsgd import learners, waiting; waiting.FIRST_WARNING = 1; print(learners.start().size)"
+    program = "import horovod_dpsgd as d, horovod_dpsgd.job.waiting as w; w.FIRST_WARNING = 1; print(d.size())"
     start = f"mpirun -np 2 -H host1:1,host2:1 --mca pml ob1 {{}} {loaded_python} -c '{program}'"
     script = f"""
         {bridge}; ssh host2 "{bridge}"

@@ -7,9 +7,9 @@ import torch
 from torch import nn
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.learners import start
+from horovod_dpsgd.job.connecting import connect
 
-learners = start()  # ordinary_model.py has connected them
+learners = connect()  # ordinary_model.py has connected them
 RATE = 0.1
 
 

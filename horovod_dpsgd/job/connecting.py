@@ -1,0 +1,72 @@
+"""Connect the learners of this job, once. Horovod is neither imported nor started here."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import os
+
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job import hardware, shutdown
+from horovod_dpsgd.job.groups import Done, Group
+from horovod_dpsgd.job.groups.find import TORCHRUN, find
+from horovod_dpsgd.job.groups.group import packed
+from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
+from horovod_dpsgd.job.shutdown import abort
+from horovod_dpsgd.job.waiting import wait_until
+from horovod_dpsgd.job.whereabouts import Whereabouts
+from horovod_dpsgd.system import processes
+
+
+def connect() -> Learners:
+    """Connect the learners of this job, if they are not connected; return them, the same object every time.
+
+    From then on an exception on one of several learners ends the whole job. Raises MachineError if several processes
+    were started but nothing connects them, and in a worker process that a learner has started.
+    """
+    if processes.learner_above() is not None:
+        raise MachineError(
+            "this is a worker process of a learner (a DataLoader's, for instance), and workers cannot train: put the "
+            'training code under `if __name__ == "__main__":`'
+        )
+    if _connect.cache_info().currsize and _connect().group.is_replaced:
+        _connect.cache_clear()
+    return _connect()
+
+
+@functools.lru_cache(maxsize=1)
+def _connect() -> Learners:
+    if is_launched := processes.is_launched() or TORCHRUN in os.environ:
+        processes.end_with_parent()  # or a learner that computes, or is stopped, would outlive its launcher
+    learners = describe(find())
+    shutdown.install_handlers(learners.group)
+    atexit.register(_end, learners.patient())
+    hardware.limit_threads(learners)
+    if is_launched or learners.size > 1:
+        place = processes.Place(learners.rank, learners.size, learners.local_rank, learners.local_size)
+        processes.export_place(place)
+    return learners
+
+
+def describe(group: Group, stall_timeout: float = STALL_TIMEOUT) -> Learners:
+    """Return the learners of a group. Collective."""
+
+    def wait(done: Done) -> None:
+        wait_until(done, lambda: f"learner {group.rank} waits for the others to start", 0)
+
+    nodes, hosts = zip(*group.gather(packed((group.node, group.host)), wait), strict=True)
+    number = {node: index for index, node in enumerate(dict.fromkeys(nodes))}
+    node_of = tuple(number[node] for node in nodes)
+    return Learners(group.rank, node_of, hosts, group, Whereabouts(group.mailbox(), group.rank, hosts), stall_timeout)
+
+
+def _end(learners: Learners) -> None:
+    """At the end of the script: let learners know of it that wait for this one in a collective call."""
+    if learners.group.has_ended:
+        return
+    learners.group.leave()
+    if learners.group.uses_mpi:
+        try:
+            learners.barrier("the end of the script")
+        except RuntimeError as error:  # Python would only print it, and the job would hang
+            abort(str(error))

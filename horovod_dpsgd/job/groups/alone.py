@@ -1,0 +1,50 @@
+"""A single learner, which needs no library to talk to others."""
+
+from __future__ import annotations
+
+import os
+import socket
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.job.groups.group import Done, Group, Mailbox
+
+
+class NoMail(Mailbox):
+    def send(self, thing: Any, rank: int) -> None:
+        raise ValueError(f"there is no learner {rank}")
+
+    def receive(self) -> None:
+        return None
+
+    def close(self) -> None:
+        """Nothing is held."""
+
+
+class Alone(Group):
+    name, rank, size, node, has_ended = "none: one learner", 0, 1, 0, False
+
+    def __init__(self) -> None:
+        self.host = socket.gethostname()
+
+    def all_reduce(self, out: Tensor, own: Tensor | None = None, largest: bool = False) -> Done:
+        if own is not None:
+            out.copy_(own)
+        return lambda: True
+
+    def broadcast(self, tensor: Tensor, root: int) -> Done:
+        return lambda: True
+
+    def duplicate(self, device: torch.device | None = None) -> Alone:
+        return self
+
+    def mailbox(self) -> NoMail:
+        return NoMail()
+
+    def free(self) -> None:
+        """Nothing is held."""
+
+    def abort(self, reason: str) -> NoReturn:
+        os._exit(1)

@@ -1,0 +1,176 @@
+"""The learners of an MPI job."""
+
+from __future__ import annotations
+
+import atexit
+import copy
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.job.groups import openmpi
+from horovod_dpsgd.job.groups.group import Done, Group, Mailbox
+from horovod_dpsgd.job.waiting import wait_until
+from horovod_dpsgd.system import cgroups, processes
+from horovod_dpsgd.terminal import installed
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+log = logging.getLogger(__name__)
+
+# Bytes of one message. MPI 3 counts elements in 32 bits, and Open MPI 5 has no other calls. Some transports take no
+# messages of more than 2 or 4 GB (open-mpi/ompi#7058).
+LARGEST = 2**30
+
+_sessions: list[MPI.Session] = []
+
+
+def parts(tensor: Tensor) -> list[np.ndarray]:
+    """Return a contiguous tensor as flat NumPy arrays for one message each, without copying. bfloat16 becomes int16."""
+    known = tensor.view(torch.int16) if tensor.dtype == torch.bfloat16 else tensor
+    return [part.numpy() for part in known.view(-1).split(LARGEST // known.itemsize)]
+
+
+def all_done(requests: Sequence[MPI.Request]) -> Done:
+    return lambda: all(request.Test() for request in requests)
+
+
+class MPIMailbox(Mailbox):
+    def __init__(self, messages: MPI.Intracomm) -> None:
+        self._messages = messages
+        self._sent: list[MPI.Request] = []
+
+    def send(self, thing: Any, rank: int) -> None:
+        self._sent = [request for request in self._sent if not request.Test()]
+        self._sent.append(self._messages.isend(thing, rank))
+
+    def receive(self) -> tuple[int, Any] | None:
+        from mpi4py import MPI
+
+        status = MPI.Status()
+        message = self._messages.improbe(status=status)
+        return None if message is None else (status.source, message.recv())
+
+    def close(self) -> None:
+        self._messages.Free()
+
+
+class MPIGroup(Group):
+    """The learners of `world`, a communicator of this library's own.
+
+    local: a split of `world` into the learners that can read each other's memory.
+    """
+
+    uses_mpi = True
+
+    def __init__(self, world: MPI.Intracomm, local: MPI.Intracomm) -> None:
+        from mpi4py import MPI
+
+        self.world, self.local = world, local
+        self.name = MPI.Get_library_version().split("\n")[0].split(",")[0].strip("\0 ")
+        self.rank, self.size = world.rank, world.size
+        self.host = MPI.Get_processor_name()
+        self.node = local.bcast(world.rank, root=0)
+
+    def all_reduce(self, out: Tensor, own: Tensor | None = None, largest: bool = False) -> Done:
+        from mpi4py import MPI
+
+        results = parts(out)
+        sources: Sequence[Any] = [MPI.IN_PLACE] * len(results) if own is None else parts(own)
+        operation = MPI.MAX if largest else MPI.SUM
+        requests = [
+            self.world.Iallreduce(source, result, operation) for source, result in zip(sources, results, strict=True)
+        ]
+        return partial(_complete, requests, [*sources, *results])
+
+    def broadcast(self, tensor: Tensor, root: int) -> Done:
+        pieces = parts(tensor.view(-1).view(torch.uint8))
+        return partial(_complete, [self.world.Ibcast(piece, root) for piece in pieces], pieces)
+
+    def duplicate(self, device: torch.device | None = None) -> MPIGroup:
+        duplicate = copy.copy(self)
+        duplicate.world = self.world.Dup()
+        return duplicate
+
+    def mailbox(self) -> MPIMailbox:
+        return MPIMailbox(self.world.Dup())
+
+    def free(self) -> None:
+        self.world.Free()
+
+    def abort(self, reason: str) -> NoReturn:
+        from mpi4py import MPI
+
+        MPI.COMM_WORLD.Abort(1)
+        raise AssertionError("MPI_Abort has returned")
+
+    @property
+    def has_ended(self) -> bool:
+        from mpi4py import MPI
+
+        return MPI.Is_finalized() and not _sessions
+
+
+def _complete(requests: Sequence[MPI.Request], _buffers: Sequence[object]) -> bool:
+    """Return whether all requests are complete. mpi4py keeps no reference to their buffers, so the caller does."""
+    from mpi4py import MPI
+
+    return MPI.Request.Testall(requests)
+
+
+def everyone() -> MPIGroup:
+    """Start MPI (thread level multiple) if necessary; return all learners, as soon as all have started.
+
+    Raises MachineError if there is no MPI library.
+    """
+    if processes.environment_local_size() > cgroups.cpus():
+        # Let Open MPI yield the core while it waits. By itself it does so only if there are more learners than slots,
+        # which may be more than the cores
+        os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
+    installed.load_mpi()
+    from mpi4py import MPI
+
+    _wait_for_all(MPI.COMM_WORLD)
+    world = MPI.COMM_WORLD.Dup()
+    local = cast("MPI.Intracomm", world.Split_type(MPI.COMM_TYPE_SHARED, key=world.rank))
+    openmpi.silence_ucx()
+    _keep_running()
+    return MPIGroup(world, local)
+
+
+def _wait_for_all(world: MPI.Intracomm) -> None:
+    """Wait until all learners have started. If that takes long, one learner on each host warns and names likely causes.
+
+    Open MPI uses every network that two hosts seem to share. Docker's bridge has the same address on every host, but
+    reaches only the host itself, and Open MPI waits for ever.
+    """
+    warns = processes.environment_local_rank() == 0
+    message = (
+        f"learner {world.rank} hears nothing from the others: they have not started yet, or MPI tries a network that "
+        "does not connect the hosts, such as docker's bridge; name the right one by mpirun --mca btl_tcp_if_include "
+        "NETWORK/BITS"
+    )
+    wait_until(world.Ibarrier().Test, lambda: message, 0, warn=log.warning if warns else lambda _: None)
+
+
+def _keep_running() -> None:
+    """Keep MPI running until this process has closed everything, even if Horovod ends it before.
+
+    MPI is finalized by whoever started it. If `hvd.init()` came first, that is a thread of Horovod's. As soon as one
+    learner shuts Horovod down, or just ends, these threads call MPI_Finalize on all learners, even on those that still
+    train or free their shared memory. The standard guarantees an open session for objects made from it; Open MPI 5 and
+    MPICH 4 keep all communicators.
+    """
+    from mpi4py import MPI
+
+    with suppress(NotImplementedError):  # MPI has no sessions: then dpsgd.init() has to come before hvd.init()
+        _sessions.append(MPI.Session.Init())
+        atexit.register(_sessions[0].Finalize)

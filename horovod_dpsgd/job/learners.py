@@ -1,0 +1,210 @@
+"""What the learners of a job do together: collective calls, and waiting for each other."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import torch
+
+from horovod_dpsgd.errors import MachineError, UserError
+from horovod_dpsgd.job.groups import Group
+from horovod_dpsgd.job.groups.group import packed, unpacked
+from horovod_dpsgd.job.placement import Placement
+from horovod_dpsgd.job.whereabouts import Whereabouts, in_calls
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from horovod_dpsgd.job.groups.mpi import MPIGroup
+
+Result = TypeVar("Result")
+
+STALL_TIMEOUT = 300.0  # seconds
+SAME_CALL = {"join()": "step()"}  # a learner without batches does in `join` what the others do in `step`
+
+
+class CallError(RuntimeError):
+    """Learners are in different collective calls."""
+
+
+@dataclass(frozen=True)
+class Learners(Placement):
+    """The learners of one job, as seen by one of them.
+
+    group: their connection. Its messages cannot be confused with Horovod's or the user's.
+    whereabouts: tells the others which call this learner waits in, for stall messages.
+    stall_timeout: seconds after which waiting for another learner raises StallError (0: never).
+    while_waiting: called repeatedly while this learner waits for others.
+    """
+
+    group: Group
+    whereabouts: Whereabouts
+    stall_timeout: float = STALL_TIMEOUT
+    while_waiting: Callable[[], None] | None = None
+
+    @property
+    def world(self) -> MPI.Intracomm:
+        """MPI's communicator of all learners, for what only MPI can do. Raises MachineError where MPI is not used."""
+        return self._mpi.world
+
+    @property
+    def node(self) -> MPI.Intracomm:
+        """MPI's communicator of the learners that share memory with this one. Raises MachineError like `world`."""
+        return self._mpi.local
+
+    @property
+    def _mpi(self) -> MPIGroup:
+        self.check_mpi("this")
+        return cast("MPIGroup", self.group)
+
+    def check_mpi(self, what: str) -> None:
+        """Raise MachineError, which says that `what` needs MPI, if another library connects the learners."""
+        if not self.group.uses_mpi:
+            raise MachineError(f"{what} needs MPI, and these learners are connected by {self.group.name}: use mpirun")
+
+    def patient(self) -> Learners:
+        """Return the same learners without a stall timeout, for work of any duration, such as reading files.
+
+        A learner that fails still ends the job.
+        """
+        return replace(self, stall_timeout=0)
+
+    # Waiting for others
+
+    def inside(self, call: str) -> AbstractContextManager[None]:
+        """Inside the block, stall messages say that this learner is in `call`, for instance "step()".
+
+        Of nested blocks the outermost counts.
+        """
+        return self.whereabouts.inside(call)
+
+    def wait_for(self, done: Callable[[], bool], describe: Callable[[], str]) -> None:
+        """Poll `done`, without spinning, until other learners make it true. It is not called again after that.
+
+        After 10 s, 20 s, 40 s, ... a warning says which call each learner is in, followed by `describe()`: one line
+        that names the learner waited for. Raises StallError with the same text after `stall_timeout` seconds.
+        """
+        while_waiting = self.while_waiting
+
+        def poll() -> bool:
+            if done():
+                return True
+            if while_waiting is not None:
+                while_waiting()
+            return False
+
+        self.whereabouts.wait_for(poll, describe, self.stall_timeout)
+
+    def wait_until(self, done: Callable[[], bool], what: str) -> None:
+        """Poll `done` until all learners have done their part in `what`, an operation that stall messages name."""
+        with self.inside(what):
+            self.wait_for(done, lambda: f"learner {self.rank} waits in {what} for the others")
+
+    # Collective calls: every learner must make them, in the same order. Each begins with `_meet`
+
+    def _meet(self, what: str, number: int = 0) -> int:
+        """Return when all learners are in the same call, with the largest `number` that one of them has given.
+
+        The libraries below pair collective operations by their order only: they would add up the weights of one
+        learner and the loss of another. Raises CallError on all learners if their calls differ.
+        """
+        call = self.whereabouts.call_or(what)
+        checksum = zlib.crc32(f"{SAME_CALL.get(call, call)}: {what}".encode())
+        numbers = torch.tensor([checksum, -checksum, number], device="cpu")
+        self.wait_until(self.group.all_reduce(numbers, largest=True), what)
+        largest, smallest, number = numbers.tolist()
+        if largest != -smallest:
+            raise CallError(self._calls(call, what))
+        return int(number)
+
+    def _calls(self, call: str, what: str) -> str:
+        """Say which calls learners are in, if these differ. All get here, so that they can tell each other."""
+        everyone = self.group.gather(packed((call, what)), lambda done: self.wait_until(done, what))
+        calls = [call for call, _ in everyone]
+        places = calls if len(set(calls)) > 1 else [f"{call}, for {what}" for call, what in everyone]
+        return f"{in_calls(dict(enumerate(places)))}: all learners must make the same calls, in the same order"
+
+    def barrier(self, what: str = "a barrier") -> None:
+        self._meet(what)
+
+    def sum(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return the sum over learners, a new tensor of the same shape, dtype and device."""
+        too_short = tensor.dtype in (torch.float16, torch.bfloat16)  # MPI cannot add them
+        result = tensor.detach().to("cpu", torch.float32 if too_short else tensor.dtype, copy=True).contiguous()
+        if self.size > 1:
+            what = f"a sum of {_described(result)}"
+            with self.inside("sum()"):
+                self._meet(what)
+                self.wait_until(self.group.all_reduce(result), what)
+        return result.to(tensor)
+
+    def mean(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return the mean over learners, a new tensor of the same shape, dtype and device; float64 for integers."""
+        with self.inside("mean()"):
+            if not tensor.is_floating_point():
+                return self.sum(tensor.double()).div_(self.size)
+            wide = torch.promote_types(tensor.dtype, torch.float32)  # in 16 bits the sum could overflow
+            return self.sum(tensor.to(wide)).div_(self.size).to(tensor.dtype)
+
+    def mean_of(self, number: float) -> float:
+        with self.inside("mean_of()"):
+            return float(self.mean(torch.tensor([number], dtype=torch.float64, device="cpu")))
+
+    def gather(self, thing: Any, what: str = "a gathering") -> list[Any]:
+        """Return every learner's `thing`, any small picklable object, by rank. what: its name in stall messages."""
+        data = packed(thing)
+        longest = self._meet(what, len(data))
+        return self.group.gather(data, lambda done: self.wait_until(done, what), longest)
+
+    def gather_on_node(self, thing: Any) -> list[Any]:
+        """Return the `thing` of every learner of this one's node, by rank. Collective, for all learners."""
+        return [value for rank, value in enumerate(self.gather(thing)) if self.shares_memory_with(rank)]
+
+    def all_or_none(self, work: Callable[[], Result], what: str) -> Result:
+        """Return this learner's result of `work`. If `work` raises a UserError on any learner, raise it on all."""
+        outcome = _attempt(work)
+        for error in self.gather(outcome if isinstance(outcome, UserError) else None, what):
+            if error is not None:
+                raise error
+        return cast(Result, outcome)
+
+    def by_first(self, work: Callable[[], Result]) -> Result:
+        """Call `work` on rank 0; return its result, or raise its UserError, on every learner."""
+        outcome = self.broadcast(_attempt(work) if self.rank == 0 else None)
+        if isinstance(outcome, UserError):
+            raise outcome
+        return cast(Result, outcome)
+
+    def broadcast(self, thing: Any, root: int = 0) -> Any:
+        """Return the root's `thing`, any small picklable object, on every learner."""
+        what = "a broadcast"
+        data = packed(thing if self.rank == root else None)
+        message = torch.zeros(self._meet(what, len(data)), dtype=torch.int64, device="cpu")
+        message[: len(data)] = data
+        self.wait_until(self.group.broadcast(message, root), what)
+        return unpacked(message)
+
+    def broadcast_(self, tensor: torch.Tensor, root: int = 0) -> None:
+        """Overwrite `tensor` with the root's values, on every learner."""
+        host = tensor.detach().cpu().contiguous()
+        what = f"a broadcast of {_described(host)}"
+        with self.inside("broadcast_()"):
+            self._meet(what)
+            self.wait_until(self.group.broadcast(host, root), what)
+        tensor.detach().copy_(host)
+
+
+def _described(tensor: torch.Tensor) -> str:
+    return f"{tensor.numel()} numbers of type {str(tensor.dtype).removeprefix('torch.')}"
+
+
+def _attempt(work: Callable[[], Result]) -> Result | UserError:
+    """Return the result of `work`, or the UserError that it raises."""
+    try:
+        return work()
+    except UserError as error:
+        return error

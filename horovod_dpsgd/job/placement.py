@@ -1,0 +1,59 @@
+"""Who is where: the ranks, nodes and hosts of a job's learners. Nothing here communicates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Placement:
+    """The learners of one job, as seen by one of them.
+
+    node_of: the node of each learner, by rank. Learners of one node can read each other's memory in place.
+    hosts: the host name of each learner, by rank.
+    """
+
+    _rank: int
+    node_of: tuple[int, ...]
+    hosts: tuple[str, ...]
+
+    @property
+    def rank(self) -> int:
+        return self._rank
+
+    @property
+    def size(self) -> int:
+        return len(self.node_of)
+
+    @property
+    def local_rank(self) -> int:
+        return self.local_rank_of(self.rank)
+
+    @property
+    def local_size(self) -> int:
+        return self.node_of.count(self.node_of[self.rank])
+
+    @property
+    def nodes(self) -> int:
+        return max(self.node_of) + 1
+
+    def shares_memory_with(self, rank: int) -> bool:
+        return self.node_of[rank] == self.node_of[self.rank]
+
+    def local_rank_of(self, rank: int) -> int:
+        """Return the rank of a learner among those of its node."""
+        return self.node_of[:rank].count(self.node_of[rank])
+
+    def on_other_nodes(self, ranks: Iterable[int]) -> list[int]:
+        """Return those of `ranks` that are on other nodes than this learner."""
+        return [k for k in ranks if not self.shares_memory_with(k)]
+
+    def ring_all_reduce_bytes(self, nbytes: int, between_nodes: bool = False) -> int:
+        """Return what a learner sends in a ring all-reduce of `nbytes`: 2 (n-1)/n of them, all to the next learner.
+
+        MPI may use another algorithm. between_nodes: return 0 if the next learner is on the same node.
+        """
+        if between_nodes and not self.on_other_nodes([(self.rank + 1) % self.size]):
+            return 0
+        return 2 * (self.size - 1) * nbytes // self.size

@@ -1,0 +1,61 @@
+"""The ways of mixing weights, beside the choice of a topology: their names, defaults and limits.
+
+Each is a keyword of `DecentralizedOptimizer` and a key of recipes. With the defaults a step is eq. 2 of the paper.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, fields
+from numbers import Integral, Real
+from typing import Any, Literal
+
+
+@dataclass(frozen=True)
+class Mixing:
+    """How learners mix their weights. Raises ValueError for values of a wrong type or size.
+
+    compression: "bfloat16" exchanges weights rounded to bfloat16.
+    local_steps: average only at every so many steps; nothing is sent in between.
+    mixing_strength: move only this fraction of the way to the average. A number, or a function of the step.
+    mixing_delay: mix what was published so many steps before, so that an exchange may take longer than a step. It must
+        be below `local_steps`.
+    mix_after_update: average the updated weights. By default the update is applied to the averaged weights.
+    outer_lr, outer_momentum: an outer optimizer over the local steps, as in DiLoCo (see `algorithms.outer`). It mixes
+        after the update.
+    """
+
+    compression: Literal["none", "bfloat16"] = "none"
+    local_steps: int = 1
+    mixing_strength: float | Callable[[int], float] = 1.0
+    mixing_delay: int = 0
+    mix_after_update: bool = False
+    outer_lr: float | None = None
+    outer_momentum: float = 0.9
+
+    def __post_init__(self) -> None:
+        self._check("compression", str, lambda x: x in ("none", "bfloat16"), '"none" or "bfloat16"')
+        self._check("local_steps", Integral, lambda x: x >= 1, "a whole number, 1 or more")
+        self._check("mixing_delay", Integral, lambda x: x >= 0, "a whole number, 0 or more")
+        self._check("outer_momentum", Real, lambda x: 0 <= x < 1, "a number from 0 to below 1")
+        if not callable(self.mixing_strength):
+            self._check("mixing_strength", Real, lambda x: 0 < x <= 1, "a number above 0, and 1 at most")
+        if self.outer_lr is not None:
+            self._check("outer_lr", Real, lambda x: x > 0, "a number above 0")
+
+    def _check(self, key: str, kind: type, fits: Callable[[Any], bool], wanted: str) -> None:
+        value = getattr(self, key)
+        if not (isinstance(value, kind) and fits(value)):
+            raise ValueError(f"{key} is {wanted}, not {value!r}")
+
+    @classmethod
+    def among(cls, values: Mapping[str, Any]) -> Mixing:
+        """Return the ways of mixing that stand among other values: those of a recipe, or a function's arguments."""
+        return cls(**{key: values[key] for key in DEFAULTS})
+
+    def used(self) -> list[str]:
+        """Return the keys that make mixing differ from eq. 2. A momentum alone makes no outer optimizer."""
+        return [key for key, default in DEFAULTS.items() if getattr(self, key) != default and key != "outer_momentum"]
+
+
+DEFAULTS: dict[str, Any] = {field.name: field.default for field in fields(Mixing)}

@@ -1,0 +1,1 @@
+"""What makes `DecentralizedOptimizer`, the optimizer of people's own scripts. Begin with `optimizer.py`."""

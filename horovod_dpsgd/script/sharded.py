@@ -1,0 +1,141 @@
+"""Models that `fully_shard` (FSDP2) divides among processes: each shard is averaged with the same shard elsewhere.
+
+Processes that hold one model together are a replica, and here a learner is a replica: of each, the processes with the
+same shard exchange it among themselves. All of these groups use the same topology, so replicas average as a whole.
+Inside a replica nothing changes: PyTorch gathers weights and averages gradients.
+
+The algorithms see plain parameters, which are views of this process's shards, and an optimizer that holds them.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
+
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.connecting import describe
+from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
+from horovod_dpsgd.job.learners import Learners
+
+_shards: weakref.WeakKeyDictionary[nn.Module, Shards] = weakref.WeakKeyDictionary()
+
+
+class Seen(NamedTuple):
+    """What algorithms see of a sharded model. refresh: call it before and after they use the weights."""
+
+    learners: Learners
+    optimizer: torch.optim.Optimizer
+    model: nn.Module
+    refresh: Callable[[], None]
+
+
+def seen(learners: Learners, optimizer: torch.optim.Optimizer, model: nn.Module, mesh: DeviceMesh) -> Seen:
+    """Return what algorithms see of this process's shards, and of the processes that hold the same ones. Collective.
+
+    mesh: over the replicas, with one dimension. Raises MachineError under MPI.
+    """
+    if model not in _shards:  # several optimizers can share a model
+        _shards[model] = Shards(model)
+    shards = _shards[model]
+    return Seen(replicas(learners, mesh), ShardOptimizer(optimizer, shards), shards, shards.refresh)
+
+
+def replicas(learners: Learners, mesh: DeviceMesh) -> Learners:
+    if mesh.ndim != 1:
+        raise ValueError(f'the mesh has {mesh.ndim} dimensions: give the one over the replicas, as mesh["replicate"]')
+    if not isinstance(learners.group, TorchGroup):
+        raise MachineError("shards are averaged by torch.distributed: start the script by torchrun")
+    return describe(learners.group.among(tuple(mesh.mesh.tolist())), learners.stall_timeout)
+
+
+class Shards(nn.Module):
+    """This process's part of a model: plain parameters with the memory of its shards, and the model's buffers.
+
+    Raises ValueError if gradients are averaged over replicas, too, because the model was sharded by the whole mesh.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self._model = weakref.ref(model)
+        self._reshard()
+        self._whole = dict(model.named_parameters())
+        for p in self._whole.values():
+            if isinstance(p, DTensor) and any(placement.is_replicate() for placement in p.placements):
+                raise ValueError('the model is sharded by the whole mesh: give fully_shard mesh=mesh["shard"]')
+        names = {name: name.replace(".", "/") for name in self._whole}  # modules take no dots
+        for name, p in self._whole.items():
+            self.register_parameter(names[name], nn.Parameter(_local(p), p.requires_grad))
+        for name, buffer in model.named_buffers():
+            self.register_buffer(name.replace(".", "/"), buffer)
+        shards = [getattr(self, names[name]) for name in self._whole]
+        self.of: dict[Tensor, nn.Parameter] = dict(zip(self._whole.values(), shards, strict=True))
+
+    def _reshard(self) -> None:
+        """Let the model forget what it has gathered from other shards: the next forward pass gathers new weights."""
+        model = self._model()
+        for module in model.modules() if model is not None else ():
+            if isinstance(module, FSDPModule):
+                module.reshard()
+
+    @torch.no_grad()
+    def refresh(self) -> None:
+        """Point to the memory that the shards and their gradients have now: PyTorch moves them at times."""
+        self._reshard()
+        for p, shard in self.of.items():
+            shard.data = _local(p)
+            shard.requires_grad_(p.requires_grad)
+            shard.grad = None if p.grad is None else _local(p.grad)
+
+
+class ShardOptimizer(torch.optim.Optimizer):
+    """An optimizer as the algorithms see it: it holds shards, and its state has plain tensors, which can be saved."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, shards: Shards) -> None:
+        self._optimizer, self._shards = optimizer, shards
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
+        shards = self._shards.of
+        return [group | {"params": [shards[p] for p in group["params"]]} for group in self._optimizer.param_groups]
+
+    @property
+    def state(self) -> Any:  # type: ignore[override]
+        return self._optimizer.state
+
+    def step(self, closure: Callable[[], float] | None = None) -> Any:
+        return self._optimizer.step(closure)
+
+    def state_dict(self) -> dict[str, Any]:
+        state = self._optimizer.state_dict()
+        shards = {index: {k: _local(v) for k, v in values.items()} for index, values in state["state"].items()}
+        return state | {"state": shards}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        parameters = [p for group in self._optimizer.param_groups for p in group["params"]]
+        indices = [index for group in state_dict["param_groups"] for index in group["params"]]
+        by_index = dict(zip(indices, parameters, strict=True))
+        state = {i: {k: _like(v, by_index[i]) for k, v in values.items()} for i, values in state_dict["state"].items()}
+        self._optimizer.load_state_dict(state_dict | {"state": state})
+
+
+def _local(value: Any) -> Any:
+    """Return this process's part of a sharded tensor, and anything else as it is."""
+    if isinstance(value, DTensor):
+        value = value.to_local()
+    return value.detach() if isinstance(value, Tensor) else value
+
+
+def _like(value: Any, p: Tensor) -> Any:
+    """Undo `_local` for a tensor of an optimizer's state that is sharded as its parameter is."""
+    if isinstance(p, DTensor) and isinstance(value, Tensor) and value.shape == p.to_local().shape and value.dim():
+        return DTensor.from_local(
+            value.to(p.device), p.device_mesh, p.placements, run_check=False, shape=p.shape, stride=p.stride()
+        )
+    return value

@@ -1,0 +1,114 @@
+"""Shared by all command lines: a user's mistake is one line, from one process of a job, and exit status 2."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+import re
+import sys
+import time
+from collections.abc import Callable
+from fractions import Fraction
+from pathlib import Path
+from typing import Any, NoReturn, TypeVar
+
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.system.processes import environment_rank
+
+BAD_INPUT = 2  # exit status, as of argparse
+# Seconds that the other processes wait: launchers kill a job when its first process fails, and one must print the line
+UNTIL_SAID = 10.0
+Number = TypeVar("Number", int, float)
+
+
+class _Parser(argparse.ArgumentParser):
+    """Prints its description, a module's docstring, unchanged. Refuses abbreviated options: a new one may make them
+    ambiguous. Paths may begin with ~, which shells leave as it is in --output=~/runs."""
+
+    def __init__(self, *positional: Any, **named: Any) -> None:
+        super().__init__(*positional, **named)
+        self.formatter_class = argparse.RawDescriptionHelpFormatter
+        self.allow_abbrev = False
+        self.register("type", Path, lambda text: Path(os.path.expanduser(text)))
+
+
+class RaisingParser(_Parser):
+    """Raises UserError. For programs that find mistakes later, too, and end by `give_up` for all of them."""
+
+    def error(self, message: str) -> NoReturn:
+        raise UserError(message)
+
+
+class OneLineParser(_Parser):
+    """Ends the program without its usage. All learners find the error before MPI starts, and one prints it."""
+
+    def error(self, message: str) -> NoReturn:
+        give_up(message, self.prog, speaks=environment_rank() == 0)
+
+
+def give_up(reason: object, program: str | None = None, *, speaks: bool = True) -> NoReturn:
+    """End this process with status 2. speaks: whether this process prints the reason, in one line.
+
+    program: the name at the beginning of the line (default: the script's).
+    """
+    if speaks:
+        complain(reason, program)
+    else:
+        time.sleep(UNTIL_SAID)
+    sys.exit(BAD_INPUT)
+
+
+def complain(reason: object, program: str | None = None) -> None:
+    """Print the line only, for learners that must end together."""
+    print(f"{program or Path(sys.argv[0]).name}: error: {UserError(reason)}", file=sys.stderr, flush=True)
+
+
+def split_arguments(words: list[str]) -> tuple[list[str], list[str]]:
+    """Return the words before "--", and those after it, which are arguments for training runs."""
+    at = words.index("--") if "--" in words else len(words)
+    return words[:at], words[at + 1 :]
+
+
+# Types of values
+
+
+def count(text: str) -> int:
+    """Parse a whole number of 1 or more. Raises argparse.ArgumentTypeError for anything else."""
+    return number(text, int, 1)
+
+
+def count_from_zero(text: str) -> int:
+    """Parse a whole number of 0 or more. Raises argparse.ArgumentTypeError for anything else."""
+    return number(text, int, 0)
+
+
+def amount(text: str) -> float:
+    """Parse a finite number of 0 or more. Raises argparse.ArgumentTypeError for anything else."""
+    return number(text, float, 0)
+
+
+def number(text: str, kind: Callable[[str], Number], least: float) -> Number:
+    """Parse a finite number of `least` or more. Raises argparse.ArgumentTypeError for anything else."""
+    words = "a whole number" if kind is int else "a number"
+    wrong = argparse.ArgumentTypeError(f"{text!r} is not {words} of {least} or more")
+    try:
+        value = kind(text)
+    except ValueError:
+        raise wrong from None
+    if not least <= value < math.inf:
+        raise wrong
+    return value
+
+
+def bytes_of(text: str) -> int:
+    """Parse a size such as "64", "16KB" or "1.5 GiB"; return bytes.
+
+    Units are powers of 1024, as in OSU's benchmarks, the paper's model sizes and docker's --shm-size. Raises
+    argparse.ArgumentTypeError for anything else.
+    """
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)(?: ?([KMGT])?i?B| ?([KMGT]))?", text, re.ASCII | re.IGNORECASE)
+    if match is None:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a size such as 64, 16KB or 1.5GB")
+    unit = (match[2] or match[3] or "_").upper()
+    return int(Fraction(match[1]) * 1024 ** "_KMGT".index(unit))

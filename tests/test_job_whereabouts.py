@@ -1,0 +1,155 @@
+"""Learners that wait for each other report in which call each of them is. Only the last test uses MPI."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from conftest import PROGRAMS
+
+from horovod_dpsgd.job import waiting, whereabouts
+from horovod_dpsgd.job.groups import Mailbox
+from horovod_dpsgd.job.waiting import StallError
+from horovod_dpsgd.job.whereabouts import Whereabouts
+
+SOON = 0.4  # seconds: the stall timeout of these tests; learners report their calls after half of it
+
+
+class Lists(Mailbox):
+    """A mailbox made of a list of messages for each learner."""
+
+    def __init__(self, rank, boxes):
+        self.rank, self.boxes = rank, boxes
+
+    def send(self, thing, rank):
+        self.boxes[rank].append((self.rank, thing))
+
+    def receive(self):
+        box = self.boxes[self.rank]
+        return box.pop(0) if box else None
+
+    def close(self):
+        pass
+
+
+def learners(n, hosts=None):
+    boxes = [[] for _ in range(n)]
+    return [Whereabouts(Lists(rank, boxes), rank, hosts or ["host1"] * n) for rank in range(n)]
+
+
+def never():
+    return False
+
+
+def late():
+    return "nothing new"
+
+
+def stall(job, call):
+    with job.inside(call), pytest.raises(StallError) as raised:
+        job.wait_for(never, late, SOON)
+    return str(raised.value)
+
+
+def together(*work):
+    """Runs these functions at the same time, and returns their results."""
+    with ThreadPoolExecutor() as pool:
+        return [each.result() for each in [pool.submit(each) for each in work]]
+
+
+def test_those_who_wait_for_each_other_are_named_with_their_calls():
+    first, second, _ = learners(3, ["host1", "host1", "host2"])
+    errors = together(lambda: stall(first, "averaged()"), lambda: stall(second, "step()"))
+    place = "learner 0 is in averaged(), learner 1 in step(); elsewhere: learner 2 on host2"
+    assert errors == [f"{place}; nothing new; gave up after 0 s"] * 2
+
+
+def test_the_outermost_call_counts():
+    job, _ = learners(2)
+    with job.inside("averaged()"), job.inside("a sum over learners"):
+        assert job.describe().startswith("learner 0 is in averaged();")
+    with job.inside("step()"):
+        assert job.describe().startswith("learner 0 is in step();")
+
+
+def test_who_has_gone_on_is_elsewhere():
+    first, second = learners(2)
+    arrived = threading.Event()
+
+    def waits_and_goes_on():
+        with second.inside("step()"):
+            second.wait_for(arrived.is_set, late, SOON)
+
+    together(waits_and_goes_on, lambda: threading.Timer(0.7 * SOON, arrived.set).start())
+    assert stall(first, "averaged()").startswith("learner 0 is in averaged(); elsewhere: learner 1 on host1")
+
+
+def test_one_of_those_who_wait_warns(monkeypatch, caplog):
+    monkeypatch.setattr(waiting, "FIRST_WARNING", 0.8 * SOON)
+    _, *others = learners(3)
+    with caplog.at_level(logging.WARNING):
+        together(*[lambda job=job: stall(job, "step()") for job in others])
+    assert [record.getMessage() for record in caplog.records] == [
+        "learners 1 and 2 are in step(); elsewhere: learner 0 on host1; nothing new; waiting for 0 s"
+    ]
+
+
+def test_messages_do_not_pile_up_at_a_learner_that_never_waits(monkeypatch):
+    monkeypatch.setattr(whereabouts, "LISTEN_EVERY", 0.0)
+    first, last = learners(2)
+    stall(first, "step()")
+    box = last._mailbox.boxes[1]
+    assert len(box) == 1
+    last.wait_for(lambda: True, late, SOON)
+    assert not box
+
+
+@pytest.mark.parametrize(
+    ("ranks", "words"),
+    [
+        ([3], "learner 3"),
+        ([0, 1], "learners 0 and 1"),
+        ([0, 2, 3, 4, 9], "learners 0, 2 to 4 and 9"),
+        (range(1000), "learners 0 to 999"),
+    ],
+)
+def test_many_learners_are_named_briefly(ranks, words):
+    assert whereabouts._name(list(ranks)) == words
+
+
+JOB = """
+from dataclasses import replace
+from horovod_dpsgd.job import connecting
+job = connecting.connect()
+job.barrier()
+job = replace(job, stall_timeout=3)
+if job.rank == 0:
+    with job.inside("averaged()"):
+        job.mean_of(1)
+with job.inside("step()"):
+    job.wait_for(lambda: False, lambda: "nothing new")
+"""
+
+
+@pytest.mark.mpi
+def test_learners_of_a_job_tell_each_other_where_they_wait(mpirun, tmp_path):
+    (tmp_path / "job.py").write_text(JOB)
+    done = mpirun(2, tmp_path / "job.py", status=None)
+    assert done.returncode != 0
+    assert "StallError: learner 0 is in averaged(), learner 1 in step(); " in done.stderr, done.stderr
+
+
+@pytest.mark.mpi
+def test_calls_of_different_kinds_are_an_error_on_all_learners(mpirun):
+    assert mpirun(2, PROGRAMS / "calls_differ.py").stdout.count("went on") == 2
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("status", [0, 1])
+def test_a_learner_that_waits_for_one_whose_script_has_ended_ends_the_job(mpirun, status):
+    done = mpirun(3, PROGRAMS / "calls_differ.py", status, status=None, timeout=60)
+    assert done.returncode == 1
+    assert "learner 0 is in averaged(), learners 1 and 2 in close()" in done.stderr, done.stderr
+    assert "evaluated" not in done.stdout

@@ -1,0 +1,47 @@
+"""When learner 0 warns about the weights and learning rates of its partners, and when it does not."""
+
+import pytest
+import torch
+
+from horovod_dpsgd.script.mistakes import Comparison
+
+
+@pytest.fixture
+def optimizer():
+    return torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1.0)
+
+
+def compare_rates(optimizer, ours, theirs):
+    comparison = Comparison(optimizer)
+    for mine, other in zip(ours, theirs, strict=True):
+        optimizer.param_groups[0]["lr"] = mine
+        comparison.rates(1, other)
+
+
+def test_rates_that_stay_apart_are_named(optimizer, caplog):
+    compare_rates(optimizer, [0.1] * 6, [0.1, 0.2, 0.2, 0.2, 0.2, 0.2])
+    assert "the learning rate is 0.1 on learner 0 and 0.2 on learner 1" in caplog.text
+
+
+def test_a_partner_that_is_a_step_ahead_has_the_schedule_s_next_rate(optimizer, caplog):
+    compare_rates(optimizer, [1.0, 0.9, 0.8, 0.7, 0.6, 0.5], [0.9, 0.8, 0.8, 0.6, 0.5, 0.4])
+    assert not caplog.text
+
+
+def compare_weights(optimizer, rates):
+    """Compares two learners whose weights change in every step, but are always equal."""
+    comparison = Comparison(optimizer)
+    for step, rate in enumerate(rates):
+        optimizer.param_groups[0]["lr"] = rate
+        comparison.weights(torch.tensor([float(step)]), 1, torch.tensor([float(step)]))
+
+
+def test_equal_weights_after_an_update_are_named(optimizer, caplog):
+    compare_weights(optimizer, [0.1, 0.1])
+    assert "learners 0 and 1 have equal weights after an update" in caplog.text
+
+
+def test_a_step_at_rate_0_is_no_update(optimizer, caplog):
+    """Averaging alone may change the last bits, equally on all learners."""
+    compare_weights(optimizer, [0.0, 0.1])
+    assert not caplog.text

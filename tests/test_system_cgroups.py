@@ -1,0 +1,44 @@
+"""Limits of containers and jobs on memory, read from a folder that replaces /sys/fs/cgroup."""
+
+import math
+
+import pytest
+
+from horovod_dpsgd.doctor import findings
+from horovod_dpsgd.gossip import shared_memory
+from horovod_dpsgd.system import cgroups
+
+KB = 2**10
+MEMORY_LIMITS = {  # each allows 100 KB; 70 KB are in use, 20 KB of them by cached files
+    "version 2": (
+        "0::/job/step\n",
+        {
+            "job/memory.max": f"{100 * KB}\n",
+            "job/memory.current": f"{70 * KB}\n",
+            "job/memory.stat": f"anon 0\nactive_file {5 * KB}\ninactive_file {15 * KB}\nshmem {KB}\n",
+            "job/step/memory.max": "max\n",
+        },
+    ),
+    "version 1": (
+        "3:memory:/slurm/job\n0::/\n",
+        {
+            "memory/slurm/job/memory.limit_in_bytes": f"{100 * KB}\n",
+            "memory/slurm/job/memory.usage_in_bytes": f"{70 * KB}\n",
+            "memory/slurm/job/memory.stat": f"total_active_file {5 * KB}\ntotal_inactive_file {15 * KB}\n",
+        },
+    ),
+}
+
+
+@pytest.mark.parametrize("case", MEMORY_LIMITS)
+def test_shared_memory_counts_to_the_limit_of_the_job(set_cgroups, case):
+    set_cgroups(*MEMORY_LIMITS[case])
+    assert shared_memory.free_space("/dev/shm") == (50 * KB, shared_memory.CGROUP)
+    detail = findings.judge_memory(30 * KB, True, 1, shared_memory.CGROUP, 50 * KB).detail
+    assert "50 KB free in the job's share of memory (cgroup)" in detail and "Slurm: --mem" in detail
+
+
+def test_without_a_limit_the_folder_counts(set_cgroups):
+    set_cgroups("0::/\n", {"memory.max": "max\n"})
+    assert cgroups.free_memory() == math.inf
+    assert shared_memory.free_space("/dev/shm")[1] == "/dev/shm"

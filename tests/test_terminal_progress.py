@@ -1,0 +1,77 @@
+"""Without a terminal, progress is printed in whole lines, also while a part of the work takes long."""
+
+import time
+
+import pytest
+
+from horovod_dpsgd.terminal import progress
+
+
+@pytest.fixture
+def written(monkeypatch, capsys):
+    """Returns the lines written until one begins with the given words."""
+    monkeypatch.setattr(progress, "SECONDS_BETWEEN_LINES", 0.01)
+
+    def lines_until(start):
+        text, end = "", time.monotonic() + 30
+        while not any(line.startswith(start) for line in text.splitlines()):
+            assert time.monotonic() < end, text
+            time.sleep(0.01)
+            text += capsys.readouterr().err
+        assert "\r" not in text and "\x1b" not in text and text.endswith("\n")
+        return text.splitlines()
+
+    return lines_until
+
+
+def test_progress_comes_in_whole_lines(written):
+    with progress.bar("mnist dpsgd", 4, done=1) as bar:
+        assert written("mnist dpsgd: 1 of 4 steps, ")[-1].endswith(" so far"), "nothing has moved yet"
+        bar.update(1)
+        bar.set_postfix_str("loss 0.5", refresh=False)
+        assert written("mnist dpsgd: 2 of 4 steps, ")[-1].endswith("loss 0.5")
+        bar.update(2)
+    assert written("mnist dpsgd: 4 of 4 steps, ")[-1].endswith("loss 0.5")
+
+
+def test_progress_without_a_known_end_counts(written):
+    with progress.bar("tokenizing", unit="line") as bar:
+        bar.update(3)
+        written("tokenizing: 3 lines, ")
+
+
+def test_other_work_speaks_for_itself_and_takes_no_time_of_a_step(written):
+    with progress.bar("training", 4) as steps:
+        steps.update(2)
+        before = steps.format_dict["elapsed"]
+        with progress.aside(steps, "evaluating", 10, "sample") as samples:
+            written("evaluating: ")
+            samples.update(5)
+            lines = written("evaluating: 5 of 10 samples, ")
+            assert not any(line.startswith("training") for line in lines[1:])
+            time.sleep(0.5)
+        assert steps.format_dict["elapsed"] - before < 0.4
+        written("training: 2 of 4 steps, ")
+
+
+def test_work_in_which_nothing_is_counted_takes_time(written):
+    with progress.bar("saving", unit=""):
+        written("saving: 00:00 so far")
+
+
+def test_short_work_is_not_reported(capsys):
+    with progress.bar("short", 2) as bar:
+        bar.update(2)
+    assert capsys.readouterr().err == ""
+
+
+def test_much_short_work_is_not_silent(monkeypatch, capsys):
+    monkeypatch.setattr(progress, "SECONDS_BETWEEN_LINES", 0.5)
+    monkeypatch.setattr(progress, "SHORT", 0.01)
+    text, end = "", time.monotonic() + 30
+    while "piece" not in text and time.monotonic() < end:
+        with progress.bar("piece", 2) as bar:
+            time.sleep(0.1)
+            bar.update(2)
+        text += capsys.readouterr().err
+    assert "piece: " in text
