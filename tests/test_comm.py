@@ -79,7 +79,7 @@ WRONG = [
         "--topology complete --compression bfloat16",
         "--compression bfloat16: topology complete exchanges no compressed weights",
     ),
-    (step_overhead, "--model nonsense", "argument --model: unknown model 'nonsense': gpt-small, or one of torchvision"),
+    (step_overhead, "--model nonsense", "argument --model: unknown model 'nonsense': gpt-small, mlp, or one of torch"),
     (
         step_overhead,
         "--compare --algos dpsgd,foo",
@@ -217,24 +217,32 @@ def test_steps_are_reported_in_the_lines_of_horovods_benchmark(mpirun, algo):
 
 
 @pytest.mark.mpi
-def test_steps_of_every_algorithm_are_compared_with_local_ones(tmp_path, mpirun):
+def test_steps_of_every_algorithm_are_compared_with_local_ones_within_the_budget(tmp_path, mpirun):
     file = tmp_path / "out.jsonl"
-    model = ["--model", "squeezenet1_1", "--image-size", 64]
-    command = ["--compare", *model, "--algos", "dpsgd,adpsgd", *SHORT_STEPS, "--output", file]
+    algos = ["dpsgd", "adpsgd", "script", "dpsgd-gloo", "ssgd-gloo", "ddp"]
+    endless = ["--num-warmup-batches", 10**6, "--num-batches-per-iter", 10**6, "--num-iters", 10**6]
+    command = ["--compare", "--model", "mlp", "--algos", ",".join(algos), *endless, "--budget", 0, "--output", file]
     told = mpirun(2, COMM / "step_overhead.py", *command).stderr
     assert told.count(" to go") == 1
-    for row, algo in zip(lines(file), ["dpsgd", "adpsgd"], strict=True):
+    for row, algo in zip(lines(file), algos, strict=True):
         assert f"# {algo}: its steps, in turns with local ones, are done" in told
         assert row["algo"] == algo
         assert min(row["seconds"], row["ratio"], row["ratio_to_alone"], row["background_cost"]) > 0
-        assert row["exposed"] >= 0
+        assert row["turns"] == 3 and (row["exposed"] is None) == (algo == "ddp")
+
+
+@pytest.mark.parametrize(
+    ("steps", "local_steps", "fitted"), [(40, 1, (10, 10)), (39, 1, (9, 9)), (39, 5, (5, 5)), (0, 2, (2, 2))]
+)
+def test_turns_are_shortened_to_the_budget_by_whole_exchanges(steps, local_steps, fitted):
+    assert step_overhead.fitting(steps, 10, 10, local_steps) == fitted
 
 
 @pytest.mark.mpi
 def test_steps_take_any_topology_and_compression(tmp_path, mpirun):
     file = tmp_path / "out.jsonl"
     options = ["--topology", "ring", "--compression", "bfloat16", "--algos", "dpsgd,adpsgd"]
-    command = ["--compare", "--model", "squeezenet1_1", "--image-size", 64, *options, *SHORT_STEPS, "--output", file]
+    command = ["--compare", "--model", "mlp", *options, *SHORT_STEPS, "--output", file]
     done = mpirun(2, COMM / "step_overhead.py", *command)
     exchanged = [(row["algo"], row["topology"], row["compression"]) for row in lines(file)]
     assert exchanged == [("dpsgd", "ring", "bfloat16"), ("adpsgd", "ring", "none")]

@@ -88,13 +88,13 @@ def parse(job: Job, text: str) -> Measured:
 
 def all_jobs() -> list[Job]:
     return [
-        _steps("step-n2", budget=30),
-        _steps(f"step-two-hosts-{FAST_LINK}", budget=15, link=FAST_LINK),
-        _steps(f"step-two-hosts-{SLOW_LINK}", budget=15, link=SLOW_LINK, at_once=1),
+        _steps("step-n2", budget=300),
+        _steps(f"step-two-hosts-{FAST_LINK}", budget=240, link=FAST_LINK),
+        _steps(f"step-two-hosts-{SLOW_LINK}", budget=240, link=SLOW_LINK, at_once=1),
         _exchange("exchange-n2", 2, "1KB,64KB,1MB,16MB,44MB,256MB"),
         _exchange("exchange-n4", 4, "1KB,1MB,44MB"),
         _exchange(f"exchange-two-hosts-{FAST_LINK}", 2, "1KB,64KB,1MB,44MB", FAST_LINK),
-        _steps(PEER, budget=30, algos=PEER, at_once=10),  # it goes on averaging for a moment after its last step
+        _steps(PEER, budget=240, algos=PEER, at_once=10),  # it goes on averaging for a moment after its last step
     ]
 
 

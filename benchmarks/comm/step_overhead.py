@@ -6,16 +6,23 @@
     python -m benchmarks.two_hosts --rate 1gbit \\
         mpirun -np 2 -H host1:1,host2:1 python benchmarks/comm/step_overhead.py --model resnet18 --compare
 
+Short steps (2.1 million weights, AdamW, about 50 ms on one core), with `DecentralizedOptimizer` by MPI and by gloo:
+
+    SHORT="--compare --model mlp --batch-size 160 --algos script,ddp --num-iters 30 --budget 35"
+    mpirun -np 2 python benchmarks/comm/step_overhead.py $SHORT
+    torchrun --standalone --nproc-per-node 2 benchmarks/comm/step_overhead.py $SHORT
+
 Without --compare, options and output are those of Horovod's pytorch_synthetic_benchmark, plus --algo.
 
 With --compare, steps of an algorithm take turns with local steps, which do not communicate, so that a slower machine
 slows down both. Local steps are also timed before and after the algorithm: its background threads (Horovod's always,
 the progress engine between nodes) slow down local steps too, which is reported separately. Let ssgd come last, as
-Horovod's thread cannot be stopped.
+Horovod's thread cannot be stopped. --budget is for the whole measurement: warm-up and turns are shortened to fit into
+it, down to three turns of one exchange.
 
 script is DPSGD by `DecentralizedOptimizer`. dpsgd-gloo and ssgd-gloo are what learners do that torchrun has started:
-they exchange weights by torch.distributed, or average gradients by PyTorch's DistributedDataParallel. decent-dp is
-another library (pip install decent-dp).
+they exchange weights by torch.distributed, or average gradients by PyTorch's DistributedDataParallel. ddp is the
+latter without this library. decent-dp is another library (pip install decent-dp).
 
 --topology applies to dpsgd and adpsgd, --compression, --local-steps and --mixing-delay to dpsgd. With local steps let a
 turn (--num-batches-per-iter) be a multiple of them. Progress is printed on standard error.
@@ -27,8 +34,7 @@ import argparse
 import importlib.util
 import sys
 import time
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -36,23 +42,26 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 import numpy as np
 import psutil
+from torch import distributed
 
 from benchmarks.timing import measure, models, shared_options
 from benchmarks.timing.models import Workload
 from benchmarks.timing.output import Output, duration
-from benchmarks.timing.steps import AlgorithmSteps, LocalSteps, PeerSteps, ScriptSteps
+from benchmarks.timing.steps import AlgorithmSteps, DDPSteps, PeerSteps, ScriptSteps, Steps
 from horovod_dpsgd.integrations import process_group
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect, describe
 from horovod_dpsgd.job.groups import torch_distributed
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.terminal.command_line import count, count_from_zero
 
 COMPARED = ("dpsgd", "adpsgd", "ssgd")  # ssgd last, as Horovod's thread stays
 SCRIPT = "script"  # DPSGD by DecentralizedOptimizer
 WITHOUT_MPI = {"dpsgd-gloo": "dpsgd", "ssgd-gloo": "ssgd"}
 PEER = "decent-dp"
-ALGOS = (*COMPARED, SCRIPT, *WITHOUT_MPI, PEER)
+OTHERS = {"ddp": DDPSteps, PEER: PeerSteps}  # without this library
+ALGOS = (*COMPARED, SCRIPT, *WITHOUT_MPI, *OTHERS)
 NEEDED = {"ssgd": ("horovod", "Horovod"), PEER: ("decent_dp", PEER)}  # module, and name of what it is part of
 HEADER = ("algorithm", "step", "x local beside it", "quartiles", "x local alone", "local beside / alone", "exposed")
 DPSGD = ("dpsgd", "dpsgd-gloo", SCRIPT)
@@ -75,19 +84,22 @@ def main() -> None:
 
 
 def _synthetic_benchmark(args: argparse.Namespace, workload: Workload, learners: Learners, output: Output) -> None:
-    step = LocalSteps(workload) if args.algo == "local" else _steps_by(args.algo, args, workload, learners)
+    step = Steps(workload) if args.algo == "local" else _steps_by(args.algo, args, workload, learners)
     steps = args.num_warmup_batches + args.num_iters * args.num_batches_per_iter
     output.progress(f"measuring {steps} steps of {args.model} by {args.algo}, {args.num_warmup_batches} not timed")
-    one_step = _with_estimate(step, lambda seconds: steps * seconds, output)
     output.say("Running warmup...")
-    for _ in range(args.num_warmup_batches):
-        one_step()
+    for number in range(args.num_warmup_batches):
+        start = time.perf_counter()
+        step()
+        if number == 0:
+            took = time.perf_counter() - start
+            output.progress(f"the first step took {duration(took)}: about {duration(steps * took)} to go")
     output.say("Running benchmark...")
     speeds = []
     for number in range(args.num_iters):
         start = time.perf_counter()
         for _ in range(args.num_batches_per_iter):
-            one_step()
+            step()
         speeds.append(workload.samples * args.num_batches_per_iter / (time.perf_counter() - start))
         output.say(f"Iter #{number}: {speeds[-1]:.1f} {workload.unit}/sec per CPU")
     mean, spread = float(np.mean(speeds)), 1.96 * float(np.std(speeds))
@@ -101,7 +113,6 @@ def _synthetic_benchmark(args: argparse.Namespace, workload: Workload, learners:
 
 
 def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, output: Output) -> None:
-    stopwatch = measure.Stopwatch(learners, args.num_iters, args.budget)
     if (missing := _memory_missing(args.model, learners)) is not None:
         output.skip(f"{args.model}, {learners.size} learners", missing)
         return
@@ -109,21 +120,27 @@ def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, o
     for algo in filter(_lacking, args.algos):
         output.skip(algo, str(_lacking(algo)))
     algos = [algo for algo in args.algos if not _lacking(algo)]
-    local = LocalSteps(workload)
-    first = _with_estimate(local, partial(_seconds_left, args, len(algos)), output)
-    calls, warm_up = args.num_batches_per_iter, args.num_warmup_batches
-    alone = [stopwatch.compare({"local": first}, calls, warm_up)["local"]]  # before an algorithm, and after it
+    local = Steps(workload)
+    # Local steps are timed first. Then each algorithm has three shares: its steps, local ones beside and after them.
+    shares = 1 + 3 * len(algos)
+    share = args.budget / shares
+    one, two = (measure.Stopwatch(learners, args.num_iters, contenders * share) for contenders in (1, 2))
+    took = max(learners.gather(one.once(local, calls=1, lead=1)))
+    warm_up, calls = fitting(int(share / took), args.num_warmup_batches, args.num_batches_per_iter, args.local_steps)
+    least, most = (shares * (warm_up + turns * calls) * took for turns in (measure.LEAST_TURNS, args.num_iters))
+    left = duration(min(most, max(least, args.budget)))
+    output.progress(f"a step took {duration(took)}: turns of {calls} steps, about {left} to go")
+    alone = [one.compare({"local": local}, calls, warm_up)["local"]]  # before an algorithm, and after it
     rows = []
     for algo in algos:
         steps = _steps_by(algo, args, workload, learners)
-        lead = int(learners.nodes > 1)  # weights travel from one step to the next
-        times = stopwatch.compare({"local": local, algo: steps}, calls, warm_up, lead)
+        lead = int(learners.nodes > 1 or not learners.group.uses_mpi)  # weights travel from one step to the next
+        times = two.compare({"local": local, algo: steps}, calls, warm_up, lead)
         output.progress(f"{algo}: its steps, in turns with local ones, are done")
-        exposed = None if steps.exposed_seconds is None else learners.mean_of(steps.exposed_seconds)
+        exposed = learners.mean_of(float(np.median(steps.exposed))) if steps.exposed else None
         steps.close()
         if "ssgd" not in algos[: algos.index(algo) + 1]:  # Horovod's thread stays
-            alone = [alone[-1], stopwatch.compare({"local": local}, calls, warm_up=1)["local"]]
-            output.progress(f"{algo}: local steps after it are done")
+            alone = [alone[-1], one.compare({"local": local}, calls, warm_up=1)["local"]]
         values = _against_local(times[algo], times["local"], alone) | {"exposed": exposed}
         by = _exchange_of(algo, args)
         sizes = {"batch": workload.samples, "image_size": args.image_size}
@@ -150,51 +167,30 @@ def _lacking(algo: str) -> str | None:
     return None if importlib.util.find_spec(module) else f"{name} is not installed"
 
 
-def _with_estimate(
-    step: Callable[[], object], seconds_left: Callable[[float], float], output: Output
-) -> Callable[[], None]:
-    """Return the step. Its first call also prints about how long the measurement will take.
-
-    seconds_left: computes that from the seconds of the first call.
-    """
-    called = False
-
-    def one_step() -> None:
-        nonlocal called
-        start = time.perf_counter()
-        step()
-        if not called:
-            called, took = True, time.perf_counter() - start
-            output.progress(f"the first step took {duration(took)}: about {duration(seconds_left(took))} to go")
-
-    return one_step
+def fitting(steps: int, warm_up: int, calls: int, local_steps: int) -> tuple[int, int]:
+    """Return the steps of the warm-up and of a turn, shortened if the warm-up and three turns exceed `steps`."""
+    if warm_up + measure.LEAST_TURNS * calls <= steps:
+        return warm_up, calls
+    each = max(1, steps // (1 + measure.LEAST_TURNS) // local_steps) * local_steps  # all turns exchange equally often
+    return min(warm_up, each), min(calls, each)
 
 
-def _seconds_left(args: argparse.Namespace, algos: int, step: float) -> float:
-    """Return how long `_compare` takes for so many algorithms, if every step takes `step` seconds."""
-
-    def comparison(contenders: int) -> float:
-        turn = contenders * args.num_batches_per_iter * step
-        turns = min(args.num_iters * turn, max(measure.LEAST_TURNS * turn, args.budget))
-        return contenders * args.num_warmup_batches * step + turns
-
-    return comparison(1) + algos * (comparison(2) + comparison(1))
-
-
-def _steps_by(
-    algo: str, args: argparse.Namespace, workload: Workload, learners: Learners
-) -> AlgorithmSteps | ScriptSteps | PeerSteps:
-    compressed = algo in DPSGD and args.compression != "none"
+def _steps_by(algo: str, args: argparse.Namespace, workload: Workload, learners: Learners) -> Steps:
+    mixing = Mixing(args.compression, args.local_steps, mixing_delay=args.mixing_delay) if algo in DPSGD else Mixing()
     if algo == SCRIPT:
-        return ScriptSteps(workload, args.topology, compressed)
-    if algo in (PEER, *WITHOUT_MPI):
-        process_group.imitate_torchrun()
-    if algo == PEER:
-        return PeerSteps(workload)
-    if algo in WITHOUT_MPI:
-        algo, learners = WITHOUT_MPI[algo], describe(torch_distributed.everyone())
-    late = (args.local_steps, args.mixing_delay) if algo == "dpsgd" else (1, 0)
-    return AlgorithmSteps(algo, workload, learners, args.topology, compressed, *late)
+        return ScriptSteps(workload, args.topology, mixing)
+    if algo in (*OTHERS, *WITHOUT_MPI) and not distributed.is_initialized():
+        if learners.size == 1:
+            distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
+        elif learners.group.uses_mpi:
+            process_group.imitate_torchrun()  # says where they meet, and makes the group
+        else:
+            distributed.init_process_group("gloo")
+    if algo in OTHERS:
+        return OTHERS[algo](workload)
+    if algo in WITHOUT_MPI and learners.group.uses_mpi:
+        learners = describe(torch_distributed.everyone())
+    return AlgorithmSteps(workload, WITHOUT_MPI.get(algo, algo), learners, args.topology, mixing)
 
 
 def _exchange_of(algo: str, args: argparse.Namespace) -> dict[str, str]:
@@ -232,7 +228,7 @@ def _arguments() -> argparse.Namespace:
         "--model",
         type=shared_options.model,
         default="resnet50",
-        help="one of torchvision's, or gpt-small (default: %(default)s)",
+        help="one of torchvision's, gpt-small or mlp (default: %(default)s)",
     )
     parser.add_argument("--batch-size", type=count, default=32, help="of each learner (default: %(default)s)")
     parser.add_argument("--image-size", type=count, default=224, help="pixels a side (default: %(default)s)")
@@ -260,8 +256,10 @@ def _arguments() -> argparse.Namespace:
     args = parser.parse_args()
     shared_options.check_exchange(parser, args)
     algos = args.algos if args.compare else [args.algo]
-    if args.compression != "none" and "dpsgd" not in algos:
+    if args.compression != "none" and not set(DPSGD) & set(algos):
         parser.error(f"--compression {args.compression} applies to dpsgd only, not to {', '.join(algos)}")
+    if args.mixing_delay >= args.local_steps:
+        parser.error(f"--mixing-delay {args.mixing_delay} must be below --local-steps, which is {args.local_steps}")
     if len(algos) == 1 and (lacking := _lacking(algos[0])) is not None:
         parser.error(f"{algos[0]}: {lacking}")
     return args

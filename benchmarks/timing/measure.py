@@ -77,10 +77,10 @@ class Stopwatch:
         warm_up: untimed calls before the first turn; lead: the same in every turn, for contenders that begin in one
         call what the next one waits for, and would have a start over the others.
         """
+        start = time.perf_counter()
         for contender in contenders.values():
             self.once(contender, warm_up)
         turns: list[list[float]] = []
-        start = time.perf_counter()
         while len(turns) < self.turns and not (len(turns) >= LEAST_TURNS and self._spent(start)):
             turns.append([self.once(contender, calls, lead) for contender in contenders.values()])
         everyone = np.array(self.learners.gather(turns))

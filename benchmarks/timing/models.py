@@ -1,8 +1,8 @@
-"""Models with a fixed synthetic batch: torchvision's with ImageNet's shapes, and a small GPT-like language model."""
+"""Models with a fixed synthetic batch: torchvision's with ImageNet's shapes, a small language model, and an MLP."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 
@@ -12,6 +12,7 @@ from torch.nn import functional as F
 
 VOCABULARY, CONTEXT, WIDTH, HEADS, LAYERS = 8192, 128, 256, 8, 6
 LANGUAGE_MODEL = "gpt-small"
+MLP, MLP_WIDTH = "mlp", 1024  # two layers, 2.1 million weights: for short steps
 
 
 class LanguageModel(nn.Module):
@@ -62,6 +63,15 @@ class Workload:
         torch.manual_seed(0)
         return _maker(self.name)()
 
+    def make_optimizer(self, weights: Iterable[Tensor]) -> torch.optim.Optimizer:
+        """Return SGD with torch's fused kernel, as a slower update would make communication look cheap.
+
+        The MLP stands for a user's script, and has AdamW as it comes.
+        """
+        if self.name == MLP:
+            return torch.optim.AdamW(weights, 1e-6)  # so slowly that gradients never become denormal numbers
+        return torch.optim.SGD(weights, 0.001, 0.9, fused=True)
+
     def loss(self, model: nn.Module) -> Tensor:
         outputs = model(self.inputs)
         if outputs.dim() == 0:
@@ -75,7 +85,7 @@ def check(name: str) -> None:
 
 
 def make(name: str, batch_size: int, image_size: int, seed: int) -> Workload:
-    """Return a workload by name: a model of torchvision, "gpt-small", or "weights-only:" and one of these.
+    """Return a workload by name: a model of torchvision, "gpt-small", "mlp", or "weights-only:" and one of these.
 
     Raises ValueError for any other name.
     """
@@ -84,20 +94,23 @@ def make(name: str, batch_size: int, image_size: int, seed: int) -> Workload:
         tokens = torch.randint(0, VOCABULARY, (batch_size, CONTEXT + 1), generator=numbers)
         return Workload(name, tokens[:, :-1], tokens[:, 1:].contiguous(), "seq")
     check(name)
-    images = torch.randn(batch_size, 3, image_size, image_size, generator=numbers)
+    shape = (MLP_WIDTH,) if name == MLP else (3, image_size, image_size)
+    images = torch.randn(batch_size, *shape, generator=numbers)
     return Workload(name, images, torch.randint(0, 1000, (batch_size,), generator=numbers), "img")
 
 
 def _maker(name: str) -> Callable[[], nn.Module]:
     if name == LANGUAGE_MODEL:
         return LanguageModel
+    if name == MLP:
+        return lambda: nn.Sequential(nn.Linear(MLP_WIDTH, MLP_WIDTH), nn.ReLU(), nn.Linear(MLP_WIDTH, MLP_WIDTH))
     if name.startswith("weights-only:"):
         inner = _maker(name.removeprefix("weights-only:"))
         return lambda: WeightsOnly(inner())
     from torchvision import models  # here, as importing it takes two seconds and most commands do not need it
 
     if name not in models.list_models(models):
-        raise ValueError(f"unknown model {name!r}: {LANGUAGE_MODEL}, or one of torchvision's")
+        raise ValueError(f"unknown model {name!r}: {LANGUAGE_MODEL}, {MLP}, or one of torchvision's")
     return partial(models.get_model, name, weights=None)
 
 

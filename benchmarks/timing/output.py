@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import shlex
 import sys
 import time
@@ -107,7 +108,10 @@ def command(learners: int) -> str:
         script = str(Path(script).resolve().relative_to(REPOSITORY))
     except ValueError:
         script = Path(script).name
-    return shlex.join([*(["mpirun", "-np", str(learners)] if learners > 1 else []), "python", script, *words])
+    launcher = ["mpirun", "-np", str(learners), "python"] if learners > 1 else ["python"]
+    if torch.distributed.is_torchelastic_launched():
+        launcher = ["torchrun", "--nproc-per-node", os.environ["LOCAL_WORLD_SIZE"]]
+    return shlex.join([*launcher, script, *words])
 
 
 def _rounded(value: Any) -> Any:
