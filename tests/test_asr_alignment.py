@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from speech import noise, spoken
+from speech import RATE, noise, spoken, vowel
 
 from benchmarks.asr.alignment import Aligner, Unaligned
 from horovod_dpsgd.errors import DataError
@@ -20,6 +20,12 @@ def test_words_are_found_where_they_are():
         states = found.states[start + 1 : end + 1]
         assert len(set(states)) == 1 + np.count_nonzero(np.diff(states)) == 3
     assert not set(found.states[found.silence]) & set(found.states[~found.silence])
+
+
+def test_words_are_found_between_exact_zeros():
+    zeros = np.zeros(round(0.3 * RATE), np.float32)
+    found = Aligner().align(np.concatenate([zeros, vowel("e", 0.4), zeros, vowel("oh", 0.4), zeros]), ("e", "oh"))
+    assert np.flatnonzero(np.diff(found.silence.astype(int))) == pytest.approx([30, 70, 100, 140], abs=5)
 
 
 def test_earlier_utterances_do_not_change_an_alignment():

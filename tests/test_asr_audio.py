@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 import soundfile
-from speech import RATE, SENTENCES, spoken, write_kaldi_style
+from speech import RATE, SENTENCES, spoken, write, write_kaldi_style
 
 from benchmarks.asr import audio, features, prepare
 from benchmarks.asr.alignment import Alignment, Unaligned
@@ -131,6 +132,21 @@ def test_an_interrupted_preparation_goes_on_where_it_was(tmp_path, monkeypatch, 
     for found, before in zip(all_frames(again, "train"), expected, strict=True):
         np.testing.assert_array_equal(found, before)
     assert again.manifest == whole.manifest
+
+
+def test_a_missing_program_is_named_and_then_used_when_it_is_there(tmp_path, monkeypatch, fake_aligner, capsys):
+    recordings = write_kaldi_style(tmp_path / "train", suffix="wav") / "audio"
+    write_kaldi_style(tmp_path / "test", {"c1": "GO"}, "wav")
+    for name in SENTENCES:
+        write(recordings / f"{name}.wav", "damaged" if name == "a1" else "NIST_1A\npcm,embedded-shorten-v2.00\n")
+    program = f"#!/bin/sh\n{shutil.which('cat')} {tmp_path}/test/audio/c1.wav\n"
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    with pytest.raises(SystemExit):
+        prepare_with_fake_aligner(tmp_path, monkeypatch)
+    line = capsys.readouterr().err.splitlines()[-1]
+    assert "needs sph2pipe, which is not on PATH" in line and "train/skipped.tsv" in line
+    write(tmp_path / "bin" / "sph2pipe", program).chmod(0o755)
+    assert prepare_with_fake_aligner(tmp_path, monkeypatch).manifest.parts["train"].utterances == 3
 
 
 def test_pieces_of_other_files_or_settings_are_not_gone_on_with(tmp_path, monkeypatch, fake_aligner, capsys):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import os
 import re
 from pathlib import Path
 
@@ -89,6 +90,17 @@ def test_where_no_file_is_there_it_is_said_where_it_was_looked_for(tmp_path):
     assert f"{tmp_path}/wavs/a.wav is not there, nor is it in a folder above or in {Path.cwd()}" in str(raised.value)
 
 
+@pytest.mark.parametrize("place", ["/moved", "moved"])
+def test_a_missing_recording_is_looked_for_once_in_each_place(tmp_path, monkeypatch, place):
+    write(tmp_path / "text", "a GO\n")
+    write(tmp_path / "wav.scp", f"a flac -c -d -s {place}/a.flac |\n")
+    asked, stat = [], os.stat
+    monkeypatch.setattr(os, "stat", lambda path, **options: asked.append(str(path)) or stat(path, **options))
+    corpora.read(tmp_path)
+    looks = [path for path in asked if path.endswith("a.flac")]
+    assert len(looks) == len(set(looks)) == (1 if place == "/moved" else 2 + len(tmp_path.parents))
+
+
 @pytest.fixture
 def conversation(tmp_path) -> np.ndarray:
     """A file conversation.wav of two seconds and two channels, float32 [16000, 2]."""
@@ -143,6 +155,9 @@ def test_other_commands_are_run_if_they_make_sound_and_never_by_a_shell(tmp_path
         ("cat `touch made` conversation.wav |", "No such file"),
         ("ffmpeg -i conversation.wav -f wav - |", "needs ffmpeg, which is not on PATH"),
         ("cat 'conversation.wav |", "is damaged"),
+        ("sox '|touch made' -t wav - speed 0.9 |", "is a command that is not run here"),
+        ("wav-reverberate --impulse-response='touch made |' - - |", "is a command that is not run here"),
+        ("wav-reverberate --additive-signals='sox a.wav -t wav - |,b.wav' - - |", "needs wav-reverberate"),
     ):
         write(tmp_path / "wav.scp", f"a {command}\n")
         monkeypatch.chdir(tmp_path)

@@ -273,10 +273,26 @@ def test_an_archive_that_ends_early_costs_its_last_utterances_alone(tmp_path, mo
     assert (tmp_path / "out/train/skipped.tsv").read_text().startswith("c\tfeatures that cannot be read: ")
 
 
-def test_rows_of_an_archive_and_commands_are_left_to_kaldiio(tmp_path):
+def test_an_entry_may_name_rows_or_a_known_program(tmp_path):
     kaldiio.save_ark(str(tmp_path / "x.ark"), {"a": np.arange(8, dtype=np.float32).reshape(4, 2)})
-    table = write(tmp_path / "x.scp", f"a x.ark:2[1:2]\nb tail -c +3 {tmp_path}/x.ark |\nc copy-feats x - |\n")
-    assert Table(table)["a"].tolist() == [[2, 3], [4, 5]]
-    assert len(Table(table)["b"]) == 4
-    with pytest.raises(DataError, match=r"x\.scp: the command of c gives no array \(copy-feats x - \|\)"):
-        Table(table)["c"]  # Kaldi is not installed here
+    table = Table(write(tmp_path / "x.scp", f"a x.ark:2[1:2]\nb tail -c +3 {tmp_path}/x.ark |\n"))
+    assert table["a"].tolist() == table["b"][1:3].tolist() == [[2, 3], [4, 5]]
+
+
+@pytest.mark.parametrize("table", ["mel", "statistics", "by_speaker", "pdfs"])
+@pytest.mark.parametrize("entry", ["cat x; touch made |", "| touch made", "copy-feats 'ark:touch made |' - |"])
+def test_no_table_gets_a_shell(tmp_path, made, monkeypatch, capsys, table, entry):
+    monkeypatch.chdir(tmp_path)
+    write(made.folder / f"{table}.scp", f"a1 {entry}\n")
+    options = "--stream=mel:mel.scp:cmvn=statistics.scp", "--ivectors=by_speaker.scp", "--alignments", "pdfs.scp"
+    with pytest.raises(SystemExit):
+        run(tmp_path, monkeypatch, *options)
+    line = capsys.readouterr().err.splitlines()[-1]
+    assert f"{table}.scp, entry a1: " in line and "not run here" in line and "copy-feats scp:" in line
+    assert not (tmp_path / "made").exists()
+
+
+def test_a_pickle_is_not_loaded(tmp_path):
+    kaldiio.save_ark(f"{tmp_path}/x.ark", {"a": np.zeros(2)}, scp=f"{tmp_path}/x.scp", write_function="pickle")
+    with pytest.raises(DataError, match="a pickle can run any program"):
+        Table(tmp_path / "x.scp")["a"]

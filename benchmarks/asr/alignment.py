@@ -6,8 +6,9 @@ three-state phone models. The paper's 32,000 states are of the same kind, and co
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import cache
-from itertools import repeat
+from itertools import product, repeat
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,6 +19,8 @@ from benchmarks.asr.lexicon import read_lexicon, words_of
 
 RATE = 16_000  # samples a second of the audio that the model was trained on
 WORD_BEAMS = (1e-15, 1e-10, None)  # tried in turn; None: the decoder's default, 7e-29
+DITHERS = (0.0, 8.0, 1.0)  # tried in turn on digital silence: standard deviations of noise, in steps of 16 bits
+FRAME = RATE // 100  # samples from one frame to the next
 SILENCE = "SIL"
 
 
@@ -53,8 +56,7 @@ class Aligner:
         words = tuple(entry for word in words for entry in entries[word] or ())
         if not words:
             raise Unaligned("no words")
-        pcm = (sound * 2**15).round().clip(-(2**15), 2**15 - 1).astype("<i2").tobytes()
-        for beam in WORD_BEAMS:
+        for pcm, beam in product(_versions(sound), WORD_BEAMS):
             try:
                 return _aligned(self._decoder(beam), pcm, words)
             except RuntimeError:  # from the decoder, or from `_aligned` for an incomplete alignment
@@ -73,6 +75,18 @@ class Aligner:
                 for number, phones in enumerate(pronunciations, 1):
                     decoder.add_word(word if number == 1 else f"{word}({number})", phones, True)
         return decoder
+
+
+def _versions(sound: np.ndarray) -> Iterator[bytes]:
+    """Yield the sound as 16-bit samples; if it has digital silence, also with faint noise, the same every time.
+
+    Decoders and noise gates leave stretches of exact zeros. The model knows only the silence of a room.
+    """
+    samples = sound * 2**15
+    frames = samples[: len(samples) // FRAME * FRAME].reshape(-1, FRAME)
+    noise = np.random.default_rng(0).standard_normal(len(samples))
+    for dither in DITHERS if (np.ptp(frames, axis=1) <= 1).any() else [0.0]:
+        yield (samples + dither * noise).round().clip(-(2**15), 2**15 - 1).astype("<i2").tobytes()
 
 
 def _aligned(decoder: Decoder, pcm: bytes, words: tuple[str, ...]) -> Alignment:

@@ -1,8 +1,9 @@
 """Prepare a corpus of audio for training: compute log-mel features and aligned states, in parallel and resumable.
 
 In the first pass worker processes compute the features and the alignment of a few utterances at a time, and save them
-as a file in the output folder's `pieces/`. Existing pieces are not computed again. The second pass collects each
-speaker's mean and variance and the states that occur. The third writes the prepared form, and the pieces are deleted.
+as a file in the output folder's `pieces/`. Existing pieces are not computed again, unless they lack audio that could
+not be read. The second pass collects each speaker's mean and variance and the states that occur. The third writes the
+prepared form, and the pieces are deleted.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 
 PIECE = 16  # utterances in a piece: seconds of work
 SLACK = 2  # by how many frames features and alignment may differ in length: they treat the last samples differently
+UNREADABLE = "audio that cannot be read"  # may be read next time: a program was missing, or a permission
 STREAMS = {"logmel": MELS, "logmel-delta": MELS, "logmel-delta-delta": MELS}
 
 
@@ -127,7 +129,7 @@ def make_piece(path: Path, utterances: list[Spoken], aligner: Aligner, settings:
             piece.skipped.append((spoken.name, str(problem), problem.detail))
             continue
         except (DataError, OSError) as problem:
-            piece.skipped.append((spoken.name, "audio that cannot be read", str(problem)))
+            piece.skipped.append((spoken.name, UNREADABLE, str(problem)))
             continue
         digest.update(" ".join(spoken.words).encode())
         frames.append(its_frames)
@@ -155,7 +157,7 @@ def make_pieces(
         for start in range(0, len(utterances), PIECE):
             path, work = folder / f"{name}-{start:08}.npz", utterances[start : start + PIECE]
             files[name].append(path)
-            if path.exists():
+            if path.exists() and all(reason != UNREADABLE for _, reason, _ in _load(path).skipped):
                 cached += len(work)
             else:
                 missing.append((path, work))
@@ -240,8 +242,9 @@ def prepare(
     aligner = Aligner(settings.lexicon)  # first, so that a bad lexicon is reported before the work starts
     check_free(output)
     folder = output / "pieces"
-    _check_same(folder, parts, settings)
-    files = make_pieces(folder, parts, aligner, settings, processes)
+    with bar("looking for earlier work", unit=""):
+        _check_same(folder, parts, settings)
+        files = make_pieces(folder, parts, aligner, settings, processes)
     say(f"normalising the features and writing them to {output}")
     with bar("writing", 2 * sum(map(len, files.values())), "file") as progress:  # every piece is read twice
         survey = Survey.of(files, settings.keep_silence, progress)

@@ -3,36 +3,22 @@
     sw02001-A sph2pipe -f wav -p -c 1 swb1/sw02001.sph |
 
 What the usual commands do is done here, without the programs: they choose a channel, and change the format or the rate.
-Other commands are run, but not by a shell, and only if all their programs are in `TOOLS` and on PATH. Kaldi runs
-whatever the table says. Yet a table often comes with a corpus from elsewhere, and who reads its sound does not expect
-that it can remove files, or start programs that came with it.
+Other commands are run as `pipelines` allows.
 """
 
 from __future__ import annotations
 
 import getopt
 import re
-import shlex
-import shutil
-import subprocess
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
-from itertools import groupby
 from pathlib import Path
 
+from benchmarks.asr import pipelines
 from benchmarks.asr.kaldi_tables import located
-from horovod_dpsgd.errors import DataError
 
-TOOLS = {  # programs that read sound from a file or from standard input, and write it to standard output
-    "sph2pipe", "sox", "flac", "ffmpeg", "wav-copy", "wav-reverberate", "cat", "gunzip", "zcat", "bzcat", "xzcat",
-    "mpg123", "lame", "opusdec", "oggdec",
-}  # fmt: skip
 ARCHIVE = re.compile(r"(.+\.ark):(\d+)$")
-UNHEARD = re.compile(r"\s2>\s*/dev/null\b")
 STANDARD = "-"  # for standard input and output
-
-Command = tuple[tuple[str, ...], ...]  # the words of each program
 
 
 @dataclass(frozen=True)
@@ -44,7 +30,7 @@ class Excerpt:
     samples a second to convert it to.
     """
 
-    command: Command = ()
+    command: pipelines.Command = ()
     offset: int | None = None
     channel: int | None = None
     begin: float = 0.0
@@ -62,54 +48,15 @@ def find(entry: str, folder: Path) -> tuple[Path, Excerpt]:
     """
     if not entry.endswith("|"):
         return _in_archive(entry, folder)
-    stages = _programs(entry)
+    stages = pipelines.parse(entry)
     if known := _understood(stages):
         name, excerpt = known
         path, place = _in_archive(name, folder)
-        return path, replace(excerpt, offset=place.offset)
+        return path, excerpt if place is WHOLE else replace(excerpt, offset=place.offset)
     command = tuple((stage[0], *(_there(word, folder) for word in stage[1:])) for stage in stages)
-    for stage in command:
-        _program(stage)
+    pipelines.check(command)
     files = [Path(word) for stage in command for word in stage[1:] if Path(word).is_file()]
     return files[0] if files else folder / stages[0][-1], Excerpt(command)
-
-
-@lru_cache(maxsize=1)  # the utterances of a recording follow one another
-def output(command: Command) -> bytes:
-    """Return what a command writes. Raises DataError if it fails, or if a program is not on PATH."""
-    content = b""
-    for words in command:
-        done = subprocess.run([_program(words), *words[1:]], input=content, capture_output=True, check=False)
-        if done.returncode:
-            why = done.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit status {done.returncode}"
-            raise DataError(f"{shlex.join(words)} failed: {why}")
-        content = done.stdout
-    return content
-
-
-def _program(words: Sequence[str]) -> str:
-    """Return the path of a command's program. Raises DataError if it is not run here, or not on PATH."""
-    name = Path(words[0]).name
-    if name not in TOOLS:
-        raise DataError(f"{shlex.join(words)} is a command that is not run here: run it first, and name the new files")
-    path = shutil.which(name)
-    if path is None:
-        raise DataError(f"{shlex.join(words)} needs {name}, which is not on PATH: install it, or run the command first")
-    return path
-
-
-def _programs(entry: str) -> Command:
-    """Return the words of each program in a command. Raises DataError if it needs a shell for more than pipes."""
-    lexer = shlex.shlex(UNHEARD.sub("", entry), posix=True, punctuation_chars=True)
-    lexer.whitespace_split, lexer.commenters = True, ""
-    try:
-        words = list(lexer)
-    except ValueError as error:
-        raise DataError(f"the command {entry} is damaged ({error})") from error
-    stages = tuple(tuple(some) for is_pipe, some in groupby(words, "|".__eq__) if not is_pipe)
-    if not stages or any(set(word) <= set("();<>|&") for stage in stages for word in stage):
-        raise DataError(f"{entry} is a command for a shell, and not run here: run it first, and name the new files")
-    return stages
 
 
 def _there(word: str, folder: Path) -> str:
@@ -132,7 +79,7 @@ def _understood(stages: Sequence[Sequence[str]]) -> tuple[str, Excerpt] | None:
     """Return the file that a command reads, and what of it, if it is known what all its programs do to the sound."""
     file, excerpt = "", WHOLE
     for program, *words in stages:
-        known = KNOWN.get(Path(program).name)
+        known = KNOWN.get(program.rpartition("/")[2])
         try:
             sound = known(words) if known else None
         except (getopt.GetoptError, ValueError):  # options that change the sound in another way
@@ -142,7 +89,7 @@ def _understood(stages: Sequence[Sequence[str]]) -> tuple[str, Excerpt] | None:
         if file and sound[1].channel:  # the first program has chosen one already, or mixed them
             return None
         file = file or sound[0]
-        excerpt = replace(excerpt, channel=sound[1].channel or excerpt.channel, rate=sound[1].rate or excerpt.rate)
+        excerpt = Excerpt(channel=sound[1].channel or excerpt.channel, rate=sound[1].rate or excerpt.rate)
     return (file, excerpt) if file else None
 
 

@@ -106,7 +106,8 @@ def kaldi_style(folder: Path) -> list[Spoken]:
         if missing := [name for name in transcripts if not speakers.get(name)]:
             others = f", nor for {len(missing) - 1} others" if missing[1:] else ""
             raise DataError(f"{folder / 'utt2spk'} has no speaker for {missing[0]}{others}")
-    sounds = {name: (folder / name, WHOLE) for name in transcripts if (folder / name).is_file()} | recordings
+    unlisted = transcripts.keys() - recordings.keys()
+    sounds = recordings | {name: (folder / name, WHOLE) for name in unlisted if (folder / name).is_file()}
     return [
         Spoken(name, speakers[name], _words(text), *sounds.get(name, NONE))
         for name, text in sorted(transcripts.items())
@@ -156,10 +157,13 @@ def _audio_files(folder: Path) -> dict[str, Sound]:
         kinds = ([path for path in files if path.suffix.lower() in suffixes] for suffixes in (OTHER_AUDIO, AUDIO))
         # A transcript may name the file itself
         return {one_form(name): (path, WHOLE) for paths in kinds for path in paths for name in (path.name, path.stem)}
-    try:
-        return {name: commands.find(entry, folder) for name, entry in read_table(folder / "wav.scp").items()}
-    except DataError as error:
-        raise DataError(f"{folder / 'wav.scp'}: {error}") from error
+    sounds: dict[str, Sound] = {}
+    for name, entry in read_table(folder / "wav.scp").items():
+        try:
+            sounds[name] = commands.find(entry, folder)
+        except DataError as error:
+            raise DataError(f"{folder / 'wav.scp'}: {error}: run it first, and name the new file for {name}") from error
+    return sounds
 
 
 def librispeech(folder: Path) -> list[Spoken]:

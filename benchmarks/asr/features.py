@@ -12,7 +12,7 @@ import torch
 from torchaudio import functional
 from torchaudio.compliance import kaldi
 
-from benchmarks.asr import commands
+from benchmarks.asr import pipelines
 from benchmarks.asr.commands import WHOLE, Excerpt
 from horovod_dpsgd.errors import DataError
 
@@ -78,14 +78,14 @@ def _samples(file: soundfile.SoundFile, excerpt: Excerpt) -> np.ndarray:
 def _source(path: Path, excerpt: Excerpt) -> Path | BytesIO:
     """Return the file that soundfile is to read, or its content."""
     if excerpt.command:
-        return BytesIO(commands.output(excerpt.command))
+        return BytesIO(pipelines.output(excerpt.command))
     with path.open("rb") as file:
         if excerpt.offset is not None:
             file.seek(excerpt.offset)
             header = file.read(8)
             return BytesIO(header + file.read(int.from_bytes(header[4:], "little")))
         if b"embedded-shorten" in file.read(HEADER):  # a compression of SPHERE files that soundfile does not read
-            return BytesIO(commands.output((("sph2pipe", "-f", "wav", str(path)),)))
+            return BytesIO(pipelines.output((("sph2pipe", "-f", "wav", str(path)),)))
     return _with_its_length(path)
 
 

@@ -15,6 +15,7 @@ import gzip
 import hashlib
 import io
 import logging
+import os
 import re
 import struct
 import zlib
@@ -22,10 +23,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import BinaryIO
 
 import kaldiio
 import numpy as np
 
+from benchmarks.asr import pipelines
 from benchmarks.asr.features import with_deltas
 from benchmarks.asr.kaldi_tables import located, one_form, read_table
 from benchmarks.asr.writing import PartWriter, Utterance
@@ -40,7 +43,7 @@ UNREADABLE = (
     OSError, ValueError, AssertionError, KeyError, IndexError, EOFError, RuntimeError, TypeError,
     struct.error, zlib.error,
 )  # fmt: skip
-PLACE = re.compile(r"(:\d+)?(\[.*\])?$")  # position of an array in an archive: byte offset, and range of rows
+PLACE = re.compile(r"(?::(\d+))?(\[[\d:, ]*\])?$")  # of an array in an archive: byte offset, and range of rows
 BINARY, LONGEST_NAME = b" \0B", 2**12  # what follows the name of an array that is not written as text
 TRANSITIONS = re.compile(r"ali\.\d+(\.gz)?")  # Kaldi's names for alignments of transition-ids, not of pdf-ids
 
@@ -108,7 +111,7 @@ class Table(Mapping[str, np.ndarray]):
     """The arrays of an scp file by utterance or speaker, read on access. Raises DataError if that fails.
 
     Paths of archives may be relative to the working directory, as in Kaldi, or to the folder of the scp file or one
-    above it.
+    above it. Commands are run as `pipelines` allows.
     """
 
     def __init__(self, path: Path) -> None:
@@ -116,20 +119,25 @@ class Table(Mapping[str, np.ndarray]):
             raise DataError(f"{path} is an archive: give the .scp file that lists its arrays (copy-feats makes one)")
         self.path = path
         self._arrays = read_table(path)
+        for key, entry in self._arrays.items():
+            try:
+                if pipelines.is_command(entry):
+                    pipelines.check(pipelines.parse(entry))
+            except DataError as error:
+                way_out = f"copy-feats scp:{path} ark,scp:NEW.ark,NEW.scp writes the arrays to an archive"
+                raise DataError(f"{path}, entry {key}: {error}; if you trust the table, {way_out}") from error
 
     def __getitem__(self, key: str) -> np.ndarray:
         try:
-            return kaldiio.load_mat(self._found(self._arrays[key]))
+            entry = self._arrays[key]
+            if pipelines.is_command(entry):
+                return _array(io.BytesIO(pipelines.output(pipelines.parse(entry))))
+            archive, offset, rows, _ = PLACE.split(entry, maxsplit=1)
+            with open(archive if os.path.exists(archive) else located(archive, self.path.parent), "rb") as file:
+                file.seek(int(offset or 0))
+                return _array(file, rows or "")
         except UNREADABLE as error:
-            if (command := self._arrays.get(key, "")).endswith("|"):
-                raise DataError(f"{self.path}: the command of {key} gives no array ({command})") from error
             raise _unreadable(path=self.path, error=error, key=key) from error
-
-    def _found(self, array: str) -> str:
-        archive = PLACE.sub("", array)
-        if Path(archive).exists() or not (elsewhere := located(archive, self.path.parent)).exists():
-            return array  # may also be a command that ends in |
-        return f"{elsewhere}{array.removeprefix(archive)}"
 
     def __contains__(self, key: object) -> bool:
         return key in self._arrays
@@ -281,12 +289,23 @@ def _archive(path: Path) -> Iterator[tuple[str, np.ndarray]]:
         content = io.BytesIO(gzip.decompress(file.read())) if compressed else file
         if BINARY in content.read(LONGEST_NAME):
             content.seek(0)
-            for name, array in kaldiio.load_ark(content):
-                yield one_form(name), array
+            while name := kaldiio.matio.read_token(content):
+                yield one_form(name), _array(content)
             return
     for line in filter(str.strip, text_files.lines(path)):
         name, *numbers = line.split()
         yield one_form(name), np.array([number for number in numbers if number not in "[]"], np.int32)
+
+
+def _array(file: BinaryIO, rows: str = "") -> np.ndarray:
+    """Read the array at the file's position. rows: a range of it, as "[0:9]".
+
+    kaldiio gets an open file, because it would hand a name with | to a shell.
+    """
+    begin = file.tell()
+    if file.read(3) == b"PKL":
+        raise ValueError("a pickle can run any program, and is not read: write the arrays in Kaldi's format")
+    return kaldiio.load_mat(f"file:{begin}{rows}", fd_dict={"file": file})
 
 
 def _unreadable(path: Path, error: Exception, key: str = "") -> DataError:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import unicodedata
+from functools import cache
 from pathlib import Path
 
 from horovod_dpsgd.errors import DataError
@@ -34,10 +36,15 @@ def located(file: str, folder: Path) -> Path:
     It may be relative to that folder, to the working directory, as in Kaldi, or to a folder above, as in corpora whose
     parts share the folder of the recordings.
     """
-    if (usual := folder / file).exists():
-        return usual
     plain = file.replace("\\", "/")  # from Windows
     forms = (unicodedata.normalize(form, plain) for form in ("NFC", "NFD"))  # the table's may not be that of the disk
-    places = (folder, Path(), *folder.absolute().parents)
-    others = (place / form for form in (file, *forms) for place in places)
-    return next((path for path in others if path.exists()), usual)
+    for form in dict.fromkeys((file, *forms)):
+        for place in [""] if os.path.isabs(form) else _places(folder, os.getcwd()):
+            if os.path.exists(path := os.path.join(place, form)):  # Path objects are slow for a million lines
+                return Path(path)
+    return folder / file
+
+
+@cache
+def _places(folder: Path, working_directory: str) -> list[str]:
+    return [str(folder), "", *map(str, Path(working_directory, folder).parents)]

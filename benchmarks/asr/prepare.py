@@ -24,6 +24,7 @@ from horovod_dpsgd.errors import RecipeError, UserError  # noqa: E402
 from horovod_dpsgd.system import cgroups  # noqa: E402
 from horovod_dpsgd.terminal.command_line import RaisingParser, give_up  # noqa: E402
 from horovod_dpsgd.terminal.installed import remedy  # noqa: E402
+from horovod_dpsgd.terminal.progress import bar  # noqa: E402
 
 
 def parser() -> RaisingParser:
@@ -84,8 +85,9 @@ def from_audio(args: argparse.Namespace) -> Manifest:
         raise RecipeError(f"--heldout-fraction {args.heldout_fraction} is not between 0 and 1")
     keep = None if args.keep_silence < 0 else args.keep_silence
     settings = audio.Settings(args.rate, args.lexicon, keep)
-    parts = corpora.find(args.train, args.heldout, args.heldout_fraction)
-    corpora.check_audio(parts)
+    with bar("looking for the recordings", unit=""):
+        parts = corpora.find(args.train, args.heldout, args.heldout_fraction)
+        corpora.check_audio(parts)
     return audio.prepare(args.output, parts, settings, args.processes, _title(args), args.frame_type)
 
 
@@ -100,7 +102,8 @@ def from_kaldi(args: argparse.Namespace) -> Manifest:
         name: KaldiPart(folder, streams, args.ivectors, args.alignments)
         for name, folder in (("train", args.train), ("heldout", args.heldout))
     }
-    dimensions = parts["train"].dimensions()
+    with bar("looking for the features", unit=""):
+        dimensions = parts["train"].dimensions()
     writer = PreparedWriter(args.output, dimensions, args.frame_type)
     parts["train"].write(writer.train, dimensions)
     parts["heldout"].write(writer.heldout, dimensions)

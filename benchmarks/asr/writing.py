@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import hashlib
+import re
 from collections import Counter
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
@@ -15,6 +16,7 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import write_whole
 
 SHARD_BYTES = 2**32  # of frames, at most: few files, but none too large to copy
+PARTICULAR = re.compile(r"\S*[/.\d]\S*")  # paths and numbers, in which messages of one cause differ
 
 
 class Utterance(NamedTuple):
@@ -71,6 +73,14 @@ class PartWriter:
         """Record an utterance that is left out, with the reason."""
         self._reasons[reason] += 1
         self.skipped.append((name, f"{reason}: {detail}" if detail else reason))
+
+    def main_cause(self) -> str:
+        """Return the most frequent cause for leaving an utterance out, by the first utterance that has it."""
+        ((reason, _),) = self._reasons.most_common(1)
+        rows = [(name, why) for name, why in self.skipped if why.startswith(reason)]
+        causes = Counter(PARTICULAR.sub("", why) for _, why in rows)
+        name, why = max(rows, key=lambda row: causes[PARTICULAR.sub("", row[1])])
+        return f"most often as {name}: {why.removeprefix(f'{reason}: ')} ({self.folder}/skipped.tsv lists all)"
 
     def finish(self, states: int) -> PartSummary:
         """Write the tables of this part. Its states are 0 to `states` - 1."""
@@ -137,7 +147,8 @@ class PreparedWriter:
         )  # fmt: skip
         for name, part in manifest.parts.items():
             if not part.utterances:
-                raise DataError(f"no utterance of the {name} part is left: {_reasons(part)}")
+                why = f"{_reasons(part)}; {writers[name].main_cause()}" if part.skipped else "there was none"
+                raise DataError(f"no utterance of the {name} part is left: {why}")
         write_whole(self.folder / MANIFEST, manifest.text())
         return manifest
 
@@ -164,4 +175,4 @@ def summary(manifest: Manifest, folder: Path) -> str:
 
 
 def _reasons(part: PartSummary) -> str:
-    return "; ".join(f"{count:,} {reason}" for reason, count in part.skipped.items()) or "there was none"
+    return "; ".join(f"{count:,} {reason}" for reason, count in part.skipped.items())
