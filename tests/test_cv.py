@@ -373,7 +373,7 @@ def flatten(part: Path, suffix: str = ".png") -> None:
         (lambda root: [(root / "train" / name).rename(root / name) for name in CLASSES], "no class folders"),
         (lambda root: flatten(root / "val"), "val has no class folders: images are expected in "),
         (lambda root: flatten(root / "val"), "/val/CLASS/, and 9 lie in "),
-        (lambda root: flatten(root / "train", ".tar"), "unpack each of its 18 archives"),
+        (lambda root: flatten(root / "train", ".tar"), "the images in its 18 archives"),
     ],
 )
 def test_a_damaged_folder_is_an_error_before_training(folder, damage, words):

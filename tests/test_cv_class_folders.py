@@ -110,3 +110,24 @@ def test_accents_are_the_same_in_both_of_their_forms(tmp_path):
     train, heldout = class_folders.find_parts(tmp_path)
     assert (len(train.classes), train.labels.tolist(), heldout.labels.tolist()) == (2, [0, 0, 1], [0])
     assert all(part.path(sample).is_file() for part in (train, heldout) for sample in range(len(part.files)))
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [("n0144076{}.tar", "into a folder of the archive's name"), ("00000{}.tar", "sorted"), ("train-{}.tgz", "sorted")],
+)
+def test_only_archives_of_one_class_are_to_become_class_folders(tmp_path, name, advice):
+    for number in range(2):
+        (tmp_path / name.format(number)).touch()
+    with pytest.raises(DataError, match=advice):
+        class_folders.find(tmp_path)
+
+
+def test_an_unpacked_shard_is_no_class(tmp_path):
+    some_images(tmp_path, "00/a.png", "00/b.png")
+    for name in "ab":
+        (tmp_path / "00" / f"{name}.cls").write_text("0")
+    assert class_folders.find(tmp_path).classes == ("00",)
+    (tmp_path / "00" / "b.cls").write_text("1")
+    with pytest.raises(DataError, match="00 is no class"):
+        class_folders.find(tmp_path)

@@ -375,3 +375,21 @@ def test_a_text_that_is_too_short_is_named(text):
     assert "are not enough for a block of 16" in error_line(DataError, task, "text", text)
     (text / "valid.txt").write_text("")
     assert "0 tokens are not enough" in error_line(DataError, task, "text", text)
+
+
+@pytest.mark.parametrize(
+    ("code", "encoded"),
+    [
+        ("numbers", lambda line: " ".join(map(str, line.encode()))),
+        ("numbers", lambda line: str(list(line.encode()))),
+        ("single letters", lambda line: " ".join(line.replace(" ", "_"))),
+    ],
+)
+def test_an_encoded_text_gives_way_to_its_original_or_gets_a_warning(text, capsys, code, encoded):
+    raw = (text / "train.txt").rename(text / "train.txt.raw")
+    (text / "train.txt").write_text("\n".join(map(encoded, lines("train"))))
+    assert corpora.find("text", text, "valid", may_fetch=True).train.paths == (raw,)
+    assert capsys.readouterr().err == f"{text}/train.txt holds {code}, not text: train.txt.raw is used\n"
+    raw.unlink()
+    corpora.find("text", text, "valid", may_fetch=True)
+    assert capsys.readouterr().err.startswith(f"warning: {text}/train.txt holds {code}")

@@ -8,7 +8,7 @@ import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import NoReturn
 
@@ -31,6 +31,8 @@ ANNOTATIONS = "val_annotations.txt"  # Tiny ImageNet's: a file of val/images/ an
 SOLUTION = "LOC_val_solution.csv"  # the same for ImageNet's val/, up to four folders above it as Kaggle has it
 UNSORTED = "ILSVRC2012_val_"  # how the names of ImageNet's validation images begin
 SORTING = "https://raw.githubusercontent.com/soumith/imagenetloader.torch/master/valprep.sh"
+ARCHIVE = re.compile(r"[^.].*\.(tar|tar\.\w+|tgz|zip)")
+ONE_CLASS = re.compile(r"n\d{8}\.tar")  # ImageNet's archives
 INSPECTED = 16  # images of each part that are decoded before training starts
 
 
@@ -85,6 +87,8 @@ def find(root: Path, classes: tuple[str, ...] | None = None) -> ClassFolders:
         if not by_class[name] and classes is None:
             held = f", only {_counts_by_suffix(others)}" if others else ""
             raise DataError(f"class folder {root / folders[0]} has no images ({', '.join(SUFFIXES)}){held}")
+        if others[".cls"]:
+            _check_one_class(root / folders[0])
         left_out += others
     if list(by_class) == ["images"] and classes and (root / ANNOTATIONS).is_file():
         by_class = _annotated(by_class["images"], root / ANNOTATIONS)
@@ -162,13 +166,24 @@ def _class_folders(root: Path) -> dict[str, list[str]]:
 
 def _way_out(root: Path) -> str:
     """Return what to do with a folder that has no class folders."""
-    images, archives = _names_of_images(root), len(list(root.glob("*.tar")))
+    images, archives = _names_of_images(root), sorted(filter(ARCHIVE.fullmatch, os.listdir(root)))
     if images and images[0].startswith(UNSORTED.encode()):
         return f"ImageNet's validation images have to be sorted into them; {SORTING}, run in {root}, does it"
+    if archives and all(map(ONE_CLASS.fullmatch, archives)):
+        return f"unpack each of its {len(archives):,} archives (*.tar) into a folder of the archive's name"
     if archives:
-        return f"unpack each of its {archives:,} archives (*.tar) into a folder of the archive's name"
+        return (
+            f"the images in its {len(archives):,} archives ({archives[0]}, ...) have to be sorted into {root}/CLASS/ "
+            "by their labels; a shard, as webdataset writes it, holds images of many classes"
+        )
     remark = f", and {len(images):,} lie in {root} itself" if images else ""
     return f"images are expected in {root}/CLASS/{remark}"
+
+
+def _check_one_class(folder: Path) -> None:
+    """Raise DataError if a folder is an unpacked shard of webdataset, whose *.cls files name several classes."""
+    if len({path.read_bytes().strip() for path in islice(folder.rglob("[!.]*.cls"), INSPECTED)}) > 1:
+        raise DataError(f"{folder} is no class: its *.cls files differ. Sort the images into CLASS/ folders by them")
 
 
 def _names_of_images(root: Path) -> list[bytes]:

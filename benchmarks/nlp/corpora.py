@@ -93,6 +93,9 @@ def find(task: str, data_dir: Path | None, heldout: str, may_fetch: bool) -> Fou
         raise DataError(f"{folder} holds no {heldout} part to evaluate on, but {layouts.contents(folder)}: {way_out}")
     for line in (*train.remarks, *kept.remarks) if may_fetch else ():
         say(line)
+    for text in (train.text, kept.text) if may_fetch else ():
+        if code := layouts.encoded_as(text):
+            say(f"warning: {text.paths[0]} holds {code}, which are tokenized as text: if they encode a text, give that")
     return Found(corpus.title or layouts.title(folder, data_dir), train.text, kept.text)
 
 

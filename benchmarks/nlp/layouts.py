@@ -8,7 +8,7 @@ import os
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import product
+from itertools import islice, product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,7 +34,8 @@ NUMBERED = r"([-_.]?\d+(-of-\d+)?(-[\da-f]+)?)?"  # what may follow the part in 
 COPY = re.compile(r"( \(\d+\)| - copy( \(\d+\))?| copy( \d+)?)(?=\.)", re.IGNORECASE)  # names of second downloads
 ABOUT = re.compile(r"(read.?me|licen[cs]e|copying|citation|changelog)\b", re.IGNORECASE)  # texts about a data set
 ADDRESS = re.compile(r"(\S+\s+)?((\w+://|www\.)\S+|\S*/\S+\.\w{2,5})(\s+\S+)?")  # of a page or a file
-INSPECTED = 100  # lines of a file, which is a list if they all have addresses
+NUMBERS = re.compile(r"[-\d.,;\[\]]+")
+INSPECTED = 100  # lines of a file, which is no text if they all have addresses or numbers
 LONGEST = 2_000  # characters of such a line
 LEVELS = 4  # of folders: the hub's cache, a data set in it, its snapshot, a configuration
 SHOWN = 5  # names in a message
@@ -95,7 +96,7 @@ def find(folder: Path, part: str) -> Part | None:
         for pattern in SINGLE:
             path = base / pattern.format(name)
             if path.is_file() and not _is_list(path):
-                return Part(PlainText((_followed(path),)))
+                return _single(path)
         beside = _by_end(path for path in files[base] if path.name.startswith(name))
         below = _by_end(_below(base / name))
         for end, kind in KINDS.items():
@@ -106,6 +107,29 @@ def find(folder: Path, part: str) -> Part | None:
             if text := _checked(_named(paths, name, end), KINDS[end]):
                 return text
     return None
+
+
+def _single(path: Path) -> Part:
+    """Return the part in one file. The usual scripts for enwik8 and text8 encode it, and keep the text in NAME.raw."""
+    text, raw = PlainText((_followed(path),)), path.with_name(f"{path.name}.raw")
+    if raw.is_file() and (code := encoded_as(text)):
+        return Part(PlainText((_followed(raw),)), (f"{path} holds {code}, not text: {raw.name} is used",))
+    return Part(text)
+
+
+def encoded_as(text: Text) -> str | None:
+    """Return what the beginning of a text holds in place of words; None if it has words."""
+    words = " ".join(_first_lines(text)).split()
+    if words and all(map(NUMBERS.fullmatch, words)):
+        return "numbers"
+    return "single letters" if len(words) > INSPECTED and all(len(word) == 1 for word in words) else None
+
+
+def _first_lines(text: Text) -> list[str]:
+    try:
+        return [line[:LONGEST] for part in islice(text.parts(), INSPECTED) if (line := part.text.strip())]
+    except DataError:  # it is reported when the text is read
+        return []
 
 
 def _by_end(files: Iterable[Path]) -> dict[str, list[Path]]:
@@ -187,11 +211,7 @@ def _is_list(path: Path) -> bool:
     with path.open("rb") as file:
         if b"/" not in file.read(LONGEST):  # a quick answer for a hundred thousand small files
             return False
-    try:
-        begin = next(text_files.pieces(path), "").split("\n", INSPECTED)[:INSPECTED]
-    except DataError:  # it is reported when the text is read
-        return False
-    lines = [line.strip()[:LONGEST] for line in begin if line.strip()]
+    lines = _first_lines(PlainText((path,)))
     return bool(lines) and all(map(ADDRESS.fullmatch, lines))
 
 
