@@ -46,7 +46,9 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     tasks: what makes each task, by the name that recipes have for it. A mistake of the user ends all learners with
     status 2, and one of them says why in one line, before training starts.
     """
-    logging.basicConfig(format="%(message)s", level=logging.INFO, stream=sys.stderr)
+    handler = logging.StreamHandler()
+    handler.addFilter(_is_for_the_user)
+    logging.basicConfig(format="%(message)s", level=logging.INFO, handlers=[handler])
     try:
         args = parser(description, default_recipe).parse_args()
         recipe = _recipe(args, recipe_folder, default_recipe)
@@ -106,6 +108,12 @@ def _prepare(
     trainer = Trainer(recipe, task, learners, folder, manifest, others, requests)
     _announce(trainer, manifest, args.resume)
     return trainer
+
+
+def _is_for_the_user(record: logging.LogRecord) -> bool:
+    """Of other installed libraries only warnings are shown: the hub's client, for one, logs every HTTP request."""
+    installed = not {"site-packages", "dist-packages"}.isdisjoint(Path(record.pathname).parts)
+    return record.levelno >= logging.WARNING or not installed or record.name.startswith(("horovod_dpsgd", "benchmarks"))
 
 
 def _announce(trainer: Trainer, manifest: checkpoint.Manifest | None, resume: str | None) -> None:
