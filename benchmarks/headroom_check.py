@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.experiments.launch import REPOSITORY, Job, Place, run_all
+from benchmarks.paper.launch import REPOSITORY, Job, Place, run_all
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom.__main__ import look
 from horovod_dpsgd.headroom.judgement import is_stable

@@ -24,10 +24,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.instruments.picture import Options
-from benchmarks.instruments.pictures import PICTURES
-from benchmarks.instruments.solutions import open_runs
-from horovod_dpsgd.diagnostics.points import measure_all
+from benchmarks.paper.landscape.picture import Options
+from benchmarks.paper.landscape.pictures import PICTURES
+from benchmarks.paper.landscape.solutions import open_runs
+from benchmarks.paper.points import measure_all
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect

@@ -22,9 +22,9 @@ import numpy as np
 import torch
 
 from benchmarks import tasks
+from benchmarks.paper.points import Point, Points, load, measure_all
 from benchmarks.timing.loops import Timed, train_bare
 from benchmarks.timing.output import duration
-from horovod_dpsgd.diagnostics.points import Point, Points, load, measure_all
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect

@@ -28,7 +28,7 @@ SEEDS = 5  # unless --seeds says otherwise
 REPOSITORY = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(REPOSITORY))
 
-from benchmarks.experiments import (  # noqa: E402
+from benchmarks.paper import (  # noqa: E402
     asr,
     cifar10,
     cv,
@@ -47,7 +47,7 @@ from benchmarks.experiments import (  # noqa: E402
     slow_links,
     table_6,
 )
-from benchmarks.experiments.experiment import Experiment  # noqa: E402
+from benchmarks.paper.experiment import Experiment  # noqa: E402
 from horovod_dpsgd.errors import UserError  # noqa: E402
 from horovod_dpsgd.report.runs import Run  # noqa: E402
 from horovod_dpsgd.system import launching  # noqa: E402

@@ -2,7 +2,7 @@
 
 import json
 
-from benchmarks.experiments import launch
+from benchmarks.paper import launch
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.training.cli import recipe_of
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from horovod_dpsgd.diagnostics.objective import Objective
+from benchmarks.paper.landscape.objective import Objective
 from horovod_dpsgd.parameters import FlatParameters
 
 

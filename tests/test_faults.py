@@ -1,6 +1,6 @@
 """Every fault ends the whole job soon. The output names the learner, and the last checkpoint stays intact.
 
-benchmarks/reliability defines the faults and injects them. Each job has its own /dev/shm and its own folder for
+tests/reliability defines the faults and injects them. Each job has its own /dev/shm and its own folder for
 temporary files, so that the tests find what it leaves behind.
 """
 
@@ -11,9 +11,8 @@ import sys
 
 import pytest
 from conftest import REPOSITORY, mpi_library
-
-from benchmarks.reliability import faults
-from benchmarks.reliability.faults import AT_STEP, EVERY, FAULTS, STALL_SECONDS
+from reliability import faults
+from reliability.faults import AT_STEP, EVERY, FAULTS, STALL_SECONDS
 
 pytestmark = [
     pytest.mark.mpi,
@@ -22,7 +21,7 @@ pytestmark = [
                        reason=f"{mpi_library()}: the reasons expected are Open MPI's"),
 ]  # fmt: skip
 SOON = 120.0  # seconds; about ten on an idle machine
-SOAK = REPOSITORY / "benchmarks/reliability/soak.py"
+SOAK = REPOSITORY / "tests/reliability/soak.py"
 # These test how the launcher ends learners, so it must start them itself
 AFRESH = ("killed in forward, DPSGD", "stopped (SIGSTOP), DPSGD")
 # Two are enough, as horovodrun becomes mpirun: one learner that is killed, and one that exits

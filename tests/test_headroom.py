@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks import headroom_check
-from benchmarks.experiments.launch import Loaded
+from benchmarks.paper.launch import Loaded
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import __main__ as command
 from horovod_dpsgd.headroom import answer, jobs, trials, verdict

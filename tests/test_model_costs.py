@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from benchmarks import model_costs, tasks
-from horovod_dpsgd.diagnostics.points import Points
+from benchmarks.paper.points import Points
 
 NETS = {net.label: net for net in model_costs.NETS}
 

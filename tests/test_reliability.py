@@ -6,8 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-
-from benchmarks.reliability import __main__ as reliability
+from reliability import __main__ as reliability
 
 
 @pytest.mark.parametrize("failing", [[], ["adpsgd"]])

@@ -10,8 +10,7 @@ import pytest
 from conftest import environment
 from finished_runs import ASKED, job, write_asked, write_run
 
-from benchmarks.experiments import launch, measurement
-from horovod_dpsgd.diagnostics import points
+from benchmarks.paper import launch, measurement, points
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import __main__ as report_command
 from horovod_dpsgd.report import archive, runs

@@ -429,7 +429,7 @@ def test_measurements_say_in_a_line_what_they_cannot_do(monkeypatch, capsys, scr
         size = property(lambda self: learners)
 
     job = FakeLearners(**vars(connect()))
-    monkeypatch.setattr(script, "start", lambda: job)
+    monkeypatch.setattr(script, "connect", lambda: job)
     monkeypatch.setattr(sys, "argv", ["script.py", *words])
     with pytest.raises(SystemExit) as ended:
         script.main()

@@ -147,7 +147,7 @@ COMMANDS = [
     "benchmarks.landscape",
     "benchmarks.model_costs",
     "benchmarks.nlp.prepare",
-    "benchmarks.reliability.__main__",
+    "reliability.__main__",
     "benchmarks.reproduce",
     "benchmarks.runtime.__main__",
     "benchmarks.stacked.__main__",

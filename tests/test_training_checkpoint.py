@@ -23,7 +23,7 @@ from horovod_dpsgd.training import checkpoint
 from horovod_dpsgd.training.checkpoint import CheckpointError, Manifest
 
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"
-FAULTY = REPOSITORY / "benchmarks/reliability/faulty_train.py"
+FAULTY = REPOSITORY / "tests/reliability/faulty_train.py"
 SHORT = ["--synthetic", "--batch-size", 300, "--log-every", 4]
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from benchmarks.experiments.launch import REPOSITORY
+from benchmarks.paper.launch import REPOSITORY
 from benchmarks.timing.output import read_lines
 from benchmarks.two_hosts import netns
 from horovod_dpsgd.system.launching import mpirun, mpirun_on

@@ -1,1 +1,1 @@
-"""Tests of reliability: faults injected into training jobs, and a long run with random delays."""
+"""Commands that start the tests of reliability, which are in tests/reliability."""

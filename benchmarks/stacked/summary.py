@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from benchmarks.experiments.tables import draw_runs, name_places
+from benchmarks.paper.tables import draw_runs, name_places
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import INDIFFERENT

@@ -1,1 +1,1 @@
-"""The paper's measurements: gradient noise during training, and the loss landscape around solutions."""
+"""The paper's measurements during training: gradient noise and the effective learning rate."""

@@ -6,15 +6,16 @@ They do not disturb training: `p.grad` is not changed, and its hooks are not cal
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 
 import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from horovod_dpsgd.diagnostics.lanczos import Product
 from horovod_dpsgd.parameters import FlatParameters
+
+Product = Callable[[Tensor], Tensor]  # v [numel] -> A v [numel], for a matrix A
 
 
 def gradient(parameters: FlatParameters, value: Tensor, keep_graph: bool = False) -> Tensor:

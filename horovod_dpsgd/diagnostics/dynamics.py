@@ -29,9 +29,8 @@ from itertools import chain, islice
 from torch import Tensor
 
 from horovod_dpsgd.algorithms import Algorithm
-from horovod_dpsgd.diagnostics.derivatives import gradient, hessian_product, same_draws, twice_differentiable
+from horovod_dpsgd.diagnostics.derivatives import Product, gradient, hessian_product, same_draws, twice_differentiable
 from horovod_dpsgd.diagnostics.intervals import Estimate, Mean, SampleMean, jackknife
-from horovod_dpsgd.diagnostics.lanczos import Product
 from horovod_dpsgd.job.learners import Learners
 
 Batch = tuple[Tensor, ...]

@@ -16,7 +16,7 @@ pytestmark = [
     pytest.mark.skipif(why_not() is not None, reason=why_not() or ""),
     pytest.mark.skipif("HYDRA" in mpi_library(), reason=f"{mpi_library()}: the launch lines and words are Open MPI's"),
 ]
-FAULTY = str(REPOSITORY / "benchmarks/reliability/faulty_train.py")
+FAULTY = str(REPOSITORY / "tests/reliability/faulty_train.py")
 OPTIONS = ["--algo", "dpsgd", "--topology", "matching", "--synthetic", "--batch-size", "300", "--max-steps", "40"]
 OPTIONS += ["--checkpoint-every", "10", "--log-every", "5"]
 PASS_ON = ["-x", "FAULT"]

@@ -1,0 +1,142 @@
+"""Solutions of training runs in one loss landscape: the mean weights w_a of checkpoints, with the runs' own task."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from benchmarks import tasks
+from benchmarks.paper.landscape.objective import Objective
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.job.hardware import use_device
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.training import Batch, Recipe, Task, checkpoint, recipe_file
+from horovod_dpsgd.training.checkpoint import Manifest
+from horovod_dpsgd.training.cli import make_task
+from horovod_dpsgd.training.run_log import CONFIG
+from horovod_dpsgd.training.task import to_device
+
+LANDSCAPE = ("task", "model", "model_options", "data_options", "synthetic")  # recipe keys that determine the landscape
+
+
+@dataclass(frozen=True)
+class Run:
+    """A run with a solution. name: of its folder, which must be unique among the runs."""
+
+    name: str
+    folder: Path
+    recipe: Recipe
+    newest: Manifest
+
+    @property
+    def label(self) -> str:
+        """Return a label such as "dpsgd, complete: NAME"."""
+        topology = f", {self.recipe.topology}" if self.recipe.algo in ("dpsgd", "adpsgd") else ""
+        return f"{self.recipe.algo}{topology}: {self.name}"
+
+    def checkpoints(self) -> list[Manifest]:
+        """Return all intact checkpoints, in the order of steps."""
+        manifests = []
+        for folder in reversed(checkpoint.folders(self.folder / "checkpoints")):
+            with suppress(ValueError):
+                manifest = Manifest.read(folder)
+                if manifest.damage() is None:
+                    manifests.append(manifest)
+        return manifests
+
+
+class Landscape:
+    """The loss on training samples, as a function of the weights, and the runs of its task and model.
+
+    samples: number of training samples used; at_once: batch size. The model is in evaluation mode, and samples are not
+    augmented (Li et al. 2018).
+    """
+
+    def __init__(self, runs: list[Run], task: Task, device: str, samples: int, at_once: int) -> None:
+        self.runs = runs
+        self.task, self.device = task, device
+        self.model = task.make_model().to(device).eval()
+        batches = list(self._sample(samples, at_once))
+        self.objective = Objective(self.model, partial(task.loss, self.model), batches)
+        self._cached: dict[Path, dict[str, Tensor]] = {}
+
+    def run(self, name: str) -> Run:
+        return next(run for run in self.runs if run.name == name)
+
+    def enter(self, manifest: Manifest) -> Tensor:
+        """Load a checkpoint's mean weights w_a and BatchNorm statistics into the model, and return w_a, [numel]."""
+        if manifest.folder not in self._cached:
+            self._cached = {manifest.folder: checkpoint.mean_model(manifest)}  # only the last: models may be large
+        self.model.load_state_dict(self._cached[manifest.folder])
+        return self.objective.weights()
+
+    def state(self, manifest: Manifest) -> list[Tensor]:
+        """Return the weights, followed by the BatchNorm statistics."""
+        return [self.enter(manifest), *(b.clone() for b in self.objective.buffers)]
+
+    def spread(self, manifest: Manifest) -> float:
+        """Return the standard deviation of a weight between the learners of a checkpoint: sigma of Theorem 1."""
+        mean = self.enter(manifest)
+        total = 0.0
+        for rank in range(manifest.learners):
+            self.model.load_state_dict(checkpoint.read(manifest, rank)["algorithm"]["model"])
+            total += float((self.objective.weights() - mean).square().sum())
+        return (total / (manifest.learners * self.objective.dimension)) ** 0.5
+
+    def _sample(self, samples: int, at_once: int) -> Iterator[Batch]:
+        """Yield batches of every k-th training sample, `samples` at most in total."""
+        parts = list(self.task.shard_batches("train", 0, -(-self.task.samples // samples)))
+        columns = [torch.cat(column) for column in zip(*parts, strict=True)]
+        for batch in zip(*(column.split(at_once) for column in columns), strict=True):
+            yield to_device(batch, self.device)
+
+
+def open_runs(
+    folders: list[Path],
+    samples: int,
+    data_dir: Path | None,
+    device: str | None,
+    learners: Learners,
+    batch_size: int | None = None,
+) -> Landscape:
+    """Return the landscape of the runs in these folders. Collective.
+
+    batch_size: default: that of a learner in the runs, which is known to fit into memory. Raises UserError, on all
+    learners, for folders without a run or a checkpoint, and for runs of different tasks or models.
+    """
+    runs = [_open(folder, learners) for folder in folders]
+    if len({run.name for run in runs}) < len(runs):
+        raise UserError("two of the run folders have the same name: rename one, as results are stored by name")
+    first = runs[0].recipe
+    for run in runs[1:]:
+        for key in LANDSCAPE:
+            one, other = getattr(first, key), getattr(run.recipe, key)
+            if one != other:
+                raise UserError(f"{runs[0].name} and {run.name} share no landscape: {key} {one!r} and {other!r}")
+    overrides = {key: value for key, value in (("data_dir", data_dir), ("device", device)) if value is not None}
+    recipe = recipe_file.load(str(runs[0].folder / CONFIG), runs[0].folder, overrides)
+    use_device(learners, recipe.device)
+    at_once = batch_size or min(run.recipe.samples_at_once(run.newest.learners) for run in runs)
+    return Landscape(runs, make_task(recipe, tasks.find(recipe.task), learners), recipe.device, samples, at_once)
+
+
+def _open(folder: Path, learners: Learners) -> Run:
+    if not (folder / CONFIG).exists():
+        raise UserError(f"{folder} holds no run: {CONFIG} is missing")
+    recipe = recipe_file.load(str(folder / CONFIG), folder, {"device": "cpu"})
+    manifest = checkpoint.newest(folder / "checkpoints", lambda line: print(line, flush=True), learners)
+    if manifest is None:
+        raise UserError(f"{folder} holds no checkpoint")
+    return Run(folder.resolve().name, folder, recipe, manifest)
+
+
+def identity(manifest: Manifest) -> str:
+    """Return a short hash of the contents of a checkpoint."""
+    return hashlib.sha256(repr(sorted(manifest.files.items())).encode()).hexdigest()[:12]

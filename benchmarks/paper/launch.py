@@ -1,0 +1,232 @@
+"""Starting an experiment's training runs and measurements one after the other. Those that have a result are skipped."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from benchmarks.paper.points import Points
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.report import archive, runs
+from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.system.launching import environment
+from horovod_dpsgd.system.processes import end_with_parent
+from horovod_dpsgd.terminal.command_line import BAD_INPUT
+from horovod_dpsgd.training import checkpoint
+from horovod_dpsgd.training.cli import INTERRUPTED_STATUS, recipe_of
+from horovod_dpsgd.training.recipe import shaping
+from horovod_dpsgd.training.run_log import METRICS, RESULT
+
+REPOSITORY = Path(__file__).resolve().parents[2]
+INDIFFERENT = runs.INDIFFERENT - {"seed"}  # keys of a recipe that do not change results
+SEVERAL = Path(__file__).resolve().parent / "several.py"
+
+
+@dataclass(frozen=True)
+class Place:
+    """Where and how jobs run.
+
+    folder: that of the run folders. launcher: the words before `python`, in which {np} is the number of learners. more:
+    arguments for all runs, as --data-dir. keep: a folder, or an archive, for the files that reports need, without
+    checkpoints; runs that are in it are not started again. together: how many runs share one launch.
+    """
+
+    folder: Path
+    launcher: tuple[str, ...]
+    more: tuple[str, ...] = ()
+    keep: Path | None = None
+    together: int = 1
+
+    def start(self, learners: int) -> list[str]:
+        return [*(word.replace("{np}", str(learners)) for word in self.launcher), sys.executable]
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """The results of jobs: training runs, and measurements."""
+
+    runs: Sequence[Run]
+    measured: Sequence[Points] = ()
+
+
+@dataclass(frozen=True)
+class Job:
+    """One training run: `learners` x `python script arguments --output folder`."""
+
+    name: str
+    script: str
+    learners: int
+    arguments: tuple[str, ...]
+
+    @property
+    def files(self) -> tuple[str, ...]:
+        """The files in its folder that reports need. The last is kept last, and so shows that all are there."""
+        return METRICS, RESULT
+
+    @property
+    def ended(self) -> str:
+        """The file in its folder that exists once the job has ended, and not before."""
+        return self.files[-1]
+
+    @property
+    def inputs(self) -> tuple[Job, ...]:
+        """The runs whose checkpoints the job reads."""
+        return ()
+
+    def start(self, place: Place) -> list[str]:
+        """Return the words of the command before the script."""
+        return place.start(self.learners)
+
+    def impossible(self, place: Place) -> str | None:
+        """Return why the job cannot run on this machine or with its inputs; None if it can."""
+        return None
+
+    def words(self, place: Place) -> list[str]:
+        """Return the script's arguments."""
+        return [*self.arguments, *place.more, "--output", str(place.folder / self.name)]
+
+    def resuming(self, place: Place) -> list[str]:
+        """Return the arguments that start the job, or resume it if it was interrupted."""
+        return [*self.words(place), "--resume", "auto"]
+
+    def found(self, place: Place) -> Path | None:
+        """Return the folder with the files that reports need, or None if the job has no result."""
+        folder = place.folder / self.name
+        if (folder / self.files[-1]).exists():
+            return folder
+        kept = place.keep / self.name if place.keep else None
+        return kept if kept and archive.has(kept / self.files[-1]) else None
+
+    def has_checkpoint(self, place: Place) -> bool:
+        return bool(checkpoint.folders(place.folder / self.name / "checkpoints"))
+
+    def load(self, folder: Path, place: Place) -> Run | Points:
+        """Read the result. Raises UserError if it was made with other settings."""
+        run = runs.load(folder)
+        check_made_by(run, self.script, self.learners, self.words(place))
+        return run
+
+
+def without_seed(run: Run) -> str:
+    """Return the name of the run's folder without its seed."""
+    return run.folder.name.rpartition("-seed")[0]
+
+
+def check_made_by(run: Run, script: str, learners: int, words: Sequence[str]) -> None:
+    """Raise UserError if a run that has ended was made by other settings than those of a command that stands for it."""
+    recipe = recipe_of(words, (REPOSITORY / script).parent / "recipes")
+    # a recipe names a topology even where the algorithm has none
+    free = INDIFFERENT if run.result["topology"] else INDIFFERENT | {"topology"}
+    settings = shaping(recipe.model_dump(mode="json"), free) | {"learners": learners}
+    made = shaping(run.config, free) | {"learners": run.result["learners"]}
+    if changed := [key for key in settings if settings[key] != made[key]]:
+        differences = ", ".join(f"{key} {made[key]!r}, now {settings[key]!r}" for key in changed)
+        raise UserError(
+            f"the run in {run.folder} was made with {differences}: give the same arguments for runs (after --), name "
+            "other folders, or remove it"
+        )
+
+
+def check_same_data(loaded: Iterable[Run]) -> None:
+    """Raise UserError where runs that differ in the seed alone were trained on different data."""
+    first: dict[str, Run] = {}
+    for run in loaded:
+        one = first.setdefault(without_seed(run), run)
+        if one.result["data"] != run.result["data"]:
+            raise UserError(
+                f"{one.folder} was trained on {one.result['data']}, and {run.folder} on {run.result['data']}: remove "
+                "one, or name other folders"
+            )
+
+
+def print_all(jobs: list[Job], place: Place) -> None:
+    for job in jobs:
+        print(shlex.join([*job.start(place), str(REPOSITORY / job.script), *job.words(place)]))
+
+
+def run_all(jobs: list[Job], place: Place) -> Loaded:
+    """Run the jobs that have no result yet, and return all results.
+
+    Runs are repeated, with their measurements, if a job needs their checkpoints and these are missing. If a job fails,
+    those that need it are left out, and the program ends after the others. Raises UserError if a result was made with
+    other settings.
+    """
+    _load_all(jobs, place)  # complain of unusable results before spending hours on others
+    missing = [job for job in jobs if any(run.found(place) is None for run in (job, *job.inputs))]
+    print(f"{len(jobs)} runs, of which {len(jobs) - len(missing)} have a result", flush=True)
+    lost = {run for job in missing for run in job.inputs if not run.has_checkpoint(place)}
+    to_do = [job for job in jobs if job in missing or lost & {job, *job.inputs}]
+    failed: list[Job] = []
+    for (script, start), alike in itertools.groupby(to_do, lambda job: (job.script, job.start(place))):
+        group = [job for job in alike if not set(failed) & set(job.inputs) and not _impossible(job, place)]
+        while group:
+            broken = _run(group[: place.together], start, script, place)
+            failed += [broken] if broken else []
+            group = group[group.index(broken) + 1 if broken else place.together :]
+    _keep([job for job in jobs if job.found(place) is not None], place)
+    if failed:
+        names = ", ".join(job.name for job in failed)
+        sys.exit(f"failed, for reasons above: {names} (the same command tries again, --report-only makes do without)")
+    return _load_all(jobs, place)
+
+
+def _impossible(job: Job, place: Place) -> bool:
+    reason = job.impossible(place)
+    if reason:
+        print(f"{job.name}: left out, {reason}", flush=True)
+    return reason is not None
+
+
+def those_there(jobs: list[Job], place: Place) -> Loaded:
+    """Return the results that exist, and run nothing. Raises UserError if one was made with other settings."""
+    loaded = _load_all(jobs, place)
+    print(f"{len(jobs)} runs, of which {len(loaded.runs) + len(loaded.measured)} have a result", flush=True)
+    return loaded
+
+
+def _load_all(jobs: Iterable[Job], place: Place) -> Loaded:
+    loaded = [job.load(folder, place) for job in jobs if (folder := job.found(place)) is not None]
+    runs = [result for result in loaded if isinstance(result, Run)]
+    check_same_data(runs)
+    return Loaded(runs, [result for result in loaded if isinstance(result, Points)])
+
+
+def _run(jobs: list[Job], start: list[str], script: str, place: Place) -> Job | None:
+    """Run jobs in one launch. Return the one that failed, after which none has run, or None.
+
+    Ends the program after bad input, which other jobs would have too, and after an interruption by the user.
+    """
+    words = [job.resuming(place) for job in jobs]
+    if len(jobs) == 1:
+        command = [*start, str(REPOSITORY / script), *words[0]]
+    else:
+        place.folder.mkdir(parents=True, exist_ok=True)
+        file = place.folder / f"together-{os.getpid()}.jsonl"
+        file.write_text("".join(json.dumps(arguments) + "\n" for arguments in words))
+        command = [*start, str(SEVERAL), str(REPOSITORY / script), str(file)]
+    for job in jobs:  # a file of an earlier launch must not count for this one
+        (place.folder / job.name / job.ended).unlink(missing_ok=True)
+    names = ", ".join(job.name for job in jobs)
+    print(f"{names}: {shlex.join(command)}", flush=True)
+    status = subprocess.run(command, env=environment(), preexec_fn=end_with_parent, check=False).returncode
+    if status in (BAD_INPUT, INTERRUPTED_STATUS):
+        sys.exit(f"{names} ended with status {status}; the reason is above")
+    done = [job for job in jobs if not status or (place.folder / job.name / job.ended).exists()]
+    _keep(done, place, anew=True)
+    return next((job for job in jobs if job not in done), jobs[-1]) if status else None
+
+
+def _keep(jobs: Iterable[Job], place: Place, anew: bool = False) -> None:
+    """Copy the files that reports need to `place.keep`. anew: replace those that are there."""
+    if place.keep is None:
+        return
+    missing = [job for job in jobs if anew or not archive.has(place.keep / job.name / job.files[-1])]
+    names = [f"{job.name}/{file}" for job in missing for file in job.files]  # of each, the last says that all are there
+    archive.put(place.keep, {name: place.folder / name for name in names})

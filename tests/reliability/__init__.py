@@ -1,0 +1,1 @@
+"""Tests of reliability: faults injected into training jobs, and a long run with random delays."""
