@@ -5,8 +5,8 @@
 
 Runs are made for all combinations of the --vary values. Runs that differ only in rates, schedules, algorithms and seeds
 are trained together; runs with other differences (model_options.layers, batch_size, max_steps, ...) in groups, one
-after the other. 48 runs of speech-cpu took 35 s in total on an H200. Each line of --output is a run: the varied values,
-held-out losses of the mean weights by step, training losses, and consensus distances.
+after the other. Each line of --output is a run: the varied values, held-out losses and errors of the mean weights by
+step, training losses, and consensus distances.
 
 Initial weights, samples and pairings are the same as those of real learners (`mpirun ... train.py`) with the same seed,
 so results agree up to rounding. Exceptions: the noise of SSGD* and dropout are drawn differently, and all runs use the
@@ -26,7 +26,7 @@ import torch
 import yaml
 
 from benchmarks import tasks
-from benchmarks.stacked.training import FREE, Outcome, Training, check
+from benchmarks.stacked import training
 from horovod_dpsgd.errors import RecipeError, UserError
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up
 from horovod_dpsgd.training import recipe_file
@@ -41,7 +41,7 @@ def main() -> None:
     try:
         wanted = list(varied(args))
         for recipe, _ in wanted:
-            check(recipe, args.learners)
+            training.check(recipe, args.learners)
         torch.set_float32_matmul_precision("high" if args.tf32 else "highest")
         torch.backends.cudnn.allow_tf32 = args.tf32  # convolutions use TF32 by default
         with _open(args.output) as file:
@@ -64,13 +64,22 @@ def train(stack: Sequence[tuple[Recipe, Chosen]], learners: int, file: TextIO) -
     first, _ = stack[0]
     # Averaged gradients equal those of one learner with the whole batch
     together = 1 if first.algo == "ssgd" else learners
-    training = Training([recipe for recipe, _ in stack], tasks.find(first.task)(first, True), together)
-    print(f"{len(stack)} runs of {learners} learners, {training.steps} steps: {training.task.data}", flush=True)
-    chosen_of = {id(recipe): chosen for recipe, chosen in stack}
-    for outcome in training.run():
-        chosen = chosen_of[id(outcome.recipe)]
-        file.write(json.dumps(line(chosen, learners, outcome)) + "\n")
-        print(" ".join(f"{key}={value}" for key, value in chosen.items()), summary(outcome), flush=True)
+    task = tasks.find(first.task)(first, True)
+    print(f"{len(stack)} runs of {learners} learners, {first.total_steps(task.samples)} steps: {task.data}", flush=True)
+    runs = training.train([recipe for recipe, _ in stack], task, together)
+    for (recipe, chosen), run in zip(stack, runs, strict=True):
+        line = {
+            "varied": chosen,
+            "learners": learners,
+            "recipe": recipe.model_dump(mode="json"),
+            "heldout_losses": run.heldout_losses,
+            "heldout_error_percents": run.heldout_errors,
+            "consensus_distances": run.consensus,
+            "train_losses": [round(loss, 4) for loss in run.train_losses],
+        }
+        file.write(json.dumps(line) + "\n")
+        losses = (f"{loss:.3f}@{step}" for step, loss in run.heldout_losses.items())
+        print(*(f"{key}={value}" for key, value in chosen.items()), "held out:", *losses, flush=True)
     file.flush()
 
 
@@ -124,27 +133,12 @@ def stacks(wanted: Sequence[tuple[Recipe, Chosen]], at_once: int) -> Iterator[li
 
     def shape(run: tuple[Recipe, Chosen]) -> str:
         recipe, _ = run
-        return f"{recipe.algo == 'ssgd'} {yaml.safe_dump(recipe.model_dump(mode='json', exclude=FREE))}"
+        return f"{recipe.algo == 'ssgd'} {yaml.safe_dump(recipe.model_dump(mode='json', exclude=training.FREE))}"
 
     for _, group in groupby(sorted(wanted, key=shape), key=shape):
         together = list(group)
         for first in range(0, len(together), at_once):
             yield together[first : first + at_once]
-
-
-def line(chosen: Chosen, learners: int, outcome: Outcome) -> dict[str, Any]:
-    return {
-        "varied": chosen,
-        "learners": learners,
-        "recipe": outcome.recipe.model_dump(mode="json"),
-        "heldout_losses": outcome.heldout_losses,
-        "consensus_distances": outcome.consensus,
-        "train_losses": [round(loss, 4) for loss in outcome.train_losses],
-    }
-
-
-def summary(outcome: Outcome) -> str:
-    return "held out: " + " ".join(f"{loss:.3f}@{step}" for step, loss in outcome.heldout_losses.items())
 
 
 if __name__ == "__main__":

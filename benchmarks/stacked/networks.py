@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import copy
+from functools import partial
+
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from horovod_dpsgd.errors import ModelError
-from horovod_dpsgd.parameters import FlatParameters, running_statistics
+from horovod_dpsgd.job.seeds import seed_everything
+from horovod_dpsgd.parameters import running_statistics
 from horovod_dpsgd.training import Batch, Task
+from horovod_dpsgd.training.task import to_device
 
 LSTM_WEIGHTS = ("weight_ih", "weight_hh", "bias_ih", "bias_hh")  # of a layer and direction
 
@@ -17,46 +22,41 @@ LSTM_WEIGHTS = ("weight_ih", "weight_hh", "bias_ih", "bias_hh")  # of a layer an
 class Networks:
     """Computes losses of networks that differ only in their weights. Raises ModelError if they cannot be stacked."""
 
-    def __init__(self, task: Task, model: nn.Module, device: str) -> None:
-        if running_statistics(model):
+    def __init__(self, task: Task, device: str) -> None:
+        self._task, self._device = task, device
+        self._single = task.make_model().to(device).eval()
+        if running_statistics(self._single):
             raise ModelError("networks with BatchNorm cannot be stacked: it changes its statistics in place")
-        layout = FlatParameters(model)
-        self._names = [f"model.{name}" for name in layout.names]
-        self._shapes = [p.shape for p in layout.parameters]
-        ends = [*layout.offsets[1:], layout.numel]
-        taken = [p.numel() for p in layout.parameters]
-        self._sizes = [
-            size
-            for offset, end, used in zip(layout.offsets, ends, taken, strict=True)
-            for size in (used, end - offset - used)
-        ]
-        self._loss = _Loss(task, unrolled(model)).to(device)
+        self._loss = _Loss(task, unrolled(copy.deepcopy(self._single))).train()
+        self._shapes = {name: p.shape for name, p in self._single.named_parameters() if p.requires_grad}
+        self._heldout = [to_device(batch, device) for batch in task.shard_batches("heldout", 0, 1)]
 
-    @staticmethod
-    def flat(model: nn.Module) -> Tensor:
-        """Return the model's weights, [numel], in the layout of `FlatParameters`."""
-        return FlatParameters(model).gather()
+    def initial(self, seed: int) -> Tensor:
+        """Return the weights [numel] with which real learners begin."""
+        seed_everything(seed)
+        model = self._task.make_model()
+        return torch.cat([model.get_parameter(name).detach().flatten() for name in self._shapes]).to(self._device)
 
-    def losses(self, weights: Tensor, batch: Batch, shared: bool = False) -> Tensor:
-        """Return the mean losses [S] of networks with weights [S, numel], on batches with tensors [S, B, ...].
+    def _named(self, weights: Tensor) -> dict[str, Tensor]:
+        """Return the parameters [..., *shape] in flat weights [..., numel]."""
+        parts = weights.split([shape.numel() for shape in self._shapes.values()], dim=-1)
+        pairs = zip(self._shapes.items(), parts, strict=True)
+        return {name: part.view(weights.shape[:-1] + shape) for (name, shape), part in pairs}
 
-        shared: all networks get the same batch, [B, ...], and are in evaluation mode.
-        """
-        parts = weights.split(self._sizes, dim=1)[::2]  # the other parts are padding
-        named = {
-            name: part.unflatten(1, shape) for name, part, shape in zip(self._names, parts, self._shapes, strict=True)
-        }
+    def heldout(self, weights: Tensor) -> tuple[float, float]:
+        """Return the held-out loss and error (per cent) of one network with the weights [numel]."""
+        self._single.load_state_dict(self._named(weights), strict=False)  # without buffers
+        scores = [self._task.score(self._single, batch) for batch in self._heldout]
+        samples = sum(score.samples for score in scores)
+        return sum(score.loss for score in scores) / samples, 100 * sum(score.errors for score in scores) / samples
 
-        def one(parameters: dict[str, Tensor], *of_batch: Tensor) -> Tensor:
-            loss: Tensor = functional_call(self._loss, parameters, of_batch)
-            return loss
-
-        places = (0, *[None if shared else 0] * len(batch))
-        self._loss.train(not shared)
+    def losses(self, weights: Tensor, batch: Batch) -> Tensor:
+        """Return the mean training losses [S] of networks with weights [S, numel], on tensors [S, B, ...]."""
+        named = {f"model.{name}": parameter for name, parameter in self._named(weights).items()}
         # Fused attention kernels do not support stacked networks: the CPU's refuse them, and on an H200 blocks of 32
         # failed ("LSE is not correctly aligned")
         with sdpa_kernel(SDPBackend.MATH):
-            losses: Tensor = vmap(one, in_dims=places, randomness="different")(named, *batch)
+            losses: Tensor = vmap(partial(functional_call, self._loss), randomness="different")(named, batch)
         return losses
 
 
