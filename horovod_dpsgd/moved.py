@@ -11,6 +11,7 @@ from types import ModuleType
 FOLDERS = {
     "gossip": "blocks",
     "job": "hardware shutdown waiting whereabouts",
+    "pytorch": "ddp",
     "script": "agreement mistakes optimizer schedule_free sharded wrapper",
     "system": "cfiles launching machine processes text_files",
     "terminal": "command_line installed progress",

@@ -6,6 +6,7 @@ learners read them, or to compute with a model's weights as one vector.
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import zlib
 from collections.abc import Iterable, Iterator
@@ -15,6 +16,10 @@ import torch
 from torch import Tensor, nn
 
 ALIGNMENT = 64  # bytes: a cache line, and enough for every vector unit
+
+# torch.equal compares one number at a time, which takes longer than the mixing of the same weights
+_memcmp = ctypes.CDLL(None).memcmp
+_memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
 
 
 class FlatParameters:
@@ -82,6 +87,13 @@ class FlatParameters:
             torch._foreach_copy_(self.views(flat), tensors or self.parameters)
         return flat
 
+    def equal(self, flat: Tensor) -> bool:
+        """Return whether `flat` [numel] holds the parameters, rounded to its dtype. On a GPU the host waits for it."""
+        if not flat.is_cpu:
+            return torch.equal(self.gather(out=flat.clone()), flat)
+        pairs = zip(self.parameters, self.views(flat), strict=True)
+        return all(_equal(p.detach().to(flat), view) for p, view in pairs)
+
     def scatter(self, flat: Tensor) -> None:
         """Copy `flat` [numel] to the parameters, in place."""
         with torch.no_grad():
@@ -101,6 +113,13 @@ class FlatParameters:
             yield
         finally:
             self.point_to(before)
+
+
+def _equal(p: Tensor, view: Tensor) -> bool:
+    """Compare a tensor in main memory with a view of a flat buffer, of the same shape and dtype."""
+    if type(p) is not Tensor or p.stride() != view.stride():
+        return torch.equal(p, view)
+    return bool(_memcmp(p.data_ptr(), view.data_ptr(), view.nbytes) == 0)
 
 
 def _dense_strides(p: Tensor) -> tuple[int, ...]:

@@ -24,7 +24,7 @@ from typing import NoReturn
 
 sys.path.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))  # -S leaves out site-packages
 
-from horovod_dpsgd.system.processes import end_with_parent
+from horovod_dpsgd.system.processes import end_with_parent, uncaught_exception
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
 
@@ -178,8 +178,10 @@ def serve() -> list[str]:
                 client.close()
 
 
-def _exit_fast() -> NoReturn:
+def _exit_fast() -> None:
     """Ends a learner without the clean-up of all loaded modules, which takes half a second."""
+    if uncaught_exception():  # the library runs the exit handlers, and then ends the job
+        return
     if "mpi4py.MPI" in sys.modules:
         from mpi4py import MPI
 

@@ -261,7 +261,7 @@ def test_a_missing_mpi_library_is_one_line(monkeypatch: pytest.MonkeyPatch, caps
     def start() -> None:
         raise RuntimeError("cannot load MPI library\nlibmpi.so: cannot open shared object file")
 
-    monkeypatch.setattr(command, "start", start)
+    monkeypatch.setattr(command, "connect", start)
     monkeypatch.setattr(sys, "argv", ["doctor"])
     assert command.main() == 1
     (line,) = capsys.readouterr().out.splitlines()

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from horovod_dpsgd.script.mistakes import Comparison
+from horovod_dpsgd.script.mistakes import PartnerCheck
 
 
 @pytest.fixture
@@ -12,9 +12,10 @@ def optimizer():
 
 
 def compare_rates(optimizer, ours, theirs):
-    comparison = Comparison(optimizer)
+    comparison = PartnerCheck(optimizer)
     for mine, other in zip(ours, theirs, strict=True):
         optimizer.param_groups[0]["lr"] = mine
+        comparison.note_rate()
         comparison.rates(1, other)
 
 
@@ -30,18 +31,23 @@ def test_a_partner_that_is_a_step_ahead_has_the_schedule_s_next_rate(optimizer, 
 
 def compare_weights(optimizer, rates):
     """Compares two learners whose weights change in every step, but are always equal."""
-    comparison = Comparison(optimizer)
+    comparison = PartnerCheck(optimizer)
     for step, rate in enumerate(rates):
         optimizer.param_groups[0]["lr"] = rate
         comparison.weights(torch.tensor([float(step)]), 1, torch.tensor([float(step)]))
 
 
 def test_equal_weights_after_an_update_are_named(optimizer, caplog):
-    compare_weights(optimizer, [0.1, 0.1])
+    compare_weights(optimizer, [0.1] * 4)
     assert "learners 0 and 1 have equal weights after an update" in caplog.text
 
 
 def test_a_step_at_rate_0_is_no_update(optimizer, caplog):
     """Averaging alone may change the last bits, equally on all learners."""
-    compare_weights(optimizer, [0.0, 0.1])
+    compare_weights(optimizer, [0.0, 0.1, 0.1, 0.1])
+    assert not caplog.text
+
+
+def test_the_first_update_of_adam_may_be_equal_for_different_batches(optimizer, caplog):
+    compare_weights(optimizer, [0.1, 0.1])
     assert not caplog.text

@@ -22,6 +22,7 @@ from benchmarks.runtime import mixing_speed
 from benchmarks.timing import shared_options
 from benchmarks.timing.output import Output, off_by
 from horovod_dpsgd import algorithms, topology
+from horovod_dpsgd.algorithms.averaging import consensus_distance
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
@@ -32,7 +33,6 @@ from horovod_dpsgd.terminal.command_line import count
 from horovod_dpsgd.topology import Complete, Hierarchical
 from horovod_dpsgd.training import Recipe, Task, recipe_file
 from horovod_dpsgd.training.cli import make_task
-from horovod_dpsgd.training.evaluation import consensus_distance
 from horovod_dpsgd.training.from_recipe import make_optimizer
 from horovod_dpsgd.training.task import Part, Sampler
 

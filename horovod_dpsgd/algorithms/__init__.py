@@ -16,24 +16,20 @@ __getattr__ = lazily.importer(__name__, dict.fromkeys(("Algorithm", "Outer", "Se
 
 @dataclass(frozen=True)
 class Entry:
-    """An algorithm, described without importing its file, which may import Horovod.
+    """An algorithm, described without importing its file, which imports PyTorch.
 
     kind: FILE:CLASS. asynchronous: the same as in the class. takes: the recipe keys that it accepts, of those that not
-    all algorithms do. needs: a package that the others do not need. without_mpi: the FILE:CLASS that does the same for
-    learners that are not connected by MPI, and needs no such package; None: `kind` says what it can do there.
+    all algorithms do. needs: a package that it needs where MPI connects the learners.
     """
 
     kind: str
     asynchronous: bool = False
     takes: frozenset[str] = frozenset()
     needs: str | None = None
-    without_mpi: str | None = None
 
 
 ALGORITHMS = {
-    "ssgd": Entry(
-        "ssgd:SSGD", takes=frozenset({"power_sgd_rank"}), needs="horovod", without_mpi="ssgd_ddp:DistributedSSGD"
-    ),
+    "ssgd": Entry("ssgd:SSGD", takes=frozenset({"power_sgd_rank"}), needs="horovod"),
     "ssgd-star": Entry("ssgd_star:SSGDStar", takes=frozenset({"noise_std"}), needs="horovod"),
     "dpsgd": Entry("dpsgd:DPSGD", takes=frozenset({"topology", "mix_moments", *mixing.DEFAULTS})),
     "adpsgd": Entry("adpsgd:ADPSGD", asynchronous=True, takes=frozenset({"topology", "local_steps"})),
@@ -46,9 +42,8 @@ def taking(key: str) -> str:
 
 
 def find(name: str, uses_mpi: bool = True) -> type[Algorithm]:
-    """Return the algorithm called `name`. Raises KeyError if there is none, ImportError if it lacks a package."""
-    entry = ALGORITHMS[name]
-    file, _, kind = (entry.kind if uses_mpi else entry.without_mpi or entry.kind).partition(":")
+    """Return the algorithm called `name`, which is the same with MPI and without. Raises KeyError if there is none."""
+    file, _, kind = ALGORITHMS[name].kind.partition(":")
     algorithm: type[Algorithm] = getattr(import_module(f"{__name__}.{file}"), kind)
     return algorithm
 

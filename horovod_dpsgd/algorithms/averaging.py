@@ -1,4 +1,4 @@
-"""Average a model over learners for the time of a block: to evaluate or save the mean."""
+"""Average a model over learners for the time of a block: to evaluate or save the mean. And the distance from it."""
 
 from __future__ import annotations
 
@@ -9,8 +9,12 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
+from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import running_statistics
+from horovod_dpsgd.pytorch import ddp
+
+AT_ONCE = 2**24  # weights, converted to float64
 
 
 @contextmanager
@@ -20,10 +24,12 @@ def averaged(weights: Sequence[Tensor], modules: Sequence[nn.Module], learners: 
     Afterwards the weights and all buffers of the modules have their old values, in the same memory.
     """
     buffers = [b for module in modules for b in module.buffers()]
+    statistics = [b for module in modules for b in running_statistics(module)]
+    own = {key for module in modules for key in ddp.ignored(module)}
     with restored([*weights, *buffers]), _same_memory(modules):
-        average_(weights, learners)
+        average_([t for t in weights if id(t) not in own], learners)
         # In double precision: 32 bits would lose a small variance next to a large mean
-        average_([b for module in modules for b in running_statistics(module)], learners, torch.float64)
+        average_([b for b in statistics if id(b) not in own], learners, torch.float64)
         yield
 
 
@@ -36,6 +42,8 @@ def restored(tensors: Iterable[Tensor]) -> Iterator[None]:
     finally:
         with torch.no_grad():
             for t, saved in before:
+                if t.shape != saved.shape:  # observers of quantization resize their buffers in a forward pass
+                    t.resize_(saved.shape)
                 t.copy_(saved)
 
 
@@ -66,3 +74,13 @@ def average_(tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype =
     mean = learners.mean(torch.cat([t.reshape(-1).to(device, wide) for t in tensors]))
     for t, part in zip(tensors, mean.split([t.numel() for t in tensors]), strict=True):
         t.copy_(part.view(t.shape))
+
+
+def consensus_distance(algorithm: Algorithm) -> float:
+    """Return the root mean square over learners of |w_j - w_a|. Collective."""
+    learners = algorithm.learners
+    squares = 0.0
+    for piece in algorithm.parameters.gather().split(AT_ONCE):
+        piece = piece.double()
+        squares += float((piece - learners.mean(piece)).square().sum())
+    return learners.mean_of(squares) ** 0.5

@@ -24,6 +24,7 @@ from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.topology import Topology, lazy
 
 
@@ -46,7 +47,7 @@ class Settings:
     accumulate: backward passes per step.
     mix_moments: DPSGD mixes the optimizer's moments like the weights.
     power_sgd_rank: of the matrices that PowerSGD sends in place of SSGD's gradients (0: none).
-    ahead: nothing but the algorithm changes the weights between two steps, so DPSGD publishes them when a step ends.
+    ahead: nothing but the algorithm changes the weights between two steps, as in the training loop.
     """
 
     topology: Topology | None = None
@@ -102,14 +103,19 @@ class Algorithm(ABC):
 
     def named_weights(self) -> dict[str, torch.Tensor]:
         """Return the model's parameters, and those that the optimizer holds beside them."""
-        return dict(self.model.named_parameters()) | self.parameters.named()
+        return self._common(self.model.named_parameters()) | self.parameters.named()
+
+    def _common(self, named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+        """Return these tensors of the model, without those of which each learner has its own."""
+        own = ddp.ignored(self.model)
+        return {name: t for name, t in named if id(t) not in own}
 
     def broadcast_weights(self) -> None:
         """Broadcast rank 0's weights and buffers to all learners. Collective.
 
         Raises ModelError as `broadcast_parameters` does.
         """
-        broadcast_parameters(dict(self.model.named_buffers()) | self.named_weights(), self.learners)
+        broadcast_parameters(self._common(self.model.named_buffers()) | self.named_weights(), self.learners)
 
     def held_parameters(self) -> Iterator[torch.Tensor]:
         """Yield all parameters that the optimizer holds, frozen ones too."""
@@ -120,8 +126,8 @@ class Algorithm(ABC):
 
         before: parameters to include even if they have been frozen since.
         """
-        known = {id(p) for p in before}
-        held = {id(p): p for p in self.held_parameters() if p.requires_grad or id(p) in known}
+        known, own = {id(p) for p in before}, ddp.ignored(self.model)
+        held = {id(p): p for p in self.held_parameters() if (p.requires_grad or id(p) in known) and id(p) not in own}
         of_model = [held.pop(id(p)) for p in self.model.parameters() if id(p) in held]
         return FlatParameters(self.model, [*of_model, *held.values()])
 

@@ -10,6 +10,7 @@ overlap with the computation of the gradient. With `mix_after_update` the exchan
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -62,10 +63,12 @@ class DPSGD(Decentralized):
         self.exchange.publish()
         self.moments.publish()
 
-    def keep_restored_weights(self) -> None:
-        changes_by_itself = any(getattr(module, "max_norm", None) for module in self.model.modules())  # nn.Embedding
-        if not self.settings.mix_after_update and not changes_by_itself:
-            self.exchange.keep_restored_weights()
+    def keep_restored_weights(self) -> bool:
+        return self.exchange.keep_changed_weights()
+
+    def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+        self.exchange.is_unchanged = False  # the update comes first, and is added to the average
+        return closure
 
     def end_step(self, update: bool = True) -> None:
         if self.settings.mix_after_update:

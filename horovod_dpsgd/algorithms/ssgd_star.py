@@ -29,6 +29,7 @@ class SSGDStar(SSGD):
     def __init__(
         self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners, settings: Settings
     ) -> None:
+        learners.check_mpi(f"--algo {self.name}")
         super().__init__(optimizer, model, learners, settings)
         self.weights = self.parameters.gather()  # w_a, without noise
         self._views = self.parameters.views(self.weights)
@@ -41,9 +42,9 @@ class SSGDStar(SSGD):
         noisy = delta.mul_(self.settings.noise_std).add_(weights)
         self.parameters.point_to(self.parameters.views(noisy))
 
-    def end_step(self) -> None:
+    def end_step(self, update: bool = True) -> None:
         self.parameters.point_to(self._views)
-        super().end_step()
+        super().end_step(update)
 
     @contextmanager
     def averaged(self) -> Iterator[None]:

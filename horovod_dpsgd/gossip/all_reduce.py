@@ -6,6 +6,7 @@ Used for the topology `complete` on several nodes or with GPUs.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 import torch
 from torch import Tensor
@@ -31,6 +32,10 @@ class AllReduceExchange(Exchange):
     def settle(self) -> None:
         self.publish()  # or the others would wait for this learner's part of the sum
         self._wait_for_others()
+
+    def finish_messages(self) -> None:
+        with suppress(RuntimeError):  # a learner has ended before this one, so nobody needs the sum
+            self._wait_for_others()
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         """Return the bytes of a ring all-reduce of the weights."""

@@ -16,7 +16,6 @@ With a delay d > 0 the copies that are mixed at step t are those of step t - d, 
 from __future__ import annotations
 
 import logging
-import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
@@ -32,9 +31,9 @@ from horovod_dpsgd.topology import Topology
 
 log = logging.getLogger(__name__)
 
-# In units of the weights' precision. A script that shifts weights and takes the shift back, as sharpness-aware
-# minimization does, changes them by rounding
-ROUNDING = 16
+# Relative to a tensor's largest number. A script that shifts weights and takes the shift back, as sharpness-aware
+# minimization does, changes them by so much
+ROUNDING = 16 * torch.finfo(torch.float32).eps
 SAMPLE = 1000  # numbers
 
 
@@ -46,6 +45,7 @@ class Exchange(ABC):
     compressed: publish copies rounded to bfloat16. This halves the bytes sent, and takes one more pass over memory.
     ahead: nothing changes the weights between `publish` and `mix`, as in the training loop.
     delay: the steps between publishing and mixing. Exchanges must be more than so many steps apart.
+    is_unchanged: whether the weights are known to be the published ones, which spares `mix` a comparison.
     exposed_seconds: exposed communication of the last step: time spent copying, waiting and mixing.
     """
 
@@ -68,8 +68,6 @@ class Exchange(ABC):
         self.ahead = ahead and not delay
         self.delay = delay
         self._blocks = Blocks(parameters)
-        # Comparing on a GPU would make the host wait for it
-        self._can_compare = parameters.device.type == "cpu" and not compressed
         self._allocate()
         needs_engine = learners.group.uses_mpi and (learners.nodes > 1 or self.by_messages)
         self._engine = ProgressEngine(learners) if needs_engine else None
@@ -79,7 +77,8 @@ class Exchange(ABC):
         """Start or restart at `step` with the model's current weights. Collective. Call `settle` before."""
         self.step = step
         self.exposed_seconds = self._publishing_seconds = 0.0
-        self._keeps_weights = False
+        self._keeps_weights = self.is_unchanged = False
+        self._copied_at: int | None = None  # the step for which the weights were copied last
         self._published = step - 1  # the last step whose weights others can read
         self._due = step - 1  # the step that mixes the weights that were published last
 
@@ -90,15 +89,15 @@ class Exchange(ABC):
         start = time.perf_counter()
         due = range(max(self.step, self._due + 1), self.step + self.delay + 1)
         if (next_due := next(filter(self._exchanges_at, due), None)) is not None:
-            self._due = next_due
+            self._due, self._copied_at = next_due, self.step
             self._own = self._copy_out()
             self._start()
         self._published = self.step
         self._publishing_seconds = time.perf_counter() - start
 
     def in_flight(self) -> Tensor | None:
-        """Return this learner's published weights [numel] that are still to be mixed, or None."""
-        return self._own if self.delay and self._due >= self.step else None
+        """Return this learner's published weights [numel] of an earlier step that are still to be mixed, or None."""
+        return self._own if self.delay and self._due >= self.step and self._copied_at != self.step else None
 
     def publish_again(self, weights: Tensor) -> None:
         """Publish the result of `in_flight` after a restart, in place of the current weights."""
@@ -106,40 +105,45 @@ class Exchange(ABC):
         self.parameters.scatter(weights.to(self.parameters.device))
         self.publish()
         self.parameters.scatter(current)
+        self._copied_at = None
 
-    def keep_restored_weights(self) -> None:
-        """Let the next `mix` leave the weights as they are, if they have been replaced since they were published.
+    def keep_changed_weights(self) -> bool:
+        """Return whether the weights were published for this step, and have been changed since by more than rounding.
 
-        A learning-rate finder does this, and training that goes back after a loss that is not finite: they see the
-        loss, restore the weights, and take no step. The average would bring back the weights that were given up.
+        This exchange then leaves them as they are. A learning-rate finder restores weights, and so does training that
+        goes back after a loss that is not finite. The average would bring back a part of what was given up.
         """
-        if self.delay or self._published != self.step or not self._exchanges_at(self.step):
-            return
-        weights = [p.detach() for p in self.parameters.parameters]
-        published = as_types_of(weights, self.parameters.views(self._own))
-        change, size = (_norm(tensors) for tensors in (list(torch._foreach_sub(weights, published)), published))
-        precision = max(torch.finfo(t.dtype).eps for t in (*weights, self._own))
-        self._keeps_weights = not math.isfinite(size) or change > ROUNDING * precision * size
+        if self._copied_at != self.step:
+            return False
+        start = time.perf_counter()
+        self.is_unchanged = self.parameters.equal(self._own)
+        if not self.is_unchanged:
+            self._keeps_weights = not all(map(_is_near, self.parameters.parameters, self.parameters.views(self._own)))
+        self._publishing_seconds += time.perf_counter() - start
+        return self._keeps_weights
 
     def mix(self) -> None:
         """Wait for the others' weights, if this step mixes some, then mix them into the model's, in place."""
-        self.publish()  # unless the forward pass has done it
+        self.is_unchanged |= self.ahead or self._published != self.step
+        self.publish()
         start = time.perf_counter()
         if self._exchanges_at(self.step):
             self._wait_for_others()
             if not self._keeps_weights and self._others_are_finite():
+                is_exact = not (self.compressed or self.delay)
+                self.is_unchanged = is_exact and (self.is_unchanged or self.parameters.equal(self._own))
                 for block in self._blocks.now():
                     self._mix_block(block)
+            self._keeps_weights = False
         self.step += 1
-        self._keeps_weights = False
+        self.is_unchanged = False
         self._end()
         self.exposed_seconds = self._publishing_seconds + time.perf_counter() - start
 
     def _others_are_finite(self) -> bool:
         """Return False, and warn once, if others' weights are not finite: they may go back to good ones.
 
-        Where weights are published ahead, in the training loop, nobody goes back. On a GPU the host would have to wait
-        for the answer.
+        In the training loop nobody goes back. On a GPU the host would have to wait for the answer.
         """
         if self.ahead or self.parameters.device.type != "cpu" or all(map(looks_finite, self._arrived())):
             return True
@@ -152,13 +156,10 @@ class Exchange(ABC):
         return False
 
     def _mix_block(self, block: Block) -> None:
-        if self.ahead and not self.compressed:
+        if self.is_unchanged:
             self._mix_published(block, block.weights)
             return
         published = as_types_of(block.weights, block.of(self._own))
-        if self._can_compare and all(map(torch.equal, block.weights, published)):
-            self._mix_published(block, block.weights)
-            return
         change = torch._foreach_sub(block.weights, published)
         self._mix_published(block, published)
         torch._foreach_add_(block.weights, change)
@@ -180,6 +181,10 @@ class Exchange(ABC):
         if self._engine:
             self._engine.close()
         self._free()
+
+    def finish_messages(self) -> None:
+        """Let what is on its way arrive, before this process ends without `close`. Only PyTorch's groups allow that."""
+        return None
 
     # For subclasses to define
 
@@ -233,8 +238,9 @@ def looks_finite(flat: Tensor) -> bool:
     return bool(flat[:: max(1, flat.numel() // SAMPLE)].isfinite().all())
 
 
-def _norm(tensors: list[Tensor]) -> float:
-    return float(torch.stack([norm.double() for norm in torch._foreach_norm(tensors)]).norm())
+def _is_near(p: Tensor, published: Tensor) -> bool:
+    weights = p.detach().to(published)
+    return not p.numel() or bool((weights - published).abs().max() <= ROUNDING * weights.abs().max())
 
 
 def as_types_of(weights: list[Tensor], pieces: list[Tensor]) -> list[Tensor]:

@@ -18,9 +18,10 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.engine import Pending
-from horovod_dpsgd.gossip.partners import Comparison, PartnerExchange
+from horovod_dpsgd.gossip.partners import Observer, PartnerExchange
 from horovod_dpsgd.gossip.staging import staging
 from horovod_dpsgd.gossip.window import Window
+from horovod_dpsgd.job.waiting import UNEQUAL
 
 # The window's counters: the last step whose weights are published, the number of steps mixed, whether this learner has
 # left the exchange (these three never decrease), and its learning rate.
@@ -126,8 +127,8 @@ class NeighbourExchange(PartnerExchange):
     def _post_published(self) -> None:
         """Wait until the weights of this step are in main memory, then let partners on this node read them."""
         self._staging.finish_copy_out()
-        if self.comparison is not None:
-            self.window.post(RATE, int(np.float64(self.comparison.rate).view(np.int64)))
+        if self.observer is not None:
+            self.window.post(RATE, int(np.float64(self.observer.rate).view(np.int64)))
         self.window.post(PUBLISHED, self._due)
 
     # Mixing
@@ -141,14 +142,14 @@ class NeighbourExchange(PartnerExchange):
         inboxes = dict(zip(self._round.received, self._inboxes, strict=False))
         areas = [inboxes[k] if k in inboxes else self.window.area(k, self.step % 2) for k in partners]
         self._partner_weights = dict(zip(partners, self._staging.copy_in(areas), strict=True))
-        if self.comparison is not None and self.learners.rank == 0:
-            self._compare(self.comparison)
+        if self.observer is not None and self.learners.rank == 0:
+            self._compare(self.observer)
 
-    def _compare(self, comparison: Comparison) -> None:
+    def _compare(self, observer: Observer) -> None:
         for k, partner_weights in self._partner_weights.items():
-            comparison.weights(self._own, k, partner_weights)
+            observer.weights(self._own, k, partner_weights)
             if self.learners.shares_memory_with(k):
-                comparison.rates(k, float(np.int64(self.window.counters(k)[RATE]).view(np.float64)))
+                observer.rates(k, float(np.int64(self.window.counters(k)[RATE]).view(np.float64)))
 
     def _end(self) -> None:
         self.window.post(MIXED, self.step)
@@ -170,7 +171,7 @@ class NeighbourExchange(PartnerExchange):
         if left and published < self.step:
             raise RuntimeError(
                 f"learner {k} has left after {published} steps, but learner {self.learners.rank} goes on to step "
-                f"{self.step + 1}: all must take equally many"
+                f"{self.step + 1}: all must take equally many. {UNEQUAL}"
             )
         return published >= self.step
 

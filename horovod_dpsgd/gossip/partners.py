@@ -11,7 +11,7 @@ from horovod_dpsgd.gossip.blocks import Block
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
 
 
-class Comparison(Protocol):
+class Observer(Protocol):
     """Compares learner 0 with its partners, to find common mistakes.
 
     rate: this learner's learning rate, which partners can read.
@@ -28,10 +28,10 @@ class Comparison(Protocol):
 class PartnerExchange(Exchange):
     """An exchange in which a learner gets the weights of each partner.
 
-    comparison: is given the partners' weights and learning rates on learner 0.
+    observer: is given the partners' weights and learning rates on learner 0.
     """
 
-    comparison: Comparison | None = None
+    observer: Observer | None = None
     _row: dict[int, float]  # this learner's row of the mixing matrix of this step, without zeros
     _partner_weights: dict[int, Tensor]  # the partners' weights [numel]
 

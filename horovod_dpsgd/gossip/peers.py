@@ -51,12 +51,17 @@ class PeerExchange(PartnerExchange):
         for turn in range(size):
             other = (turn - rank) % size
             if other != rank:
-                self._swap.start(number, {other: number.clone()})
+                self._swap.begin(number, {other: number.clone()})
                 self.learners.wait_until(self._swap.done, "the start of the exchange")
 
     def settle(self) -> None:
         self.publish()  # or partners would wait for this step's messages
         self._wait_for_messages()
+
+    def finish_messages(self) -> None:
+        # If gloo returns to a thread while Python ends, the process aborts
+        self.learners.wait_for(self._swap.has_ended, partial(self._stalled, list(self._swap.partners)))
+        self._swap.close()
 
     def _buffer(self, step: int) -> Tensor:
         return self._message[: self.parameters.numel]  # partners have the last step's, or it would not have ended
@@ -73,10 +78,10 @@ class PeerExchange(PartnerExchange):
         partners = sorted(k for k in self._row if k != self.learners.rank)
         while len(self._inboxes) < len(partners):
             self._inboxes.append(self._new_message())
-        if self.comparison is not None:
-            self._rate(self._message).fill_(self.comparison.rate)
+        if self.observer is not None:
+            self._rate(self._message).fill_(self.observer.rate)
         self._received = dict(zip(partners, self._inboxes, strict=False))
-        self._swap.start(self._message, self._received)
+        self._swap.begin(self._message, self._received)
 
     def _rate(self, message: Tensor) -> Tensor:
         return message[self.parameters.numel :].view(torch.float64)[:1]
@@ -85,10 +90,10 @@ class PeerExchange(PartnerExchange):
         self._wait_for_messages()
         device, numel = self.parameters.device, self.parameters.numel
         self._partner_weights = {k: message[:numel].to(device) for k, message in self._received.items()}
-        if self.comparison is not None and self.learners.rank == 0:
+        if self.observer is not None and self.learners.rank == 0:
             for k, partner_weights in self._partner_weights.items():
-                self.comparison.weights(self._own, k, partner_weights)
-                self.comparison.rates(k, self._rate(self._received[k]).item())
+                self.observer.weights(self._own, k, partner_weights)
+                self.observer.rates(k, self._rate(self._received[k]).item())
 
     def _wait_for_messages(self) -> None:
         self.learners.wait_for(self._swap.done, partial(self._stalled, list(self._swap.partners)))
@@ -112,35 +117,41 @@ class _Swap:
         self.partners: dict[int, Tensor] = {}
         self._group = cast("TorchGroup", group)  # a single learner has another, and never starts
         self._works: list[distributed.Work] = []
+        self._error: RuntimeError | None = None
+        # Learners may publish for several optimizers in different orders
+        self._tag = next(self._group.numbers) if group.size > 1 else 0
         self._waiter = _Waiter() if group.device.type == "cpu" else None
 
-    def start(self, message: Tensor, inboxes: dict[int, Tensor]) -> None:
+    def begin(self, message: Tensor, inboxes: dict[int, Tensor]) -> None:
         """Send `message` to all learners in `inboxes`, and receive theirs there."""
         self.partners = inboxes
-        group = self._group.messages
-        operations = [
-            distributed.P2POp(operation, tensor, self._group.ranks[peer], group)
-            for peer, inbox in inboxes.items()
-            # Receiving comes first: gloo's word that it is ready would queue behind the weights sent over TCP
-            for operation, tensor in ((distributed.irecv, inbox), (distributed.isend, message))
-        ]
-        self._works = distributed.batch_isend_irecv(operations)
+        messages, works = self._group.messages, []
+        try:
+            for peer, inbox in inboxes.items():
+                # Receiving comes first: gloo's word that it is ready would queue behind the weights sent over TCP
+                operations = [(messages.recv, inbox), (messages.send, message)]
+                if not self._waiter and peer > self._group.rank:
+                    operations.reverse()  # NCCL does those of a pair one after the other
+                works += [operation([tensor], peer, self._tag) for operation, tensor in operations]
+        except RuntimeError as error:  # raised by `done`: a partner may end after the last step that needs it
+            self._error = error
         if self._waiter:
-            self._waiter.wait_for(self._works)
+            self._waiter.wait_for(works)
+        else:
+            self._works = works
+
+    def has_ended(self) -> bool:
+        """Return whether no message is on its way any more, because it has arrived or never will."""
+        return self._waiter.idle.is_set() if self._waiter else all(work.is_completed() for work in self._works)
 
     def done(self) -> bool:
         """Return whether all messages have come and gone. Raises RuntimeError if a partner has ended."""
-        if self._waiter:
-            if not self._waiter.idle.is_set():
-                return False
-            if self._waiter.error:
-                raise self._group.lost(self._waiter.error)
-        elif not all(work.is_completed() for work in self._works):
+        if not self.has_ended():
             return False
-        else:
-            for work in self._works:
-                work.wait()  # what is computed from now on uses the messages
-        self._works = []
+        if error := self._error or (self._waiter.error if self._waiter else None):
+            raise self._group.lost(error)
+        while self._works:
+            self._works.pop().wait()  # what the GPU computes from now on uses the messages
         return True
 
     def close(self) -> None:
@@ -156,8 +167,8 @@ class _Waiter:
         self.idle.set()
         self.error: RuntimeError | None = None
         self._works: SimpleQueue[list[distributed.Work] | None] = SimpleQueue()
-        # A daemon: if the script ends while a message is awaited, nobody needs it any more
-        threading.Thread(target=self._run, name="horovod_dpsgd-messages", daemon=True).start()
+        self._thread = threading.Thread(target=self._run, name="horovod_dpsgd-messages", daemon=True)
+        self._thread.start()
 
     def wait_for(self, works: list[distributed.Work]) -> None:
         self.idle.clear()
@@ -165,6 +176,7 @@ class _Waiter:
 
     def end(self) -> None:
         self._works.put(None)
+        self._thread.join()
 
     def _run(self) -> None:
         while (works := self._works.get()) is not None:

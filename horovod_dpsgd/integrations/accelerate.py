@@ -29,10 +29,19 @@ from torch import nn
 from horovod_dpsgd.integrations import process_group
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
+from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
+from horovod_dpsgd.script.refusals import check_arguments
 
 OPTIONS = inspect.signature(DecentralizedOptimizer).parameters.keys() - {"optimizer", "model"}
 DIVIDE_THE_MODEL = (DistributedType.DEEPSPEED, DistributedType.FSDP, DistributedType.MEGATRON_LM)
+
+
+class _Prepared(AcceleratedOptimizer):
+    @property
+    def step_was_skipped(self) -> bool:
+        """Schedulers wait after an overflow. accelerate knows one by a missing `step()`, but this learner averages."""
+        return bool(self.optimizer.has_overflowed)
 
 
 class DecentralizedAccelerator(Accelerator):
@@ -59,9 +68,9 @@ class DecentralizedAccelerator(Accelerator):
         self.options = options
         self.mean = Mean()
 
-    def averaged(self) -> AbstractContextManager[None]:
-        """Inside the block the prepared models hold the mean of all learners, for evaluation. Collective."""
-        return self.mean.on()
+    def averaged(self, *others: Weights) -> AbstractContextManager[None]:
+        """Inside the block the prepared models, and `others`, hold the mean of all learners. Collective."""
+        return self.mean.on(*others)
 
     # Preparing
 
@@ -82,11 +91,17 @@ class DecentralizedAccelerator(Accelerator):
         self, optimizer: torch.optim.Optimizer, device_placement: bool | None = None
     ) -> AcceleratedOptimizer:
         """Wrap the optimizer in DecentralizedOptimizer. Raises ValueError if its model was not prepared."""
-        if not isinstance(optimizer, AcceleratedOptimizer):
-            optimizer.load_state_dict(optimizer.state_dict())  # moves its state to the device of the model
-            optimizer = DecentralizedOptimizer(optimizer, self._model_of(optimizer), **self.options)
-            self.mean.optimizers.append(optimizer)
-        return super().prepare_optimizer(optimizer, device_placement=False)
+        if isinstance(optimizer, AcceleratedOptimizer):
+            return super().prepare_optimizer(optimizer, device_placement=False)
+        model = self._model_of(optimizer)
+        check_arguments(optimizer, model)
+        optimizer.load_state_dict(optimizer.state_dict())  # moves its state to the device of the model
+        wrapped = DecentralizedOptimizer(optimizer, model, **self.options)
+        wrapped.participant.check.rates_may_differ = self.scaler is not None  # each has overflows of its own
+        self.mean.optimizers.append(wrapped)
+        prepared = super().prepare_optimizer(wrapped, device_placement=False)
+        prepared.__class__ = _Prepared
+        return prepared
 
     def _model_of(self, optimizer: torch.optim.Optimizer) -> nn.Module:
         held = {id(p) for group in optimizer.param_groups for p in group["params"]}

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,8 @@ from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.integrations import process_group
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
+from horovod_dpsgd.pytorch import scaler
+from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
 
@@ -100,18 +103,14 @@ class DecentralizedStrategy(DDPStrategy):
             plain = optimizer.optimizer if isinstance(optimizer, DecentralizedOptimizer) else optimizer
             wrapped = DecentralizedOptimizer(plain, self.lightning_module, **self.options)
             if getattr(self.precision_plugin, "scaler", None) is None:
-                wrapped._step_supports_amp_scaling = False  # if True, Lightning refuses to clip, even without scaling
+                scaler.ask_for_every_step(wrapped, False)  # or Lightning refuses to clip, even without scaling
             self.mean.optimizers.append(wrapped)
         self.optimizers = list(self.mean.optimizers)
 
     def on_train_start(self) -> None:
         self._begin()
 
-    def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Publish the weights. The forward hook may not do it: Lightning modules often call only their submodules."""
-        for optimizer in self.mean.optimizers:
-            optimizer.publish()
-        return super().training_step(*args, **kwargs)
+    training_step = DDPStrategy.training_step  # released versions define it in this class
 
     def on_train_end(self) -> None:
         """End DPSGD: the module holds the mean of the learners."""
@@ -127,6 +126,10 @@ class DecentralizedStrategy(DDPStrategy):
         super().teardown()
 
     # Evaluation. Callbacks save checkpoints at its end, before `on_validation_end`
+
+    def averaged(self, *others: Weights) -> AbstractContextManager[None]:
+        """Inside the block the module, and `others`, hold the mean of all learners. Collective."""
+        return self.mean.on(*others)
 
     def on_validation_start(self) -> None:
         self.mean.turn_on()

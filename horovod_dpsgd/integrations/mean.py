@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 
+from horovod_dpsgd.algorithms.averaging import averaged
+from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.agreement import start_from_mean
+from horovod_dpsgd.script.mean import Weights, modules_and_tensors
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
 
@@ -33,15 +36,22 @@ class Mean:
             contexts.close()
 
     @contextmanager
-    def on(self) -> Iterator[None]:
-        """Inside the block the models hold the mean, even if it was on before."""
+    def on(self, *others: Weights) -> Iterator[None]:
+        """Inside the block the models, and `others`, hold the mean, even if it was on before."""
         was_on = self._contexts is not None
         self.turn_on()
         try:
-            yield
+            with self._of(others) if others else nullcontext():
+                yield
         finally:
             if not was_on:
                 self.turn_off()
+
+    def _of(self, others: tuple[Weights, ...]) -> AbstractContextManager[None]:
+        if self.optimizers:
+            return self.optimizers[0].averaged(*others)
+        modules, tensors = modules_and_tensors(others)  # after training they still differ
+        return averaged(tensors, modules, connect())
 
     @contextmanager
     def off(self) -> Iterator[None]:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 
 import torch
 from torch import distributed
 
 from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
 from horovod_dpsgd.job.hardware import use_threads
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import processes
@@ -29,6 +29,7 @@ def imitate_torchrun() -> None:
     if not torch.cuda.is_available():
         os.environ["ACCELERATE_USE_CPU"] = "true"  # or accelerate takes a learner without a GPU for the only process
         os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # not "cpu:0", by which transformers 4 cannot load a checkpoint
+    learners.group.make_default()
     if distributed.is_initialized():
         return
     host = learners.hosts[0] if learners.nodes > 1 else "127.0.0.1"
@@ -45,13 +46,13 @@ def imitate_torchrun() -> None:
     }
     store = own_store or distributed.TCPStore(host, port, size)
     distributed.init_process_group(_backend(learners), store=store, rank=rank, world_size=size)
-    atexit.register(_end)
+    processes.at_orderly_exit(_end)
 
 
 def _backend(learners: Learners) -> str:
     """Return NCCL for GPU tensors if every learner has its own GPU, which NCCL requires; else Gloo for all."""
-    has_own = torch.cuda.is_available() and learners.local_size <= torch.cuda.device_count()
-    return "cpu:gloo,cuda:nccl" if all(learners.gather(has_own and distributed.is_nccl_available())) else "gloo"
+    gpu = torch.device("cuda", learners.local_rank % torch.cuda.device_count()) if torch.cuda.is_available() else None
+    return "cpu:gloo,cuda:nccl" if can_use_nccl(learners.group, gpu) else "gloo"
 
 
 def _end() -> None:

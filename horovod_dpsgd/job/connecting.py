@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import functools
 import os
 
@@ -29,9 +28,14 @@ def connect() -> Learners:
             "this is a worker process of a learner (a DataLoader's, for instance), and workers cannot train: put the "
             'training code under `if __name__ == "__main__":`'
         )
-    if _connect.cache_info().currsize and _connect().group.is_replaced:
+    if _connect.cache_info().currsize and _is_outdated(_connect()):
         _connect.cache_clear()
     return _connect()
+
+
+def _is_outdated(learners: Learners) -> bool:
+    """Return whether this process has become part of another job, as the forks of a notebook that has trained do."""
+    return learners.group.is_replaced or processes.size_by_pytorch() > learners.size
 
 
 @functools.lru_cache(maxsize=1)
@@ -40,7 +44,7 @@ def _connect() -> Learners:
         processes.end_with_parent()  # or a learner that computes, or is stopped, would outlive its launcher
     learners = describe(find())
     shutdown.install_handlers(learners.group)
-    atexit.register(_end, learners.patient())
+    processes.at_orderly_exit(functools.partial(_end, learners.patient()))
     hardware.limit_threads(learners)
     if is_launched or learners.size > 1:
         place = processes.Place(learners.rank, learners.size, learners.local_rank, learners.local_size)

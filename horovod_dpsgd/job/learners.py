@@ -14,6 +14,7 @@ from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.groups.group import packed, unpacked
 from horovod_dpsgd.job.placement import Placement
+from horovod_dpsgd.job.waiting import UNEQUAL
 from horovod_dpsgd.job.whereabouts import Whereabouts, in_calls
 
 if TYPE_CHECKING:
@@ -115,7 +116,15 @@ class Learners(Placement):
         call = self.whereabouts.call_or(what)
         checksum = zlib.crc32(f"{SAME_CALL.get(call, call)}: {what}".encode())
         numbers = torch.tensor([checksum, -checksum, number], device="cpu")
-        self.wait_until(self.group.all_reduce(numbers, largest=True), what)
+        self.whereabouts.meetings += 1
+        done = self.group.all_reduce(numbers, largest=True)
+
+        def have_come() -> bool:
+            if others := self.whereabouts.gone_past():
+                raise CallError(f"every learner has to enter {call} after the same step; {in_calls(others)}. {UNEQUAL}")
+            return done()
+
+        self.wait_until(have_come, what)
         largest, smallest, number = numbers.tolist()
         if largest != -smallest:
             raise CallError(self._calls(call, what))

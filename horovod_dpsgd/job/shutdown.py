@@ -3,39 +3,37 @@
 from __future__ import annotations
 
 import atexit
-import io
+import faulthandler
+import os
 import sys
+import threading
 import time
-import traceback
-from types import TracebackType
 from typing import NoReturn
 
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system.processes import uncaught_exception
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, complain
 
 OUTPUT_DELAY = 0.5  # seconds between the last message and the end of a job
+HANDLER_SECONDS = 30.0  # for the exit handlers of a learner that has failed
+STANDARD_ERROR = 2  # sys.stderr may be an object without a file
 
-_groups: list[Group] = []  # that this process has been in; the last one counts
+_groups: dict[int, Group] = {}  # by process: a forked child must not end the job of its parent
 
 
 def install_handlers(group: Group) -> None:
-    """Install the exception and exit handlers of this process. Call it when the learners are connected."""
-    _groups.append(group)
+    """Install the exit handlers of this process. Call it when the learners are connected."""
+    _groups[os.getpid()] = group
     if group.size > 1:
-        # Else a learner with an uncaught exception would wait for the others at exit, and they for it
-        sys.excepthook = _abort_on_exception
+        # Python calls it after the script's exception hook, and before it waits for threads or runs exit handlers
+        getattr(threading, "_register_atexit", atexit.register)(_end_job_if_failed)
     atexit.register(_flush_output)
 
 
 def abort(reason: str) -> NoReturn:
     """Print one line that names this learner, then end the whole job, on all hosts, with exit status 1."""
-    group = _groups[-1]
-    line = f"learner {group.rank} ends the job: {reason}"
-    print(f"horovod_dpsgd: {line}", file=sys.stderr)
-    _flush_output()
-    time.sleep(OUTPUT_DELAY)  # MPICH's launcher ends without reading the latest output of learners
-    group.abort(line)
+    _end_job(_announce(reason))
 
 
 def refuse(learners: Learners, reason: object) -> NoReturn:
@@ -46,12 +44,29 @@ def refuse(learners: Learners, reason: object) -> NoReturn:
     sys.exit(BAD_INPUT)
 
 
-def _abort_on_exception(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    if isinstance(sys.stderr, io.StringIO) and sys.__stderr__ is not None:
-        # torch.distributed's hook calls this one with stderr redirected to a string, which it prints only afterwards
-        sys.stderr = sys.__stderr__
-    traceback.print_exception(kind, error, trace)
-    abort(f"{kind.__name__}: {error}")
+def _end_job_if_failed() -> None:
+    """End the job after an uncaught exception. Else this learner would wait for the others at exit, and they for it."""
+    error = uncaught_exception()
+    if error is None or os.getpid() not in _groups:
+        return
+    line = _announce(f"{type(error).__name__}: {error}")
+    # The script's exit handlers report errors and flush metrics. One that waits for other learners never returns
+    faulthandler.dump_traceback_later(HANDLER_SECONDS, file=STANDARD_ERROR, exit=True)
+    atexit.unregister(_end_job_if_failed)
+    atexit._run_exitfuncs()
+    _end_job(line)
+
+
+def _announce(reason: str) -> str:
+    line = f"learner {_groups[os.getpid()].rank} ends the job: {reason}"
+    print(f"horovod_dpsgd: {line}", file=sys.stderr)
+    return line
+
+
+def _end_job(line: str) -> NoReturn:
+    _flush_output()
+    time.sleep(OUTPUT_DELAY)  # MPICH's launcher ends without reading the latest output of learners
+    _groups[os.getpid()].abort(line)
 
 
 def _flush_output() -> None:

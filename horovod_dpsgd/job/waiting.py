@@ -17,6 +17,7 @@ YIELDS = 20  # polls that only give the core away, before the first sleep
 FIRST_SLEEP = 20e-6  # seconds
 LONGEST_SLEEP = 1e-3
 FIRST_WARNING = 10.0  # seconds; the time doubles for each further warning
+UNEQUAL = "With unequal numbers of batches call optimizer.join() after each epoch"
 
 
 class StallError(RuntimeError):
@@ -45,12 +46,15 @@ def wait_until(
     stall_timeout: float,
     *,
     warn: Callable[[str], object] = log.warning,
+    excused_at: Callable[[], float] = lambda: 0.0,
 ) -> None:
     """Poll `done` until it is true. It is not called again after that.
 
     `describe()` returns one line that names what is waited for. It is passed to `warn` after 10 s, 20 s, 40 s, ..., and
     is the message of the `StallError` raised after `stall_timeout` seconds (0: wait for ever). To wait for other
     learners, use `Learners.wait_for`: its messages also say which call each learner is in.
+
+    excused_at: returns the `time.perf_counter()` from which the timeout counts, if that is later than the start.
     """
     if done():  # the usual case, in every step
         return
@@ -60,7 +64,7 @@ def wait_until(
     while not done():
         backoff.pause()
         waited = time.perf_counter() - start
-        if 0 < stall_timeout <= waited:
+        if 0 < stall_timeout <= min(waited, time.perf_counter() - excused_at()):
             if done():  # check again: this process itself may have been suspended
                 return
             raise StallError(f"{describe()}; gave up after {waited:.0f} s")

@@ -5,29 +5,46 @@ Learners that wait for some seconds send small messages, also between nodes. Sho
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from horovod_dpsgd.job.groups import Mailbox
 from horovod_dpsgd.job.waiting import log, wait_until
 
 TELL_AFTER = 5.0  # seconds of waiting: half the time until the first warning
 LISTEN_EVERY = 5.0  # seconds between looks for messages while not waiting; each learner sends at most two in that time
+EXCUSE_EVERY = 60.0  # seconds, at most, between two messages of a learner that is busy
+
+
+class Wait(NamedTuple):
+    """The call in which a learner waits, and how many collective calls and steps it has begun."""
+
+    call: str
+    meetings: int
+    steps: int
 
 
 class Whereabouts:
     """The calls in which learners wait, as far as this one knows.
 
     mailbox: of this learner, used only for this. hosts: of all learners, by rank.
+    meetings, steps: the collective calls, and the steps of a script's optimizers, that this learner has begun.
+    of_job: the whereabouts of all processes, where these learners are only some of them.
     """
 
     def __init__(self, mailbox: Mailbox, rank: int, hosts: Sequence[str]) -> None:
         self.rank = rank
+        self.meetings = self.steps = 0
+        self.of_job = self
         self._mailbox = mailbox
+        self._sending = threading.Lock()
+        self._excused_at, self._excuse = 0.0, ""  # the last message of a busy learner
         self._hosts = hosts
         self._calls: list[str] = []  # the calls that this learner is in, the outermost first
-        self._waiting: dict[int, str] = {}  # the calls in which others wait, by rank
+        self._waiting: dict[int, Wait] = {}  # where others wait, by rank
         self._next_listening = 0.0
 
     @contextmanager
@@ -39,13 +56,36 @@ class Whereabouts:
         finally:
             self._calls.pop()
 
+    @contextmanager
+    def busy(self, block: str, stall_timeout: float) -> Iterator[None]:
+        """Inside the block the others wait for this learner without a limit, as long as its process lives."""
+        job, has_left = self.of_job, threading.Event()
+
+        def excuse() -> None:
+            while not has_left.wait(min(EXCUSE_EVERY, stall_timeout / 4 or EXCUSE_EVERY)):
+                job._tell(f"learner {job.rank} is inside {block}")
+
+        thread = threading.Thread(target=excuse, name="horovod_dpsgd-busy", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            has_left.set()
+            thread.join()
+
+    def gone_past(self) -> dict[int, str]:
+        """In a collective call: return the calls of the learners that have left it out, and have taken more steps."""
+        waits = self._waiting.items()
+        return {rank: wait.call for rank, wait in waits if wait.meetings < self.meetings and wait.steps > self.steps}
+
     def wait_for(self, done: Callable[[], bool], describe: Callable[[], str], stall_timeout: float) -> None:
         """Wait like `waiting.wait_until`. Messages also say which call each learner is in; only one learner warns."""
         if done():  # the usual case, in every step
             if time.perf_counter() >= self._next_listening:
                 self._listen()  # or messages would pile up at a learner that never waits
             return
-        tell_at = time.perf_counter() + min(TELL_AFTER, stall_timeout / 2 or TELL_AFTER)
+        job, start = self.of_job, time.perf_counter()
+        tell_at = start + min(TELL_AFTER, stall_timeout / 2 or TELL_AFTER)
         told = False
 
         def poll() -> bool:
@@ -53,13 +93,17 @@ class Whereabouts:
             if done():
                 return True
             if told:
-                self._listen()
+                for whereabouts in {self, job}:
+                    whereabouts._listen()
             elif time.perf_counter() >= tell_at:
-                self._tell(self._call)
+                self._tell(Wait(self._call, self.meetings, self.steps))
                 told = True
             return False
 
-        wait_until(poll, lambda: f"{self.describe()}; {describe()}", stall_timeout, warn=self._warn)
+        def line() -> str:
+            return f"{self.describe()}; {job._excuse if job._excused_at > start else describe()}"
+
+        wait_until(poll, line, stall_timeout, warn=self._warn, excused_at=lambda: job._excused_at)
         if told:
             self._tell(None)
 
@@ -68,7 +112,7 @@ class Whereabouts:
 
         A learner elsewhere computes, or runs the script's own code.
         """
-        calls = self._waiting | {self.rank: self._call}
+        calls = {rank: wait.call for rank, wait in self._waiting.items()} | {self.rank: self._call}
         not_waiting = {rank: host for rank, host in enumerate(self._hosts) if rank not in calls}
         elsewhere = [f"{names} on {host}" for names, host in _grouped(not_waiting)]
         return in_calls(calls) + (f"; elsewhere: {', '.join(elsewhere)}" if elsewhere else "")
@@ -86,19 +130,22 @@ class Whereabouts:
         if all(self.rank < other for other in self._waiting):
             log.warning(line)
 
-    def _tell(self, call: str | None) -> None:
-        """Tell the others that this learner waits in `call`, or, with None, that it has stopped waiting."""
-        for other in range(len(self._hosts)):
-            if other != self.rank:
-                self._mailbox.send(call, other)
+    def _tell(self, news: Wait | str | None) -> None:
+        """Tell the others where this learner waits, in words why it is busy, or by None that it waits no more."""
+        with self._sending:
+            for other in range(len(self._hosts)):
+                if other != self.rank:
+                    self._mailbox.send(news, other)
 
     def _listen(self) -> None:
         """Receive all messages. Of one learner's the last one counts."""
         self._next_listening = time.perf_counter() + LISTEN_EVERY
         while message := self._mailbox.receive():
-            rank, call = message
-            if call:
-                self._waiting[rank] = call
+            rank, news = message
+            if isinstance(news, str):
+                self._excused_at, self._excuse = time.perf_counter(), news
+            elif news:
+                self._waiting[rank] = news
             else:
                 self._waiting.pop(rank, None)
 

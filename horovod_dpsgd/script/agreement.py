@@ -6,6 +6,7 @@ Horovod, on rank 0 alone. So the learners agree on the state again when the firs
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
@@ -14,11 +15,14 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from horovod_dpsgd.algorithms import averaging
+from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import copy_state, map_state
-from horovod_dpsgd.algorithms.decentralized import Decentralized
-from horovod_dpsgd.algorithms.moving import Followers
+from horovod_dpsgd.algorithms.moving import Followers, fingerprint
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum, running_statistics
+from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch.state import by_number, load_unrounded
+from horovod_dpsgd.script.mistakes import log
 
 DECENTRALIZED = "decentralized"  # the key of DPSGD's own state in a PyTorch state dict
 
@@ -30,7 +34,8 @@ _closed = WeakTensorKeyDictionary()
 def learnt(model: nn.Module) -> list[Tensor]:
     """Return what learners may have each their own of: weights, statistics of BatchNorm, and moving averages."""
     weights = (p for p in model.parameters() if p.is_floating_point())
-    return [*weights, *running_statistics(model), *Followers(model, [model]).buffers]
+    own = ddp.ignored(model)
+    return [t for t in (*weights, *running_statistics(model), *Followers(model, [model]).buffers) if id(t) not in own]
 
 
 def start_from_mean(model: nn.Module, learners: Learners) -> bool:
@@ -69,7 +74,7 @@ class Loaded(NamedTuple):
     loaded: whether it has loaded a state.
     saved_by, step: the name of the learner that saved this state, and its step; None in a plain optimizer's state.
     weights: the checksum of its weights.
-    has_begun: whether training has begun, after which weights differ.
+    weights_may_differ: whether training has begun.
     """
 
     name: str
@@ -77,29 +82,36 @@ class Loaded(NamedTuple):
     saved_by: str | None = None
     step: int | None = None
     weights: int = 0
-    has_begun: bool = False
+    weights_may_differ: bool = False
 
 
-class Start:
+class Agreement:
     """The state dict of a `DecentralizedOptimizer`, and the agreement on the initial state.
 
-    has_begun: whether the learners have agreed on the model's weights before; another optimizer may have done it.
+    weights_may_differ: whether the training of the model has begun, maybe by another optimizer.
     """
 
-    def __init__(self, algorithm: Decentralized, has_begun: bool) -> None:
+    def __init__(self, algorithm: Adaptable, weights_may_differ: bool) -> None:
         self.algorithm = algorithm
-        self.has_begun = has_begun
-        self.is_agreed = False
+        self.weights_may_differ = weights_may_differ
+        self.is_reached = False
         learners, topology = algorithm.learners, algorithm.topology
-        name = f"learner {learners.rank} of {learners.size}, topology {topology.name}, seed {topology.seed}"
-        self._loaded = Loaded(name)
+        mixing = f"{topology.name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
+        self._loaded = Loaded(f"learner {learners.rank} of {learners.size}, topology {mixing}")
+
+    @property
+    def step(self) -> int:
+        """The algorithm's step, or that of a state that this learner has just loaded."""
+        return self.algorithm.step if self._loaded.step is None else self._loaded.step
 
     def state_dict(self) -> dict[str, Any]:
         """Return the optimizer's state dict, with this learner's weights and step under the key `DECENTRALIZED`."""
         algorithm = self.algorithm
         state = {"step": algorithm.step, "saved_by": self._loaded.name, "model": algorithm.model.state_dict()}
         state["beside"] = self._beside_the_model()
-        return copy_state(algorithm.optimizer.state_dict() | {DECENTRALIZED: state | algorithm.own_state()})
+        plain = algorithm.optimizer.state_dict()
+        state["fingerprint"] = _fingerprint(plain)
+        return copy_state(plain | {DECENTRALIZED: state | algorithm.own_state()})
 
     def _beside_the_model(self) -> list[Tensor]:
         """Return the optimizer's parameters that are not the model's: a loss function's, for instance."""
@@ -107,22 +119,31 @@ class Start:
         return [p.detach() for p in self.algorithm.held_parameters() if id(p) not in of_model]
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load such a state dict, or a plain optimizer's. `agree` then tells the other learners."""
+        """Load such a state dict, or a plain optimizer's. `reach` then tells the other learners."""
         if "saved_by" in state and "optimizer" in state:  # format 1: the optimizer's state has a key
             state = state["optimizer"] | {DECENTRALIZED: state}
         own_state = state.get(DECENTRALIZED, {})
-        self.algorithm.optimizer.load_state_dict(copy_state({k: v for k, v in state.items() if k != DECENTRALIZED}))
+        plain = copy_state({k: v for k, v in state.items() if k != DECENTRALIZED})
+        if "fingerprint" in own_state and own_state["fingerprint"] != _fingerprint(plain):
+            log.warning(
+                "the optimizer's state has changed since state_dict() made it. torch.distributed.checkpoint mixes the "
+                "states of learners, unless it is given the result of its own get_state_dict()"
+            )
+        if own_state and _dtypes(own_state["model"]) == _dtypes(self.algorithm.model.state_dict()):
+            load_unrounded(self.algorithm.optimizer, plain)
+        else:
+            self.algorithm.optimizer.load_state_dict(plain)
         if own_state.get("saved_by") == self._loaded.name:
             self.algorithm.model.load_state_dict(own_state["model"])
             for p, saved in zip(self._beside_the_model(), own_state.get("beside", ()), strict=False):
                 p.copy_(saved)
         if own_state:
-            self.has_begun = False
+            self.weights_may_differ = False
         self._own_state = own_state
         self._loaded = Loaded(self._loaded.name, True, own_state.get("saved_by"), own_state.get("step"))
-        self.is_agreed = False
+        self.is_reached = False
 
-    def agree(self) -> bool:
+    def reach(self) -> bool:
         """Bring all learners to a common initial state. Collective.
 
         If each learner has loaded its own state, all resume from these. If only rank 0 has loaded a state, or all have
@@ -133,9 +154,9 @@ class Start:
         """
         algorithm = self.algorithm
         weights = checksum(algorithm.named_weights().values())
-        loaded = self._loaded._replace(weights=weights, has_begun=self.has_begun)
+        loaded = self._loaded._replace(weights=weights, weights_may_differ=self.weights_may_differ)
         everyone: list[Loaded] = algorithm.learners.gather(loaded)
-        self.is_agreed, self.has_begun, self._loaded = True, True, Loaded(self._loaded.name)
+        self.is_reached, self.weights_may_differ, self._loaded = True, True, Loaded(self._loaded.name)
         first = everyone[0]
         if all(peer.saved_by == peer.name for peer in everyone):
             for peer in everyone:
@@ -153,14 +174,29 @@ class Start:
             for peer in everyone:
                 if not first.loaded or (peer.loaded and peer.saved_by != first.saved_by):
                     raise ValueError(f"the state of {peer.saved_by or 'a plain optimizer'} was given to {peer.name}")
-        differ = not first.has_begun and any(peer.weights != first.weights for peer in everyone)
+        differ = not first.weights_may_differ and any(peer.weights != first.weights for peer in everyone)
         if differ:
             algorithm.broadcast_weights()
         if differ or shares_state:
-            broadcast_state(algorithm.optimizer, algorithm.learners)
-        if shares_state or not first.has_begun:
+            broadcast_state(algorithm)
+        if shares_state or not first.weights_may_differ:
             algorithm.go_on(algorithm.step if first.step is None else first.step)
         return not differ or weights == first.weights
+
+
+def _fingerprint(state: dict[str, Any]) -> int:
+    leaves: list[Any] = []
+    map_state(leaves.append, state.get("state"))
+    return sum(fingerprint(leaf) for leaf in leaves if _is_plain(leaf) and leaf.is_floating_point()) % 2**31
+
+
+def _dtypes(state: dict[str, Any]) -> list[torch.dtype]:
+    return [value.dtype for value in state.values() if isinstance(value, Tensor)]
+
+
+def _is_plain(leaf: object) -> bool:
+    """Return whether it is a tensor that is nothing but its memory. Sparse ones, and torchao's of 8 bits, are more."""
+    return type(leaf) is Tensor and leaf.layout == torch.strided
 
 
 class Placeholder(NamedTuple):
@@ -170,29 +206,42 @@ class Placeholder(NamedTuple):
     dtype: torch.dtype
 
 
-def broadcast_state(optimizer: torch.optim.Optimizer, learners: Learners) -> None:
-    """Broadcast rank 0's hyper-parameters and optimizer state to all learners. Collective."""
-    tensors: list[Tensor] = []
+def state_of(root: int, algorithm: Adaptable) -> dict[str, Any]:
+    """Return a copy of the optimizer's state dict on learner `root`, in main memory. Collective.
+
+    The state of parameters that DistributedDataParallel ignores is this learner's own.
+    """
+    learners, own = algorithm.learners, algorithm.optimizer.state_dict()
+    tensors: deque[Tensor] = deque()
 
     def take_out(leaf: Any) -> Any:
-        if not isinstance(leaf, Tensor):
-            return leaf
+        if not _is_plain(leaf):
+            return copy_state(leaf)
         tensors.append(leaf)
         return Placeholder(leaf.shape, leaf.dtype)
 
-    def receive(leaf: Any) -> Any:
+    def put_in(leaf: Any) -> Any:
         if not isinstance(leaf, Placeholder):
             return leaf
         tensor = torch.empty(leaf.shape, dtype=leaf.dtype, device="cpu")
-        learners.broadcast_(tensor)
+        if learners.rank == root:
+            tensor.copy_(tensors.popleft().detach())
+        learners.broadcast_(tensor, root)
         return tensor
 
-    outline = map_state(take_out, optimizer.state_dict())
-    first = learners.broadcast(outline)
-    if not any(learners.gather(bool(tensors) or outline != first)):
-        return  # the usual case: new optimizers with equal hyper-parameters
-    if learners.rank == 0:
-        for tensor in tensors:
-            learners.broadcast_(tensor)
-    else:
-        optimizer.load_state_dict(map_state(receive, first))
+    state: dict[str, Any] = map_state(put_in, learners.broadcast(map_state(take_out, own), root))
+    ignored = ddp.ignored(algorithm.model)
+    for number, p in by_number(algorithm.optimizer, own).items():
+        if id(p) in ignored:
+            state["state"][number] = copy_state(own["state"].get(number, {}))
+    return state
+
+
+def broadcast_state(algorithm: Adaptable, root: int = 0, with_rates: bool = True) -> None:
+    """Give all learners the optimizer's state of one. Collective. with_rates: its hyper-parameters, too."""
+    state, own = state_of(root, algorithm), algorithm.optimizer.state_dict()
+    leaves: list[Any] = []
+    map_state(leaves.append, [state, own])
+    # The usual case are new optimizers with equal hyper-parameters, which need not be touched
+    if algorithm.learners.rank != root and (any(isinstance(leaf, Tensor) for leaf in leaves) or state != own):
+        load_unrounded(algorithm.optimizer, state if with_rates else own | {"state": state["state"]})

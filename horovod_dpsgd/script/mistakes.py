@@ -1,4 +1,4 @@
-"""Detect common mistakes that would silently spoil a training run: refuse them, or warn in one line."""
+"""Detect common mistakes that would silently spoil a training run, and warn in one line."""
 
 from __future__ import annotations
 
@@ -7,39 +7,15 @@ from collections.abc import Iterable
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.masters import is_narrow
 from horovod_dpsgd.parameters import checksum
+from horovod_dpsgd.pytorch import ddp
 
 log = logging.getLogger(__name__)
 
-# Classes of modules. FSDPModule: what `fully_shard` makes of a module
-# PyTorch's own DistributedDataParallel is taken (`ddp.py`); NVIDIA's Apex has another of the same name
-AVERAGE_GRADIENTS = {"DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule", "DeepSpeedEngine"}
+ALIKE = 3  # updates after which weights must be equal: the first of Adam has only the signs of the gradient
 LASTING = 3  # steps for which learning rates must differ: schedulers of several learners may be a step apart
-
-
-def check_no_gradient_averaging(model: nn.Module, optimizer: torch.optim.Optimizer, is_sharded: bool = False) -> None:
-    """Raise ValueError for a model or optimizer that averages gradients: training would be SSGD.
-
-    is_sharded: whether the model may be one of `fully_shard`, whose gradients are averaged inside a replica.
-    """
-    others = (module for module in model.modules() if not isinstance(module, DistributedDataParallel))
-    names = {base.__name__ for module in others for base in type(module).__mro__} & AVERAGE_GRADIENTS
-    if "FSDPModule" in names and not is_sharded:
-        raise ValueError(
-            "the model is sharded by fully_shard: give DecentralizedOptimizer the mesh over its replicas, as "
-            'mesh=mesh["replicate"] (docs/sharded.md)'
-        )
-    names.discard("FSDPModule")
-    if hasattr(optimizer, "skip_synchronize"):
-        names.add("Horovod's DistributedOptimizer")
-    if names:
-        raise ValueError(
-            f"{names.pop()} averages the gradients of all learners, which is SSGD: remove it, and give "
-            "DecentralizedOptimizer the plain model and optimizer"
-        )
 
 
 def warn_about_unaveraged(model: nn.Module, exchanged: Iterable[Tensor]) -> None:
@@ -47,10 +23,11 @@ def warn_about_unaveraged(model: nn.Module, exchanged: Iterable[Tensor]) -> None
     held = {id(p): p for p in exchanged}
     ids = {id(p) for p in model.parameters()}
     copied = {p.shape for p in held.values() if id(p) not in ids}  # by an optimizer that holds only copies (Apex's O2)
+    known = held.keys() | ddp.ignored(model)
     names = [
         name
         for name, p in model.named_parameters()
-        if p.grad is not None and id(p) not in held and not (is_narrow(p) and p.shape in copied)
+        if p.grad is not None and id(p) not in known and not (is_narrow(p) and p.shape in copied)
     ]
     if names:
         more = f" and {len(names) - 3} more" if len(names) > 3 else ""
@@ -60,19 +37,20 @@ def warn_about_unaveraged(model: nn.Module, exchanged: Iterable[Tensor]) -> None
         )  # fmt: skip
 
 
-class Comparison:
+class PartnerCheck:
     """Compares learner 0 with its partners; warns if weights are equal after an update, or learning rates differ."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
-        self._initial: int | None = None  # the checksum of the first weights, which are equal on all learners
-        self._weights_checked = self._rates_checked = False
+        self.rate = 0.0
+        self._equal: set[int] = set()  # checksums of the weights that were equal to a partner's, the first ones too
+        self._weights_checked = self.rates_may_differ = False
         self._last_rates: tuple[float, float, int] | None = None  # learner 0's, a partner's, and the partner's rank
         self._steps_apart = 0
 
-    @property
-    def rate(self) -> float:
-        return float(self._optimizer.param_groups[0].get("lr") or 0.0)  # None if the optimizer chooses it itself
+    def note_rate(self) -> None:
+        """Note the rate of an update. A scheduler may change it before one learner publishes, and after another has."""
+        self.rate = float(self._optimizer.param_groups[0].get("lr") or 0.0)  # None if the optimizer chooses it itself
 
     def weights(self, weights: Tensor, partner: int, partner_weights: Tensor) -> None:
         """Warn if weights are still equal after an update: then the learners train on the same batches."""
@@ -81,10 +59,8 @@ class Comparison:
         if not torch.equal(weights, partner_weights):
             self._weights_checked = True
             return
-        current = checksum([weights])
-        if self._initial is None:
-            self._initial = current
-        elif current != self._initial:
+        self._equal.add(checksum([weights]))
+        if len(self._equal) > ALIKE:
             self._weights_checked = True
             log.warning(
                 "learners 0 and %d have equal weights after an update: they train on the same batches. Give each its "
@@ -103,8 +79,8 @@ class Comparison:
             return
         rate, partner_rate, partner = last_rates
         self._steps_apart = self._steps_apart + 1 if partner_rate not in (rate, self.rate) else 0
-        if self._steps_apart == LASTING and not self._rates_checked:
-            self._rates_checked = True
+        if self._steps_apart == LASTING and not self.rates_may_differ:
+            self.rates_may_differ = True
             log.warning(
                 "the learning rate is %g on learner 0 and %g on learner %d: give schedulers that follow the loss its "
                 "mean over learners (horovod_dpsgd.init().mean_of(loss))",

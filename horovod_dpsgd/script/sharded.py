@@ -16,18 +16,23 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import FSDPModule
-from torch.distributed.tensor import DTensor
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.connecting import describe
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.state import by_number
+
+try:
+    from torch.distributed.fsdp import FSDPModule
+    from torch.distributed.tensor import DTensor
+except ImportError as error:
+    raise MachineError(f"sharded models need PyTorch 2.6 or newer; with {torch.__version__}: {error}") from error
 
 _shards: weakref.WeakKeyDictionary[nn.Module, Shards] = weakref.WeakKeyDictionary()
 
 
-class Seen(NamedTuple):
+class Replica(NamedTuple):
     """What algorithms see of a sharded model. refresh: call it before and after they use the weights."""
 
     learners: Learners
@@ -36,15 +41,20 @@ class Seen(NamedTuple):
     refresh: Callable[[], None]
 
 
-def seen(learners: Learners, optimizer: torch.optim.Optimizer, model: nn.Module, mesh: DeviceMesh) -> Seen:
+def replica(learners: Learners, optimizer: torch.optim.Optimizer, model: nn.Module, mesh: DeviceMesh) -> Replica:
     """Return what algorithms see of this process's shards, and of the processes that hold the same ones. Collective.
 
-    mesh: over the replicas, with one dimension. Raises MachineError under MPI.
+    mesh: over the replicas, with one dimension. Raises MachineError under MPI, and ValueError if gradients are averaged
+    over replicas, too, because the model was sharded by the whole mesh.
     """
+    others = set(mesh.mesh.flatten().tolist()) - {learners.rank}
+    meshes = {p.device_mesh for p in model.parameters() if isinstance(p, DTensor)}
+    if mesh.ndim == 1 and any(others & set(own.mesh.flatten().tolist()) for own in meshes):
+        raise ValueError('the model is sharded by the whole mesh: give fully_shard mesh=mesh["shard"]')
     if model not in _shards:  # several optimizers can share a model
         _shards[model] = Shards(model)
     shards = _shards[model]
-    return Seen(replicas(learners, mesh), ShardOptimizer(optimizer, shards), shards, shards.refresh)
+    return Replica(replicas(learners, mesh), ShardOptimizer(optimizer, shards), shards, shards.refresh)
 
 
 def replicas(learners: Learners, mesh: DeviceMesh) -> Learners:
@@ -52,23 +62,19 @@ def replicas(learners: Learners, mesh: DeviceMesh) -> Learners:
         raise ValueError(f'the mesh has {mesh.ndim} dimensions: give the one over the replicas, as mesh["replicate"]')
     if not isinstance(learners.group, TorchGroup):
         raise MachineError("shards are averaged by torch.distributed: start the script by torchrun")
-    return describe(learners.group.among(tuple(mesh.mesh.tolist())), learners.stall_timeout)
+    alike = describe(learners.group.among(mesh.mesh.tolist()), learners.stall_timeout)
+    alike.whereabouts.of_job = learners.whereabouts
+    return alike
 
 
 class Shards(nn.Module):
-    """This process's part of a model: plain parameters with the memory of its shards, and the model's buffers.
-
-    Raises ValueError if gradients are averaged over replicas, too, because the model was sharded by the whole mesh.
-    """
+    """This process's part of a model: plain parameters with the memory of its shards, and the model's buffers."""
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self._model = weakref.ref(model)
         self._reshard()
         self._whole = dict(model.named_parameters())
-        for p in self._whole.values():
-            if isinstance(p, DTensor) and any(placement.is_replicate() for placement in p.placements):
-                raise ValueError('the model is sharded by the whole mesh: give fully_shard mesh=mesh["shard"]')
         names = {name: name.replace(".", "/") for name in self._whole}  # modules take no dots
         for name, p in self._whole.items():
             self.register_parameter(names[name], nn.Parameter(_local(p), p.requires_grad))
@@ -118,11 +124,16 @@ class ShardOptimizer(torch.optim.Optimizer):
         return state | {"state": shards}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        parameters = [p for group in self._optimizer.param_groups for p in group["params"]]
-        indices = [index for group in state_dict["param_groups"] for index in group["params"]]
-        by_index = dict(zip(indices, parameters, strict=True))
-        state = {i: {k: _like(v, by_index[i]) for k, v in values.items()} for i, values in state_dict["state"].items()}
-        self._optimizer.load_state_dict(state_dict | {"state": state})
+        self._optimizer.load_state_dict(self.as_sharded(state_dict))
+
+    def as_sharded(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """Return a state dict as the optimizer inside has it: each tensor knows which shard of the whole it is."""
+        parameters = by_number(self._optimizer, state_dict)
+        state = {
+            number: {key: _like(_local(value), parameters[number]) for key, value in values.items()}
+            for number, values in state_dict["state"].items()
+        }
+        return state_dict | {"state": state}
 
 
 def _local(value: Any) -> Any:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import copy
+import logging
 from typing import Any
 
 import torch
+
+log = logging.getLogger(__name__)
 
 
 def _of_the_wrapped(name: str) -> property:
@@ -36,8 +40,11 @@ class Wrapper(torch.optim.Optimizer):
         return getattr(self.optimizer, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Copy and pickle the wrapped optimizer in place of this one, whose exchange belongs to this process."""
+        """Pickle the wrapped optimizer in place of this one, whose exchange belongs to this process."""
         return _itself, (self.optimizer,)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> torch.optim.Optimizer:
+        return copy.deepcopy(self.optimizer, memo)
 
     def register_step_pre_hook(self, hook: Any) -> Any:
         return self.optimizer.register_step_pre_hook(hook)
@@ -52,4 +59,9 @@ class Wrapper(torch.optim.Optimizer):
 
 
 def _itself(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+    """Pickles name this function."""
+    log.warning(
+        "a DecentralizedOptimizer that was saved whole is loaded as a plain %s, which averages nothing: wrap it again",
+        type(optimizer).__name__,
+    )
     return optimizer

@@ -5,11 +5,13 @@ This module does not import PyTorch, because `python -m horovod_dpsgd.restart` s
 
 from __future__ import annotations
 
+import atexit
 import ctypes
-import multiprocessing
+import multiprocessing.util
 import os
 import signal
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -28,7 +30,9 @@ SIZE_VARIABLES = (
     "HOROVOD_SIZE", "ROLE_WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS", "WORLD_SIZE",
 )  # fmt: skip
 
-LEARNER_VARIABLE = "HOROVOD_DPSGD_LEARNER"  # tells worker processes the ranks and sizes of their learner
+MEETING_POINT = ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE")  # what PyTorch's env:// reads
+OUTERMOST = ("<module>", "_run_module_as_main")  # the first frame of `python script.py`, and of `python -m`
+LEARNER_VARIABLE = "HOROVOD_DPSGD_LEARNER"  # tells worker processes the process id and place of their learner
 
 
 class Place(NamedTuple):
@@ -106,7 +110,7 @@ def export_place(place: Place) -> None:
     Workers started by `spawn` or `forkserver` import the script again. They must not start MPI: the launcher's
     variables would give them the learner's rank, and a second MPI process of the same rank crashes or hangs.
     """
-    os.environ[LEARNER_VARIABLE] = " ".join(map(str, place))
+    os.environ[LEARNER_VARIABLE] = " ".join(map(str, (os.getpid(), *place)))
 
 
 def learner_above() -> Place | None:
@@ -116,4 +120,37 @@ def learner_above() -> Place | None:
     is_worker = multiprocessing.parent_process() is not None or getattr(process, "_inheriting", False)
     if not is_worker or LEARNER_VARIABLE not in os.environ:
         return None
-    return Place(*map(int, os.environ[LEARNER_VARIABLE].split()))
+    learner, *numbers = map(int, os.environ[LEARNER_VARIABLE].split())
+    place = Place(*numbers)
+    # multiprocessing starts learners, too: this one itself, or those of a larger job than its parent's
+    return None if learner == os.getpid() or size_by_pytorch() > place.size else place
+
+
+def size_by_pytorch() -> int:
+    """Return the size of the script's process group, or of the one that the environment describes; else 0."""
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is not None and distributed.is_available() and distributed.is_initialized():
+        return int(distributed.get_world_size())
+    return int(os.environ["WORLD_SIZE"]) if all(name in os.environ for name in MEETING_POINT) else 0
+
+
+def uncaught_exception() -> BaseException | None:
+    """Return the exception by which this process is ending, if there is one."""
+    trace = getattr(sys, "last_traceback", None)
+    # Python's prompt, notebooks and pytest note exceptions in the same place, and go on
+    is_fatal = trace is not None and trace.tb_frame.f_back is None and trace.tb_frame.f_code.co_name in OUTERMOST
+    return sys.last_value if is_fatal and not hasattr(sys, "ps1") else None
+
+
+def at_orderly_exit(handler: Callable[[], object]) -> None:
+    """Call `handler` once when this process ends, unless by an exception: it may then wait for other learners."""
+    pending = {os.getpid()}  # forked children inherit exit handlers
+
+    def run() -> None:
+        if os.getpid() in pending and uncaught_exception() is None:
+            pending.clear()
+            handler()
+
+    atexit.register(run)
+    if multiprocessing.parent_process() is not None:  # a forked one may end without atexit
+        multiprocessing.util.Finalize(None, run, exitpriority=0)

@@ -9,10 +9,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms import Algorithm
-from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.training.task import Score, Task, to_device
-
-AT_ONCE = 2**24  # weights, converted to float64
 
 Advance = Callable[[int], object]  # is told of every batch how many samples it had
 
@@ -65,16 +62,6 @@ def own_are_averaged(algorithm: Algorithm) -> bool:
     with algorithm.averaged():
         same = all(map(torch.equal, copies, tensors))
     return all(algorithm.learners.gather(same))
-
-
-def consensus_distance(algorithm: Algorithm) -> float:
-    """Return the root mean square over learners of |w_j - w_a|. Collective."""
-    learners: Learners = algorithm.learners
-    squares = 0.0
-    for piece in algorithm.parameters.gather().split(AT_ONCE):
-        piece = piece.double()
-        squares += float((piece - learners.mean(piece)).square().sum())
-    return learners.mean_of(squares) ** 0.5
 
 
 @torch.no_grad()

@@ -194,7 +194,7 @@ class Recipe(BaseModel):
     def check_installed(self, uses_mpi: bool = True) -> None:
         """Raise RecipeError if the algorithm needs a package that is not installed, or another launcher."""
         algorithm = ALGORITHMS[self.algo]
-        needed = algorithm.needs if uses_mpi or not algorithm.without_mpi else None
+        needed = algorithm.needs if uses_mpi else None
         if needed and find_spec(needed) is None:
             raise RecipeError(f"algo {self.algo} needs the package {needed}: make env, in a clone, builds it")
         if self.power_sgd_rank and uses_mpi:

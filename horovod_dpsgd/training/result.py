@@ -8,9 +8,10 @@ from typing import Any
 import numpy as np
 
 from horovod_dpsgd.algorithms import Algorithm
+from horovod_dpsgd.algorithms.averaging import consensus_distance
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.training.divergence import DivergenceWatch
-from horovod_dpsgd.training.evaluation import Heldout, consensus_distance
+from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.measured import Measured, mean, median
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.run_log import versions

@@ -13,7 +13,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd import ddp, topology
+from horovod_dpsgd import topology
+from horovod_dpsgd.pytorch import ddp
 
 STEPS = 6
 

@@ -65,6 +65,8 @@ def train(optimizer: str, under_ddp: str = "", uneven: bool = False) -> None:
         print(f"{optimizer} {under_ddp} {'uneven' if uneven else 'even'} equals eq. 1", flush=True)
 
 
+if dist.is_torchelastic_launched():
+    dist.init_process_group("gloo")
 learners = dpsgd.init()
 rank, size = learners.rank, learners.size
 for optimizer in problems.OPTIMIZERS:

@@ -11,8 +11,10 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
-import subprocess
+import re
+from collections.abc import Mapping
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.groups.alone import Alone
@@ -20,16 +22,13 @@ from horovod_dpsgd.job.groups.group import Group
 from horovod_dpsgd.system import processes
 
 TORCHRUN = "TORCHELASTIC_RUN_ID"
-MEETING_POINT = ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE")  # what PyTorch's env:// reads
 PORTS = range(15000, 30000)  # below those that Linux gives to outgoing connections
 
 
 def find() -> Group:
     """Return all learners, as soon as all have started. Raises MachineError if there is no way to connect them."""
-    if TORCHRUN not in os.environ and processes.is_launched():
-        group = _by_mpi()
-        if group.size > 1 or not processes.why_alone():
-            return group
+    if TORCHRUN not in os.environ and processes.is_launched() and (group := _launched_by_mpi()):
+        return group
     if _has_meeting_point():
         from horovod_dpsgd.job.groups import torch_distributed
 
@@ -48,26 +47,39 @@ def _by_mpi() -> Group:
     return mpi.everyone()
 
 
+def _launched_by_mpi() -> Group | None:
+    """Return the learners that MPI connects, if these are all. Many clusters set its variables for every job."""
+    by_pytorch = processes.size_by_pytorch()
+    if by_pytorch and multiprocessing.parent_process() is not None:
+        return None  # the variables are those of the parent
+    try:
+        group = _by_mpi()
+    except MachineError:
+        if _has_meeting_point():
+            return None
+        raise
+    return group if group.size >= by_pytorch and (group.size > 1 or not processes.why_alone()) else None
+
+
 def _has_meeting_point() -> bool:
     """Return whether torch.distributed can connect the learners. For those of Slurm, say where they meet."""
-    from torch import distributed
-
-    if distributed.is_available() and distributed.is_initialized():
-        return True
-    if not all(name in os.environ for name in MEETING_POINT) and int(os.environ.get("SLURM_STEP_NUM_TASKS", 1)) > 1:
-        os.environ |= _meeting_point_of_slurm()
-    return all(name in os.environ for name in MEETING_POINT)
+    if not processes.size_by_pytorch() and int(os.environ.get("SLURM_STEP_NUM_TASKS", 1)) > 1:
+        os.environ |= meeting_point_of_slurm(os.environ)
+    return processes.size_by_pytorch() > 0
 
 
-def _meeting_point_of_slurm() -> dict[str, str]:
-    """Return PyTorch's variables for a step of Slurm's: its first host, and a port that other steps do not use."""
-    names = ["scontrol", "show", "hostnames", os.environ["SLURM_STEP_NODELIST"]]
-    hosts = subprocess.run(names, capture_output=True, text=True, check=True).stdout.split()
-    step = 100 * int(os.environ["SLURM_JOB_ID"]) + int(os.environ["SLURM_STEP_ID"])
+def meeting_point_of_slurm(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return PyTorch's variables for a step of Slurm's. The user's address and port stay.
+
+    Without these, learners meet at the step's first host, and at a port that other steps do not use.
+    """
+    # gpu[07-09,12],login becomes gpu07. Containers have no scontrol, which could do it
+    first = re.sub(r"\[(\w+)[^]]*]", r"\1", variables["SLURM_STEP_NODELIST"]).split(",")[0]
+    step = 100 * int(variables["SLURM_JOB_ID"]) + int(variables["SLURM_STEP_ID"])
     return {
-        "MASTER_ADDR": hosts[0],
-        "MASTER_PORT": str(PORTS[step % len(PORTS)]),
-        "RANK": os.environ["SLURM_PROCID"],
-        "WORLD_SIZE": os.environ["SLURM_STEP_NUM_TASKS"],
-        "LOCAL_RANK": os.environ["SLURM_LOCALID"],
+        "MASTER_ADDR": variables.get("MASTER_ADDR", first),
+        "MASTER_PORT": variables.get("MASTER_PORT", str(PORTS[step % len(PORTS)])),
+        "RANK": variables["SLURM_PROCID"],
+        "WORLD_SIZE": variables["SLURM_STEP_NUM_TASKS"],
+        "LOCAL_RANK": variables["SLURM_LOCALID"],
     }

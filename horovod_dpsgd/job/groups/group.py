@@ -79,6 +79,10 @@ class Group(ABC):
     def abort(self, reason: str) -> NoReturn:
         """End the processes of all learners with status 1. Those who wait for this one may print the reason."""
 
+    def make_default(self) -> None:
+        """Make PyTorch's default process group, if PyTorch connects the learners and there is none. Collective."""
+        return None
+
     def leave(self) -> None:
         """Note that this learner's script has ended, for those who wait for it."""
         return None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import copy
 import logging
 import os
@@ -173,4 +172,4 @@ def _keep_running() -> None:
 
     with suppress(NotImplementedError):  # MPI has no sessions: then dpsgd.init() has to come before hvd.init()
         _sessions.append(MPI.Session.Init())
-        atexit.register(_sessions[0].Finalize)
+        processes.at_orderly_exit(_sessions[0].Finalize)

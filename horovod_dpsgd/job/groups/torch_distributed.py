@@ -2,6 +2,8 @@
 
 Collective operations use a process group of gloo's, whatever the script's own uses. Small messages lie in the key-value
 store through which process groups are made.
+
+PyTorch's default process group is the script's: where there is one, libraries such as torchmetrics wait for all ranks.
 """
 
 from __future__ import annotations
@@ -11,24 +13,22 @@ import os
 import pickle
 import socket
 import time
+import uuid
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import timedelta
 from functools import partial
 from itertools import count
 from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, distributed
-from torch.distributed.distributed_c10d import _get_default_store
 
-from horovod_dpsgd.job.groups.group import Done, Group, Mailbox
-from horovod_dpsgd.job.waiting import wait_until
+from horovod_dpsgd.job.groups.group import Done, Group, Mailbox, packed
+from horovod_dpsgd.job.waiting import UNEQUAL, wait_until
+from horovod_dpsgd.pytorch import process_groups
 
 log = logging.getLogger(__name__)
 
-# Time limits are this library's own: a connection on which gloo has once given up is lost for good
-PATIENCE = timedelta(days=14)
 ARRIVAL_SECONDS = 1800.0  # the time for all learners to arrive; PyTorch's own limit is the same
 LOOK_EVERY = 0.01  # seconds between looks into the store, which other learners ask too
 ENDING_SECONDS = 5.0  # in which a launcher ends all learners when one has failed
@@ -64,28 +64,26 @@ class StoreMailbox(Mailbox):
 
 
 class TorchGroup(Group):
-    """Learners of PyTorch's default process group: all of them, or some.
+    """Learners that meet in a store, under keys that nobody has used before. Making one is collective.
 
-    messages: a process group of this library's own. ranks: those that its members have in the default group.
-    everyone: the first of all these groups, which has all processes; None in that group itself.
-    mailboxes: numbers for the names of mailboxes. Every process must make groups and mailboxes in the same order.
+    messages: gloo's connections, or NCCL's. notices: the part of the store that all groups of the job share.
+    numbers: for the names of mailboxes and groups, and for tags. All members must take them in the same order.
     """
 
     def __init__(
         self,
-        messages: distributed.ProcessGroup,
-        ranks: tuple[int, ...],
         store: distributed.Store,
-        mailboxes: count[int],
+        rank: int,
+        size: int,
         device: torch.device = Group.device,
-        everyone: TorchGroup | None = None,
+        notices: distributed.Store | None = None,
     ) -> None:
-        self.messages, self.ranks, self.device = messages, ranks, device
-        self._store, self._mailboxes = store, mailboxes
-        self._everyone = everyone or self
+        self.rank, self.size, self.device = rank, size, device
+        self.messages = process_groups.backend(distributed.PrefixStore("addresses", store), rank, size, device)
+        self.numbers = count()
+        self._store, self._notices = store, notices or store
         self._default = distributed.group.WORLD
         self.name = f"torch.distributed {torch.__version__}"
-        self.rank, self.size = messages.rank(), messages.size()
         self.host = socket.gethostname()
         self.node = self.host, os.environ.get("GROUP_RANK")  # torchrun's number of the host
 
@@ -93,10 +91,12 @@ class TorchGroup(Group):
         if own is not None:
             out.copy_(own)
         operation = distributed.ReduceOp.MAX if largest else distributed.ReduceOp.SUM
-        return partial(self.completed, distributed.all_reduce(out, operation, self.messages, async_op=True))
+        real = torch.view_as_real(out) if out.is_complex() else out
+        return partial(self.completed, self.messages.allreduce(real, operation))
 
     def broadcast(self, tensor: Tensor, root: int) -> Done:
-        return partial(self.completed, distributed.broadcast(tensor, self.ranks[root], self.messages, async_op=True))
+        as_bytes = tensor.view(-1).view(torch.uint8)  # gloo knows only some types
+        return partial(self.completed, self.messages.broadcast(as_bytes, root))
 
     def completed(self, work: distributed.Work) -> bool:
         """Return whether an operation is complete. Raises RuntimeError if a learner that takes part in it has ended."""
@@ -114,86 +114,117 @@ class TorchGroup(Group):
         A launcher ends all learners if one has failed. So wait for that: then only the one that has failed says why.
         """
         time.sleep(ENDING_SECONDS)
-        if self._store.check([ENDED]):
-            return RuntimeError(self._store.get(ENDED).decode())
+        if self._notices.check([ENDED]):
+            return RuntimeError(self._notices.get(ENDED).decode())
         return RuntimeError(f"another learner has ended, or cannot be reached any more: {error}")
 
     def duplicate(self, device: torch.device | None = None) -> TorchGroup:
-        if device is not None and device.type == "cuda" and self._have_own_gpus(device):
-            return self.among(self.ranks, device)
-        return self.among(self.ranks)
+        if device is not None and device.type == "cuda" and can_use_nccl(self, device):
+            return self.among(range(self.size), device)
+        return self.among(range(self.size))
 
-    def among(self, ranks: tuple[int, ...], device: torch.device = Group.device) -> TorchGroup:
-        """Return a group of this process and some others.
-
-        Collective, for all processes: each names its own group, since PyTorch wants each group to be made by all.
-        """
-        wanted: list[tuple[int, ...]] = [()] * self._everyone.size
-        distributed.all_gather_object(wanted, ranks, self._everyone.messages)
-        backend = "nccl" if device.type == "cuda" else "gloo"
-        groups = {members: _new_group(members, backend) for members in sorted(set(wanted))}
-        return TorchGroup(groups[ranks], ranks, self._store, self._mailboxes, device, self._everyone)
-
-    def _have_own_gpus(self, device: torch.device) -> bool:
-        """Return whether each learner has a GPU of its own, which NCCL needs. Collective."""
-        everyone: list[object] = [None] * self.size
-        gpu = self.node, str(torch.cuda.get_device_properties(device).uuid)
-        distributed.all_gather_object(everyone, gpu, self.messages)
-        return distributed.is_nccl_available() and len(set(everyone)) == self.size
+    def among(self, ranks: Sequence[int], device: torch.device = Group.device) -> TorchGroup:
+        """Return a group of this learner and some others, in this order. Collective: each names its own group."""
+        store = distributed.PrefixStore(f"group {next(self.numbers)} of {ranks[0]}", self._store)
+        return TorchGroup(store, ranks.index(self.rank), len(ranks), device, self._notices)
 
     def mailbox(self) -> StoreMailbox:
-        name = f"mailbox {next(self._mailboxes)} of {self.ranks[0]}"
-        return StoreMailbox(distributed.PrefixStore(name, self._store), self.rank)
+        return StoreMailbox(distributed.PrefixStore(f"mailbox {next(self.numbers)}", self._store), self.rank)
+
+    def make_default(self) -> None:
+        if not distributed.is_initialized():
+            has_nccl = torch.cuda.is_available() and distributed.is_nccl_available()
+            made = self._store.add(f"default groups of {self.rank}", 1)
+            store = distributed.PrefixStore(f"default group {made}", self._store)
+            backend = "cpu:gloo,cuda:nccl" if has_nccl else "gloo"
+            distributed.init_process_group(backend, store=store, rank=self.rank, world_size=self.size)
 
     def free(self) -> None:
-        distributed.destroy_process_group(self.messages)
+        del self.messages  # connections close with their last reference
 
     def abort(self, reason: str) -> NoReturn:
-        self._store.set(ENDED, reason)
+        self._note_end(reason)
         os._exit(1)  # the launcher ends the others. `sys.exit` would wait for them in handlers
 
     def leave(self) -> None:
-        if not self.has_ended:
-            with suppress(RuntimeError):  # where learner 0 has the store, and has ended before: nobody waits any more
-                self._store.set(ENDED, f"learner {self.rank} has ended its script")
+        self._note_end(f"learner {self.rank} has ended its script. {UNEQUAL}")
+
+    def _note_end(self, reason: str) -> None:
+        with suppress(RuntimeError):  # where learner 0 has the store, and has ended before: nobody waits any more
+            self._notices.set(ENDED, reason)
 
     @property
     def has_ended(self) -> bool:
-        return distributed.group.WORLD is not self._default
+        return self._default is not None and distributed.group.WORLD is not self._default
 
     @property
     def is_replaced(self) -> bool:
         return self.has_ended and distributed.is_initialized()
 
 
-def _new_group(ranks: Sequence[int], backend: str) -> distributed.ProcessGroup:
-    made: distributed.ProcessGroup = distributed.new_group(list(ranks), PATIENCE, backend)
-    return made
+def can_use_nccl(group: Group, device: torch.device | None) -> bool:
+    """Return whether each learner has a GPU of its own, which NCCL needs. Collective. device: this learner's, if any.
+
+    Numbers of GPUs do not tell: a launcher may show each process a single one.
+    """
+    has_gpu = device is not None and distributed.is_nccl_available()
+    gpu = (group.node, str(torch.cuda.get_device_properties(device).uuid)) if has_gpu else None
+    gpus = group.gather(packed(gpu), lambda done: wait_until(done, lambda: "the others name no GPUs", ARRIVAL_SECONDS))
+    return None not in gpus and len(set(gpus)) == group.size
 
 
 def everyone() -> TorchGroup:
-    """Return the learners of the default process group. Make one as the launcher's environment says, if there is none.
+    """Return the learners of the script's process group, or else those that the launcher's environment names.
 
     Raises StallError if some do not come.
     """
+    if distributed.is_initialized():
+        store, rank, size = process_groups.default_store(), distributed.get_rank(), distributed.get_world_size()
+    else:
+        store, rank, size = next(distributed.rendezvous("env://"))
+    group = TorchGroup(_meet(distributed.PrefixStore("horovod_dpsgd", store), rank, size), rank, size)
     if not distributed.is_initialized():
-        has_nccl = torch.cuda.is_available() and distributed.is_nccl_available()
-        distributed.init_process_group("cpu:gloo,cuda:nccl" if has_nccl else "gloo")
-    store = distributed.PrefixStore("horovod_dpsgd", _get_default_store())
-    rank, size = distributed.get_rank(), distributed.get_world_size()
-    _wait_for_all(store, rank, size)
-    return TorchGroup(_new_group(range(size), "gloo"), tuple(range(size)), store, count())
+        process_groups.on_missing_default(partial(_make_missing_default, group))
+    elif distributed.is_torchelastic_launched():
+        process_groups.forget_addresses()
+    return group
 
 
-def _wait_for_all(store: distributed.Store, rank: int, size: int) -> None:
-    """Wait for all learners here, because making a process group says nothing while it waits."""
-    store.set(f"here {rank}", "")
+def _make_missing_default(group: TorchGroup) -> None:
+    """Serve scripts that use the default process group without making it, as released versions allowed."""
+    if group.rank == 0:
+        log.warning("the script uses torch.distributed without init_process_group(): all ranks make the group now")
+    group.make_default()
 
-    def missing() -> list[int]:
-        return [other for other in range(size) if not store.check([f"here {other}"])]
+
+def _meet(store: distributed.Store, rank: int, size: int) -> distributed.Store:
+    """Wait for all learners, as gloo says nothing while it waits. Returns a part of the store that is unused.
+
+    torchrun's store keeps the keys of workers that it has restarted, and its count of restarts can differ between
+    hosts. So each learner asks under a random name, and learner 0 answers with its own, which becomes the prefix.
+    """
+    name = uuid.uuid4().hex
+    store.set(f"name of {rank}", name)
+    missing = set(range(1, size)) if rank == 0 else {0}
 
     def describe() -> str:
-        return f"learner {rank} waits for learner {', '.join(map(str, missing()))} to call horovod_dpsgd"
+        return f"learner {rank} waits for learner {', '.join(map(str, sorted(missing)))} to call horovod_dpsgd"
 
-    everyone = [f"here {other}" for other in range(size)]
-    wait_until(lambda: store.check(everyone), describe, ARRIVAL_SECONDS, warn=log.warning if rank == 0 else log.debug)
+    def answer() -> bool:
+        for other in list(missing):
+            if store.check([f"{name} has reached {other}"]):
+                missing.remove(other)
+            elif store.check([f"name of {other}"]):
+                store.set(f"answer to {store.get(f'name of {other}').decode()}", name)
+        return not missing
+
+    if rank == 0:
+        wait_until(answer, describe, ARRIVAL_SECONDS)
+        store.set(f"{name} is complete", "")
+        return distributed.PrefixStore(name, store)
+    wait = partial(wait_until, describe=describe, stall_timeout=ARRIVAL_SECONDS, warn=log.debug)
+    wait(lambda: store.check([f"answer to {name}"]))
+    prefix = store.get(f"answer to {name}").decode()
+    store.set(f"{prefix} has reached {rank}", "")
+    wait(lambda: store.check([f"{prefix} is complete"]))
+    return distributed.PrefixStore(prefix, store)

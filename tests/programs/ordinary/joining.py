@@ -11,7 +11,7 @@ from ordinary.common import RATE, expect_from_averaging, learners, mixed, train,
 from torch import nn
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.gossip.joining import Joining
+from horovod_dpsgd.script.joining import Joining
 
 
 def check_parameters_may_be_unfrozen_before_an_epoch_without_batches() -> None:
@@ -84,14 +84,14 @@ def check_a_forward_pass_without_a_step_may_come_before_join() -> None:
     if learners.rank == 0:
         problems.loss(model, problems.batch(3, 0))
     optimizer.join()
-    assert learners.gather(optimizer.algorithm.step) == [4] * learners.size
+    assert learners.gather(optimizer.algorithm.step) == [3] * learners.size
     expect_from_averaging(model, [optimizer], mixed(optimizer, problems.flat(model)))
     optimizer.close()
 
 
 def check_a_learner_may_join_again_while_another_still_averages() -> None:
     """Its next epoch has no batches. Learner 1 is slow, and answers messages meanwhile."""
-    joining, steps = Joining(replace(learners, stall_timeout=20)), 0
+    joining, steps = Joining(replace(learners, stall_timeout=20), lambda: [steps]), 0
 
     def average() -> None:
         nonlocal steps
@@ -102,8 +102,29 @@ def check_a_learner_may_join_again_while_another_still_averages() -> None:
 
     for epoch in range(2):
         if learners.rank == epoch:  # the only one with a batch
-            joining.begin(steps)
             steps += 1
-        joining.join(steps, average)
+            joining.attend()
+        for _ in joining.join():
+            average()
     assert steps == 2
     joining.close()
+
+
+def check_optimizers_of_one_model_may_take_unequally_many_steps() -> None:
+    """An actor stops early and a critic does not, as in PPO. Then one takes three steps for each of the other."""
+    model = nn.Sequential(nn.Linear(6, 5), nn.Linear(5, 3)).double()
+    actor, critic = (dpsgd.DecentralizedOptimizer(torch.optim.SGD(part.parameters(), lr=RATE), model) for part in model)
+    for first, others in ((1, 4), (2, 5), (4, 0)):
+        for step in range(first if learners.rank == 0 else others):
+            train(model, actor, step)
+        actor.join()
+        for step in range(2):
+            train(model, critic, step)
+    assert (actor.steps_taken, critic.steps_taken) == (13, 6)
+    for step in range(1 + 4 * (learners.rank > 0)):
+        for optimizer in (critic, critic, critic, actor):
+            train(model, optimizer, step)
+    critic.join()
+    assert (actor.steps_taken, critic.steps_taken) == (18, 21)
+    actor.close()
+    critic.close()

@@ -31,9 +31,9 @@ def check_parameters_stay_where_they_are() -> None:
 
 
 def check_weights_may_be_changed_between_steps() -> None:
-    """All changes by the script belong to w_j(t), also those that PyTorch does not notice."""
+    """The first two changes cost an average each; later ones belong to w_j(t). PyTorch does not notice all of them."""
     model = problems.model()
-    optimizer = wrap(model, seed=1)
+    optimizer = wrap(model, topology="ring")
     changes = {
         "p.data": lambda p: p.data.clamp_(-0.1 - 0.1 * learners.rank, 0.1),
         "copy_": lambda p: p.copy_(torch.full_like(p, learners.rank)),
@@ -45,12 +45,50 @@ def check_weights_may_be_changed_between_steps() -> None:
         with torch.no_grad():
             for p in optimizer.algorithm.parameters.parameters:
                 change(p)
-        expected = mixed(optimizer, problems.flat(model))
+        expected = mixed(optimizer, problems.flat(model)) if step >= 2 else problems.flat(model)
         optimizer.zero_grad()
         if step % 2:
-            problems.loss(model, problems.batch(step, learners.rank))  # a forward pass publishes the weights
+            optimizer.publish()
         optimizer.step()
         torch.testing.assert_close(problems.flat(model), expected, rtol=0, atol=1e-12, msg=name)
+    optimizer.close()
+
+
+def check_weights_that_are_changed_in_every_step_follow_equation_2() -> None:
+    """Decay by hand, and a mask on a single weight, with accumulated gradients. A saved state goes on exactly."""
+    for change in (lambda w: w.mul_(0.999), lambda w: w[2, 3].zero_()):
+        model = problems.model()
+        optimizer = wrap(model, topology="ring")
+        ends, saved = [], {}
+        for step in (*range(7), 4, 5, 6):
+            if step == 4:
+                saved = saved or optimizer.state_dict()
+                if len(ends) > 4:
+                    optimizer.load_state_dict(saved)
+            optimizer.zero_grad()
+            for part in range(2):
+                problems.loss(model, problems.batch(2 * step + part, learners.rank)).backward()
+            change(model.first.weight.data)
+            gradient = torch.cat([p.grad.reshape(-1) for p in model.parameters() if p.requires_grad])
+            expected = mixed(optimizer, problems.flat(model)) - RATE * gradient
+            optimizer.step()
+            ends.append(problems.flat(model))
+            if step > 2:
+                torch.testing.assert_close(ends[-1], expected, rtol=0, atol=1e-12)
+        assert torch.equal(ends[6], ends[-1])
+        optimizer.close()
+
+
+def check_weights_are_published_when_a_step_ends() -> None:
+    """Learner 0 takes a step while the others wait for it elsewhere."""
+    model = problems.model()
+    optimizer = wrap(model, topology="ring")
+    train(model, optimizer, 0)
+    for is_first in (True, False):
+        if is_first == (learners.rank == 0):
+            train(model, optimizer, 1)
+        learners.barrier()
+    assert learners.gather(optimizer.steps_taken) == [2] * learners.size
     optimizer.close()
 
 
@@ -84,10 +122,10 @@ def check_weights_that_are_restored_before_a_new_forward_pass() -> None:
         expected = problems.flat(model)
         restores = who == "all" or learners.rank == 1
         if restores:
-            with torch.no_grad():
-                for p in optimizer.algorithm.parameters.parameters:
-                    p[0] = bad * (1 + learners.rank)
-            problems.loss(model, problems.batch(2, learners.rank))  # a forward pass publishes the weights
+            for p in optimizer.algorithm.parameters.parameters:
+                p.grad[0] = bad * (1 + learners.rank)
+        optimizer.step()
+        if restores:
             model.load_state_dict(good)
         problems.loss(model, problems.batch(2, learners.rank))
         optimizer.zero_grad()
@@ -106,10 +144,10 @@ def check_one_learner_may_go_back_after_a_loss_that_is_not_finite() -> None:
         optimizer = wrap(model, **way)
         for step in range(4):
             good = copy.deepcopy(model.state_dict())
-            if step == 1 and learners.rank == 1:
-                with torch.no_grad():
-                    for p in optimizer.algorithm.parameters.parameters:
-                        p.fill_(math.nan)  # an update has done this
+            if step == 1:
+                for p in optimizer.algorithm.parameters.parameters:
+                    p.grad.fill_(math.nan if learners.rank == 1 else 0)
+                optimizer.step()
             if not problems.loss(model, problems.batch(step, learners.rank)).isfinite():
                 model.load_state_dict(good)
             train(model, optimizer, step)

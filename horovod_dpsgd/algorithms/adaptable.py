@@ -1,0 +1,124 @@
+"""The base of the algorithms that people's own scripts can use: their optimizers get new parameters, and states."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from horovod_dpsgd.algorithms.base import Algorithm, Settings, broadcast_parameters
+from horovod_dpsgd.algorithms.masters import SEARCHED, Masters, is_narrow
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.lamb import LAMB
+from horovod_dpsgd.parameters import FlatParameters, checksum
+from horovod_dpsgd.pytorch import ddp
+
+
+class Adaptable(Algorithm):
+    """An algorithm that can follow what a script does to its optimizer (`script.changes` asks it to)."""
+
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners, settings: Settings
+    ) -> None:
+        self.masters = Masters(optimizer)
+        super().__init__(optimizer, model, learners, settings)
+        self._searched_from = 0  # the step from which master weights are looked for
+        # Parameters whose values were broadcast, by id
+        self._broadcast = WeakValueDictionary({id(p): p for p in self.named_weights().values()})
+
+    @abstractmethod
+    def end_step(self, update: bool = True) -> None:
+        """Average, then update. update=False: this learner has no gradient."""
+
+    @abstractmethod
+    def take_ddp(self, models: Sequence[DistributedDataParallel], is_uneven: bool = True) -> None:
+        """Work with the script's DistributedDataParallel, around the model or parts of it.
+
+        is_uneven: whether learners may have unequal numbers of batches.
+        """
+
+    def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+        """Return the closure for an optimizer that takes its update itself, before `end_step`."""
+        return closure
+
+    def keep_restored_weights(self) -> bool:
+        """Leave this step's average out, and return True, if the script has changed the weights published for it."""
+        return False
+
+    def go_on(self, step: int) -> None:
+        """Restart at `step`, with the current weights and state. Collective."""
+        self.step = step
+
+    def _close_exchange(self) -> None:
+        """Give up what depends on `parameters`. Collective."""
+
+    def _open_exchange(self) -> None:
+        """Make what depends on `parameters`. Collective."""
+
+    def exchanged(self) -> Iterator[torch.Tensor]:
+        """Yield the parameters that are exchanged, some of them by their master weights."""
+        yield from self.parameters.parameters
+        yield from (p for p, _ in self.masters.of.values())
+
+    def find_parameters(self, before: Iterable[torch.Tensor] = ()) -> FlatParameters:
+        """As in `Algorithm`, but with the optimizer's master copies in place of 16-bit parameters that have some."""
+        known = {id(p) for p in before}
+        flat = super().find_parameters([*before, *(p for p, copy in self.masters.of.values() if id(copy) in known)])
+        self.masters.update(flat.parameters)
+        copies = {id(p): copy for p, copy in self.masters.of.values()}
+        return FlatParameters(self.model, [copies.get(id(p), p) for p in flat.parameters]) if copies else flat
+
+    def has_new_parameters(self) -> bool:
+        """Return whether the optimizer has trainable parameters that are not exchanged yet: unfrozen or added ones."""
+        exchanged = {id(p) for p in self.exchanged()}
+        others = {id(p) for p in self.held_parameters() if p.requires_grad} - exchanged
+        return bool(others and others - ddp.ignored(self.model))
+
+    def may_have_made_masters(self) -> bool:
+        """Return whether to look for master weights at this step, which all learners then do."""
+        is_recent = 0 < self.step - self._searched_from <= SEARCHED
+        return is_recent and not is_of_pytorch(self.optimizer) and any(map(is_narrow, self.parameters.parameters))
+
+    def take_masters(self) -> bool:
+        """Exchange master copies that the optimizer has made. Collective. Returns whether all learners have some."""
+        trained = [p for p in self.held_parameters() if p.requires_grad]
+        has_new = all(self.learners.gather(len(self.masters.find(trained)) > len(self.masters.of)))
+        if has_new:
+            self.masters.update(trained)  # now: closing an asynchronous exchange changes the weights
+            self.take_new_parameters()
+        return has_new
+
+    def take_new_parameters(self) -> bool:
+        """Exchange the new parameters too. Collective.
+
+        Unfrozen parameters keep their values; parameters that did not exist before get rank 0's. Returns whether this
+        learner had these values already: if not, gradients that it took before are of other weights.
+        """
+        self._close_exchange()
+        self.parameters = self.find_parameters(self.parameters.parameters)  # frozen ones may still differ
+        self._broadcast.update({id(copy): copy for p, copy in self.masters.of.values() if id(p) in self._broadcast})
+        created = {name: p for name, p in self.parameters.named().items() if id(p) not in self._broadcast}
+        before = checksum(created.values())
+        broadcast_parameters(created, self.learners)
+        self._broadcast.update({id(p): p for p in created.values()})
+        self._searched_from = self.step
+        self._open_exchange()
+        return checksum(created.values()) == before
+
+    def own_state(self) -> dict[str, Any]:
+        """Return the state of the algorithm itself, without the model's and the optimizer's."""
+        return {}
+
+    def load_own_state(self, state: dict[str, Any]) -> None:
+        """Load the result of `own_state`. `state` may have other keys too."""
+
+
+def is_of_pytorch(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether it is known how the optimizer updates: it is PyTorch's own, or LAMB."""
+    kind = type(optimizer)
+    return kind is LAMB or kind.__module__.startswith("torch.optim.")

@@ -1,0 +1,118 @@
+"""How SSGD averages gradients: the interface, and the way for people's own scripts."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.algorithms.join import Join, Joinable
+from torch.nn.parallel import DistributedDataParallel
+
+from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.pytorch import ddp
+
+
+class Gradients(ABC):
+    """A way to average the gradients of an algorithm's parameters. Making and closing one is collective.
+
+    exposed_seconds: how long the last average took after the backward pass.
+    uneven: what DistributedDataParallel has for learners without batches, if it sees to them.
+    """
+
+    exposed_seconds = 0.0
+    uneven: Join | None = None
+
+    def __init__(self, algorithm: Algorithm) -> None:
+        self.algorithm = algorithm
+
+    @abstractmethod
+    def average(self, has_own: bool) -> bool:
+        """Leave the mean gradient in `p.grad`; return whether all can take an update by it. Collective.
+
+        has_own: False if this learner has no batch, or its gradients have overflowed.
+        """
+
+    @staticmethod
+    def prepare(model: nn.Module) -> None:
+        """Make the model fit for this way, before anything is sent."""
+        return None
+
+    def network(self, module: nn.Module) -> nn.Module:
+        """See `Algorithm.network`."""
+        return module
+
+    def take_ddp(self, models: Sequence[DistributedDataParallel], is_uneven: bool) -> None:
+        """See `Adaptable.take_ddp`."""
+        ddp.stop_synchronizing(models)
+
+    def late(self) -> list[Tensor]:
+        """Return the parameters whose gradients are sent only after the backward pass."""
+        return []
+
+    def compression(self, step: int) -> float:
+        """Return by which factor the gradients of a step are compressed."""
+        return 1.0
+
+    def close(self) -> None:
+        return None
+
+
+class AfterBackward(Gradients):
+    """Sums the gradients that no DistributedDataParallel of the script averages: by MPI, gloo or NCCL.
+
+    A learner that has no gradient in a step adds zeros, and takes the same update as the others.
+    """
+
+    def __init__(self, algorithm: Algorithm) -> None:
+        super().__init__(algorithm)
+        self._group = algorithm.learners.group.duplicate(algorithm.parameters.device)
+        self._ddp: list[Joinable] = []
+        self._left_out = ddp.ignored(algorithm.model)  # ids of parameters
+
+    def take_ddp(self, models: Sequence[DistributedDataParallel], is_uneven: bool) -> None:
+        """Leave the averaging of gradients to these models. Only the first call has an effect.
+
+        is_uneven: each forward pass then tells the learners that have no batches left, by two small all-reduces.
+        """
+        averaging = [model for model in models if not isinstance(model, ddp.Unsynchronized)]
+        if averaging and not self._ddp:
+            self._left_out |= {id(p) for model in averaging for p in model.parameters()}
+            self._ddp = [*averaging]
+            self.uneven = Join(self._ddp) if is_uneven else None
+
+    def late(self) -> list[Tensor]:
+        return [p for p in self.algorithm.held_parameters() if p.requires_grad and id(p) not in self._left_out]
+
+    def average(self, has_own: bool) -> bool:
+        if late := self.late():
+            self._sum(late, has_own)
+        # Now they are equal everywhere: if they are not finite, nobody takes the update
+        gradients = (p.grad for p in self.algorithm.held_parameters() if p.grad is not None)
+        return has_own or all(bool(g.to_dense().isfinite().all()) for g in gradients)
+
+    @torch.no_grad()
+    def _sum(self, parameters: list[Tensor], has_own: bool) -> None:
+        """A gradient that no learner has becomes None, and one that is sparse on all that have it stays sparse."""
+        learners, count = self.algorithm.learners, len(parameters)
+        wide = torch.float64 if any(p.dtype == torch.float64 for p in parameters) else torch.float32
+        own = [p.grad if has_own else None for p in parameters]
+        numbers = [torch.zeros_like(p) if g is None else g.to_dense() for p, g in zip(parameters, own, strict=True)]
+        kinds = torch.tensor([(g is not None, g is not None and g.is_sparse) for g in own], device="cpu")
+        total = torch.cat([t.reshape(-1).to(self._group.device, wide) for t in (*numbers, kinds)])
+        learners.wait_until(self._group.all_reduce(total), "the sum of the gradients")
+        *sums, counts = total.split([*(p.numel() for p in parameters), 2 * count])
+        for p, part, (given, sparse) in zip(parameters, sums, counts.view(count, 2).tolist(), strict=True):
+            mean = (part / learners.size).view(p.shape)
+            if not given:
+                p.grad = None
+            elif sparse == given:
+                p.grad = mean.to(p).to_sparse(1)
+            else:
+                p.grad = (torch.empty_like(p) if p.grad is None or p.grad.is_sparse else p.grad).copy_(mean)
+
+    def close(self) -> None:
+        self._group.free()
+        if self.uneven is not None:
+            Join(self._ddp, enable=False)

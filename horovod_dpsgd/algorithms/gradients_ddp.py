@@ -1,0 +1,66 @@
+"""SSGD's gradients, averaged by PyTorch's DistributedDataParallel, for learners that MPI does not connect.
+
+So GPUs have an SSGD without a build of Horovod. Under MPI the baseline is Horovod's.
+
+For slow links PyTorch's PowerSGD (Vogels et al. 2019, arXiv 1905.13727) sends each gradient matrix as a product of two
+narrow ones, and adds what that leaves out to the next gradient.
+"""
+
+from __future__ import annotations
+
+import time
+from datetime import timedelta
+from typing import Any
+
+from torch import Tensor, distributed, nn
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from horovod_dpsgd.algorithms.gradients import Gradients
+
+FIRST_COMPRESSED = 10  # the step, since the first gradients change fastest. PyTorch allows 2
+
+
+class ByDDP(Gradients):
+    _compression: PowerSGDState | None = None
+
+    def network(self, module: nn.Module) -> nn.Module:
+        learners, parameters, settings = self.algorithm.learners, self.algorithm.parameters, self.algorithm.settings
+        learners.group.make_default()
+        limit = timedelta(seconds=learners.stall_timeout) if learners.stall_timeout else None
+        for p in parameters.parameters:
+            p.register_post_accumulate_grad_hook(self._note_gradient)
+        group, rank = distributed.new_group(timeout=limit), settings.power_sgd_rank
+        # PowerSGD sends in callbacks. gloo pairs messages by their order, which several buckets do not keep
+        options = {"bucket_cap_mb": 1 + parameters.nbytes // 2**20} if rank else {}
+        network = _Accumulating(settings.accumulate, module, process_group=group, **options)
+        if rank:
+            self._compression = PowerSGDState(group, rank, FIRST_COMPRESSED, random_seed=settings.seed)
+            network.register_comm_hook(self._compression, powerSGD_hook)
+        return network
+
+    def _note_gradient(self, _: Tensor) -> None:
+        self._last_gradient = time.perf_counter()
+
+    def average(self, has_own: bool) -> bool:
+        self.exposed_seconds = time.perf_counter() - self._last_gradient  # the backward pass has waited for the mean
+        return True
+
+    def compression(self, step: int) -> float:
+        if self._compression is None or step <= FIRST_COMPRESSED:
+            return 1.0
+        rate, *_ = self._compression.compression_stats()
+        return rate or 1.0  # 0: the run has not come so far
+
+
+class _Accumulating(DistributedDataParallel):
+    """Averages the sum of the gradients of several backward passes, during the last one."""
+
+    def __init__(self, passes: int, module: nn.Module, **options: Any) -> None:
+        super().__init__(module, **options)
+        self._passes, self._begun = passes, 0
+
+    def forward(self, *inputs: Any, **named: Any) -> Any:
+        self._begun += 1
+        self.require_backward_grad_sync = self._begun % self._passes == 0
+        return super().forward(*inputs, **named)

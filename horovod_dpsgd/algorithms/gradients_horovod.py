@@ -1,0 +1,106 @@
+"""SSGD's gradients, averaged by Horovod's all-reduce during the backward pass."""
+
+from __future__ import annotations
+
+import atexit
+import math
+import os
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import horovod.torch as hvd
+import torch
+from torch import Tensor, nn
+
+from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.algorithms.gradients import Gradients
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.system.processes import at_orderly_exit
+
+BUCKET_BYTES = 25 * 2**20  # the default of PyTorch's DistributedDataParallel
+
+
+class ByHorovod(Gradients):
+    @staticmethod
+    def prepare(model: nn.Module) -> None:
+        check_built_for(next(model.parameters()).device)
+        for p in model.parameters():
+            p.data = p.data.contiguous()  # Horovod refuses gradients in any other layout (channels-last, transposed)
+
+    def __init__(self, algorithm: Algorithm) -> None:
+        super().__init__(algorithm)
+        if not hvd.is_initialized():
+            _configure(algorithm.learners.stall_timeout)
+            hvd.init(comm=algorithm.learners.world)
+            atexit.unregister(hvd.shutdown)  # it waits for all learners
+            at_orderly_exit(hvd.shutdown)
+        # It only reduces: the algorithm's own optimizer updates. Frozen parameters are named too, as that may hold them
+        self.optimizer: Any = hvd.DistributedOptimizer(
+            algorithm.optimizer,
+            named_parameters=algorithm.model.named_parameters(),
+            groups=buckets(algorithm.parameters.parameters),
+            backward_passes_per_step=algorithm.settings.accumulate,  # Horovod reduces their sum, during the last
+        )
+
+    def average(self, has_own: bool) -> bool:
+        start = time.perf_counter()
+        self._send_unused()
+        # Horovod's own stall check does not work while a learner is frozen, because Horovod itself waits for it then
+        self.algorithm.learners.wait_until(self._reduced, "the all-reduce of gradients")
+        self.optimizer.synchronize()
+        self.exposed_seconds = time.perf_counter() - start
+        return True
+
+    def _send_unused(self) -> None:
+        """All-reduce zeros for each parameter that got no gradient on this learner in this step.
+
+        Another learner may have a gradient for it, and then reduces the whole bucket. Horovod would reduce the rest of
+        this learner's bucket tensor by tensor, and both learners would wait for ever.
+        """
+        for p in self.optimizer._requires_update:  # empty if there is only one learner
+            for _ in range(self.optimizer._allreduce_delay[p]):  # backward passes that gave no gradient
+                if p.grad is None:
+                    p.grad = torch.zeros_like(p)
+                self.optimizer._make_hook(p)()  # the hook that Horovod calls when a gradient is ready
+
+    def _reduced(self) -> bool:
+        """Return whether Horovod has reduced all gradients of the backward pass."""
+        return all(hvd.poll(handle) for handle, _ in self.optimizer._handles.values() if handle is not None)
+
+
+def buckets(parameters: Sequence[Tensor], nbytes: int = BUCKET_BYTES) -> list[list[Tensor]]:
+    """Return the parameters in buckets of up to `nbytes`, in the order of the backward pass.
+
+    A parameter larger than that has a bucket of its own. By default Horovod reduces together whatever is ready at the
+    time. This changes the rounding of sums, so two runs with the same seed drift apart. Fixed buckets make runs
+    repeatable, and still overlap with the backward pass.
+    """
+    groups: list[list[Tensor]] = []
+    free = 0
+    for p in reversed(parameters):
+        size = p.numel() * p.element_size()
+        if size > free or not groups:
+            groups.append([])
+            free = nbytes
+        groups[-1].append(p)
+        free -= size
+    return groups
+
+
+def check_built_for(device: torch.device) -> None:
+    """Raise MachineError for a GPU if Horovod was built for CPUs: the first all-reduce would end the job."""
+    if device.type == "cuda" and not (hvd.cuda_built() or hvd.rocm_built()):
+        raise MachineError(
+            "Horovod was built for CPUs, so SSGD trains only there: build it for GPUs (HOROVOD_GPU_OPERATIONS=NCCL make"
+            " env), or take another algorithm"
+        )
+
+
+def _configure(stall_timeout: float) -> None:
+    """Set the environment variables that Horovod reads when it starts, except those that the user has set."""
+    os.environ.setdefault("HOROVOD_DISABLE_GROUP_FUSION", "1")
+    if stall_timeout:
+        # Horovod ends the job only if it checks for stalls at shorter intervals than the time it allows
+        os.environ.setdefault("HOROVOD_STALL_SHUTDOWN_TIME_SECONDS", str(max(2, math.ceil(stall_timeout))))
+        os.environ.setdefault("HOROVOD_STALL_CHECK_TIME_SECONDS", str(max(1, min(60, int(stall_timeout / 2)))))

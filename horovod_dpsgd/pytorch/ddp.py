@@ -1,0 +1,87 @@
+"""Models under PyTorch's DistributedDataParallel (DDP): turn its averaging of gradients off, and on again."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable
+from typing import Any, NoReturn, cast
+
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from horovod_dpsgd.pytorch import private
+
+# With a static graph DDP averages in the first backward pass, whatever the other two say (pytorch/pytorch#143580)
+SWITCHES = ("require_backward_grad_sync", "require_forward_param_sync", "static_graph")
+_OFF: Any = property(lambda _model: False, lambda _model, _wanted: None)
+
+
+class Unsynchronized(DistributedDataParallel):
+    """DDP that averages neither gradients nor buffers, as inside `no_sync()`, whatever the script sets.
+
+    Scripts that accumulate gradients set `require_backward_grad_sync` themselves. A property comes before the attribute
+    of the same name that DDP's constructor has made, and keeps its value for `synchronize`.
+    """
+
+    original: type[DistributedDataParallel] = DistributedDataParallel
+    require_backward_grad_sync = require_forward_param_sync = static_graph = _OFF
+
+    def join_hook(self, **_: Any) -> NoReturn:
+        raise RuntimeError("DPSGD has a join of its own: call optimizer.join() after the last batch of an epoch")
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        """No optimizer averages the weights of a copy or a pickle, so these average gradients again."""
+        state = self.__getstate__() | {"require_forward_param_sync": False}  # one rank alone may evaluate it
+        return object.__new__, (self.original,), state
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Load a pickle of a released version, which names this class."""
+        cast("Any", self).__class__ = self.original
+        self.__setstate__(state)
+
+
+@functools.cache
+def _unsynchronized(kind: type[DistributedDataParallel]) -> type[Unsynchronized]:
+    return type(kind.__name__, (Unsynchronized, kind), {"original": kind})
+
+
+def found_in(model: nn.Module, learners: int) -> list[DistributedDataParallel]:
+    """Return the DDP modules in `model`. Raises ValueError if one averages with only some of the learners."""
+    modules = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
+    for module in modules:
+        size = distributed.get_world_size(module.process_group)
+        if size != learners:
+            raise ValueError(f"DistributedDataParallel has {size} of {learners} learners: give it all of them")
+    return modules
+
+
+def active() -> DistributedDataParallel | None:
+    """Return the DDP module whose forward pass has begun."""
+    if not distributed.is_initialized():
+        return None
+    return private(DistributedDataParallel, "_active_ddp_module", "find DistributedDataParallel around a model")
+
+
+def ignored(model: nn.Module) -> set[int]:
+    """Return the ids of the parameters and buffers that DDP was told to ignore: each learner has its own."""
+    ids: set[int] = set()
+    for module in model.modules():
+        if names := {name.lstrip(".") for name in vars(module).get("_ddp_params_and_buffers_to_ignore", ())}:
+            ids |= {id(t) for name, t in (*module.named_parameters(), *module.named_buffers()) if name in names}
+    return ids
+
+
+def stop_synchronizing(models: Iterable[DistributedDataParallel]) -> None:
+    """Let these models leave gradients and buffers as they are."""
+    for model in models:
+        for switch in SWITCHES:
+            private(model, switch, "keep DistributedDataParallel from averaging gradients")
+        if not isinstance(model, Unsynchronized):
+            model.__class__ = _unsynchronized(type(model))
+
+
+def synchronize(model: nn.Module) -> None:
+    """Undo `stop_synchronizing`."""
+    for module in model.modules():
+        if isinstance(module, Unsynchronized):
+            cast("Any", module).__class__ = module.original

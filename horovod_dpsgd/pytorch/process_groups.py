@@ -1,0 +1,80 @@
+"""PyTorch's process groups: this library's own ones, and those of the script."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import torch
+from torch import distributed
+from torch.distributed import distributed_c10d
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from horovod_dpsgd.pytorch import private
+
+# Time limits are this library's own: a connection on which gloo has once given up is lost for good
+PATIENCE = timedelta(days=14)
+
+
+def backend(store: distributed.Store, rank: int, size: int, device: torch.device) -> Any:
+    """Connect processes by gloo, or their GPUs by NCCL. Collective. `new_group` would need a default process group."""
+    if device.type != "cuda":
+        return private(distributed, "ProcessGroupGloo", "connect learners")(store, rank, size, PATIENCE)
+    nccl = private(distributed, "ProcessGroupNCCL", "connect GPUs")
+    options = nccl.Options()
+    options._timeout = PATIENCE
+    return nccl(store, rank, size, options)
+
+
+def default_store() -> distributed.Store:
+    return private(distributed_c10d, "_get_default_store", "reach the ranks of the script's process group")()
+
+
+def forget_addresses() -> None:
+    """Remove this process's address in the default group from the store. All must have made that group.
+
+    torchrun's store outlives the workers. After a restart, or in a second `init_process_group`, gloo would find the old
+    addresses there, and fail to connect (pytorch/pytorch#135712).
+    """
+    if not os.environ.get("TORCH_GLOO_LAZY_INIT"):  # by which gloo reads them later
+        for device in ("cpu", "cuda"):
+            default_store().delete_key(f"{device}//0/{distributed.get_rank()}")
+
+
+def on_missing_default(make: Callable[[], None]) -> None:
+    """Call `make` where PyTorch would raise "Default process group has not been initialized" in this process.
+
+    Whoever only asks whether there is a group, as torchmetrics does, still hears that there is none.
+    """
+    process = os.getpid()
+
+    def is_initialized() -> bool:
+        is_missing = distributed.group.WORLD is None and os.getpid() == process
+        if is_missing and sys._getframe(1).f_code.co_name in ("_get_default_group", "_get_default_store"):
+            make()
+        return distributed.group.WORLD is not None
+
+    distributed_c10d.is_initialized = is_initialized
+
+
+def collectives_so_far() -> int:
+    """Return a number that grows with each collective call in a process group of the script, by any thread."""
+    purpose = "notice optimizers that work over ranks"
+    groups = private(distributed_c10d, "_world", purpose).pg_map if distributed.is_initialized() else {}
+    counting = (group for group, (name, _) in list(groups.items()) if name not in ("mpi", "fake"))
+    return sum(private(group, "_get_sequence_number_for_group", purpose)() for group in counting)
+
+
+class LargestMessage(TorchDispatchMode):
+    """Inside the block `numel` becomes the size of the largest tensor that this thread gives to a process group."""
+
+    numel = 0
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if "c10d" in func.namespace:
+            self.numel = max([self.numel, *(t.numel() for t in tree_leaves(args) if isinstance(t, torch.Tensor))])
+        return func(*args, **kwargs or {})

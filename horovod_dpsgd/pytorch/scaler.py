@@ -1,0 +1,62 @@
+"""What `torch.amp.GradScaler` tells an optimizer that unscales gradients itself.
+
+With other optimizers it leaves `step()` out after an overflow. A learner has to average in that step, too.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.pytorch import changed
+
+log = logging.getLogger(__name__)
+
+
+def ask_for_every_step(optimizer: Any, wanted: bool = True) -> None:
+    """Let GradScaler call the optimizer's `step` after an overflow, too. That has to call `unscale`."""
+    optimizer._step_supports_amp_scaling = wanted and _is_understood()
+
+
+def unscale(optimizer: object, parameters: Iterable[Tensor]) -> bool:
+    """In `step`: undo GradScaler's scaling, if there is any. Returns whether the gradients are finite."""
+    if vars(optimizer).get("found_inf", False):
+        return False
+    if (scale := vars(optimizer).get("grad_scale")) is not None:
+        for p in parameters:
+            if p.grad is not None:
+                p.grad.div_(scale.to(p.grad.device))
+    return True
+
+
+@functools.cache
+def _is_understood() -> bool:
+    """Try GradScaler on a single number: if its names had changed, scaled gradients would be applied silently."""
+    if (_Probe(8.0).seen(), _Probe(torch.inf).seen()) == ((True, 2.0), (False, torch.inf)):
+        return True
+    log.warning(changed("GradScaler.step", "keep learners in step when the gradients of one overflow"))
+    return False
+
+
+class _Probe:
+    """Stands for an optimizer of one weight, whose gradient is scaled by 4."""
+
+    _step_supports_amp_scaling = True
+
+    def __init__(self, gradient: float) -> None:
+        self._weight = torch.zeros(1, dtype=torch.float32, device="cpu")
+        self._weight.grad = self._gradient = torch.full_like(self._weight, gradient)
+        self.param_groups = [{"params": [self._weight]}]
+
+    def step(self) -> tuple[bool, float]:
+        return unscale(self, [self._weight]), float(self._gradient)
+
+    def seen(self) -> object:
+        scaler: Any = torch.amp.GradScaler("cpu", init_scale=4.0)
+        scaler.scale(self._weight)
+        return scaler.step(self)

@@ -1,0 +1,81 @@
+"""What a script may have done since the last step: loaded a state, added parameters, or changed the weights."""
+
+from __future__ import annotations
+
+import torch
+
+from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.script.participant import Participant
+
+HABIT = 20  # exchanges: a script that changes its weights twice within so many is expected to go on doing it
+
+
+def follow(participant: Participant) -> bool:
+    """Bring the exchange up to date with the script. Collective.
+
+    Returns False if this learner got weights from rank 0, so that its gradients are those of other weights.
+    """
+    keeps_weights = follow_parameters(participant)
+    follow_weights(participant)
+    return keeps_weights
+
+
+def follow_parameters(participant: Participant) -> bool:
+    """Do the part of `follow` that may give this learner other weights."""
+    participant.refresh()
+    keeps_weights = agree(participant)
+    participant.is_stepping = True  # learners without batches hear of it, and take part in what follows
+    return take_new_parameters(participant) and keeps_weights
+
+
+def agree(participant: Participant) -> bool:
+    """Before the first step, and after `load_state_dict`: agree with the others on the state to start from.
+
+    All optimizers of the model do it at once, because a learner without batches does not know whose step is next.
+    Returns whether this learner has kept its weights.
+    """
+    if participant.agreement.is_reached:
+        return True
+    keeps_weights = all([_agree_alone(other) for other in participant.of_model() if not other.agreement.is_reached])
+    if not keeps_weights and isinstance(participant.algorithm, Decentralized):
+        participant.algorithm.model.zero_grad()  # the other optimizers must not use these gradients either
+    return keeps_weights
+
+
+def _agree_alone(participant: Participant) -> bool:
+    # The first call may be in an evaluation under inference mode. Tensors made there cannot be trained
+    with torch.inference_mode(False):
+        keeps_weights = take_new_parameters(participant)  # a loaded state may concern them, too
+        keeps_weights = participant.agreement.reach() and keeps_weights
+        if participant.algorithm.masters.of:  # a loaded state may have replaced the copies
+            participant.algorithm.take_new_parameters()
+    participant.note_new_exchange()
+    participant.joined_at = participant.algorithm.step
+    for other in participant.of_model():
+        other.agreement.weights_may_differ = True
+    return keeps_weights
+
+
+def take_new_parameters(participant: Participant) -> bool:
+    """Exchange parameters that were added or unfrozen. Returns whether this learner has kept its weights."""
+    if not participant.algorithm.has_new_parameters():
+        return True
+    keeps_weights = participant.algorithm.take_new_parameters()
+    participant.note_new_exchange()
+    return keeps_weights
+
+
+def follow_weights(participant: Participant) -> None:
+    """Exchange master copies that the optimizer has made, and see to weights that are not the published ones any more.
+
+    A single change costs one average. After repeated ones (clipping, masks, decay by hand) the weights are published
+    later, with the change in them. Adding each change to the average would be unstable: where a script overwrites a
+    weight, the differences between learners are multiplied by T - I in each step, on a ring by up to -4/3.
+    """
+    algorithm = participant.algorithm
+    if algorithm.may_have_made_masters() and algorithm.take_masters():
+        participant.note_new_exchange()
+    if algorithm.topology and algorithm.keep_restored_weights():
+        last, participant.changed_at = participant.changed_at, algorithm.step
+        if last is not None and algorithm.step - last <= HABIT * algorithm.topology.local_steps:
+            participant.publishes_late = True

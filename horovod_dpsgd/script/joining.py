@@ -1,0 +1,74 @@
+"""Support for unequal numbers of batches: a learner without batches keeps averaging with those that still train.
+
+It asks all others to announce every step that they begin, and takes a step for each announcement. When all have joined,
+all have taken as many steps as the learner with the most batches, with each optimizer of the model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from horovod_dpsgd.job.learners import Learners
+
+
+class Joining:
+    """The messages between learners that have joined and those that still train. Creating one is collective.
+
+    begun: returns how many steps this learner has begun, with each optimizer.
+    """
+
+    def __init__(self, learners: Learners, begun: Callable[[], list[int]]) -> None:
+        self.learners = learners
+        self._begun = begun
+        self._mailbox = learners.group.mailbox()
+        self._has_joined = False
+        self._joined: dict[int, list[int]] = {}  # the learners that have joined, and the steps that each knows of
+        self._heard: dict[int, list[int]] = {}  # the steps that others have begun, by rank
+        self._early: list[tuple[int, tuple[bool, list[int]]]] = []  # messages of learners that have joined again
+
+    def attend(self) -> None:
+        """Announce new steps to learners that have joined. Call it in each step, and while waiting for others."""
+        self._read()
+        if self._joined and not self._has_joined:
+            steps = self._begun()
+            for rank, known in self._joined.items():
+                if steps != known:
+                    self._mailbox.send((False, steps), rank)
+                    self._joined[rank] = steps
+
+    def join(self) -> Iterator[list[int]]:
+        """Yield the most steps that a learner has begun, whenever this one is behind; end when all have joined."""
+        others = set(range(self.learners.size)) - {self.learners.rank}
+        self._has_joined = True
+        for rank in others:
+            self._mailbox.send((True, self._begun()), rank)
+
+        def most() -> list[int]:
+            return [max(steps) for steps in zip(own, *self._heard.values(), strict=True)]
+
+        def has_news() -> bool:
+            self._read()
+            return most() != own or self._joined.keys() == others
+
+        while True:
+            own = self._begun()
+            self.learners.wait_for(has_news, lambda: f"learner {self.learners.rank} has no batches left")
+            if most() == own:
+                break
+            yield most()
+        self._has_joined, self._joined, self._heard = False, {}, {}
+
+    def close(self) -> None:
+        self._mailbox.close()
+
+    def _read(self) -> None:
+        """Read all messages. A learner's second request waits: it is of its next epoch, which has no batches."""
+        messages, self._early = [*self._early, *iter(self._mailbox.receive, None)], []
+        for message in messages:
+            rank, (has_joined, steps) = message
+            if rank in self._joined:
+                self._early.append(message)
+                continue
+            self._heard[rank] = steps
+            if has_joined:
+                self._joined[rank] = steps

@@ -1,0 +1,66 @@
+"""The mean of all learners' models in a script."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from typing import TypeAlias
+
+import torch
+from torch import Tensor, nn
+
+from horovod_dpsgd.algorithms import averaging
+from horovod_dpsgd.algorithms.moving import moving_averages
+from horovod_dpsgd.script import changes, schedule_free
+from horovod_dpsgd.script.participant import Participant
+
+Weights: TypeAlias = nn.Module | Tensor | Iterable["Weights"] | Mapping[str, "Weights"]
+
+
+@contextmanager
+def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[None]:
+    """See `DecentralizedOptimizer.averaged`."""
+    algorithm = participant.algorithm
+    model, learners = algorithm.model, algorithm.learners
+    modules, tensors = modules_and_tensors(others)
+    together = dict.fromkeys([participant, *participant.of_model()])
+    participant.refresh()
+    with ExitStack() as until_done:
+        until_done.callback(participant.refresh)
+        with learners.inside("averaged()"):
+            if not participant.is_closed:
+                changes.agree(participant)
+                algorithm.settle()
+            for other in together:
+                until_done.enter_context(schedule_free.evaluating(other.algorithm.optimizer))
+                until_done.enter_context(other.usage.averaging())
+            exchanged = {id(p) for other in together for p in other.algorithm.exchanged()}  # some may be frozen now
+            trained = [p for p in model.parameters() if p.requires_grad or id(p) in exchanged]
+            moving = moving_averages(model, modules, trained, learners)
+            weights = {id(t): t for t in (*trained, *algorithm.parameters.parameters, *tensors, *moving)}
+            floating = [t for t in weights.values() if t.is_floating_point()]
+            until_done.enter_context(averaging.averaged(floating, [model, *modules], learners))
+        with learners.whereabouts.busy("averaged()", learners.stall_timeout):
+            yield
+
+
+def modules_and_tensors(things: Iterable[Weights]) -> tuple[list[nn.Module], list[Tensor]]:
+    """Return the modules in nested lists and dictionaries, and the tensors that have a mean, the modules' too."""
+    leaves = list(_leaves(things))
+    tensors = (t for leaf in leaves for t in (leaf.parameters() if isinstance(leaf, nn.Module) else [leaf]))
+    modules = [leaf for leaf in leaves if isinstance(leaf, nn.Module)]
+    with torch.no_grad():  # of a sharded tensor this process averages its own part
+        return modules, [t.to_local() if hasattr(t, "to_local") else t for t in tensors if t.is_floating_point()]
+
+
+def _leaves(thing: object) -> Iterator[nn.Module | Tensor]:
+    if isinstance(thing, nn.Module | Tensor):
+        yield thing
+    elif isinstance(thing, Iterable) and not isinstance(thing, str):
+        for part in thing.values() if isinstance(thing, Mapping) else thing:
+            yield from _leaves(part)
+    else:
+        raise TypeError(
+            f"averaged() takes modules, tensors, and lists or dictionaries of them, not {type(thing).__name__}: "
+            "give it the tensors, as ema.shadow_params"
+        )

@@ -1,0 +1,157 @@
+"""An optimizer's part in the exchange, and the list of those that are open.
+
+Leaving is collective, so a participant outlives a `DecentralizedOptimizer` that the script has dropped. It leaves when
+all learners make their next optimizer, or at exit.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
+
+from torch import nn
+
+from horovod_dpsgd.algorithms.adaptable import Adaptable
+from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.gossip import PartnerExchange
+from horovod_dpsgd.job.groups import Group
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.shutdown import abort
+from horovod_dpsgd.script.agreement import Agreement
+from horovod_dpsgd.script.joining import Joining
+from horovod_dpsgd.script.mistakes import PartnerCheck, warn_about_unaveraged
+from horovod_dpsgd.script.usage import Usage
+from horovod_dpsgd.system.processes import at_orderly_exit
+
+_open: defaultdict[Group, list[Participant]] = defaultdict(list)  # by job, in the same order on all learners
+
+
+class Participant:
+    """What `owner`, a `DecentralizedOptimizer`, shares with other learners and optimizers. Making one is collective.
+
+    job: all processes. refresh: call it before and after the weights of a sharded model are used.
+    is_published: whether the algorithm has begun its current step. is_stepping: whether the script has, too.
+    publishes_late: whether the weights are published when `step()` begins, and not when the step before ends.
+    shares_parameters: whether another optimizer mixes some of them too, which would outdate an early copy.
+    changed_at: the last step before which the script had changed published weights. joined_at: that of the last join.
+    """
+
+    def __init__(
+        self, owner: object, algorithm: Adaptable, model: nn.Module, job: Group, refresh: Callable[[], None]
+    ) -> None:
+        self.owner = weakref.ref(owner)
+        self.algorithm, self.job, self.refresh = algorithm, job, refresh
+        self.usage = Usage(algorithm, model)
+        self.agreement = Agreement(algorithm, any(other.agreement.weights_may_differ for other in self.of_model()))
+        self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
+        self.check = PartnerCheck(algorithm.optimizer)
+        self.is_published = self.is_stepping = self.is_closed = False
+        self.publishes_late = self.shares_parameters = False
+        self.changed_at: int | None = None
+        self.joined_at = 0
+        self.usage.may_warn &= not self.of_model()  # one warning for a model is enough
+        _open[job].append(self)
+        self.note_new_exchange()
+        at_orderly_exit(partial(_leave_at_exit, job))
+
+    def publish(self) -> None:
+        """Let partners read the current weights. Only the first call for a step has an effect."""
+        if not self.is_published:
+            self.is_published = True
+            self.algorithm.begin_step()
+
+    def begin_step(self) -> None:
+        """Tell learners without batches of this step, and publish the weights if that is still to be done."""
+        self.is_stepping = True
+        if isinstance(self.algorithm, DPSGD):
+            self.algorithm.learners.whereabouts.steps += 1
+        attend(self.job)
+        self.publish()
+
+    def end_step(self, is_updated: bool) -> None:
+        """Publish the new weights, so that they travel while the script computes the next gradient."""
+        algorithm = self.algorithm
+        algorithm.masters.write_back(is_updated)
+        if self.usage.steps == 0:
+            exchanged = (p for other in _open[self.job] for p in other.algorithm.exchanged())
+            warn_about_unaveraged(algorithm.model, exchanged)
+        self.usage.steps += 1
+        if algorithm.topology and algorithm.topology.exchange(algorithm.step - 1) is not None:
+            self.check.note_rate()
+        self.is_stepping = self.is_published = False
+        if not (self.publishes_late or self.shares_parameters):
+            self.publish()
+
+    def note_new_exchange(self) -> None:
+        """Call it when the algorithm has taken other parameters."""
+        self.is_published = False
+        exchange = self.algorithm.exchange if isinstance(self.algorithm, DPSGD) else None
+        if isinstance(exchange, PartnerExchange) and not exchange.compressed:
+            exchange.observer = self.check
+        _note_shared_parameters(self.job)
+
+    def of_model(self) -> list[Participant]:
+        return of_model(self.algorithm.model, self.job)
+
+    def leave(self, together: bool = True) -> None:
+        """Leave the exchange. Collective, unless not `together`: that is for the end of a process without MPI."""
+        self.is_closed = True
+        _open[self.job].remove(self)
+        _note_shared_parameters(self.job)
+        self.usage.end()
+        with self.algorithm.learners.inside("close()"):
+            if together and not self.job.has_ended:  # by hvd.shutdown() or dist.destroy_process_group()
+                self.algorithm.close()
+                self.joining.close()
+            elif isinstance(self.algorithm, DPSGD) and not self.job.uses_mpi:
+                self.algorithm.exchange.finish_messages()
+
+
+def of_model(model: nn.Module, job: Group) -> list[Participant]:
+    """Return the open participants whose models have parameters in common with this one."""
+    ids = {id(p) for p in model.parameters()}
+    return [
+        other
+        for other in _open[job]
+        if other.algorithm.model is model or any(id(p) in ids for p in other.algorithm.model.parameters())
+    ]
+
+
+def attend(job: Group) -> None:
+    """Answer learners without batches, of which each waits for news in the mailbox of one optimizer."""
+    for participant in _open[job]:
+        participant.joining.attend()
+
+
+def release_dropped(learners: Learners) -> None:
+    """Let the participants leave whose optimizers no learner has any more. Collective."""
+    participants = list(_open[learners.group])
+    everyone = learners.gather([participant.owner() is None for participant in participants])
+    for participant, *dropped in zip(participants, *everyone, strict=True):
+        if all(dropped):
+            participant.leave()
+
+
+def _steps_begun(model: nn.Module, job: Group) -> list[int]:
+    return [other.algorithm.step + other.is_stepping for other in of_model(model, job)]
+
+
+def _note_shared_parameters(job: Group) -> None:
+    ids = {participant: {id(p) for p in participant.algorithm.exchanged()} for participant in _open[job]}
+    for participant, own in ids.items():
+        participant.shares_parameters = any(own & others for others in ids.values() if others is not own)
+
+
+def _leave_at_exit(job: Group) -> None:
+    for participant in _open[job][::-1]:
+        participant.usage.warn_at_exit()
+        if job.uses_mpi and isinstance(participant.algorithm, Decentralized):
+            exchange = participant.algorithm.exchange
+            exchange.learners = exchange.learners.patient()  # another learner may still evaluate or save
+        try:
+            participant.leave(together=job.uses_mpi)
+        except Exception as error:  # Python would only print it, and the job would hang in MPI_Finalize
+            abort(f"{type(error).__name__} at exit: {error}")

@@ -1,0 +1,103 @@
+"""Models and optimizers that cannot train by DPSGD are refused, with the cause and with what to take instead."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any, NoReturn
+
+import torch
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from horovod_dpsgd.pytorch.process_groups import LargestMessage, collectives_so_far
+from horovod_dpsgd.script.wrapper import Wrapper
+
+# Classes of modules. PyTorch's own DistributedDataParallel is taken; NVIDIA's Apex has another of the same name
+AVERAGE_GRADIENTS = {"DistributedDataParallel", "FullyShardedDataParallel", "DeepSpeedEngine"}
+
+
+def check_arguments(optimizer: object, model: object, is_sharded: bool = False) -> None:
+    """Raise TypeError or ValueError unless each learner can train this model with this optimizer.
+
+    is_sharded: whether a learner is several processes, which may work together.
+    """
+    if not (hasattr(optimizer, "param_groups") and isinstance(model, nn.Module)):
+        given = f"{type(optimizer).__name__} and {type(model).__name__}"
+        raise TypeError(f"DecentralizedOptimizer takes an optimizer and a model, in this order, not {given}")
+    if isinstance(optimizer, Wrapper):
+        raise ValueError("the optimizer is a DecentralizedOptimizer already: wrap the plain one, and only once")
+    if any(map(nn.parameter.is_lazy, (*model.parameters(), *model.buffers()))):
+        raise ValueError("the model has lazy layers without weights: run a forward pass before you wrap its optimizer")
+    others = (module for module in model.modules() if not isinstance(module, DistributedDataParallel))
+    classes = {base.__name__ for thing in (*others, *model.parameters()) for base in type(thing).__mro__}
+    if classes & {"FSDPModule", "DTensor"} and not is_sharded:
+        raise ValueError(
+            f"the model is sharded by {'fully_shard' if 'FSDPModule' in classes else 'tensor parallelism'}: give "
+            'DecentralizedOptimizer the mesh over its replicas, as mesh=mesh["replicate"] (docs/sharded.md)'
+        )
+    names = classes & AVERAGE_GRADIENTS
+    if hasattr(optimizer, "skip_synchronize"):
+        names.add("Horovod's DistributedOptimizer")
+    if names:
+        raise ValueError(
+            f"{names.pop()} averages the gradients of all learners, which is SSGD: remove it, and give "
+            "DecentralizedOptimizer the plain model and optimizer"
+        )
+    if not is_sharded and _holds_process_group(optimizer):
+        _refuse(optimizer)
+
+
+def _holds_process_group(thing: object, depth: int = 2) -> bool:
+    """Look into an optimizer and its helpers. A model that it holds may well be under DistributedDataParallel."""
+    if isinstance(thing, distributed.ProcessGroup):
+        return thing.size() > 1
+    attributes = getattr(thing, "__dict__", {}) if depth and not isinstance(thing, nn.Module) else {}
+    return any(_holds_process_group(value, depth - 1) for value in attributes.values())
+
+
+def _refuse(optimizer: object) -> NoReturn:
+    raise ValueError(
+        f"{type(optimizer).__name__} works together over the ranks, and takes their weights or gradients for equal. "
+        "Under DPSGD they differ: take its class for a single device, or the plain optimizer inside it (for local SGD "
+        "give local_steps; for a sharded state see docs/sharded.md)"
+    )
+
+
+class LocalUpdates:
+    """Refuses an optimizer that sends weights or gradients to other ranks in its update.
+
+    Counting collective calls costs nothing, but counts those of other threads, and sums of norms, too. So updates are
+    looked into only after a count has changed, until it changes again.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, is_trusted: bool) -> None:
+        self._optimizer, self._is_trusted = optimizer, is_trusted
+        self._largest: LargestMessage | None = None
+        self._count = 0
+
+    @contextmanager
+    def checked(self) -> Iterator[None]:
+        """Raise ValueError after the block if the update in it has sent more than a number for each parameter."""
+        if self._is_trusted:
+            yield
+            return
+        self._count = collectives_so_far()
+        with self._largest or nullcontext():
+            yield
+        if collectives_so_far() == self._count:
+            return
+        if self._largest is None:
+            self._largest = LargestMessage()
+        elif self._largest.numel > sum(len(group["params"]) for group in self._optimizer.param_groups):
+            _refuse(self._optimizer)
+        else:
+            self._is_trusted = True
+
+    def unchecked(self, closure: Callable[[], Any]) -> Any:
+        """Call the script's closure, which may send what it likes."""
+        loss = closure()
+        self._count = 0 if self._is_trusted else collectives_so_far()
+        if self._largest:
+            self._largest.numel = 0
+        return loss

@@ -1,0 +1,97 @@
+"""Look on while a script uses its model: for a DistributedDataParallel around it, and for a forgotten `averaged()`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
+
+from horovod_dpsgd.algorithms.adaptable import Adaptable
+from horovod_dpsgd.pytorch import ddp, hooks
+from horovod_dpsgd.script.mistakes import log
+
+APART = 3  # steps between two evaluations, at least. Passes in every step are part of training: a teacher's, an actor's
+
+
+class Usage:
+    """What a script has done with the model of an algorithm.
+
+    outermost: the model, or the DistributedDataParallel around it. steps: taken in this process.
+    checkpoint_at: the value of `steps` when the script last took the optimizer's state.
+    """
+
+    def __init__(self, algorithm: Adaptable, model: nn.Module) -> None:
+        self.outermost = model
+        self.steps = self.checkpoint_at = self._evaluated_at = self._state_at = 0
+        self._algorithm = algorithm
+        self._model = model.module if isinstance(model, DistributedDataParallel) else model
+        self._has_trained = self._has_averaged = self._has_ended = False
+        self.may_warn = algorithm.learners.rank == 0 and algorithm.learners.size > 1 and algorithm.topology is not None
+        self._handles: list[RemovableHandle] = []
+        algorithm.take_ddp(ddp.found_in(model, algorithm.learners.size))
+        self._add_hooks()
+
+    @contextmanager
+    def averaging(self) -> Iterator[None]:
+        """Inside the block the model holds the mean. It has no hooks then, which torch.jit.script would refuse."""
+        self._has_averaged, had_hooks = True, bool(self._handles)
+        self._remove_hooks()
+        try:
+            yield
+        finally:
+            if had_hooks and not self._has_ended:
+                self._add_hooks()
+
+    def end(self) -> None:
+        self._has_ended = True
+        self._remove_hooks()
+        if self._has_trained and self.steps == 0:
+            log.warning("DecentralizedOptimizer.step() was never called: nothing has been averaged")
+
+    def warn_at_exit(self) -> None:
+        """Warn of a state dict that was taken after the last step: safetensors saves without pickling it."""
+        if self._state_at == self.steps != self.checkpoint_at and not self._has_averaged:
+            self.warn("saved")
+
+    def _add_hooks(self) -> None:
+        self._handles = [
+            hooks.before_forward(self._model, self._note_forward),
+            hooks.after_state_dict(self._model, self._note_state, self._note_saving),
+        ]
+
+    def _remove_hooks(self) -> None:
+        while self._handles:
+            self._handles.pop().remove()
+
+    def _note_forward(self) -> None:
+        around = ddp.active()
+        if around is not None and around is not self.outermost:  # the optimizer was given the model inside it
+            self._algorithm.take_ddp(ddp.found_in(around, self._algorithm.learners.size))
+            self.outermost = around
+        if torch.is_grad_enabled():
+            self._has_trained |= self._model.training
+        elif not self._model.training:
+            if self.steps >= self._evaluated_at + APART and not self._has_averaged:
+                self.warn("evaluated")
+            self._evaluated_at = self.steps
+
+    def _note_state(self) -> None:
+        self._state_at = self.steps
+
+    def _note_saving(self) -> None:
+        if not (self._has_averaged and self.checkpoint_at == self.steps):  # else on purpose, to resume exactly
+            self.warn("saved")
+
+    def warn(self, done: str) -> None:
+        """Say once that the model is "saved" or "evaluated" while learners differ, unless it holds their mean."""
+        if self.may_warn and self.steps and self._handles:
+            self.may_warn = False
+            log.warning(
+                "the model is %s with learner 0's own weights, which differ from the others'. For their mean, do it "
+                "inside `with optimizer.averaged():`, which every learner enters",
+                done,
+            )
