@@ -113,17 +113,31 @@ def test_the_results_are_those_of_the_runs(html):
     ]  # fmt: skip
 
 
-def test_a_sentence_says_what_came_out(tmp_path, html):
-    lowest, highest = "SSGD and AD-PSGD, matching (2.50 %)", "DPSGD, complete (9.00 %)"
-    words = f"The held-out error is lowest under {lowest}, and highest under {highest}."
-    assert f"<p>{words} (Medians over seeds.)</p>" in html
-    loaded = []
-    for rate, errors in ((0.1, (3, 4)), (0.2, (5, 4)), (0.4, (None, 4)), (0.8, (1,))):
-        for algo, error in zip(("ssgd", "dpsgd"), errors, strict=False):
-            loaded.append(write_run(tmp_path / f"{algo}{rate}", algo, error=error, lr=rate))
-    words = "the held-out error is lowest under DPSGD, complete in 2 and under SSGD in 1."
-    assert page._outcome(Comparison(loaded)) == f"Of 3 conditions with several algorithms, {words}"
-    assert page._outcome(Comparison(loaded[-1:])) == ""
+@pytest.mark.parametrize(
+    ("ssgd", "dpsgd", "words"),
+    [
+        ((9,), (1, 2, 3), "There are too few seeds"),
+        ((4, None, 5), (1, 2, 3), "The held-out error is lowest under DPSGD, complete, with every seed."),
+        ((1, 2, 3), (None,) * 3, "The held-out error is lowest under SSGD, with every seed."),
+        ((3, 8, 9), (1, 2, 3), "No algorithm is clearly best"),
+        ((7, 8, 9), (1, 2, None), "No algorithm is clearly best"),
+        ((None,) * 3, (None,) * 3, "No algorithm is clearly best"),
+    ],
+)
+def test_a_winner_needs_three_seeds_that_agree(tmp_path, ssgd, dpsgd, words):
+    loaded = [
+        write_run(tmp_path / f"{algo}{seed}", algo, seed, error)
+        for algo, errors in (("ssgd", ssgd), ("dpsgd", dpsgd))
+        for seed, error in enumerate(errors)
+    ]
+    assert page._outcome(Comparison(loaded)).startswith(words)
+    assert page._outcome(Comparison(loaded[-3:])) == ""
+
+
+def test_the_head_has_the_outcome_and_explains_the_terms(kept_html):
+    head = kept_html.partition("</header>")[0]
+    assert "too few seeds to name a best algorithm: each needs 3 (5 of 5 conditions)." in head
+    assert "w<sub>a</sub> is the mean" in head and "The consensus distance says" in head
 
 
 def test_learners_staleness_settings_environment_and_runs_are_those_of_the_runs(html):

@@ -5,13 +5,13 @@
 
 from __future__ import annotations
 
+import io
 import math
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timezone
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -19,7 +19,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from horovod_dpsgd import __version__
-from horovod_dpsgd.report import figures, svg, table
+from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.compared import Comparison, Setting, short, written
 from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.terminal.progress import bar
@@ -27,6 +27,7 @@ from horovod_dpsgd.terminal.progress import bar
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+LEAST_SEEDS = 3  # of each algorithm, before one is called the best
 STALENESS_SHOWN = 4  # columns: 0, 1, 2, 3, and 4 or more
 
 
@@ -37,23 +38,17 @@ class Curve:
     metric: str
     axis: str
     title: str
-    what: Markup
+    what: str
     over: str | None = None  # another metric, drawn in the same panels
 
 
-def _curve(metric: str, axis: str, title: str, what: str, over: str | None = None) -> Curve:
-    """Return a Curve. In `what`, "w_a" and "Delta_DP" become the paper's symbols."""
-    text = what.replace("Delta", "Δ").replace("alpha", "α").replace("sigma", "σ")
-    return Curve(metric, axis, title, Markup(re.sub(r"_([A-Za-z]+)", r"<sub>\1</sub>", text)), over)
-
-
 LEARNING = (
-    _curve("heldout_loss", "held-out loss", "Held-out loss", "Of the model at w_a, the mean of all learners' weights."),
-    _curve("heldout_error_percent", "held-out error %", "Held-out error", "Of the model at w_a."),
-    _curve("train_loss", "training loss", "Training loss", "Mean over learners and steps."),
+    Curve("heldout_loss", "held-out loss", "Held-out loss", "Of the model at w_a, the mean of all learners' weights."),
+    Curve("heldout_error_percent", "held-out error %", "Held-out error", "Of the model at w_a."),
+    Curve("train_loss", "training loss", "Training loss", "Mean over learners and steps."),
 )
 DYNAMICS = (
-    _curve(
+    Curve(
         "effective_lr",
         r"$\alpha_e$",
         "Effective learning rate",
@@ -61,22 +56,22 @@ DYNAMICS = (
         "without momentum, clipping or moments.)",
         over="lr",
     ),
-    _curve("noise", r"$\Delta_{DP}$", "Noise", "Delta_DP = |alpha g_a - alpha_e g|² (eq. 4)."),
-    _curve("noise_ssgd", r"$\Delta_S$", "Noise of SSGD", "Delta_S: the same, had all gradients been taken at w_a."),
-    _curve(
+    Curve("noise", r"$\Delta_{DP}$", "Noise", "Delta_DP = |alpha g_a - alpha_e g|² (eq. 4)."),
+    Curve("noise_ssgd", r"$\Delta_S$", "Noise of SSGD", "Delta_S: the same, had all gradients been taken at w_a."),
+    Curve(
         "noise_2",
         r"$\Delta^{(2)}$",
         "Noise from differing weights",
         "Delta<sup>(2)</sup>: what gradients at the learners' own weights, not at w_a, add to the step; squared.",
     ),
-    _curve("weight_variance", r"$\sigma_w^2$", "Weight variance", "sigma_w² = n<sup>-2</sup> Σ_j |w_j - w_a|²."),
-    _curve(
+    Curve("weight_variance", r"$\sigma_w^2$", "Weight variance", "sigma_w² = n<sup>-2</sup> Σ_j |w_j - w_a|²."),
+    Curve(
         "consensus_distance",
         "consensus distance",
         "Consensus distance",
-        "Root of the mean over learners of |w_j - w_a|².",
+        "How far apart the learners are: the root of the mean over learners of |w_j - w_a|².",
     ),
-    _curve(
+    Curve(
         "gradient_diversity",
         "gradient diversity",
         "Gradient diversity",
@@ -157,17 +152,14 @@ def render(runs: Sequence[Run]) -> str:
         for metric, curve in logged.items():
             figures_of[metric] = _drawn(compared, curve)
             progress.update()
-    style = environment.loader.get_source(environment, "page.css")[0]  # type: ignore[union-attr]
     return environment.get_template("page.html").render(
         compared=compared,
         title=_title(compared),
         version=__version__,
         made=datetime.now(timezone.utc).strftime("%Y-%m-%d %H:%M UTC"),
-        style=Markup(style),
         outcome=_outcome(compared),
         head=_head(compared),
         columns=COLUMNS,
-        results=_results(compared),
         learning=[figures_of[curve.metric] for curve in LEARNING if curve.metric in logged],
         missing=[curve.title.lower() for curve in LEARNING if curve.metric not in logged],
         dynamics=[figures_of[curve.metric] for curve in DYNAMICS if curve.metric in logged],
@@ -183,35 +175,22 @@ def _title(compared: Comparison) -> str:
 
 
 def _outcome(compared: Comparison) -> str:
-    """Return in one sentence which algorithm has the lowest held-out error; empty if no two share a condition."""
-    shared = [settings for settings in compared.conditions.values() if len(settings) > 1]
-    if not shared:
-        return ""
-    if len(shared) > 1:
-        lowest = Counter(_listed(setting.runs[0].label for setting in _at_the(min, settings)) for settings in shared)
-        words = _listed(f"under {names} in {number}" for names, number in lowest.most_common())
-        return f"Of {len(shared)} conditions with several algorithms, the held-out error is lowest {words}."
-    best, worst = (_at_the(end, shared[0]) for end in (min, max))
-    if len(best) == len(shared[0]):
-        return f"The held-out error is the same under all algorithms: {_error(best[0])}."
-    low, high = (f"{_listed(setting.method for setting in tied)} ({_error(tied[0])})" for tied in (best, worst))
-    return f"The held-out error is lowest under {low}, and highest under {high}."
+    """Return in words which algorithm has the lowest held-out error; empty if no two share a condition."""
+    verdicts = Counter(_verdict(settings) for settings in compared.conditions.values() if len(settings) > 1)
+    if verdicts.total() == 1:
+        return f"{next(iter(verdicts))}."
+    return " ".join(f"{words} ({number} of {verdicts.total()} conditions)." for words, number in verdicts.most_common())
 
 
-def _at_the(end: Callable[[list[float]], float], settings: Sequence[Setting]) -> list[Setting]:
-    """Return the settings with the lowest (end: min) or the highest median of the held-out error."""
-    errors = [_median_error(setting) for setting in settings]
-    return [setting for setting, error in zip(settings, errors, strict=True) if error == end(errors)]
-
-
-def _median_error(setting: Setting) -> float:
-    summary = table.median_low_high([run.error_percent for run in setting.runs])
-    return summary[0] if summary else math.inf
-
-
-def _error(setting: Setting) -> str:
-    error = _median_error(setting)
-    return f"{error:.2f} %" if math.isfinite(error) else "lost"
+def _verdict(settings: Sequence[Setting]) -> str:
+    """Name a winner only if its worst run is better than the best run of every other algorithm."""
+    if any(len({run.config["seed"] for run in setting.runs}) < LEAST_SEEDS for setting in settings):
+        return f"There are too few seeds to name a best algorithm: each needs {LEAST_SEEDS}"
+    errors = {one.method: np.nan_to_num([run.error_percent for run in one.runs], nan=math.inf) for one in settings}
+    best, *others = sorted(errors, key=lambda method: errors[method].max())
+    if all(errors[best].max() < errors[other].min() for other in others):
+        return f"The held-out error is lowest under {best}, with every seed"
+    return "No algorithm is clearly best: the ranges of the held-out error over seeds overlap"
 
 
 def _head(compared: Comparison) -> dict[str, str]:
@@ -243,29 +222,6 @@ def _listed(things: Iterable[Any]) -> str:
     return " and ".join(filter(None, (", ".join(texts[:-1]), *texts[-1:])))
 
 
-def _results(compared: Comparison) -> list[tuple[str, list[dict[str, Any]]]]:
-    """Return the rows of the table of results for each condition."""
-    return [
-        (condition, [_row(compared, setting) for setting in settings])
-        for condition, settings in compared.conditions.items()
-    ]
-
-
-def _row(compared: Comparison, setting: Setting) -> dict[str, Any]:
-    runs, first = setting.runs, setting.runs[0]
-    topology = first.result["topology"]
-    name = setting.method.replace(f", {topology}", "", 1) if topology else setting.method
-    return {
-        "algorithm": name,
-        "topology": topology or "–",
-        "learners": first.result["learners"],
-        "batch": f"{first.result['global_batch']:,}",
-        "rate": written(first.result["lr"]),
-        "diverged": f"{sum(run.result['diverged'] for run in runs)} of {len(runs)}",
-        "cells": [column.cell(runs) for column in COLUMNS],
-    }
-
-
 def _cell(values: Sequence[float], write: Callable[[float], str], falling: bool = False) -> dict[str, str]:
     """Return the median, and the range of the finite values if they differ. Values that are not finite count as worst.
 
@@ -290,14 +246,23 @@ def _is_logged(compared: Comparison, curve: Curve) -> bool:
 
 def _drawn(compared: Comparison, curve: Curve) -> dict[str, Any]:
     figure, zero = figures.by_condition(compared, curve.metric, curve.axis, curve.over)
-    what = curve.what + (Markup(" Not drawn, as it is 0 throughout: {}.").format("; ".join(zero)) if zero else "")
+    greek = curve.what.replace("Delta", "Δ").replace("alpha", "α").replace("sigma", "σ")
+    what = Markup(re.sub(r"_([A-Za-z]+)", r"<sub>\1</sub>", greek))
+    if zero:
+        what += f" Not drawn, as it is 0 throughout: {'; '.join(zero)}."
     return _figure(figure, curve.metric, curve.title, what, _ends(compared, curve.metric))
 
 
-def _figure(figure: Figure, metric: str, title: str, what: Markup, description: str) -> dict[str, Any]:
-    name = "figure-" + metric.replace("_", "-")
-    wide = figure.get_figwidth() > 6
-    return {"svg": svg.element(figure, name, title, description), "title": title, "what": what, "wide": wide}
+def _figure(figure: Figure, metric: str, title: str, what: Markup, words: str) -> dict[str, Any]:
+    """Close a figure, and return it for the template, with the content of its SVG. words: for screen readers."""
+    name, file = "figure-" + metric.replace("_", "-"), io.StringIO()
+    with figures.plt.rc_context({"svg.fonttype": "none", "svg.hashsalt": name}):
+        figure.savefig(file, format="svg")
+    figures.plt.close(figure)
+    content = file.getvalue().partition("</metadata>")[2].rpartition("</svg>")[0]
+    # Ids must be unique in a page. The salt sees to those that are referred to; groups have the same in every figure.
+    svg = Markup(re.sub(r'<g id="[^"]*"', "<g", content))
+    return {"name": name, "svg": svg, "inches": figure.get_size_inches(), "title": title, "what": what, "words": words}
 
 
 def _ends(compared: Comparison, metric: str) -> str:
@@ -355,28 +320,19 @@ def _staleness(compared: Comparison) -> list[tuple[str, list[str]]]:
 def _environment(compared: Comparison) -> dict[str, list[str]]:
     """Return versions, hosts and code. Where runs differ, each value has the number of its runs."""
     runs = compared.runs
-    versions = list(dict.fromkeys(name for run in runs for name in run.result.get("versions") or {}))
-    rows = {"machine": _counted(runs, lambda run: run.result.get("machine"))}
-    rows["hosts (learners on each)"] = _counted(runs, _hosts)
-    rows["device"] = _counted(runs, lambda run: run.config["device"])
-    rows["code (git)"] = _counted(runs, lambda run: run.result.get("git"))
-    for name in versions:
-        rows[name.replace("mpi_library", "MPI library")] = _counted(runs, partial(_version, name))
-    return {heading: values for heading, values in rows.items() if values}
+    recorded = [_recorded(run) for run in runs]
+    rows = {}
+    for heading in dict.fromkeys(heading for facts in recorded for heading, value in facts.items() if value):
+        counts = Counter(facts.get(heading) or "not recorded" for facts in recorded)
+        rows[heading] = [text if n == len(runs) else f"{text} ({n} of {len(runs)} runs)" for text, n in counts.items()]
+    return rows
 
 
-def _version(name: str, run: Run) -> str | None:
-    return (run.result.get("versions") or {}).get(name)
-
-
-def _hosts(run: Run) -> str | None:
-    counts = Counter(run.result.get("hosts") or [])
-    return ", ".join(f"{host} ({number})" for host, number in counts.items()) or None
-
-
-def _counted(runs: Sequence[Run], of: Callable[[Run], str | None]) -> list[str]:
-    """Return the different values, with their numbers of runs if there are several. Empty if no run has one."""
-    counts = Counter(of(run) for run in runs)
-    if len(counts) == 1:
-        return [value for value in counts if value is not None]
-    return [f"{value or 'not recorded'} ({number} of {len(runs)} runs)" for value, number in counts.items()]
+def _recorded(run: Run) -> dict[str, str | None]:
+    hosts, versions = Counter(run.result.get("hosts") or []), run.result.get("versions") or {}
+    return {
+        "machine": run.result.get("machine"),
+        "hosts (learners on each)": ", ".join(f"{host} ({number})" for host, number in hosts.items()),
+        "device": run.config["device"],
+        "code (git)": run.result.get("git"),
+    } | {name.replace("mpi_library", "MPI library"): version for name, version in versions.items()}
