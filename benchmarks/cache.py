@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
@@ -20,6 +21,16 @@ Found = TypeVar("Found")
 def cache_folder(kind: str) -> Path:
     """Return `$XDG_CACHE_HOME/horovod_dpsgd/KIND`, by default below `~/.cache`."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "horovod_dpsgd" / kind
+
+
+def fingerprint(paths: Iterable[Path]) -> list[tuple[str, int, int]]:
+    """Return path, size and modification time of each file: they change when the files do."""
+    return [(str(path.resolve()), (stat := path.stat()).st_size, stat.st_mtime_ns) for path in paths]
+
+
+def key_of(state: object) -> str:
+    """Return a short hash of the repr of `state`, for the name of a folder in the cache."""
+    return hashlib.sha256(repr(state).encode()).hexdigest()[:16]
 
 
 def found_or_made(

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.nlp.language_task import LanguageTask
-from benchmarks.nlp.texts import PlainText
+from benchmarks.nlp.texts import Part, PlainText, Text
 from benchmarks.nlp.tokenizing import Encoder, TrainedHere
 from horovod_dpsgd.training.recipe import Recipe
 
@@ -45,3 +45,11 @@ def task(name: str, data_dir: Path | None, **data_options) -> LanguageTask:
 
 def encoder_of(text: Path) -> Encoder:
     return TrainedHere(PlainText((text / "train.txt",)), 300).encoder()
+
+
+def lines_in(text: Text) -> list[str]:
+    return "".join(part.text + "\n" * part.ends for part in text.parts()).split("\n")[:-1]
+
+
+def tokens_of(encoder: Encoder, lines: list[str]) -> np.ndarray:
+    return encoder.encode_parts([Part(line) for line in lines])

@@ -30,7 +30,7 @@ import benchmarks.cv
 from benchmarks.cache import cache_folder
 from benchmarks.cv import class_folders, datasets, image_task, in_memory
 from benchmarks.cv.image_task import ImageTask
-from benchmarks.cv.images import Request, first_of_each_class
+from benchmarks.cv.images import BatchRequest, first_of_each_class
 from benchmarks.cv.on_disk import OnDiskImages, Prepared
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.system import launching
@@ -519,7 +519,7 @@ def test_evaluation_and_training_views_are_torchvisions(folder):
     evaluation = v2.Compose([v2.Resize(64), v2.CenterCrop(56), v2.PILToTensor()])
     assert torch.equal(all_of(found, "train")[0], torch.stack([evaluation(image) for image in images]))
     training = v2.Compose([v2.RandomResizedCrop(56), v2.RandomHorizontalFlip(), v2.PILToTensor()])
-    ((batch, _),) = found.train.batches([Request(np.arange(18), 7)])
+    ((batch, _),) = found.train.batches([BatchRequest(np.arange(18), 7)])
     torch.manual_seed(7)
     assert torch.equal(batch, torch.stack([training(image) for image in images]))
 
@@ -625,12 +625,12 @@ def test_workers_do_not_load_mpi(folder):
 
     images = Probe(class_folders.find(folder / "train"), 16, workers=1)
     images.decoder = LoadedModules()
-    ((loaded, _),) = images.batches([Request(np.arange(1), None)])
+    ((loaded, _),) = images.batches([BatchRequest(np.arange(1), None)])
     assert loaded.tolist() == [0]
 
 
 class LoadedModules:
-    def __getitem__(self, request: Request):
+    def __getitem__(self, request: BatchRequest):
         loaded = sum(name.startswith(("mpi4py.MPI", "horovod.")) for name in sys.modules)
         return Prepared((torch.tensor([loaded]), torch.zeros(1)))
 
@@ -740,7 +740,7 @@ def test_synthetic_images_have_the_data_sets_shapes_and_are_few(name, size, samp
     ((images, labels),) = train_batches(found, [0, samples - 1, 7])
     assert images.shape == (3, *shape) and labels.max() < found.classes
     assert found.train.pixels.nbytes < 50e6 and len(found.heldout) == 1000
-    first, later = (found.train.batches([Request(np.array([n]), None)]) for n in (3, 503))
+    first, later = (found.train.batches([BatchRequest(np.array([n]), None)]) for n in (3, 503))
     assert_same(list(first), list(later))
 
 

@@ -20,6 +20,7 @@ import pytest
 import torch
 
 from benchmarks.cv import mnist
+from benchmarks.cv.idx import parse
 from horovod_dpsgd.errors import DataError
 
 RNG = np.random.default_rng(0)
@@ -292,7 +293,7 @@ def test_the_full_mnist_is_tried_again_before_a_cached_reduced_set(tmp_path, dig
 )
 def test_a_wrong_idx_file_is_named(content, complaint):
     with pytest.raises(DataError, match=f"^/data/images is {complaint}"):
-        mnist.parse_idx(content, Path("/data/images"), dimensions=3)
+        parse(content, Path("/data/images"), dimensions=3)
 
 
 @pytest.mark.parametrize(

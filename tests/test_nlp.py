@@ -13,7 +13,7 @@ import pytest
 import torch
 import yaml
 from conftest import error_line
-from sample_text import PARTS, encoder_of, lines, recipe, task
+from sample_text import PARTS, encoder_of, lines, lines_in, recipe, task, tokens_of
 from torch import nn
 
 import benchmarks.nlp
@@ -73,7 +73,7 @@ def test_tokens_are_those_of_all_lines(text):
     source = PlainText((text / "train.txt",))
     tokenizing = TrainedHere(source, 300)
     tokens = token_files.load(source, tokenizing, "train")
-    expected = tokenizing.encoder().encode(lines("train"))
+    expected = tokens_of(tokenizing.encoder(), lines("train"))
     assert isinstance(tokens.numbers, np.memmap) and not tokens.numbers.flags.writeable
     assert tokens.numbers.dtype == np.uint16
     np.testing.assert_array_equal(tokens.numbers, expected)
@@ -145,7 +145,7 @@ def test_tokenizing_goes_on_where_it_was_interrupted(text, between, monkeypatch)
     source = PlainText((text / "train.txt",))
     tokenizing = TrainedHere(source, 300)
     encoder = tokenizing.encoder()
-    whole = encoder.encode(content.split("\n"))
+    whole = tokens_of(encoder, content.split("\n"))
     encode, calls = encoder.encode_parts, []
 
     def encode_until_interrupted(some):
@@ -174,7 +174,7 @@ def test_a_cache_that_cannot_be_written_is_named(text, cache):
 
 def test_blocks_are_the_text_cut_up(text):
     made = task("text", text)
-    numbers = encoder_of(text).encode(lines("train"))
+    numbers = tokens_of(encoder_of(text), lines("train"))
     assert made.samples == len(numbers) // 16
     ((tokens,),) = made.train_batches([torch.tensor([3, 0])])
     assert tokens.dtype == torch.int64
@@ -193,7 +193,7 @@ def test_learners_together_train_on_every_block_once(text, order):
 
 def test_in_sequential_order_a_learner_reads_the_text_on(text):
     made = task("text", text, order="sequential")
-    numbers = encoder_of(text).encode(lines("train"))
+    numbers = tokens_of(encoder_of(text), lines("train"))
     steps = made.samples // 8
     for learner in range(4):  # each has two places in a batch of eight
         sampler = Sampler(made.samples, 8, 4, 1, made.order)
@@ -279,7 +279,7 @@ def test_loss_is_the_cross_entropy_of_the_next_token(task_and_counts):
 def test_perplexity_of_words_counts_line_ends(text):
     made = task("text", text)
     figures = made.heldout_figures(2.0)
-    tokens = len(encoder_of(text).encode(lines("valid")))
+    tokens = len(tokens_of(encoder_of(text), lines("valid")))
     words = sum(len(line.split()) + 1 for line in lines("valid"))
     assert figures["perplexity"] == pytest.approx(math.exp(2))
     assert figures["word_perplexity"] == pytest.approx(math.exp(2 * tokens / words))
@@ -330,7 +330,7 @@ def test_prepare_tokenizes_beforehand(text, monkeypatch, capsys):
     prepare.main()
     printed = capsys.readouterr()
     assert "unigram entropy" in printed.out
-    length = sum(len(line) + 1 for line in PlainText((text / "train.txt",)).lines())
+    length = sum(len(line) + 1 for line in lines_in(PlainText((text / "train.txt",))))
     assert f"training a tokenizer on {length:,} characters" in printed.err
     assert f"tokenizing novels-train, {length:,} characters" in printed.err
     monkeypatch.setattr(TrainedHere, "encoder", None)

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from conftest import error_line
-from sample_text import lines, task, write
+from sample_text import lines, lines_in, task, write
 
 from benchmarks.nlp import corpora
 from benchmarks.nlp.texts import JsonText, PlainText, TableText
@@ -41,8 +41,8 @@ TRY_LOCK = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'w'), fcntl.LOCK_EX
 def test_every_layout_is_found(tmp_path, name, inside, pattern, names, part):
     write(tmp_path / "data" / inside, pattern, **names)
     found = corpora.find(name, tmp_path / "data", part, may_fetch=False)
-    assert list(found.train.lines()) == lines("train")
-    assert list(found.heldout.lines()) == lines(part)
+    assert lines_in(found.train) == lines("train")
+    assert lines_in(found.heldout) == lines(part)
     assert found.title == {"text": "data", "novels": "novels", "wikitext103": "WikiText-103"}[name]
 
 
@@ -53,14 +53,14 @@ def test_a_text_may_be_several_files_in_a_folder(tmp_path):
         for number, line in enumerate(lines(part)):
             (tmp_path / part / f"{number:03}.txt").write_text(f"{line}\n")
     found = corpora.find("text", tmp_path, "valid", may_fetch=False)
-    assert [list(text.lines()) for text in (found.train, found.heldout)] == [lines("train"), lines("valid")]
+    assert [lines_in(text) for text in (found.train, found.heldout)] == [lines("train"), lines("valid")]
 
 
 def test_a_text_may_be_compressed(tmp_path):
     for part in ("train", "valid"):
         content = "".join(f"{line}\n" for line in lines(part))
         (tmp_path / f"{part}.txt.gz").write_bytes(gzip.compress(content.encode()))
-    assert list(corpora.find("text", tmp_path, "valid", may_fetch=False).train.lines()) == lines("train")
+    assert lines_in(corpora.find("text", tmp_path, "valid", may_fetch=False).train) == lines("train")
 
 
 def test_parquet_files_give_the_same_lines(tmp_path):
@@ -75,8 +75,8 @@ def test_parquet_files_give_the_same_lines(tmp_path):
     parquet.write_table(pyarrow.table({"text": ["\n".join(lines("valid")) + "\n"]}), tmp_path / "validation.parquet")
     found = corpora.find("text", tmp_path, "valid", may_fetch=False)
     assert isinstance(found.train, TableText) and len(found.train.paths) == 2
-    assert list(found.train.lines()) == lines("train")
-    assert list(found.heldout.lines()) == lines("valid")
+    assert lines_in(found.train) == lines("train")
+    assert lines_in(found.heldout) == lines("valid")
 
 
 @pytest.mark.parametrize("kind", ["string", "large_string", "binary", "dictionary"])
@@ -100,7 +100,7 @@ def test_a_text_is_the_same_from_parquet_as_from_a_text_file(tmp_path, kind, pla
     plain.write_bytes("\r\n".join(row.removesuffix("\n").removesuffix("\r") for row in rows).encode())
     found = corpora.find("text", tmp_path, "valid", may_fetch=False)
     expected = ["one", "  two", "three", "four\x0c\u2028five", "", "six"]
-    assert list(found.train.lines()) == list(found.heldout.lines()) == list(PlainText((plain,)).lines()) == expected
+    assert lines_in(found.train) == lines_in(found.heldout) == lines_in(PlainText((plain,))) == expected
 
 
 @pytest.mark.parametrize("place", ["train.jsonl", "train-01.jsonl.gz", "train/01.jsonl"])
@@ -114,13 +114,13 @@ def test_a_text_may_be_in_json_lines(tmp_path, place):
         path.write_bytes(gzip.compress(content) if path.suffix == ".gz" else content)
     found = corpora.find("text", tmp_path, "valid", may_fetch=False)
     expected = ["one", "  two", "three", "fo\u00fcr", "", "half ?", "six"]
-    assert list(found.train.lines()) == list(found.heldout.lines()) == expected
+    assert lines_in(found.train) == lines_in(found.heldout) == expected
 
 
 def found_lines(folder: Path, heldout: str = "valid") -> tuple[list[str], list[str], str]:
     """Both parts, and what is said about them."""
     found = corpora.find("text", folder, heldout, may_fetch=False)
-    return list(found.train.lines()), list(found.heldout.lines()), found.title
+    return lines_in(found.train), lines_in(found.heldout), found.title
 
 
 def write_files(folder: Path, files: dict[str, str]) -> Path:
@@ -177,7 +177,7 @@ def test_a_file_that_was_downloaded_twice_is_read_once(tmp_path, capsys):
     files = {"train.jsonl": one, "train (1).jsonl": one, "train - Copy.jsonl": one, "train (2).jsonl": two}
     write_files(tmp_path, {**files, "valid.jsonl": two})
     found = corpora.find("text", tmp_path, "valid", may_fetch=True)
-    assert list(found.train.lines()) == ["two", "one"]
+    assert lines_in(found.train) == ["two", "one"]
     assert "left out train (1).jsonl, train - Copy.jsonl, copies of others" in capsys.readouterr().err
 
 
@@ -209,11 +209,11 @@ def test_of_several_texts_none_is_chosen(tmp_path):
 
 def test_json_may_be_an_array(tmp_path):
     write_files(tmp_path, {"train.json": '\n[{"text": "a"},\n {"text": "b\\nc"}]', "valid.json": '[{"text": "a"}, {}]'})
-    assert list(JsonText((tmp_path / "train.json",)).lines()) == ["a", "b", "c"]
-    words = error_line(DataError, lambda: list(JsonText((tmp_path / "valid.json",)).lines()))
+    assert lines_in(JsonText((tmp_path / "train.json",))) == ["a", "b", "c"]
+    words = error_line(DataError, lambda: lines_in(JsonText((tmp_path / "valid.json",))))
     assert "valid.json, object 2: an object with a key" in words
     (tmp_path / "valid.json").write_text('[{"text": "a"},\n{"text": ')
-    assert "valid.json, line 2: " in error_line(DataError, lambda: list(JsonText((tmp_path / "valid.json",)).lines()))
+    assert "valid.json, line 2: " in error_line(DataError, lambda: lines_in(JsonText((tmp_path / "valid.json",))))
 
 
 @pytest.mark.parametrize("links", ["links", "links copied as text"])
@@ -258,7 +258,7 @@ def test_a_data_set_may_be_as_datasets_saves_it(tmp_path, form):
 @pytest.mark.parametrize("line", ['{"content": "a"}', '{"text": ["a"]}', '"text"', "a"])
 def test_json_lines_without_text_are_named(tmp_path, line):
     (tmp_path / "some.jsonl").write_text(f'{{"text": "a"}}\n{line}\n')
-    words = error_line(DataError, lambda: list(JsonText((tmp_path / "some.jsonl",)).lines()))
+    words = error_line(DataError, lambda: lines_in(JsonText((tmp_path / "some.jsonl",))))
     assert words.startswith(f"{tmp_path}/some.jsonl, line 2: ")
 
 
@@ -268,7 +268,7 @@ def test_parquet_files_that_hold_no_text_are_an_error_line(tmp_path):
 
     path = tmp_path / "some.parquet"
     path.write_bytes(b"PAR1 and no more")
-    assert f"{path} cannot be read: " in error_line(DataError, lambda: list(TableText((path,)).lines()))
+    assert f"{path} cannot be read: " in error_line(DataError, lambda: lines_in(TableText((path,))))
     for columns, words in (
         ({"label": [1, 2], "content": ["a", "b"]}, " has no column text, only label, content"),
         ({"text": [0, 2]}, ": column text holds 0, not text"),
@@ -276,7 +276,7 @@ def test_parquet_files_that_hold_no_text_are_an_error_line(tmp_path):
         ({"text": [b"one", b"caf\xe9"]}, " is not UTF-8 text in line 2"),
     ):
         parquet.write_table(pyarrow.table(columns), path)
-        assert f"{path}{words}" in error_line(DataError, lambda: list(TableText((path,)).lines()))
+        assert f"{path}{words}" in error_line(DataError, lambda: lines_in(TableText((path,))))
 
 
 @pytest.mark.parametrize("checksum", ["", "-2d5a1467fff1081b"])
@@ -289,7 +289,7 @@ def test_parquet_files_that_are_missing_are_named(tmp_path, capsys, checksum):
         parquet.write_table(pyarrow.table({"text": [name]}), tmp_path / name)
     (tmp_path / "train" / "._0-of-00003.parquet").write_bytes(b"left by macOS")
     found = corpora.find("text", tmp_path, "valid", may_fetch=True)
-    assert list(found.train.lines()) == [f"train/{number}-of-00003{checksum}.parquet" for number in range(2)]
+    assert lines_in(found.train) == [f"train/{number}-of-00003{checksum}.parquet" for number in range(2)]
     first = tmp_path / "train" / f"0-of-00003{checksum}.parquet"
     assert capsys.readouterr().err == f"2 of 3 files are there, and are used: {first}, ...\n"
 
@@ -297,7 +297,7 @@ def test_parquet_files_that_are_missing_are_named(tmp_path, capsys, checksum):
 def test_parquet_files_without_pyarrow_are_an_error_line(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     (tmp_path / "train.parquet").write_bytes(b"")
-    words = error_line(DataError, lambda: list(TableText((tmp_path / "train.parquet",)).lines()))
+    words = error_line(DataError, lambda: lines_in(TableText((tmp_path / "train.parquet",))))
     assert "needs pyarrow to be read: pip install 'horovod_dpsgd[train,nlp]'" in words
 
 
@@ -311,7 +311,7 @@ def test_wikitext_is_fetched_once_by_the_datasets_library(tmp_path, cache, monke
     monkeypatch.setitem(sys.modules, "datasets", SimpleNamespace(load_dataset=load_dataset))
     for may_fetch in (True, False, True):
         found = corpora.find("wikitext103", None, "valid", may_fetch)
-        assert list(found.heldout.lines()) == lines("valid")
+        assert lines_in(found.heldout) == lines("valid")
     assert [split for *_, split in asked] == ["train", "validation", "test"]
     assert set(asked[0][:2]) == {"Salesforce/wikitext", "wikitext-103-v1"}
 
@@ -344,7 +344,7 @@ def test_what_cannot_be_fetched_is_said_in_one_line(monkeypatch):
 
 def test_a_text_keeps_its_indentation(tmp_path):
     (tmp_path / "train.txt").write_text("def f(x):\n    return x  \n\tpass\n = Title = \n \n  x \n")
-    assert list(PlainText((tmp_path / "train.txt",)).lines()) == [
+    assert lines_in(PlainText((tmp_path / "train.txt",))) == [
         "def f(x):", "    return x", "\tpass", "= Title =", "", "  x"
     ]  # fmt: skip
 

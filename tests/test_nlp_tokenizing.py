@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import json
-import threading
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from conftest import HUNG, error_line
-from sample_text import encoder_of, lines, task
+from conftest import error_line
+from sample_text import encoder_of, lines, lines_in, task, tokens_of
 
-from benchmarks.nlp import alive, texts, tokenizing
+from benchmarks.nlp import texts, tokenizing
 from benchmarks.nlp.texts import PlainText
 from benchmarks.nlp.tokenizing import Encoder, Given, TrainedHere
 from horovod_dpsgd.errors import DataError
@@ -24,16 +23,16 @@ def test_bpe_trained_here_gives_the_text_back(text):
     encoder = encoder_of(text)
     assert encoder.vocabulary <= 300
     some = [line for line in lines("valid") if "<unk>" not in line]
-    numbers = encoder.encode(some)
+    numbers = tokens_of(encoder, some)
     assert [line.strip(" ") for line in encoder.tokenizer.decode(numbers.tolist()).split("\n")] == [*some, ""]
 
 
 def test_unknown_words_of_wikitext_are_one_token(text):
     encoder = encoder_of(text)
     unknown = encoder.tokenizer.token_to_id("<unk>")
-    numbers = encoder.encode(["the <unk> sailing"]).tolist()
+    numbers = tokens_of(encoder, ["the <unk> sailing"]).tolist()
     assert numbers.count(unknown) == 1
-    assert numbers[: numbers.index(unknown)] == encoder.encode(["the"]).tolist()[:-1], (
+    assert numbers[: numbers.index(unknown)] == tokens_of(encoder, ["the"]).tolist()[:-1], (
         "the token includes the space before it"
     )
 
@@ -67,14 +66,14 @@ def test_a_given_tokenizer_is_used_as_it_is(tmp_path, file):
     path = word_pieces(tmp_path / "own") / "tokenizer.json"
     path.write_bytes(path.read_text().encode("utf-8-sig"))
     encoder = Given(str(tmp_path / "own" / file), may_fetch=False).encoder()
-    assert encoder.encode(["the whale <unk>", "", "a ship"]).tolist() == [2, 3, 0, 1, 1, 5, 6, 1]
+    assert tokens_of(encoder, ["the whale <unk>", "", "a ship"]).tolist() == [2, 3, 0, 1, 1, 5, 6, 1]
 
 
 def test_numbers_that_no_token_has_are_counted_too(tmp_path):
     tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel({"[UNK]": 0, "[SEP]": 1, "whale": 9}, "[UNK]"))
     tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     encoder = Encoder(tokenizer)
-    assert encoder.vocabulary == 10 and max(encoder.encode(["a whale"])) == 9
+    assert encoder.vocabulary == 10 and max(tokens_of(encoder, ["a whale"])) == 9
 
 
 TOKENIZERS = {
@@ -107,7 +106,7 @@ def letters(style: str) -> Encoder:
 @pytest.mark.parametrize("style", TOKENIZERS)
 def test_a_line_ends_with_the_newline_alone(style):
     encoder = letters(style)
-    tokens = [encoder.tokenizer.id_to_token(number) for number in encoder.encode(["ab", "", "ab cd"])]
+    tokens = [encoder.tokenizer.id_to_token(number) for number in tokens_of(encoder, ["ab", "", "ab cd"])]
     assert [token.strip("▁Ġ") for token in tokens if token not in "ab"] in (
         [["ab", newline, newline, "ab", "cd", newline] for newline in ("Ċ", "<0x0A>")]
         + [["Ċ", "Ċ", "cd", "Ċ"]]  # byte-level: the first word has no space before it
@@ -119,7 +118,7 @@ def test_a_line_does_not_end_with_the_token_of_unknown_words():
     pieces = [("<unk>", 0.0), ("</s>", 0.0), ("▁a", -1.0)]
     tokenizer = tokenizers.Tokenizer(tokenizers.models.Unigram(pieces, unk_id=0))
     tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Metaspace()
-    assert Encoder(tokenizer).encode(["a", "a xy"]).tolist() == [2, 1, 2, 0, 1]
+    assert tokens_of(Encoder(tokenizer), ["a", "a xy"]).tolist() == [2, 1, 2, 0, 1]
 
 
 @pytest.mark.parametrize("style", TOKENIZERS)
@@ -130,25 +129,22 @@ def test_a_long_line_has_the_same_tokens_in_parts(tmp_path, style, monkeypatch):
     (tmp_path / "train.txt").write_text("\n".join(content))
     parts = list(PlainText((tmp_path / "train.txt",)).parts())
     assert len(parts) > 8 and max(len(part.text) for part in parts) <= 10
-    assert encoder.encode_parts(parts).tolist() == encoder.encode(content).tolist()
-    assert list(PlainText((tmp_path / "train.txt",)).lines()) == content
+    assert encoder.encode_parts(parts).tolist() == tokens_of(encoder, content).tolist()
+    assert lines_in(PlainText((tmp_path / "train.txt",))) == content
 
 
 def test_work_without_a_progress_bar_is_spoken_of(text, monkeypatch):
     """Choosing the words of a large text takes minutes after all of it was read."""
-    lines, told = [], threading.Event()
-    monkeypatch.setattr(alive, "say", lambda line: lines.append(line) or told.set())
-    with alive.telling("counting", pause=0.01):
-        assert told.wait(HUNG)
-    assert lines[0] == "counting: 0 s so far"
+    lines, bar = [], tokenizing.bar
 
     @contextmanager
-    def telling(work):
+    def telling(work, *arguments, **options):
         lines.append(f"{work} begins")
-        yield
+        with bar(work, *arguments, **options) as shown:
+            yield shown
         lines.append(f"{work} ends")
 
-    monkeypatch.setattr(tokenizing, "telling", telling)
+    monkeypatch.setattr(tokenizing, "bar", telling)
     encoder_of(text)
     assert lines[-2:] == ["choosing the tokenizer's words begins", "choosing the tokenizer's words ends"]
 
@@ -167,7 +163,7 @@ def test_a_tokenizer_in_other_files_is_read_by_transformers(tmp_path):
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings))
     assert transformers
     encoder = Given(str(tmp_path), may_fetch=False).encoder()
-    assert encoder.encode(["The whale <unk> The whale"]).tolist() == [5, 6, 1, 5, 6, 3]
+    assert tokens_of(encoder, ["The whale <unk> The whale"]).tolist() == [5, 6, 1, 5, 6, 3]
 
 
 def test_a_tokenizer_that_is_none_is_named(text, tmp_path):

@@ -19,8 +19,9 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import asdict, dataclass, field
 from importlib.metadata import version
+from itertools import pairwise, starmap
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from zipfile import BadZipFile
 
 import numpy as np
 import torch
@@ -35,9 +36,6 @@ from benchmarks.asr.writing import PartWriter, PreparedWriter, Utterance, check_
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.progress import bar, say
-
-if TYPE_CHECKING:
-    from tqdm import tqdm
 
 PIECE = 16  # utterances in a piece: seconds of work
 SLACK = 2  # by how many frames features and alignment may differ in length: they treat the last samples differently
@@ -82,20 +80,19 @@ class Piece:
 
     @classmethod
     def load(cls, path: Path) -> Piece:
-        with np.load(path) as arrays:
-            words = json.loads(str(arrays["words"]))
-            return cls(arrays["frames"], arrays["states"], arrays["silence"], **words)
+        try:
+            with np.load(path) as arrays:
+                return cls(arrays["frames"], arrays["states"], arrays["silence"], **json.loads(str(arrays["words"])))
+        except (OSError, ValueError, KeyError, EOFError, BadZipFile) as error:
+            raise DataError(f"{path} is damaged ({error}): remove it, and give the same command again") from error
 
-
-class Aligned(NamedTuple):
-    """An utterance of a piece. frames: features with deltas, [T, 120]."""
-
-    name: str
-    speaker: str
-    inputs: str
-    frames: np.ndarray
-    states: np.ndarray
-    silence: np.ndarray
+    def utterances(self, keep_silence: int | None) -> Iterator[Utterance]:
+        """Yield the utterances with deltas, [T, 120], and without their silent ends. Their states are senones."""
+        spans = starmap(slice, pairwise(np.cumsum([0, *self.lengths])))
+        for name, speaker, inputs, span in zip(self.names, self.speakers, self.inputs, spans, strict=True):
+            kept = without_silent_ends(self.silence[span], keep_silence)
+            frames = features.with_deltas(self.frames[span])
+            yield Utterance(name, speaker, frames[kept], self.states[span][kept], inputs.encode())
 
 
 # ---- one utterance ----
@@ -157,7 +154,7 @@ def make_pieces(
         for start in range(0, len(utterances), PIECE):
             path, work = folder / f"{name}-{start:08}.npz", utterances[start : start + PIECE]
             files[name].append(path)
-            if path.exists() and all(reason != UNREADABLE for _, reason, _ in _load(path).skipped):
+            if path.exists() and all(reason != UNREADABLE for _, reason, _ in Piece.load(path).skipped):
                 cached += len(work)
             else:
                 missing.append((path, work))
@@ -207,31 +204,6 @@ def _piece_of_worker(path: Path, utterances: list[Spoken]) -> None:
 # ---- the prepared form ----
 
 
-class Survey(NamedTuple):
-    """Statistics of all utterances, which are needed before the first one can be written.
-
-    speakers: mean and variance by part and speaker; senones: those that occur, in ascending order, numbered as states
-    0, 1, ...; silence: the states that are silence.
-    """
-
-    speakers: dict[tuple[str, str], MeanAndVariance]
-    senones: np.ndarray
-    silence: list[int]
-
-    @classmethod
-    def of(cls, files: dict[str, list[Path]], keep_silence: int | None, progress: tqdm) -> Survey:
-        speakers: dict[tuple[str, str], MeanAndVariance] = defaultdict(lambda: MeanAndVariance(sum(STREAMS.values())))
-        occurring: set[int] = set()
-        silent: set[int] = set()
-        for part, its_files in files.items():
-            for utterance in _utterances(its_files, keep_silence, progress):
-                speakers[part, utterance.speaker].add(utterance.frames)
-                occurring.update(np.unique(utterance.states).tolist())
-                silent.update(np.unique(utterance.states[utterance.silence]).tolist())
-        senones = np.array(sorted(occurring), np.int32)
-        return cls(speakers, senones, np.searchsorted(senones, sorted(silent)).tolist())
-
-
 def prepare(
     output: Path, parts: dict[str, list[Spoken]], settings: Settings, processes: int, title: str, frame_type: str
 ) -> Manifest:
@@ -246,49 +218,42 @@ def prepare(
         _check_same(folder, parts, settings)
         files = make_pieces(folder, parts, aligner, settings, processes)
     say(f"normalising the features and writing them to {output}")
-    with bar("writing", 2 * sum(map(len, files.values())), "file") as progress:  # every piece is read twice
-        survey = Survey.of(files, settings.keep_silence, progress)
-        writer = PreparedWriter(output, STREAMS, frame_type)
-        for part, part_writer in (("train", writer.train), ("heldout", writer.heldout)):
-            _write(part_writer, files[part], settings.keep_silence, part, survey, progress)
-    np.save(output / "senones.npy", survey.senones)  # the senone of each state in the aligner's model
+    writer = PreparedWriter(output, STREAMS, frame_type)
+    senones, silence = _write({"train": writer.train, "heldout": writer.heldout}, files, settings.keep_silence)
+    np.save(output / "senones.npy", senones)  # the senone of each state in the aligner's model
     made_by = {
         **{key: str(value) if isinstance(value, Path) else value for key, value in asdict(settings).items()},
         **{name: version(name) for name in ("pocketsphinx", "soundfile", "torchaudio")},
     }
-    manifest = writer.finish(title, made_by, survey.silence, states=len(survey.senones) or None)
+    manifest = writer.finish(title, made_by, silence, states=len(senones) or None)
     shutil.rmtree(folder)
     return manifest
 
 
 def _write(
-    writer: PartWriter,
-    files: list[Path],
-    keep_silence: int | None,
-    part: str,
-    survey: Survey,
-    progress: tqdm,
-) -> None:
-    for utterance in _utterances(files, keep_silence, progress):
-        frames = survey.speakers[part, utterance.speaker].normalise(utterance.frames)
-        states = np.searchsorted(survey.senones, utterance.states)
-        writer.add(Utterance(utterance.name, utterance.speaker, frames, states, utterance.inputs.encode()))
-    for file in files:
-        for name, reason, detail in _load(file).skipped:
-            writer.skip(name, reason, detail)
-
-
-def _utterances(files: list[Path], keep_silence: int | None, progress: tqdm) -> Iterator[Aligned]:
-    for file in files:
-        piece = _load(file)
-        starts = np.cumsum([0, *piece.lengths])
-        for name, speaker, inputs, start, end in zip(
-            piece.names, piece.speakers, piece.inputs, starts[:-1], starts[1:], strict=True
-        ):
-            kept = without_silent_ends(piece.silence[start:end], keep_silence)
-            frames = features.with_deltas(piece.frames[start:end])[kept]
-            yield Aligned(name, speaker, inputs, frames, piece.states[start:end][kept], piece.silence[start:end][kept])
-        progress.update()
+    writers: dict[str, PartWriter], files: dict[str, list[Path]], keep_silence: int | None
+) -> tuple[np.ndarray, list[int]]:
+    """Write the pieces of both parts. Return the senone of each state, and the states that are silence."""
+    pieces = [(part, path) for part, paths in files.items() for path in paths]
+    speakers: dict[tuple[str, str], MeanAndVariance] = defaultdict(lambda: MeanAndVariance(sum(STREAMS.values())))
+    senones = silent = np.empty(0, np.int32)
+    with bar("writing", 2 * len(pieces), "file") as progress:
+        for part, path in pieces:  # the statistics of all utterances are needed before the first can be written
+            piece = Piece.load(path)
+            silent = np.union1d(silent, piece.states[piece.silence])
+            for utterance in piece.utterances(keep_silence):
+                speakers[part, utterance.speaker].add(utterance.frames)
+                senones = np.union1d(senones, utterance.states)
+            progress.update()
+        for part, path in pieces:
+            piece = Piece.load(path)
+            for utterance in piece.utterances(keep_silence):
+                frames = speakers[part, utterance.speaker].normalise(utterance.frames)
+                writers[part].add(utterance._replace(frames=frames, states=np.searchsorted(senones, utterance.states)))
+            for skipped in piece.skipped:
+                writers[part].skip(*skipped)
+            progress.update()
+    return senones, np.flatnonzero(np.isin(senones, silent)).tolist()
 
 
 def without_silent_ends(silence: np.ndarray, frames: int | None) -> slice:
@@ -300,13 +265,6 @@ def without_silent_ends(silence: np.ndarray, frames: int | None) -> slice:
     if frames is None or not len(speech):
         return slice(0, len(silence))
     return slice(max(speech[0] - frames, 0), speech[-1] + 1 + frames)
-
-
-def _load(path: Path) -> Piece:
-    try:
-        return Piece.load(path)
-    except (OSError, ValueError, KeyError, EOFError) as error:
-        raise DataError(f"{path} is damaged ({error}): remove it, and give the same command again") from error
 
 
 def _check_same(folder: Path, parts: dict[str, list[Spoken]], settings: Settings) -> None:

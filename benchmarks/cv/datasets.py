@@ -23,15 +23,15 @@ import hashlib
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 from PIL import Image
-from torch import Tensor
 
-from benchmarks.cv import class_folders, mnist
+from benchmarks.cache import fingerprint
+from benchmarks.cv import class_folders, idx, mnist
 from benchmarks.cv.augment import CropAndFlip
 from benchmarks.cv.class_folders import ClassFolders
 from benchmarks.cv.in_memory import Decoded, Source
@@ -93,7 +93,7 @@ class CifarBatches:
     md5: dict[str, str]
 
     def state(self) -> object:
-        return _state([self.folder / name for name in self.md5])
+        return fingerprint([self.folder / name for name in self.md5])
 
     def read(self) -> Decoded:
         batches = [self._read(self.folder / name, md5) for name, md5 in self.md5.items()]
@@ -101,7 +101,7 @@ class CifarBatches:
         return Decoded(pixels, np.concatenate([batch["labels"] for batch in batches]).astype(np.int64))
 
     def _read(self, path: Path, md5: str) -> dict:
-        content = _content(path)
+        content = idx.unpacked(path)
         if hashlib.md5(content, usedforsecurity=False).hexdigest() != md5:
             raise DataError(f"{path} is damaged ({len(content)} bytes, wrong MD5): unpack it again")
         return pickle.loads(content, encoding="latin1")  # safe: the MD5 shows that it is the official file
@@ -161,25 +161,21 @@ class IdxFiles:
     labels: Path
 
     def state(self) -> object:
-        return _state([self.images, self.labels])
+        return fingerprint([self.images, self.labels])
 
     def read(self) -> Decoded:
-        images, labels = mnist.parse_idx(_content(self.images), self.images, dimensions=3), self.read_labels()
-        if images.shape != (len(labels), 28, 28) or labels.max(initial=0) > 9:
-            raise DataError(f"{self.images} {images.shape} are not images of 28 x 28 with a class each, 0 to 9")
-        return Decoded(images[:, None], labels.astype(np.int64))
-
-    def read_labels(self) -> np.ndarray:
-        return mnist.parse_idx(_content(self.labels), self.labels, dimensions=1)
+        images, labels = idx.labelled({path: idx.unpacked(path) for path in (self.images, self.labels)})
+        return Decoded(images[:, None], labels)
 
 
 def find_fashion_mnist(data_dir: Path | None, may_fetch: bool) -> Found:
     data_dir = _given(data_dir, "fashion-mnist", FASHION_HELP)
-    parts = _idx_files(data_dir, "Fashion-MNIST", (data_dir / "FashionMNIST" / "raw", *_raw(data_dir)), FASHION_HELP)
+    parts = _idx_files(data_dir, "Fashion-MNIST", FASHION_HELP, "FashionMNIST/raw")
     for name, files in parts.items():
-        if hashlib.sha256(_content(files.labels)).hexdigest() in mnist.MNIST_SHA256.values():
+        content = idx.unpacked(files.labels)
+        if hashlib.sha256(content).hexdigest() in mnist.MNIST_SHA256.values():
             raise DataError(f"{files.labels} is a file of MNIST, not of Fashion-MNIST; task mnist-images takes those")
-        if files.read_labels()[: len(FASHION_LABELS[name])].tolist() != FASHION_LABELS[name]:
+        if idx.parse(content, files.labels, 1)[: len(FASHION_LABELS[name])].tolist() != FASHION_LABELS[name]:
             raise DataError(
                 f"{files.labels} is not of Fashion-MNIST, but of another data set with files of these names, as KMNIST "
                 "has them: --set task=idx takes any"
@@ -189,29 +185,17 @@ def find_fashion_mnist(data_dir: Path | None, may_fetch: bool) -> Found:
 
 def find_idx(data_dir: Path | None, may_fetch: bool) -> Found:
     data_dir = _given(data_dir, "idx", IDX_HELP)
-    parts = _idx_files(data_dir, "images as IDX files", _raw(data_dir), IDX_HELP)
+    parts = _idx_files(data_dir, "images as IDX files", IDX_HELP)
     folder = data_dir.resolve()
     return Found(folder.parent.name if folder.name == "raw" else folder.name, parts["train"], parts["t10k"])
 
 
-def _raw(data_dir: Path) -> tuple[Path, ...]:
-    return data_dir / "raw", data_dir
-
-
-def _idx_files(data_dir: Path, title: str, folders: tuple[Path, ...], help_line: str) -> dict[str, IdxFiles]:
-    """Return the files of both parts in the first of these folders that has any. Raises DataError if one is missing."""
-    folder = next((folder for folder in folders if any(folder.glob("t*-ubyte*"))), folders[0])
-    parts = {}
-    for part in ("train", "t10k"):
-        names = [f"{part}-images-idx3-ubyte", f"{part}-labels-idx1-ubyte"]
-        images, labels = (
-            next((p for p in (folder / name, folder / f"{name}.gz") if p.is_file()), None) for name in names
-        )
-        if images is None or labels is None:
-            missing = names[0] if images is None else names[1]
-            raise DataError(f"--data-dir {data_dir} does not hold {title}: no {missing}; {help_line}")
-        parts[part] = IdxFiles(images, labels)
-    return parts
+def _idx_files(data_dir: Path, title: str, help_line: str, *places: str) -> dict[str, IdxFiles]:
+    """Return the files of both parts, from one of `places`, raw/ or `data_dir`. Raises DataError for a missing one."""
+    folder = next((root for root in _roots(data_dir, *places, "raw") if any(root.glob("t*-ubyte*"))), data_dir)
+    if missing := [name for names in idx.PARTS.values() for name in names if not idx.find(folder, name)]:
+        raise DataError(f"--data-dir {data_dir} does not hold {title}: no {missing[0]}; {help_line}")
+    return {part: IdxFiles(*(idx.find(folder, name)[0] for name in names)) for part, names in idx.PARTS.items()}
 
 
 @dataclass(frozen=True)
@@ -222,7 +206,7 @@ class MnistSplit:
     part: int
 
     def state(self) -> object:
-        return _state(sorted(path for path in self.source.path.iterdir() if path.is_file())), self.part
+        return fingerprint(sorted(path for path in self.source.path.iterdir() if path.is_file())), self.part
 
     def read(self) -> Decoded:
         images, labels = mnist.load_mnist(self.source)[self.part]
@@ -279,16 +263,12 @@ class DecodedFolders:
 
     def _fitted(self, image: Image.Image, path: Path) -> np.ndarray:
         if image.size == (self.size, self.size):
-            return np.asarray(image).transpose(2, 0, 1)  # the same as `_view` returns, in half the time
+            return np.asarray(image).transpose(2, 0, 1)  # the same as below, in half the time
         if not self.cut:
             raise DataError(f"image {path} is {image.width} x {image.height}, not {self.size} x {self.size}")
-        return self._view(image).numpy()
-
-    @cached_property
-    def _view(self) -> Callable[[Image.Image], Tensor]:
         from torchvision.transforms import v2
 
-        return v2.Compose([v2.Resize(self.size), v2.CenterCrop(self.size), v2.PILToTensor()])
+        return v2.Compose([v2.Resize(self.size), v2.CenterCrop(self.size), v2.PILToTensor()])(image).numpy()
 
 
 def find_imagenet(data_dir: Path | None, may_fetch: bool) -> Found:
@@ -333,17 +313,6 @@ def _given(data_dir: Path | None, task: str, help_line: str) -> Path:
 def _roots(data_dir: Path, *names: str) -> list[Path]:
     """Return the folders that may hold a data set: those with its names in `data_dir`, and `data_dir` itself."""
     return [*(data_dir / name for name in names if (data_dir / name).is_dir()), data_dir]
-
-
-def _state(paths: list[Path]) -> list[tuple[str, int, int]]:
-    return [(str(path.resolve()), (stat := path.stat()).st_size, stat.st_mtime_ns) for path in paths]
-
-
-def _content(path: Path) -> bytes:
-    try:
-        return mnist.unpacked(path)
-    except (OSError, *mnist.BROKEN) as error:
-        raise DataError(f"{path} is damaged or unreadable ({error})") from error
 
 
 IMAGENET_MEAN, IMAGENET_STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)  # pytorch/examples, imagenet/main.py

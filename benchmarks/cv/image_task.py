@@ -17,7 +17,7 @@ from torch.nn import functional as F
 from benchmarks.cv import in_memory, models
 from benchmarks.cv.class_folders import ClassFolders
 from benchmarks.cv.datasets import DATA_SETS, DataSet, DecodedFolders, Found
-from benchmarks.cv.images import Images, Request, first_of_each_class
+from benchmarks.cv.images import BatchRequest, Images, first_of_each_class
 from benchmarks.cv.in_memory import InMemoryImages, RandomImages, Source
 from benchmarks.cv.pixels import USUAL, Range, Ranges
 from benchmarks.options import Options, parse
@@ -195,12 +195,12 @@ class ImageTask(Task):
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
         return self.train.batches(self._request(self.chosen[batch.numpy()]) for batch in indices)
 
-    def _request(self, samples: np.ndarray) -> Request:
+    def _request(self, samples: np.ndarray) -> BatchRequest:
         """Return a request whose augmentation seed depends on its samples: the same batch rarely occurs twice."""
         if not self.options.augment:
-            return Request(samples, None)
+            return BatchRequest(samples, None)
         digest = hashlib.blake2b(samples.tobytes(), digest_size=8).digest()
-        return Request(samples, seed_for("augmentation", self.recipe.seed, int.from_bytes(digest, "little")))
+        return BatchRequest(samples, seed_for("augmentation", self.recipe.seed, int.from_bytes(digest, "little")))
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         images, samples = (self.train, self.chosen) if part == "train" else (self.heldout, np.arange(len(self.heldout)))
@@ -208,7 +208,7 @@ class ImageTask(Task):
         if part == "train":  # these batches are for gradients, which need more memory
             batch = min(batch, self.recipe.samples_at_once(shards))
         local = samples[shard::shards]
-        requests = (Request(local[at : at + batch], None, full=False) for at in range(0, len(local), batch))
+        requests = (BatchRequest(local[at : at + batch], None, full=False) for at in range(0, len(local), batch))
         return (batch for batch in images.batches(requests) if len(batch[1]))
 
     # ---- loss ----

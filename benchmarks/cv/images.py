@@ -10,7 +10,7 @@ import numpy as np
 from torch import Tensor
 
 
-class Request(NamedTuple):
+class BatchRequest(NamedTuple):
     """One batch. samples: the numbers of its images; seed: of the augmentation (None: evaluation, no augmentation).
 
     full: replace each image that cannot be decoded by another one; otherwise the batch is smaller.
@@ -27,7 +27,7 @@ class Images(ABC):
     labels: np.ndarray
 
     @abstractmethod
-    def batches(self, requests: Iterable[Request]) -> Iterator[tuple[Tensor, Tensor]]:
+    def batches(self, requests: Iterable[BatchRequest]) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield pixels uint8 [B, C, H, W] and labels int64 [B] for each request, in order.
 
         A batch depends on its request alone, not on the process that prepares it or on the time. So a resumed run sees

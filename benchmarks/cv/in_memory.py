@@ -6,7 +6,6 @@ the operating system's page cache, where they may stay from one run to the next.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import os
 import tempfile
@@ -18,9 +17,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from benchmarks.cache import cache_folder, found_or_made
+from benchmarks.cache import cache_folder, found_or_made, key_of
 from benchmarks.cv.augment import CropAndFlip
-from benchmarks.cv.images import Images, Request
+from benchmarks.cv.images import BatchRequest, Images
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +51,7 @@ class InMemoryImages(Images):
         self.pixels, self.labels = decoded.pixels, decoded.labels
         self.augmentation = augmentation
 
-    def batches(self, requests: Iterable[Request]) -> Iterator[tuple[Tensor, Tensor]]:
+    def batches(self, requests: Iterable[BatchRequest]) -> Iterator[tuple[Tensor, Tensor]]:
         for samples, seed, _ in requests:
             pixels = torch.from_numpy(self.pixels[self._rows(samples)])
             if seed is not None:
@@ -88,7 +87,7 @@ def load(source: Source, name: str, cache: Path | None = None) -> Decoded:
     damaged or the cache cannot be written.
     """
     cache = cache or cache_folder("images")
-    folder = cache / f"{name}-{hashlib.sha256(repr((FORMAT, source.state())).encode()).hexdigest()[:16]}"
+    folder = cache / f"{name}-{key_of((FORMAT, source.state()))}"
 
     def decode() -> None:
         log.info("decoding the images of %s, once for all runs, into %s", name, cache)

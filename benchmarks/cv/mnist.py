@@ -11,7 +11,6 @@ import hashlib
 import logging
 import os
 import re
-import struct
 import subprocess
 import sys
 import tarfile
@@ -29,8 +28,8 @@ import numpy as np
 import torch
 
 from benchmarks.cache import cache_folder
+from benchmarks.cv import idx
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.system.text_files import GZIP
 from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
 
 log = logging.getLogger(__name__)
@@ -106,15 +105,8 @@ def load_mnist(source: MnistSource) -> tuple[Split, Split]:
 
 
 def _load_split(folder: Path, prefix: str) -> Split:
-    names = f"{prefix}-images-idx3-ubyte", f"{prefix}-labels-idx1-ubyte"
-    images, labels = (
-        parse_idx(read_verified(folder, name, MNIST_SHA256[name]), folder / name, dimensions)
-        for name, dimensions in zip(names, (3, 1), strict=True)
-    )
-    if images.shape != (len(labels), 28, 28) or labels.max(initial=0) > 9:
-        files = f"{folder / names[0]} {images.shape} and {names[1]} {labels.shape}"
-        raise DataError(f"{files} are not images of 28 x 28 with a digit each")
-    return Split(torch.from_numpy(images.copy()), torch.from_numpy(labels.astype(np.int64)))
+    contents = {folder / name: read_verified(folder, name, MNIST_SHA256[name]) for name in idx.PARTS[prefix]}
+    return Split(*map(torch.tensor, idx.labelled(contents)))
 
 
 def _load_reduced(folder: Path) -> tuple[Split, Split]:
@@ -126,27 +118,7 @@ def _load_reduced(folder: Path) -> tuple[Split, Split]:
     return Split(images[~heldout], labels[~heldout]), Split(images[heldout], labels[heldout])
 
 
-def parse_idx(content: bytes, file: Path, dimensions: int) -> np.ndarray:
-    """Return the uint8 array in an IDX file. `file` is its name for error messages.
-
-    The format: bytes 0, 0, 8 (for uint8) and the number of dimensions; big-endian sizes; data.
-    """
-    start = 4 + 4 * dimensions
-    if content[:4] != bytes((0, 0, 8, dimensions)) or len(content) < start:
-        raise DataError(f"{file} is not uint8 IDX in {dimensions} dimensions ({content[:4].hex()!r})")
-    shape = struct.unpack_from(f">{dimensions}I", content, 4)
-    size = start + int(np.prod(shape, dtype=object))
-    if len(content) != size:
-        what = "truncated" if len(content) < size else "too long"
-        raise DataError(f"{file} is {what}: {len(content)} bytes instead of {size} for {shape}")
-    return np.frombuffer(content, np.uint8, offset=start).reshape(shape)
-
-
 # ---- files and their checksums ----
-
-
-class _Missing(DataError):
-    """The file does not exist, as opposed to a damaged file."""
 
 
 def read_verified(folder: Path, name: str, sha256: str) -> bytes:
@@ -154,36 +126,25 @@ def read_verified(folder: Path, name: str, sha256: str) -> bytes:
 
     Raises DataError if no file of these names has the right checksum.
     """
-    problem: DataError = _Missing(f"{folder / name} is missing")
-    for spelling in (name, name.replace("-idx", ".idx")):
-        for path in (folder / spelling, folder / f"{spelling}.gz"):
-            if not path.is_file():
-                continue
-            try:
-                content = unpacked(path)
-            except (OSError, *BROKEN) as error:
-                problem = DataError(f"{path} is damaged or unreadable ({error})")
-                continue
-            if hashlib.sha256(content).hexdigest() == sha256:
-                return content
-            problem = DataError(f"{path} is damaged ({len(content)} bytes uncompressed, wrong SHA-256)")
+    problem = DataError(f"{folder / name} is missing")
+    for path in idx.find(folder, name):
+        try:
+            content = idx.unpacked(path)
+        except DataError as error:
+            problem = error
+            continue
+        if hashlib.sha256(content).hexdigest() == sha256:
+            return content
+        problem = DataError(f"{path} is damaged ({len(content)} bytes uncompressed, wrong SHA-256)")
     raise problem
-
-
-def unpacked(path: Path) -> bytes:
-    """Return the uncompressed content of a file, whatever its name: browsers unpack NAME.gz and may keep its name."""
-    content = path.read_bytes()
-    return gzip.decompress(content) if content.startswith(GZIP) else content
 
 
 def _check(folder: Path, checksums: dict[str, str]) -> tuple[list[str], list[str]]:
     """Return the names of missing files, and an error line for each damaged file."""
-    missing, damaged = [], []
-    for name, sha256 in checksums.items():
+    missing, damaged = [name for name in checksums if not idx.find(folder, name)], []
+    for name in sorted(checksums.keys() - missing):
         try:
-            read_verified(folder, name, sha256)
-        except _Missing:
-            missing.append(name)
+            read_verified(folder, name, checksums[name])
         except DataError as problem:
             damaged.append(str(problem))
     return missing, damaged

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, Dataset
 from torchvision.transforms import v2
 
 from benchmarks.cv.class_folders import ClassFolders
-from benchmarks.cv.images import Images, Request
+from benchmarks.cv.images import BatchRequest, Images
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.processes import sparing_children
 
@@ -53,7 +53,7 @@ class Decoder(Dataset):
         self.folders = folders
         self.for_evaluation, self.for_training = evaluation_view(size), training_view(size)
 
-    def __getitem__(self, request: Request) -> Prepared | DataError:
+    def __getitem__(self, request: BatchRequest) -> Prepared | DataError:
         """Return the batch, or the error: raised in a worker, its reason would be hidden in two tracebacks."""
         samples, images, damaged = [], [], []
         for sample in request.samples:
@@ -103,10 +103,10 @@ class OnDiskImages(Images):
         self.labels = folders.labels
         self.decoder, self.workers, self.ahead, self.pin = Decoder(folders, size), workers, ahead, pin
         # Loaders are kept, so that their workers live on from one evaluation to the next
-        self._idle: list[tuple[DataLoader, _Requests]] = []
+        self._idle: list[tuple[DataLoader, _BatchRequests]] = []
         self._logged: set[str] = set()  # error lines about damaged images
 
-    def batches(self, requests: Iterable[Request]) -> Iterator[Batch]:
+    def batches(self, requests: Iterable[BatchRequest]) -> Iterator[Batch]:
         """Yield batches, as `Images.batches` does. Raises DataError if images cannot be decoded any more, and
         RuntimeError if a worker has died."""
         if not self.workers:
@@ -131,12 +131,12 @@ class OnDiskImages(Images):
                 self._logged.add(line)
         return prepared.batch
 
-    def _make_loader(self) -> tuple[DataLoader, _Requests]:
+    def _make_loader(self) -> tuple[DataLoader, _BatchRequests]:
         # Not fork: it would copy a process with active threads and MPI. Not spawn: it would import PyTorch again in
         # every worker. A fork server imports it once, in a fresh process, and forks the workers.
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(["torch.utils.data", "torchvision.transforms.v2"])
-        sampler = _Requests()
+        sampler = _BatchRequests()
         loader: DataLoader = DataLoader(
             self.decoder,
             batch_size=None,  # a request is a whole batch
@@ -152,12 +152,12 @@ class OnDiskImages(Images):
         return loader, sampler
 
 
-class _Requests:
+class _BatchRequests:
     """A sampler that can be refilled: a DataLoader's sampler cannot be replaced."""
 
-    requests: Iterable[Request] = ()
+    requests: Iterable[BatchRequest] = ()
 
-    def __iter__(self) -> Iterator[Request]:
+    def __iter__(self) -> Iterator[BatchRequest]:
         return iter(self.requests)
 
 

@@ -10,7 +10,8 @@ data set. A range for each image would make light and dark images look alike.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -69,24 +70,20 @@ INTEGERS, FLOATS = Range(0, 2**16 - 1), Range(0, 1)
 
 def read_image(path: Path, ranges: Ranges = USUAL) -> Image.Image:
     """Return the image in RGB. Raises DataError, with its path, if it cannot be decoded completely."""
-    try:
-        with _opened(path) as image:
-            image.load()
-            return _rgb(_upright(image), ranges)
-    except UNREADABLE as error:
-        raise _undecodable(path, error) from error
+    with _opened(path) as image:
+        image.load()
+        with suppress(*UNREADABLE):  # only the tag is damaged: the pixels have been decoded
+            ImageOps.exif_transpose(image, in_place=True)
+        return _rgb(image, ranges)
 
 
 def deep_pixels(path: Path) -> np.ndarray | None:
     """Return the pixels of a deep image, and None for any other image. Raises DataError, with its path, if it cannot be
     decoded completely."""
-    try:
-        with _opened(path) as image:
-            image.draft(None, (1, 1))  # a JPEG is decoded faster at a reduced size
-            image.load()
-            return np.asarray(image) if image.mode in DEEP else None
-    except UNREADABLE as error:
-        raise _undecodable(path, error) from error
+    with _opened(path) as image:
+        image.draft(None, (1, 1))  # a JPEG is decoded faster at a reduced size
+        image.load()
+        return np.asarray(image) if image.mode in DEEP else None
 
 
 def ranges_of(images: Iterable[np.ndarray]) -> Ranges:
@@ -101,23 +98,15 @@ def ranges_of(images: Iterable[np.ndarray]) -> Ranges:
     return Ranges(**{kind: Range.of(*both) for kind, both in ends.items()})
 
 
-def _opened(path: Path) -> Image.Image:
-    image = Image.open(path)
-    image.filename = ""  # else Pillow 12 maps the file, and scrambles gray and RGBA TIFFs that are to be rotated
-    return image
-
-
-def _undecodable(path: Path, error: Exception) -> DataError:
-    why = getattr(error, "strerror", None) or str(error) or type(error).__name__
-    return DataError(f"image {path} cannot be decoded ({why})")
-
-
-def _upright(image: Image.Image) -> Image.Image:
+@contextmanager
+def _opened(path: Path) -> Iterator[Image.Image]:
     try:
-        ImageOps.exif_transpose(image, in_place=True)
-    except UNREADABLE:  # only the tag is damaged: the pixels have been decoded
-        return image
-    return image
+        with Image.open(path) as image:
+            image.filename = ""  # else Pillow 12 maps the file, and scrambles gray and RGBA TIFFs that it rotates
+            yield image
+    except UNREADABLE as error:
+        why = getattr(error, "strerror", None) or str(error) or type(error).__name__
+        raise DataError(f"image {path} cannot be decoded ({why})") from error
 
 
 def _rgb(image: Image.Image, ranges: Ranges) -> Image.Image:

@@ -11,11 +11,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from benchmarks.nlp.alive import telling
+from benchmarks.cache import fingerprint
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.system.files import sha256
 from horovod_dpsgd.terminal.installed import remedy
+from horovod_dpsgd.terminal.progress import bar
 
 if TYPE_CHECKING:
     import pyarrow
@@ -60,21 +61,12 @@ class Text(ABC):
     @cached_property
     def characters(self) -> int:
         """The number of characters. Counting them takes about a hundredth of the time of tokenizing."""
-        with telling(f"measuring {self.paths[0]}"):
+        with bar(f"measuring {self.paths[0]}", unit=""):
             return sum(part.characters for part in self.parts())
-
-    def lines(self) -> Iterator[str]:
-        """Yield all lines, each as a whole."""
-        line = ""
-        for part in self.parts():
-            line += part.text
-            if part.ends:
-                yield line
-                line = ""
 
     def state(self) -> object:
         """Return a fingerprint of the files: it changes when they do. Its repr is hashed."""
-        return [(str(path.resolve()), (stat := path.stat()).st_size, stat.st_mtime_ns) for path in self.paths]
+        return fingerprint(self.paths)
 
     def inputs(self) -> list[dict[str, Any]]:
         """Return path, size and SHA-256 of every file."""
@@ -109,39 +101,30 @@ class TableText(Text):
 
 def _rows(path: Path) -> Iterator[bytes]:
     """Yield the text of the rows as bytes with line ends, some rows at a time."""
-    for batch in _arrow_batches(path) if path.suffix.lower() == ".arrow" else _parquet_batches(path):
+    for batch in _batches(path):
         rows = batch.column("text").to_pylist()
         if others := [row for row in rows if not isinstance(row, str | bytes | None)]:
             raise DataError(f"{path}: column text holds {repr(others[0])[:40]}, not text")
         yield b"".join(map(_as_lines, rows))
 
 
-def _parquet_batches(path: Path) -> Iterator[pyarrow.RecordBatch]:
-    from pyarrow import parquet
+def _batches(path: Path) -> Iterator[pyarrow.RecordBatch]:
+    from pyarrow import ipc, memory_map, parquet
 
-    file = parquet.ParquetFile(path)
-    _check_columns(path, file.schema_arrow.names)
-    yield from file.iter_batches(ROWS, columns=["text"])
-
-
-def _arrow_batches(path: Path) -> Iterator[pyarrow.RecordBatch]:
-    import pyarrow
-
-    with pyarrow.memory_map(str(path)) as source:
-        if source.read(len(ARROW_FILE)) == ARROW_FILE:
-            file = pyarrow.ipc.open_file(source)
-            _check_columns(path, file.schema.names)
-            yield from map(file.get_batch, range(file.num_record_batches))
+    with memory_map(str(path)) as source:
+        if path.suffix.lower() != ".arrow":
+            file = parquet.ParquetFile(source)
+            names, batches = file.schema_arrow.names, file.iter_batches(ROWS, columns=["text"])
+        elif source.read(len(ARROW_FILE)) == ARROW_FILE:
+            file = ipc.open_file(source)
+            names, batches = file.schema.names, map(file.get_batch, range(file.num_record_batches))
         else:
             source.seek(0)
-            stream = pyarrow.ipc.open_stream(source)
-            _check_columns(path, stream.schema.names)
-            yield from stream
-
-
-def _check_columns(path: Path, names: list[str]) -> None:
-    if "text" not in names:
-        raise DataError(f"{path} has no column text, only {', '.join(names)}: rename the one that holds the text")
+            batches = ipc.open_stream(source)
+            names = batches.schema.names
+        if "text" not in names:
+            raise DataError(f"{path} has no column text, only {', '.join(names)}: rename the one that holds the text")
+        yield from batches
 
 
 class JsonText(Text):

@@ -6,7 +6,6 @@ manifest.json, which is written last and describes the source. Interrupted work 
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import time
@@ -18,8 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.cache import cache_folder, found_or_made
-from benchmarks.nlp.alive import telling
+from benchmarks.cache import cache_folder, found_or_made, key_of
 from benchmarks.nlp.texts import Part, Text
 from benchmarks.nlp.tokenizing import Encoder, Tokenizing
 from horovod_dpsgd.errors import DataError
@@ -61,8 +59,7 @@ def load(text: Text, tokenizing: Tokenizing, name: str, verify: bool = True) -> 
     If several processes call this at once, one of them tokenizes and the others wait. Raises DataError if the text is
     damaged or the cache cannot be written.
     """
-    state = repr((FORMAT, text.state(), tokenizing.state()))
-    folder = cache_folder("tokens") / f"{name}-{hashlib.sha256(state.encode()).hexdigest()[:16]}"
+    folder = cache_folder("tokens") / f"{name}-{key_of((FORMAT, text.state(), tokenizing.state()))}"
     return found_or_made(
         folder,
         lambda: _map(folder, verify),
@@ -94,7 +91,7 @@ def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
     if text.state() != before:
         raise DataError(f"{text.paths[0]} was changed while it was tokenized")
     path = folder / PARTIAL
-    with telling(f"computing checksums of {name}"):
+    with bar(f"computing checksums of {name}", unit=""):
         manifest = {
             "format": FORMAT,
             "dtype": dtype.name,

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
-from benchmarks.cache import alone_in, cache_folder
-from benchmarks.nlp.alive import telling
+from benchmarks.cache import alone_in, cache_folder, fingerprint, key_of
 from benchmarks.nlp.texts import Part, Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
@@ -53,10 +52,6 @@ class Encoder:
         self._end = self._line_end()
         # Some tokenizers put a space before every text, even if it begins with one
         self._adds_space = self._ids("a b") != self._ids("a") + self._ids(" b")
-
-    def encode(self, lines: Sequence[str]) -> np.ndarray:
-        """Return the concatenated tokens of all lines."""
-        return self.encode_parts([Part(line) for line in lines])
 
     def encode_parts(self, parts: Sequence[Part]) -> np.ndarray:
         """Return the concatenated tokens of lines of which long ones are cut. The cuts do not change the tokens."""
@@ -120,10 +115,12 @@ class TrainedHere:
 
     def encoder(self) -> Encoder:
         library = _library()
-        digest = hashlib.sha256(repr(self.state()).encode()).hexdigest()[:16]
-        folder = cache_folder("tokenizers") / f"bpe-{self.vocabulary}-{digest}"
+        folder = cache_folder("tokenizers") / f"bpe-{self.vocabulary}-{key_of(self.state())}"
         with alone_in(folder):
-            return Encoder(_kept(folder / FILE) or self._train(library, folder / FILE))
+            try:
+                return Encoder(_read(folder / FILE))
+            except DataError:  # missing or damaged
+                return Encoder(self._train(library, folder / FILE))
 
     def _train(self, library: Any, path: Path) -> tokenizers.Tokenizer:
         tokenizer = library.Tokenizer(library.models.BPE())
@@ -146,7 +143,7 @@ class TrainedHere:
             for part in self.text.parts():
                 yield part.text
                 progress.update(part.characters)
-        after.enter_context(telling("choosing the tokenizer's words"))
+        after.enter_context(bar("choosing the tokenizer's words", unit=""))
 
 
 @dataclass(frozen=True)
@@ -164,8 +161,7 @@ class Given:
     def state(self) -> object:
         path = Path(self.place)
         files = sorted(path.glob("*")) if path.is_dir() else [path] if path.is_file() else []
-        stats = [(str(file.resolve()), (stat := file.stat()).st_size, stat.st_mtime_ns) for file in files]
-        return "given", FORMAT, stats or self.place
+        return "given", FORMAT, fingerprint(files) or self.place
 
     def encoder(self) -> Encoder:
         library, path = _library(), Path(self.place)
@@ -205,21 +201,9 @@ def _read(path: Path) -> tokenizers.Tokenizer:
         raise DataError(f"{path} is damaged or not a tokenizer of the tokenizers library ({error})") from error
 
 
-def _kept(path: Path) -> tokenizers.Tokenizer | None:
-    """Read a cached tokenizer. Return None if it is missing or damaged, so that it is trained again."""
-    try:
-        return _read(path)
-    except DataError:
-        return None
-
-
 def _library() -> Any:
     try:
         import tokenizers
-        import tokenizers.decoders
-        import tokenizers.models
-        import tokenizers.pre_tokenizers
-        import tokenizers.trainers
     except ImportError as error:
         raise DataError(f"tokenizing text needs the tokenizers library: {HELP}") from error
     return tokenizers
