@@ -53,7 +53,7 @@ def models(monkeypatch) -> None:
             raise RecipeError(f"unknown model {name} or option")
         return nn.Sequential(nn.Flatten(), nn.Linear(channels * image_size**2, classes))
 
-    monkeypatch.setattr(image_task, "models", SimpleNamespace(make=make, check=make, called=lambda name, size: name))
+    monkeypatch.setattr(image_task, "models", SimpleNamespace(make=make, check=make, called=lambda name, *_: name))
 
 
 def recipe(task: str, data_dir: Path | None, **keys) -> Recipe:

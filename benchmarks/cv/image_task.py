@@ -44,8 +44,9 @@ class DataOptions(Options):
     subset: train on the first so many samples, equally many of each class.
     workers: processes that decode images ahead of time, for images read from disk.
     image_size: pixels a side. Any size for tasks imagenet and folder; for the others a divisor of the original size, to
-        which the images are average-pooled. Up to 64 pixels, names such as resnet18 mean this project's networks for
-        small images, which compute much more for each pixel than torchvision's of the same names.
+        which the images are average-pooled, or for pretrained weights any larger size. Up to 64 pixels, names such as
+        resnet18 mean this project's networks for small images, which compute much more for each pixel than
+        torchvision's of the same names.
     in_memory: decode the images of tasks imagenet and folder once and keep them in memory. They are then resized and
         cropped to image_size, and flips are their only augmentation.
     pixel_range: the levels of black and white in gray images of more than 8 bits (default: the narrowest common range
@@ -68,7 +69,8 @@ class DataOptions(Options):
         any_size, size = DATA_SETS[recipe.task].any_size, DATA_SETS[recipe.task].size
         if not any_size and options.in_memory:
             raise RecipeError(f"data_options: task {recipe.task} has no in_memory: its images are always in memory")
-        if not any_size and options.image_size and size % options.image_size:
+        enlarged = recipe.model_options.get("pretrained") and (options.image_size or size) > size
+        if not any_size and not enlarged and options.image_size and size % options.image_size:
             raise RecipeError(f"data_options.image_size: {options.image_size} does not divide {size}, {recipe.task}'s")
         if options.workers and (options.in_memory or not any_size):
             raise RecipeError("data_options.workers: these images are in memory; workers are for images read from disk")
@@ -99,8 +101,7 @@ class ImageTask(Task):
         self.recipe, self.options = recipe, DataOptions.of(recipe)
         data_set = DATA_SETS[recipe.task]
         self.channels, self.size = data_set.channels, self.options.image_size or data_set.size
-        self.shrink = 1 if data_set.any_size else data_set.size // self.size
-        self.mean, self.std = (torch.tensor(values).mul(255)[:, None, None] for values in (data_set.mean, data_set.std))
+        self.stored_size = self.size if data_set.any_size else data_set.size
         if recipe.synthetic:
             self._use_synthetic(data_set)
         else:
@@ -110,18 +111,21 @@ class ImageTask(Task):
         if self.classes >= TOP5_CLASSES:
             self.other_errors = ("top5",)
         models.check(**self._model_arguments())  # here a bad option is still reported in one line
-        self.network = models.called(recipe.model, self.size)
+        pretrained = recipe.model_options.get("pretrained", False)
+        self.network = models.called(recipe.model, self.size, pretrained)
+        statistics = models.statistics(recipe.model, self.channels) if pretrained else (data_set.mean, data_set.std)
+        self.mean, self.std = (torch.tensor(values).mul(255)[:, None, None] for values in statistics)
         self.chosen = self._subset()
         self.samples = len(self.chosen)
         if self.samples < len(self.train):
             self.data += f", {self.samples:,} of {len(self.train):,} training images"
         self.heldout_samples = len(self.heldout)
-        if self.shrink > 1:
-            self.data += f", shrunk to {self.size} x {self.size}"
+        if self.size != self.stored_size:
+            self.data += f", {'shrunk' if self.size < self.stored_size else 'enlarged'} to {self.size} x {self.size}"
 
     def _use_synthetic(self, data_set: DataSet) -> None:
         self.classes, self.data = data_set.classes, f"synthetic {data_set.title}"
-        shape = self.channels, self.size * self.shrink, self.size * self.shrink
+        shape = self.channels, self.stored_size, self.stored_size
         self.train, self.heldout = (
             RandomImages(samples, self.classes, shape, data_set.augmentation)
             for samples in (data_set.samples, SYNTHETIC_HELDOUT)
@@ -233,6 +237,8 @@ class ImageTask(Task):
             self.mean, self.std = self.mean.to(images.device), self.std.to(images.device)
         layout = torch.channels_last if self.options.channels_last else torch.contiguous_format
         pixels = images.to(torch.float32, memory_format=layout)
-        if self.shrink > 1:
-            pixels = F.avg_pool2d(pixels, self.shrink)
+        if self.size < self.stored_size:
+            pixels = F.avg_pool2d(pixels, self.stored_size // self.size)
+        elif self.size > self.stored_size:
+            pixels = F.interpolate(pixels, self.size, mode="bilinear")
         return pixels.sub_(self.mean).div_(self.std)

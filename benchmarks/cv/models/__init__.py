@@ -1,9 +1,10 @@
-"""Image models by name: `make("resnet18")`. Each architecture has a file; shared layers are in `blocks`."""
+"""Image models by name: `make("resnet18")`. Each architecture has a file; shared layers are in `layers`."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -15,6 +16,7 @@ from benchmarks.cv.models import (
     alexnet,
     densenet,
     efficientnet,
+    from_timm,
     googlenet,
     imagenet,
     mlp,
@@ -26,11 +28,11 @@ from benchmarks.cv.models import (
     shufflenet,
     vgg,
 )
-from benchmarks.cv.models.checks import factor
+from benchmarks.cv.models.checks import factor, flag
 from benchmarks.cv.models.layers import Shape
 from horovod_dpsgd.errors import RecipeError
 
-__all__ = ["MODELS", "NAMES", "called", "check", "make"]
+__all__ = ["MODELS", "NAMES", "called", "check", "make", "statistics"]
 
 # This project's models: for small images, of any width. Each function takes a Shape, and options as keywords.
 MODELS: dict[str, Callable[..., nn.Module]] = {
@@ -62,21 +64,27 @@ def make(
     """Return a new model: logits [B, classes] from images [B, channels, image_size, image_size].
 
     name: one of `NAMES`, or the name of a classification model in torchvision. Some names exist in both, such as
-    resnet18: above 64 pixels they mean torchvision's model, and "torchvision/resnet18" does at any size.
+    resnet18: above 64 pixels they mean torchvision's model, and "torchvision/resnet18" does at any size. "timm/NAME" is
+    a model of timm.
     width: a factor on the numbers of channels.
-    options: the keyword arguments of the model's function.
+    options: the keyword arguments of the model's function, and `pretrained`: load torchvision's or timm's weights.
 
     Raises RecipeError, in one line, for an unknown name, an unknown or invalid option, and for a width or number of
     channels that a model of torchvision cannot have.
     """
     shape = Shape(classes, factor("width", width), image_size, channels)
     _check_shape(shape)
-    build = _own_model(name, image_size)
+    pretrained = flag("pretrained", options.pop("pretrained", False))
+    if name.startswith(from_timm.PREFIX):
+        return from_timm.make(name, shape, options, pretrained)
+    if pretrained and not imagenet.is_known(name):
+        raise RecipeError(f"model {name} has no pretrained weights: choose a classifier of torchvision's, or timm/NAME")
+    build = None if pretrained else _own_model(name, image_size)
     if build is None:
         if name not in imagenet.PAPER and not imagenet.is_known(name):
-            known = ", ".join(NAMES)
+            known = ", ".join([*NAMES, "timm/NAME"])
             raise RecipeError(f"unknown model {name!r}: choose one of {known}, or a classifier of torchvision's")
-        return imagenet.make(name, shape, options)
+        return imagenet.make(name, shape, options, pretrained)
     known_options = [p.name for p in inspect.signature(build).parameters.values() if p.kind is p.KEYWORD_ONLY]
     for option in options:
         if option not in known_options:
@@ -90,22 +98,30 @@ def check(
 ) -> None:
     """Raise RecipeError if `make` would, or if images of this size are too small for the model.
 
-    The model is built on the meta device, so no weights are allocated and no random numbers are drawn.
+    The random number generator is left as it was. Pretrained weights are downloaded if they are not in the cache.
     """
-    with torch.device("meta"), torch.no_grad(), _WithoutInitialisation():
+    real = options.get("pretrained") or name.startswith(from_timm.PREFIX)  # some of timm's read tensors' values
+    with torch.no_grad(), torch.random.fork_rng(devices=[]) if real else _without_weights():
         model = make(name, classes, width, image_size, channels, **options).eval()
-        if _own_model(name, image_size):  # it takes any size, and a first forward on the meta device takes seconds
-            return
+        if not real and _own_model(name, image_size):
+            return  # it takes any size, and a first forward on the meta device takes seconds
         try:
-            model(torch.empty(1, channels, image_size, image_size))
+            model(torch.zeros(1, channels, image_size, image_size))
         except (RuntimeError, ValueError, AssertionError) as error:
             raise RecipeError(f"model {name} cannot take images of {image_size} x {image_size}: {error}") from error
 
 
-def called(name: str, image_size: int) -> str:
+def called(name: str, image_size: int, pretrained: bool = False) -> str:
     """Return a model's name with whose it is, as two may have the same."""
-    owner = "this project" if _own_model(name, image_size) else "torchvision"
-    return f"{owner}'s {name.removeprefix('torchvision/')}"
+    owner, _, name_there = name.rpartition("/")
+    owner = owner or ("this project" if not pretrained and _own_model(name, image_size) else "torchvision")
+    return f"{owner}'s {'pretrained ' if pretrained else ''}{name_there}"
+
+
+def statistics(name: str, channels: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
+    """Return the mean and the standard deviation of each channel that a model's pretrained weights expect."""
+    mean, std = (from_timm if name.startswith(from_timm.PREFIX) else imagenet).statistics(name)
+    return (mean, std) if len(mean) == channels else ((sum(mean) / len(mean),), (sum(std) / len(std),))
 
 
 def _own_model(name: str, image_size: int) -> Callable[..., nn.Module] | None:
@@ -119,6 +135,12 @@ def _check_shape(shape: Shape) -> None:
     for what, number in (("classes", shape.classes), ("image_size", shape.image_size), ("channels", shape.channels)):
         if number < 1:
             raise RecipeError(f"{what} {number} is not above 0")
+
+
+@contextmanager
+def _without_weights() -> Iterator[None]:
+    with torch.device("meta"), _WithoutInitialisation():
+        yield
 
 
 class _WithoutInitialisation(TorchFunctionMode):

@@ -1,4 +1,4 @@
-"""ImageNet models: torchvision's classification models, with new weights.
+"""ImageNet models: torchvision's classification models, with new or pretrained weights.
 
 The paper has six: AlexNet in its one-column form (Krizhevsky 2014, arXiv 1404.5997); VGG11 with and without BatchNorm
 (Simonyan and Zisserman 2014, arXiv 1409.1556); ResNet-50 (He et al. 2015, arXiv 1512.03385); ResNeXt-50 of 32 groups of
@@ -7,9 +7,10 @@ The paper has six: AlexNet in its one-column form (Krizhevsky 2014, arXiv 1404.5
 
 from __future__ import annotations
 
+from pickle import UnpicklingError
 from typing import Any
 
-from torch import nn
+from torch import hub, nn
 
 from benchmarks.cv.models.layers import Shape
 from horovod_dpsgd.errors import RecipeError
@@ -28,6 +29,7 @@ SPELT = {"efficientnet-b0": "efficientnet_b0", "mobilenetv2": "mobilenet_v2"}
 # Without auxiliary logits in training, and without torchvision's initialisation, which takes very long
 ONE_HEAD = {"aux_logits": False, "init_weights": False}
 FIXED = {"googlenet": ONE_HEAD, "inception_v3": ONE_HEAD}
+CLASSES = 1000  # of all pretrained weights
 
 
 def is_known(name: str) -> bool:
@@ -35,7 +37,7 @@ def is_known(name: str) -> bool:
     return _builder(name) in _torchvision_models().list_models(_torchvision_models())
 
 
-def make(name: str, shape: Shape, options: dict[str, Any]) -> nn.Module:
+def make(name: str, shape: Shape, options: dict[str, Any], pretrained: bool) -> nn.Module:
     """Return a model of torchvision. Raises RecipeError for a width, channels or options that it cannot have."""
     if shape.width != 1:
         raise RecipeError(f"model {name} is torchvision's and has a fixed width: leave width at 1, not {shape.width}")
@@ -46,10 +48,38 @@ def make(name: str, shape: Shape, options: dict[str, Any]) -> nn.Module:
     if builder.startswith("vit_"):
         fixed["image_size"] = shape.image_size
     try:
+        if pretrained:
+            return _with_head(_torchvision_models().get_model(builder, weights="DEFAULT", **options), shape.classes)
         return _torchvision_models().get_model(builder, **fixed, **options)
+    except (OSError, EOFError, UnpicklingError) as error:
+        way_out = f"put {_weights(name).url} into {hub.get_dir()}/checkpoints"
+        raise RecipeError(f"the weights of model {name} cannot be loaded ({error}): {way_out}") from error
     except (TypeError, ValueError, RuntimeError, AssertionError) as error:
         wanted = f"model {name} for images of size {shape.image_size} with model_options {options}"
         raise RecipeError(f"torchvision cannot make {wanted}: {error}") from error
+
+
+def statistics(name: str) -> tuple[tuple[float, ...], tuple[float, ...]]:
+    """Return the mean and the standard deviation by which pixels were normalised for the pretrained weights."""
+    view = _weights(name).transforms()
+    return tuple(view.mean), tuple(view.std)
+
+
+def _weights(name: str) -> Any:
+    return _torchvision_models().get_model_weights(_builder(name)).DEFAULT
+
+
+def _with_head(model: Any, classes: int) -> nn.Module:
+    """Return a pretrained model with one head, which is new unless there are as many classes as ImageNet has."""
+    if hasattr(model, "AuxLogits"):  # Inception's weights load only with its second head
+        model.aux_logits, model.AuxLogits = False, None
+    if classes != CLASSES:
+        path, old = [pair for pair in model.named_modules() if isinstance(pair[1], nn.Linear | nn.Conv2d)][-1]
+        inputs, bias = old.weight.shape[1], old.bias is not None
+        new = nn.Linear(inputs, classes, bias) if isinstance(old, nn.Linear) else nn.Conv2d(inputs, classes, 1)
+        parent, _, child = path.rpartition(".")
+        setattr(model.get_submodule(parent), child, new)
+    return model
 
 
 def _builder(name: str) -> str:
