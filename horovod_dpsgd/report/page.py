@@ -186,10 +186,10 @@ def _verdict(settings: Sequence[Setting]) -> str:
     """Name a winner only if its worst run is better than the best run of every other algorithm."""
     if any(len({run.config["seed"] for run in setting.runs}) < LEAST_SEEDS for setting in settings):
         return f"There are too few seeds to name a best algorithm: each needs {LEAST_SEEDS}"
-    errors = {one.method: np.nan_to_num([run.error_percent for run in one.runs], nan=math.inf) for one in settings}
-    best, *others = sorted(errors, key=lambda method: errors[method].max())
+    errors = [np.nan_to_num([run.error_percent for run in setting.runs], nan=math.inf) for setting in settings]
+    best, *others = np.argsort([each.max() for each in errors])
     if all(errors[best].max() < errors[other].min() for other in others):
-        return f"The held-out error is lowest under {best}, with every seed"
+        return f"The held-out error is lowest under {settings[best].method}, with every seed"
     return "No algorithm is clearly best: the ranges of the held-out error over seeds overlap"
 
 
@@ -256,7 +256,7 @@ def _drawn(compared: Comparison, curve: Curve) -> dict[str, Any]:
 def _figure(figure: Figure, metric: str, title: str, what: Markup, words: str) -> dict[str, Any]:
     """Close a figure, and return it for the template, with the content of its SVG. words: for screen readers."""
     name, file = "figure-" + metric.replace("_", "-"), io.StringIO()
-    with figures.plt.rc_context({"svg.fonttype": "none", "svg.hashsalt": name}):
+    with figures.plt.rc_context({"svg.fonttype": "none", "svg.hashsalt": name, "savefig.bbox": "standard"}):
         figure.savefig(file, format="svg")
     figures.plt.close(figure)
     content = file.getvalue().partition("</metadata>")[2].rpartition("</svg>")[0]
