@@ -24,20 +24,30 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.paper.landscape.picture import Options
-from benchmarks.paper.landscape.pictures import PICTURES
+from benchmarks.paper.landscape.picture import Options, Picture
 from benchmarks.paper.landscape.solutions import open_runs
+from benchmarks.paper.landscape.spectra import Density, Eigenvalues
+from benchmarks.paper.landscape.surfaces import Contour, Curvature, Line, Plane
+from benchmarks.paper.landscape.theorem_1 import Smoothing
 from benchmarks.paper.points import measure_all
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import refuse
+from horovod_dpsgd.report import figures
 from horovod_dpsgd.system.processes import environment_local_rank
-from horovod_dpsgd.terminal.command_line import RaisingParser, give_up
+from horovod_dpsgd.terminal.command_line import RaisingParser, count, give_up
 
-LEAST = {"points": 2, "seed": 0, "top": 1, "probes": 1, "lanczos_steps": 1, "pairs": 1, "samples": 1, "batch_size": 1}
-POSITIVE = ("extent", "sigma")
+PICTURES: dict[str, type[Picture]] = {
+    "contour": Contour,
+    "line": Line,
+    "plane": Plane,
+    "curvature": Curvature,
+    "eigenvalues": Eigenvalues,
+    "density": Density,
+    "smoothing": Smoothing,
+}
 
 
 def main() -> None:
@@ -61,8 +71,6 @@ def _look(args: argparse.Namespace, options: Options, learners: Learners) -> Non
     lines = output / f"{args.what}.jsonl"
     measured = measure_all(picture.points(), picture.measure, lines, picture.setup, learners, _progress)
     if learners.rank == 0:
-        from horovod_dpsgd.report import figures
-
         print(picture.table(measured))
         files = figures.save(picture.draw(measured), output / args.what)
         print("", f"On {landscape.objective.samples} training samples. Written:", lines, *files, sep="\n")
@@ -75,51 +83,30 @@ def _progress(line: str) -> None:
 
 def _options(args: argparse.Namespace) -> Options:
     """Return the options of the picture. Raises UserError for a number that is out of range."""
-    for name, least in LEAST.items():
-        value = getattr(args, name)
-        if value is not None and value < least:
-            raise UserError(f"--{name.replace('_', '-')} {value}: it must be at least {least}")
+    for option in dataclasses.fields(Options):
+        value, least = getattr(args, option.name), option.metadata["least"]
+        if least is not None and value < least:
+            raise UserError(f"--{option.name.replace('_', '-')} {value}: it must be at least {least}")
+        if least is None and value is not None and not 0 < value < math.inf:
+            raise UserError(f"--{option.name} {value}: it must be above 0, and finite")
     if args.what in ("contour", "curvature") and args.points % 2 == 0:
         raise UserError(f"--points {args.points}: it must be odd, so that the solution is one of them")
-    for name in POSITIVE:
-        value = getattr(args, name)
-        if value is not None and not 0 < value < math.inf:
-            raise UserError(f"--{name} {value}: it must be above 0, and finite")
     return Options(**{field.name: getattr(args, field.name) for field in dataclasses.fields(Options)})
 
 
 def _parser() -> RaisingParser:
-    default = Options()
     p = RaisingParser(description=__doc__)
     p.add_argument("folders", nargs="+", type=Path, metavar="RUN_DIR", help="runs of the same task and model")
     p.add_argument("--what", required=True, choices=list(PICTURES))
     p.add_argument("--output", type=Path, metavar="DIR", help="default: landscape/ in the first run's folder")
-    p.add_argument("--samples", type=int, default=2000, metavar="N", help="training samples, at most (default: 2000)")
-    p.add_argument("--points", type=int, default=default.points, metavar="N", help="along an axis (default: 21)")
-    p.add_argument("--extent", type=float, default=default.extent, metavar="X", help="length of an axis (default: 1)")
-    p.add_argument(
-        "--top", type=int, default=default.top, metavar="N", help="number of largest eigenvalues (default: 5)"
-    )
-    p.add_argument(
-        "--probes",
-        type=int,
-        default=default.probes,
-        metavar="N",
-        help="random vectors for trace and density (default: 8)",
-    )
-    p.add_argument(
-        "--lanczos-steps", type=int, default=default.lanczos_steps, metavar="N",
-        help="Hessian-vector products for a spectrum, at most (default: 80)",
-    )  # fmt: skip
-    p.add_argument(
-        "--batch-size", type=int, metavar="N",
-        help="larger is faster on a GPU (default: that of a learner of the runs)",
-    )  # fmt: skip
-    p.add_argument("--sigma", type=float, metavar="STD", help="of the smoothing (default: the spread of the learners)")
-    p.add_argument(
-        "--pairs", type=int, default=default.pairs, metavar="N", help="samples of the smoothing (default: 8)"
-    )
-    p.add_argument("--seed", type=int, default=default.seed, help="of directions and random vectors (default: 0)")
+    p.add_argument("--samples", type=count, default=2000, metavar="N", help="training samples, at most (default: 2000)")
+    for option in dataclasses.fields(Options):
+        kind, metavar = (float, "X") if option.metadata["least"] is None else (int, "N")
+        means = f"{option.metadata['means']} (default: %(default)s)"
+        p.add_argument(
+            "--" + option.name.replace("_", "-"), type=kind, default=option.default, metavar=metavar, help=means
+        )
+    p.add_argument("--batch-size", type=count, metavar="N", help="larger is faster on a GPU (default: a learner's)")
     p.add_argument("--data-dir", type=Path, metavar="DIR")
     p.add_argument("--device", choices=["cpu", "cuda"], help="default: that of the run")
     return p

@@ -20,59 +20,22 @@ import shlex
 import signal
 import sys
 from collections import Counter
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from benchmarks.paper import launch
+from benchmarks.paper.catalogue import EXPERIMENTS, listing
+from benchmarks.paper.experiment import Experiment
+from benchmarks.paper.launch import REPOSITORY
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.system import launching
+from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up, split_arguments
+
 SEEDS = 5  # unless --seeds says otherwise
-REPOSITORY = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(REPOSITORY))
-
-from benchmarks.paper import (  # noqa: E402
-    asr,
-    cifar10,
-    cv,
-    figure_2,
-    first_comparison,
-    landscapes,
-    launch,
-    length,
-    listing,
-    mechanism,
-    mixing,
-    mnist_adpsgd,
-    mnist_recipes,
-    nlp,
-    runtime,
-    slow_links,
-    table_6,
-)
-from benchmarks.paper.experiment import Experiment  # noqa: E402
-from horovod_dpsgd.errors import UserError  # noqa: E402
-from horovod_dpsgd.report.runs import Run  # noqa: E402
-from horovod_dpsgd.system import launching  # noqa: E402
-from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up, split_arguments  # noqa: E402
-
-EXPERIMENTS: dict[str, Experiment] = listing.in_order(
-    {
-        "first-comparison": first_comparison.EXPERIMENT,
-        "figure-2": figure_2.FIGURE_2,
-        "figure-4": figure_2.FIGURE_4,
-        "table-6": table_6.EXPERIMENT,
-        **cv.EXPERIMENTS,
-        **asr.EXPERIMENTS,
-        **nlp.EXPERIMENTS,
-        **cifar10.EXPERIMENTS,
-        **length.EXPERIMENTS,
-        **landscapes.EXPERIMENTS,
-        **mixing.EXPERIMENTS,
-        "mechanism": mechanism.EXPERIMENT,
-        "runtime": runtime.EXPERIMENT,
-        **slow_links.EXPERIMENTS,
-        "mnist-recipes": mnist_recipes.EXPERIMENT,
-        "mnist-adpsgd": mnist_adpsgd.EXPERIMENT,
-    }
-)
+WITHOUT_DATA_DIR = ("mnist", "mnist-deep", "wikitext103")  # recipes whose data are fetched
 
 
 def main() -> None:
@@ -83,34 +46,33 @@ def main() -> None:
     if unknown := set(arguments.names) - EXPERIMENTS.keys() - {"list"}:
         parser.error(f"unknown {', '.join(sorted(unknown))}; known: list, {', '.join(EXPERIMENTS)}")
     if "list" in arguments.names:
-        print(listing.text(EXPERIMENTS, REPOSITORY / "results"))
+        print(listing(REPOSITORY / "results"))
         return
     try:
-        work = [_prepare(name, arguments) for name in arguments.names]  # what is wrong with the last is said first
-        for run in work:
-            run()
+        for name in arguments.names:  # what is wrong with the last is said before the first is run
+            _check(EXPERIMENTS[name], arguments)
+        for name in arguments.names:
+            _reproduce(name, EXPERIMENTS[name], arguments)
     except UserError as error:
         give_up(error)
 
 
-def _prepare(name: str, arguments: argparse.Namespace) -> Callable[[], None]:
-    """What is to be done for an experiment. Raises UserError for arguments that it cannot have."""
-    experiment = EXPERIMENTS[name]
-    if arguments.demo and experiment.demo is None:
-        raise UserError(f"{name} has no --demo")
-    runs_here = not (arguments.dry_run or arguments.report_only)
-    if runs_here and arguments.scale in experiment.needs_data and not arguments.data_dir:
-        task = Path(experiment.jobs(arguments.scale, [0])[0].script).parent.name
-        where = f"benchmarks/{task}/{'datasets.py' if task == 'cv' else 'README.md'}"
-        raise UserError(f"{name} needs --data-dir; what it may hold: {where}")
-    return partial(_reproduce, name, experiment, arguments)
+def _check(experiment: Experiment, arguments: argparse.Namespace) -> None:
+    """Raise UserError for arguments that the experiment cannot have."""
+    if arguments.demo and not experiment.demo:
+        raise UserError(f"{experiment.name} has no --demo")
+    areas = [cell.net.area for cell in experiment.cells(arguments.scale) if cell.net.recipe not in WITHOUT_DATA_DIR]
+    has_data = arguments.data_dir or any(word.startswith(("--data-dir", "--synthetic")) for word in arguments.more)
+    if areas and not (has_data or arguments.dry_run or arguments.report_only):
+        where = f"benchmarks/{areas[0]}/{'datasets.py' if areas[0] == 'cv' else 'README.md'}"
+        raise UserError(f"{experiment.name} needs --data-dir; what it may hold: {where}")
 
 
 def _reproduce(name: str, experiment: Experiment, arguments: argparse.Namespace) -> None:
     suffix = "" if arguments.scale == "cpu" else "-paper"
     folder, results = experiment.runs + suffix, (experiment.results or experiment.runs) + suffix
-    if arguments.demo and experiment.demo:
-        folder, jobs = f"{name}-demo", experiment.demo()
+    if arguments.demo:
+        folder, jobs = f"{name}-demo", list(experiment.demo)
     else:
         jobs = experiment.jobs(arguments.scale, range(arguments.seeds or SEEDS))
     place = _place(folder, arguments)

@@ -15,10 +15,10 @@ from torch import nn
 
 from benchmarks import tasks
 from benchmarks.cv.mnist_task import MnistTask
+from benchmarks.landscape import PICTURES
 from benchmarks.paper import points
 from benchmarks.paper.landscape import smoothing, solutions
 from benchmarks.paper.landscape.picture import Options
-from benchmarks.paper.landscape.pictures import PICTURES
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures
 from horovod_dpsgd.system.files import sha256

@@ -23,24 +23,9 @@ from benchmarks.cv.datasets import DATA_SETS
 from benchmarks.nlp import language_task
 from benchmarks.nlp import models as language_models
 from benchmarks.options import parse
-from benchmarks.paper import (
-    asr,
-    cifar10,
-    cv,
-    dead_units,
-    figure_2,
-    launch,
-    length,
-    measurement,
-    mechanism,
-    mixing,
-    mnist_adpsgd,
-    mnist_recipes,
-    nlp,
-    runtime,
-    tables,
-)
+from benchmarks.paper import cv, dead_units, launch, measurement, mnist, published, tables
 from benchmarks.paper.cells import SSGD
+from benchmarks.paper.experiment import Outcomes
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.system.launching import mpirun
@@ -51,7 +36,6 @@ SCALES = ("cpu", "paper")
 
 EXPERIMENTS = reproduce.EXPERIMENTS
 PLACE = launch.Place(Path("runs"), ("mpirun", "-np", "{np}"), ("--data-dir", "somewhere"))
-LADDERS = {"cv": cv, "asr": asr, "nlp": nlp, "cifar10": cifar10, "length": length}
 
 
 @pytest.mark.parametrize("scale", SCALES)
@@ -121,9 +105,9 @@ def test_runs_of_the_same_name_are_the_same_run():
 
 def test_the_paper_s_rates_are_those_of_its_tables():
     """Section 4.1: AlexNet has rate 0.32 at batch 8192, which is 32x. Table 1: 8x at batch 2048, 16x at batch 4096."""
-    table_1 = {(cell.net, dict(cell.row)["batch"]): cell.x for cell in cv.table_1("paper")}
+    table_1 = {(cell.net, dict(cell.row)["batch"]): cell.x for cell in EXPERIMENTS["table-1"].paper}
     assert [table_1[cv.ALEXNET, batch] for batch in ("256", "2048", "4096", "8192")] == [1, 8, 16, 32]
-    given = cli.parser("", "mnist").parse_args(list(cv.table_3("paper")[0].job(0).arguments))
+    given = cli.parser("", "mnist").parse_args(list(EXPERIMENTS["table-3"].paper[0].job(0).arguments))
     recipe = recipe_file.load(given.recipe, REPOSITORY / "benchmarks/cv/recipes", {"lr_scale": given.lr_scale})
     assert (recipe.lr, recipe.batch_size, recipe.warmup_from) == (pytest.approx(0.32), 8192, 0.01)
 
@@ -131,8 +115,8 @@ def test_the_paper_s_rates_are_those_of_its_tables():
 @pytest.mark.parametrize("scale", SCALES)
 @pytest.mark.parametrize("name", ["layer-norm-init", "mixed-moments"])
 def test_language_ablations_change_one_key_of_runs_that_table_5_has(name, scale):
-    shared = {job.name for job in nlp.EXPERIMENTS["table-5"].jobs(scale, [0])}
-    jobs = nlp.EXPERIMENTS[name].jobs(scale, [0])
+    shared = {job.name for job in EXPERIMENTS["table-5"].jobs(scale, [0])}
+    jobs = EXPERIMENTS[name].jobs(scale, [0])
     own = [job for job in jobs if job.name not in shared]
     assert len(own) == len(jobs) / 2
     for job in own:
@@ -154,7 +138,8 @@ def write_run(folder, cell, seed, error, diverged=False):
     algo = "dpsgd" if cell.method.style.startswith("dpsgd") else cell.method.style.removesuffix("-lamb")
     result = {
         "algo": algo, "topology": "matching" if algo == "dpsgd" else None, "learners": cell.learners, "seed": seed,
-        "global_batch": 512, "lr": 0.0125 * cell.x, "data": "CIFAR-10", "chance_loss": math.log(10),
+        "global_batch": 512, "lr": 0.0125 * cell.x if cell.net != mnist.MLP else 1.0,
+        "data": "CIFAR-10", "chance_loss": math.log(10),
         "heldout": {"loss": None if error is None else 1.0, "error_percent": error}, "diverged": diverged,
         "optimizer": "sgd", "git": "abc", "versions": {"torch": "2"}, "config": config,
         "steps": 40, "bytes_sent_per_step": 5e6,
@@ -172,14 +157,14 @@ def cells_of(line):
 @pytest.fixture
 def outcomes(tmp_path):
     """SSGD collapses with one of two seeds at 16x, and with both at 32x. DPSGD never does. 4x and 64x have no runs."""
-    cells = cv.table_3("cpu")
+    cells = EXPERIMENTS["table-3"].cpu
     loaded = []
     for cell in cells:
         if cell.net == cv.PLAIN and 4 < cell.x <= 32:
             for seed in (0, 1):
                 lost = cell.method == SSGD and cell.x >= 16 and (seed == 0 or cell.x == 32)
                 loaded.append(write_run(tmp_path, cell, seed, None if lost else 40.0 + seed, lost))
-    return tables.Outcomes(cells, loaded)
+    return Outcomes(cells, launch.Loaded(loaded), tmp_path)
 
 
 def test_the_table_shows_medians_ranges_and_collapses(outcomes):
@@ -192,42 +177,53 @@ def test_the_table_shows_medians_ranges_and_collapses(outcomes):
 
 
 def test_the_largest_stable_rate_is_below_the_first_collapse(tmp_path):
-    cells = cv.table_3("cpu")
+    cells = EXPERIMENTS["table-3"].cpu
     of_plain = [cell for cell in cells if cell.net == cv.PLAIN and cell.x <= 32]
     loaded = [write_run(tmp_path, cell, 0, 40.0, cell.method == SSGD and cell.x == 16) for cell in of_plain]
     rows = [
-        cells_of(line) for line in tables.limits_table(tables.Outcomes(of_plain, loaded), tables.ACCURACY).splitlines()
+        cells_of(line)
+        for line in tables.limits_table(
+            Outcomes(of_plain, launch.Loaded(loaded), tmp_path), tables.ACCURACY
+        ).splitlines()
     ]
     assert rows[2:] == [[cv.PLAIN.label, "8x (not 16x)", "32x, the last tried"]]  # SSGD did not collapse at 32x
 
 
 def test_a_run_that_learns_little_has_failed_too(tmp_path):
     """The best accuracy is 60 %, and guessing gives 10 %. A run below 35 %, halfway between them, has failed."""
-    cells = [cell for cell in cv.table_3("cpu") if cell.net == cv.PLAIN]
+    cells = [cell for cell in EXPERIMENTS["table-3"].cpu if cell.net == cv.PLAIN]
     errors = {8: 40.0, 16: 64.0, 32: 66.0}
     loaded = [write_run(tmp_path, cell, 0, errors.get(cell.x, 50.0)) for cell in cells if cell.method == SSGD]
-    row = cells_of(tables.limits_table(tables.Outcomes(cells, loaded), tables.ACCURACY).splitlines()[2])
+    row = cells_of(
+        tables.limits_table(Outcomes(cells, launch.Loaded(loaded), tmp_path), tables.ACCURACY).splitlines()[2]
+    )
     assert row == [cv.PLAIN.label, "16x (not 32x)", "-"]
 
 
-@pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind in LADDERS for name in LADDERS[kind].EXPERIMENTS])
-def test_reports_are_made_of_whatever_runs_there_are(kind, name, tmp_path):
-    of = {"figure-9": "table-1", "figure-10": "table-2"}.get(name, name)  # the figures show the runs of these tables
-    cells = getattr(LADDERS[kind], of.replace("-", "_"))("cpu")
-    loaded = [write_run(tmp_path, cell, seed, 30.0 + seed) for cell in cells for seed in (0, 1)]
-    text = LADDERS[kind].EXPERIMENTS[name].report("cpu", launch.Loaded(loaded), tmp_path)
+# One of each kind of report
+@pytest.mark.parametrize("name", ["table-10", "figure-1c", "figure-3", "figure-10", "table-2", "slow-links-novels"])
+def test_the_stored_runs_give_the_stored_report(name, reproduced, tmp_path):
+    stored = REPOSITORY / "results" / EXPERIMENTS[name].runs
+    reproduced(name, "--seeds", "3", "--report-only", "--keep", str(stored / "raw"), "--results", str(tmp_path))
+    text, expected = ((folder / f"{name}.md").read_text().partition("Command: ")[0] for folder in (tmp_path, stored))
+    assert text == expected
     drawn = re.findall(r"!\[.*\]\((.*)\)", text)
     assert drawn and all((tmp_path / file).stat().st_size > 5000 for file in drawn)
-    assert ("69.50 (69.00 - 70.00)" if kind in ("cv", "cifar10", "length") else "1.00 (1.00 - 1.00)") in text
+
+
+def test_slow_links_are_reported_before_every_way_has_been_trained(tmp_path):
+    run = runs.load(REPOSITORY / "results/slow-links/raw/slow-links-novels-cpu-diloco-0.003-seed0")
+    text = EXPERIMENTS["slow-links-novels"].report("cpu", launch.Loaded([run]), tmp_path)
+    assert "| DiLoCo " in text and "DDP" not in text
 
 
 @pytest.mark.parametrize(
     ("task", "heading", "place"), [("mnist", "rate", "1"), ("cifar10", "rate", "16x"), ("novels", "warm-up", "25")]
 )
 def test_ways_of_mixing_are_compared_by_loss_and_bytes(task, heading, place, tmp_path):
-    cells = mixing._cells(task)
+    cells = EXPERIMENTS[f"mixing-{task}"].cpu
     loaded = [write_run(tmp_path, cell, seed, 30.0 + seed) for cell in cells for seed in (0, 1)]
-    text = mixing.EXPERIMENTS[f"mixing-{task}"].report("cpu", launch.Loaded(loaded), tmp_path)
+    text = EXPERIMENTS[f"mixing-{task}"].report("cpu", launch.Loaded(loaded), tmp_path)
     header, _, *rows = [cells_of(line) for line in text.splitlines() if line.startswith("|")]
     assert header[0] == heading
     assert rows[0] == [place, "SSGD", "2", "1.50 (1.50 - 1.50)", "1.00 (1.00 - 1.00)", "1.00 (1.00 - 1.00)", "200"]
@@ -235,8 +231,8 @@ def test_ways_of_mixing_are_compared_by_loss_and_bytes(task, heading, place, tmp
 
 
 def test_possible_causes_are_compared_on_each_network_that_has_runs(tmp_path):
-    cells = [cell for cell in mechanism.CELLS if cell.net.recipe == "cifar10-cpu"]
-    text = mechanism.EXPERIMENT.report(
+    cells = [cell for cell in EXPERIMENTS["mechanism"].cpu if cell.net.recipe == "cifar10-cpu"]
+    text = EXPERIMENTS["mechanism"].report(
         "cpu", launch.Loaded([write_run(tmp_path, cell, 0, 30.0) for cell in cells]), tmp_path
     )
     rows = [cells_of(line) for line in text.splitlines() if line.startswith("|")][2:]
@@ -246,39 +242,28 @@ def test_possible_causes_are_compared_on_each_network_that_has_runs(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("lines", "number", "some"),
+    ("name", "number", "some", "values"),
     [
-        (
-            cv.EXPERIMENTS["table-1"].paper,
-            3 * 7,
-            {"network": "AlexNet", "batch": "256", "rate": "1x", "method": "SSGD"},
-        ),
-        (
-            cv.EXPERIMENTS["table-3"].paper,
-            3 * 8,
-            {"network": "VGG11", "batch": "8192", "rate": "16x", "method": "DPSGD"},
-        ),
-        (asr.EXPERIMENTS["table-2"].paper, 2 * 6, {"network": "SWB-2000", "batch": "4096", "method": "DPSGD"}),
-        (asr.EXPERIMENTS["table-4"].paper, 8 + 2 * 8, {"network": "SWB-300", "batch": "8192", "lr": "0.8"}),
-        (nlp.EXPERIMENTS["table-5"].paper, 2 * 6, {"warm-up": "75", "method": "DPSGD"}),
-        (figure_2.FIGURE_2.paper, 3, {"algo": "ssgd-star"}),
+        ("table-1", 3 * 7, {"network": "AlexNet", "batch": "256", "rate": "1x", "method": "SSGD"}, [43.69]),
+        ("table-3", 3 * 8, {"network": "VGG11", "batch": "8192", "rate": "16x", "method": "DPSGD"}, [37.954]),
+        ("table-2", 2 * 6, {"network": "SWB-2000", "batch": "4096", "method": "DPSGD"}, [1.47]),
+        ("table-4", 8 + 2 * 8, {"network": "SWB-300", "batch": "8192", "lr": "0.8"}, [10.37, 1.80]),
+        ("table-5", 2 * 6, {"warm-up": "75", "method": "DPSGD"}, [3.06]),
+        ("figure-2", 3, {"algo": "ssgd-star"}, [5.7]),
     ],
 )
-def test_the_paper_s_numbers_are_lines_too(lines, number, some):
-    assert len(lines) == number
-    found = [line for line in lines if all(line.get(key) == value for key, value in some.items())]
-    numbers = {tuple(some.values()): [line.get("heldout_loss", line.get("heldout_error_percent")) for line in found]}
-    assert numbers[tuple(some.values())] == {
-        "AlexNet": [43.69], "VGG11": [37.954], "SWB-2000": [1.47], "SWB-300": [10.37, 1.80], "75": [3.06],
-        "ssgd-star": ["5.7"],
-    }[next(iter(some.values()))]  # fmt: skip
+def test_the_paper_s_numbers_are_lines_too(name, number, some, values):
+    lines = published.numbers(name)
+    assert len(lines) == number and published.ENTRIES.keys() <= EXPERIMENTS.keys()
+    found = [line for line in lines if some.items() <= line.items()]
+    assert [line.get("heldout_loss", line.get("heldout_error_percent")) for line in found] == values
 
 
 def test_the_csv_has_a_line_for_each_run_and_each_number_of_the_paper_s(outcomes):
     loaded = [run for runs in outcomes.runs.values() for run in runs]
-    experiment = cv.EXPERIMENTS["table-3"]
+    experiment = EXPERIMENTS["table-3"]
     lines = list(csv.DictReader(io.StringIO(experiment.csv("cpu", loaded))))
-    assert len(lines) == len(loaded) + len(experiment.paper) == 12 + 24
+    assert len(lines) == len(loaded) + len(published.numbers("table-3")) == 12 + 24
     lost = next(line for line in lines if line["source"] == loaded[0].folder.name)
     assert list(lost)[:5] == ["source", "network", "batch", "rate", "method"]
     assert [lost[key] for key in ("network", "batch", "rate", "method", "seed", "learners", "diverged")] == [
@@ -290,7 +275,7 @@ def test_the_csv_has_a_line_for_each_run_and_each_number_of_the_paper_s(outcomes
 
 
 def test_reproduce_writes_the_table_and_the_csv_of_runs_that_were_kept(tmp_path, monkeypatch):
-    cells = cv.table_3("cpu")
+    cells = EXPERIMENTS["table-3"].cpu
     for cell in cells:
         write_run(tmp_path / "kept", cell, 0, 40.0)
     words = ["table-3", "--seeds", "1", "--data-dir", "DIR", "--keep", str(tmp_path / "kept")]
@@ -308,7 +293,7 @@ def test_a_report_can_be_made_of_what_has_been_run_so_far(tmp_path, monkeypatch,
     with pytest.raises(SystemExit):
         reproduce.main()
     assert re.search(r"no run of table-3 has a result in .*kept", capsys.readouterr().err)
-    write_run(tmp_path / "kept", cv.table_3("cpu")[0], 1, 40.0)
+    write_run(tmp_path / "kept", EXPERIMENTS["table-3"].cpu[0], 1, 40.0)
     reproduce.main()
     text = (tmp_path / "table-3.md").read_text()
     rows = [cells_of(line) for line in text.splitlines()]
@@ -318,26 +303,33 @@ def test_a_report_can_be_made_of_what_has_been_run_so_far(tmp_path, monkeypatch,
     assert "Command: `python benchmarks/reproduce.py table-3 --seeds 2 --keep " in text and "--report-only" not in text
 
 
-@pytest.mark.parametrize("name", ["mnist-recipes", "mnist-adpsgd"])
-def test_lines_of_a_csv_are_called_as_those_of_the_table(name, tmp_path):
-    experiment = reproduce.EXPERIMENTS[name]
-    given = {"algo": "dpsgd", "topology": None, "config": {"noise_std": 0}, "model": "mlp"}
-    called = [experiment.about("cpu", runs.Run(tmp_path / job.name, given, [])) for job in experiment.jobs("cpu", [0])]
-    kinds = mnist_recipes.VARIANTS if name == "mnist-recipes" else mnist_adpsgd.KINDS
-    assert list(dict.fromkeys(line.get("recipe", line["method"]) for line in called)) == list(kinds)
+@pytest.mark.parametrize(
+    ("name", "names", "numbers"),
+    [
+        ("mnist-recipes", ["3,000 steps", "DPSGD"], ["0.70", "-"]),
+        ("mnist-adpsgd", ["AD-PSGD, matching, learner 0 slowed 4x"], ["0.50", "25 / 0 / 0 / 75", "0.25"]),
+    ],
+)
+def test_variants_on_mnist_have_a_row_and_a_line_of_the_same_name(name, names, numbers, tmp_path):
+    run = write_run(tmp_path, EXPERIMENTS[name].cpu[-1], 0, 3.0)
+    run.result.update(consensus_distance=0.5, staleness={"0": 1, "5": 3}, steps_by_learner=[10, 70])
+    run.metrics.append({"step": 30, "train_loss_max": 0.7})
+    text = EXPERIMENTS[name].report("cpu", launch.Loaded([run]), tmp_path)
+    assert cells_of(text.splitlines()[2]) == [*names, "1", "0", "3.00", *numbers]
+    assert f',mlp,"{names[0]}",' in EXPERIMENTS[name].csv("cpu", [run])
 
 
 def test_shorter_warm_ups_are_harder(tmp_path):
-    cells = [cell for cell in nlp.table_5("cpu") if cell.method == SSGD]
+    cells = [cell for cell in EXPERIMENTS["table-5"].cpu if cell.method == SSGD]
     loaded = [write_run(tmp_path, cell, 0, 40.0, cell.x == 10) for cell in cells]
-    outcomes = tables.Outcomes(cells, loaded)
+    outcomes = Outcomes(cells, launch.Loaded(loaded), tmp_path)
     assert (
         cells_of(tables.limits_table(outcomes, tables.LOSS, harder_upwards=False).splitlines()[2])[1] == "25 (not 10)"
     )
 
 
 def test_the_best_noise_is_that_of_the_highest_median(tmp_path):
-    cells = cv.noise_injection("cpu")
+    cells = EXPERIMENTS["noise-injection"].cpu
     noisy = [cell for cell in cells if cell.method.style == "ssgd-star"]
     by_cell = {cell: [write_run(tmp_path, cell, 0, 80.0 - 5 * (cell is noisy[2]))] for cell in cells}
     assert tables.ACCURACY.best({cell: runs for cell, runs in by_cell.items() if cell in noisy}) == noisy[2]
@@ -365,11 +357,11 @@ def test_reproduce_lists_every_experiment_and_prints_commands(reproduced, tmp_pa
     done = subprocess.run(script, capture_output=True, text=True, check=True, cwd=tmp_path)  # without PYTHONPATH
     assert done.stdout.splitlines() == listed
     (line,) = (line for line in listed if line.startswith("table-3 "))
-    assert line.split()[3:6] == [str(len(cv.table_3("cpu"))), "/", "24"]
+    assert line.split()[3:6] == [str(len(EXPERIMENTS["table-3"].cpu)), "/", "24"]
     (line,) = (line for line in listed if line.startswith("figure-2 "))
     assert "  figure-2  " in line  # the folder with its report
     lines = reproduced("figure-2", "--dry-run", "--seeds", "2").splitlines()
-    assert len(lines) == 2 * (2 + len(figure_2.NOISE_GRID))
+    assert len(lines) == 2 * (2 + len(mnist.NOISE_GRID))
     assert all(" -np 5 " in line for line in lines)
     assert not list(tmp_path.iterdir())
 
@@ -404,13 +396,13 @@ def test_reproduce_says_what_is_wrong(words, complaint, reproduced, capsys):
 
 
 def test_every_job_of_the_paper_s_scale_of_runtime_runs_on_gpus():
-    for job in runtime.jobs("paper", [0]):
+    for job in EXPERIMENTS["runtime"].jobs("paper", [0]):
         recipe = cli.recipe_of([*job.arguments, "--device", "cuda"], REPOSITORY / "benchmarks/cv/recipes")
         assert recipe.device == "cuda"
 
 
 def test_seeds_on_other_data_make_no_median(tmp_path):
-    made = [write_run(tmp_path, cv.table_3("cpu")[0], seed, 40.0) for seed in range(2)]
+    made = [write_run(tmp_path, EXPERIMENTS["table-3"].cpu[0], seed, 40.0) for seed in range(2)]
     launch.check_same_data(made)
     made[1].result["data"] = "other pictures"
     with pytest.raises(UserError, match=r"was trained on CIFAR-10, and .* on other pictures"):

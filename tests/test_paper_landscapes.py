@@ -8,14 +8,15 @@ from pathlib import Path
 import pytest
 from test_paper import cells_of
 
-from benchmarks.paper import figure_2, landscapes, launch, points
+from benchmarks.paper import launch, mnist, points
+from benchmarks.paper.catalogue import EXPERIMENTS
 from benchmarks.paper.measurement import of_landscape
 from benchmarks.paper.points import Points
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report.runs import NEEDED, Run
 from horovod_dpsgd.training.cli import recipe_of
 
-RUNS = [figure_2.job(kind, 0) for kind in ("ssgd", "dpsgd")]
+RUNS = [mnist.BY_SSGD.job(0), mnist.BY_DPSGD.job(0)]
 CONTOUR = of_landscape("mnist", "contour", 0, tuple(RUNS), 2)
 JOBS = [*RUNS, CONTOUR]
 
@@ -160,7 +161,7 @@ def loaded(whats, kinds=ALGORITHMS, seeds=(0, 1, 2)):
 
 
 def report(name, seen, folder):
-    text = landscapes.EXPERIMENTS[name].report("cpu", seen, folder)
+    text = EXPERIMENTS[name].report("cpu", seen, folder)
     drawn = re.findall(r"!\[.*\]\((.*)\)", text)
     assert drawn and all((folder / file).stat().st_size > 5000 for file in drawn)
     return [cells_of(line) for line in text.splitlines() if line.startswith("| ")]

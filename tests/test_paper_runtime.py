@@ -11,12 +11,15 @@ import pytest
 from conftest import REPOSITORY
 
 from benchmarks.paper import launch, runtime
+from benchmarks.paper.catalogue import EXPERIMENTS
 from benchmarks.paper.launch import Loaded, Place
-from benchmarks.paper.runtime import METHODS, Setting
+from benchmarks.paper.runtime import METHODS
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.training.cli import recipe_of
 
 PLACE = Place(Path("runs"), ("mpirun", "-np", "{np}"))
+RUNTIME = EXPERIMENTS["runtime"]
+CELLS = {cell.name: cell for cell in RUNTIME.cpu}
 
 
 def write_run(folder, job, samples_per_second, losses):
@@ -36,42 +39,44 @@ def write_run(folder, job, samples_per_second, losses):
 
 
 def test_every_algorithm_runs_everywhere_and_half_of_the_learners_on_each_emulated_host():
-    jobs = {job.name: job for job in runtime.jobs("cpu", [0])}
-    assert len(jobs) == len(runtime.jobs("cpu", [0])), "names are unique"
+    jobs = {job.name: job for job in RUNTIME.jobs("cpu", [0])}
+    assert len(jobs) == len(RUNTIME.jobs("cpu", [0])), "names are unique"
     assert {name.removeprefix("one-host-n8-") for name in jobs if "-n8-" in name} == {f"{m}-seed0" for m in METHODS}
     assert "one-host-n2-dpsgd-ring-seed0" not in jobs  # a ring of two is a matching
     assert "one-host-n4-ssgd-lamb-slow-seed0" not in jobs  # SSGD waits for slow learners with every optimizer
     late = jobs["one-host-n4-adpsgd-matching-jitter-seed0"]
     assert late.arguments[-4:] == ("--jitter", "0.5", "--seed", "0")
-    assert late.start(PLACE)[:3] == ["mpirun", "-np", "4"]
-    words = jobs["two-hosts-1gbit-n4-dpsgd-ring-seed0"].start(PLACE)
+    assert late.interpreter(PLACE)[:3] == ["mpirun", "-np", "4"]
+    words = jobs["two-hosts-1gbit-n4-dpsgd-ring-seed0"].interpreter(PLACE)
     assert words[words.index("--rate") :][:2] == ["--rate", "1gbit"] and "host1:2,host2:2" in words
     # on a cluster no links are emulated
-    assert {(job.learners, type(job)) for job in runtime.jobs("paper", [0])} == {(16, launch.Job)}
+    assert {(job.learners, job.hosts) for job in RUNTIME.jobs("paper", [0])} == {(16, 1)}
 
 
 def test_a_run_s_seconds_to_a_loss_are_its_steps_times_their_mean(tmp_path):
     curve = {10 * k: 1 / k for k in range(1, 11)}
-    run = write_run(tmp_path, Setting(2).job("cpu", "ssgd", 0), 1000.0, curve)
+    run = write_run(tmp_path, CELLS["one-host-n2-ssgd"].job(0), 1000.0, curve)
     assert runtime.seconds_to(run, 0.25) == pytest.approx(40 * 0.2)
     assert np.isnan(runtime.seconds_to(run, 0.01))
 
 
 def test_an_algorithm_is_compared_with_ssgd_of_the_same_place_and_seed(tmp_path):
-    setting, speeds = Setting(4, "1gbit"), {"ssgd": (1000, 800), "dpsgd-ring": (1500, 1600, 9000)}
-    jobs = {(m, seed): setting.job("cpu", m, seed) for m, of in speeds.items() for seed in range(len(of))}
+    speeds = {"ssgd": (1000, 800), "dpsgd-ring": (1500, 1600, 9000)}
+    jobs = {
+        (m, seed): CELLS[f"two-hosts-1gbit-n4-{m}"].job(seed) for m, of in speeds.items() for seed in range(len(of))
+    }
     loaded = [write_run(tmp_path, job, speeds[m][seed], {50: 0.2}) for (m, seed), job in jobs.items()]
-    loaded.append(write_run(tmp_path, Setting(4).job("cpu", "ssgd", 0), 1.0, {50: 0.2}))  # in another place
-    text = runtime.report("cpu", Loaded(loaded), tmp_path)
+    loaded.append(write_run(tmp_path, CELLS["one-host-n4-ssgd"].job(0), 1.0, {50: 0.2}))  # in another place
+    text = RUNTIME.report("cpu", Loaded(loaded), tmp_path)
     (row,) = [[cell.strip() for cell in line.split("|")] for line in text.splitlines() if "DPSGD, ring" in line]
     assert row[1] == "two emulated hosts, link of 1gbit"
     assert row[5:9] == ["3", "1600 (1500 - 9000)", "1.75 (1.50 - 2.00)", "6.2 (1.1 - 6.7)"]
-    assert f"Not run: {len(runtime.jobs('cpu', [0])) - 3} of " in text
+    assert f"Not run: {len(RUNTIME.jobs('cpu', [0])) - 3} of " in text
     assert (tmp_path / "runtime.png").exists()
 
 
 def test_runs_that_this_machine_cannot_make_are_left_out_and_said(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(runtime.netns, "why_not", lambda: "no namespaces here")
+    monkeypatch.setattr(launch.netns, "why_not", lambda: "no namespaces here")
     started = []
 
     def start(command, **_):
@@ -80,7 +85,7 @@ def test_runs_that_this_machine_cannot_make_are_left_out_and_said(tmp_path, monk
         return subprocess.CompletedProcess(command, 0)
 
     monkeypatch.setattr(launch.subprocess, "run", start)
-    here, away = (setting.job("cpu", "ssgd", 0) for setting in (Setting(2), Setting(2, "400mbit")))
+    here, away = (CELLS[f"{place}-n2-ssgd"].job(0) for place in ("one-host", "two-hosts-400mbit"))
     found = launch.run_all([away, here], Place(tmp_path / "runs", ("start",), keep=tmp_path / "kept"))
     assert len(started) == len(found.runs) == 1
     assert f"{away.name}: left out, no namespaces here" in capsys.readouterr().out

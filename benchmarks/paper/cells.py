@@ -6,10 +6,23 @@ A rate is a multiple of the base rate, as in the paper: 32x.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from itertools import product
 
 from benchmarks.paper.launch import Job
+
+LEARNERS = 16  # Section 4
+SHORT = {"batch": "bs", "rate": "", "warm-up": "warmup"}  # headings, as names of run folders have them
+
+
+def settings(*changes: str) -> tuple[str, ...]:
+    """Return the arguments for changes to a recipe, each as KEY=VALUE."""
+    return tuple(word for change in changes for word in ("--set", change))
+
+
+def file_name(label: str) -> str:
+    return re.sub("[^a-z0-9.-]", "", label.lower().replace("*", "-star").replace(" ", "-"))
 
 
 @dataclass(frozen=True)
@@ -19,80 +32,117 @@ class Method:
     label: str
     arguments: tuple[str, ...]
     style: str  # a key of `figures.STYLES`
-
-    @property
-    def file_name(self) -> str:
-        return _file_name(self.label)
+    uses_mpi: bool = True  # else torch.distributed connects the learners
 
 
 SSGD = Method("SSGD", ("--algo", "ssgd"), "ssgd")
 DPSGD = Method("DPSGD", ("--algo", "dpsgd"), "dpsgd")
+BOTH = (SSGD, DPSGD)
 
 
-def dpsgd(*settings: str) -> tuple[str, ...]:
-    """Return DPSGD's arguments with changes to the recipe, each as KEY=VALUE."""
-    return (*DPSGD.arguments, *(word for setting in settings for word in ("--set", setting)))
+def dpsgd(label: str, *changes: str, style: str = "dpsgd") -> Method:
+    return Method(label, (*DPSGD.arguments, *settings(*changes)), style)
+
+
+def on_topology(algo: str, topology: str) -> Method:
+    name = {"dpsgd": "DPSGD", "adpsgd": "AD-PSGD"}[algo]
+    return Method(f"{name}, {topology}", ("--algo", algo, "--topology", topology), algo)
 
 
 def ssgd_star(std: float) -> Method:
     return Method(f"SSGD* ({std:g})", ("--algo", "ssgd-star", "--noise-std", f"{std:g}"), "ssgd-star")
 
 
+def with_noise(*stds: float) -> tuple[Method, ...]:
+    """Return SSGD, DPSGD, and SSGD* with each of these noises."""
+    return (*BOTH, *map(ssgd_star, sorted(stds)))
+
+
 @dataclass(frozen=True)
 class Net:
-    """A network and the recipe that it is trained by."""
+    """A network, and the recipe of benchmarks/`area` that it is trained by."""
 
     label: str
-    script: str
+    area: str
     recipe: str
     options: tuple[str, ...] = ()
-
-    @property
-    def file_name(self) -> str:
-        return _file_name(self.label)
 
 
 @dataclass(frozen=True)
 class Cell:
     """The runs of a table's cell, which differ only in the seed.
 
-    row: headings and entries of the table's row, as (("batch", "512"), ("rate", "16x")). x: the position on the x axis
-    of figures. arguments: those of the row, and others, as how often to evaluate. baseline: a run that the others are
-    compared with, and not one of the rates, batch sizes or warm-ups that are tried.
+    row: headings and entries of the table's row, as (("batch", "512"), ("rate", "16x")). arguments: those of the row,
+    and others, as how often to evaluate. called: the name of its run folders, if it is not made of network, row and
+    method. baseline: a run that the others are compared with, and not one of the rates, batch sizes or warm-ups that
+    are tried. hosts, link: as of a `Job`.
     """
 
     net: Net
     method: Method
     learners: int
-    row: tuple[tuple[str, str], ...]
-    x: float
-    arguments: tuple[str, ...]
+    row: tuple[tuple[str, str], ...] = ()
+    arguments: tuple[str, ...] = ()
+    called: str = ""
     baseline: bool = False
+    hosts: int = 1
+    link: str = ""
 
     @property
     def name(self) -> str:
         entries = "-".join(SHORT.get(heading, heading) + entry for heading, entry in self.row)
-        return f"{self.net.file_name}-{entries}-{self.method.file_name}"
+        return self.called or f"{file_name(self.net.label)}-{entries}-{file_name(self.method.label)}"
 
-    def job(self, seed: int) -> Job:
+    @property
+    def place(self) -> str:
+        """The row in words: "batch 512, rate 16x"."""
+        return ", ".join(map(" ".join, self.row))
+
+    @property
+    def rung(self) -> str:
+        """The last entry of the row, which is what an experiment varies: "16x"."""
+        return self.row[-1][1]
+
+    @property
+    def x(self) -> float:
+        return float(self.rung.removesuffix("x"))
+
+    def plus(self, *arguments: str) -> Cell:
+        return replace(self, arguments=(*self.arguments, *arguments))
+
+    def job(self, seed: int | None) -> Job:
+        """Return the run of a seed; None: the cell's only run."""
         words = ("--recipe", self.net.recipe, *self.net.options, *self.method.arguments, *self.arguments)
-        return Job(f"{self.name}-seed{seed}", self.net.script, self.learners, (*words, "--seed", str(seed)))
+        script = f"benchmarks/{self.net.area}/train.py"
+        job = Job(self.name, script, self.learners, words, self.hosts, self.link, self.method.uses_mpi)
+        return (
+            job
+            if seed is None
+            else replace(job, name=f"{self.name}-seed{seed}", arguments=(*words, "--seed", str(seed)))
+        )
 
 
-def _file_name(label: str) -> str:
-    return re.sub("[^a-z0-9.-]", "", label.lower().replace("*", "-star").replace(" ", "-"))
+def by_rate(nets: Iterable[Net], batch: int, rates: Iterable[float], methods: Iterable[Method] = BOTH) -> list[Cell]:
+    """Return cells at a batch size and several peak rates. rates: in base rates of the recipe."""
+    return [
+        Cell(
+            net,
+            method,
+            LEARNERS,
+            (("batch", str(batch)), ("rate", rate)),
+            ("--batch-size", str(batch), "--lr-scale", rate),
+        )
+        for net, rate, method in product(nets, [f"{rate:g}x" for rate in rates], methods)
+    ]
 
 
-SHORT = {"batch": "bs", "rate": "", "warm-up": "warmup"}  # headings, as names of run folders have them
+def by_batch(nets: Iterable[Net], batches: Iterable[int], base: int) -> list[Cell]:
+    """Return cells with linear scaling: the rate is the batch divided by `base`, in base rates."""
+    return [cell for net, batch in product(nets, batches) for cell in by_rate([net], batch, [batch / base])]
 
 
-def at_rate(net: Net, batch: int, rate: float, method: Method, learners: int, more: tuple[str, ...] = ()) -> Cell:
-    """Return the cell of a batch size and a peak rate. rate: in base rates of the recipe."""
-    arguments = ("--batch-size", str(batch), "--lr-scale", f"{rate:g}x", *more)
-    return Cell(net, method, learners, (("batch", str(batch)), ("rate", f"{rate:g}x")), rate, arguments)
-
-
-def jobs(cells: Iterable[Cell], seeds: Sequence[int]) -> list[Job]:
-    """Return the runs seed by seed, so that an interrupted queue has about as many seeds of every cell."""
-    cells = list(dict.fromkeys(cells))
-    return [cell.job(seed) for seed in seeds for cell in cells]
+def by_warmup(nets: Iterable[Net], warmups: Iterable[int], methods: Iterable[Method] = BOTH) -> list[Cell]:
+    return [
+        Cell(net, method, LEARNERS, (("warm-up", warmup),), ("--warmup", warmup))
+        for net, warmup, method in product(nets, map(str, warmups), methods)
+    ]

@@ -1,48 +1,109 @@
-"""The description of a table or figure, from which `reproduce.py` runs it."""
+"""An experiment is a row of a table: the cells that are trained at each scale, and the kind of its report."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from benchmarks.paper.launch import Job, Loaded
-from horovod_dpsgd.report import table
+from matplotlib.figure import Figure
+
+from benchmarks.paper import published
+from benchmarks.paper.cells import (
+    Cell,
+    Method,
+    Net,
+)
+from benchmarks.paper.launch import Job, Loaded, without_seed
+from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run
 
 Scale = Literal["cpu", "paper"]
 Line = Mapping[str, object]  # a line of a CSV: values by column
 
 
-def by_method(_scale: Scale, run: Run) -> Line:
-    """Return the columns that name a run, for experiments whose runs differ only in the algorithm."""
+class Outcomes:
+    """What a report is made of. runs: those of each cell, maybe none. file: for the figure, without its suffix."""
+
+    def __init__(self, cells: Iterable[Cell], loaded: Loaded, file: Path) -> None:
+        self.loaded, self.file = loaded, file
+        self.runs = {cell: [run for run in loaded.runs if without_seed(run) == cell.name] for cell in cells}
+        self.done = {cell: runs for cell, runs in self.runs.items() if runs}
+        self.nets = list(dict.fromkeys(cell.net for cell in self.runs))
+        self.methods = list(dict.fromkeys(cell.method for cell in self.runs))
+
+    def of(self, net: Net, method: Method | None = None) -> dict[Cell, list[Run]]:
+        """Return the runs of a network by cell: those of one method, or of all."""
+        return {cell: runs for cell, runs in self.runs.items() if cell.net == net and method in (None, cell.method)}
+
+    def shown(self, figure: Figure, caption: str, suffix: str = "") -> str:
+        """Write a figure, and return the Markdown that shows it."""
+        figures.save(figure, self.file.with_name(self.file.name + suffix))
+        return f"![{caption}]({self.file.name}{suffix}.png)"
+
+    def table(self, row: Callable[[Cell, list[Run]], Mapping[str, object]]) -> str:
+        """Return a table with a row for each cell that has runs. row: returns its entries by heading."""
+        return markdown([row(cell, runs) for cell, runs in self.done.items()])
+
+
+def markdown(rows: Sequence[Mapping[str, object]]) -> str:
+    """Return a table of rows that have the same headings."""
+    return table.markdown(list(rows[0]), [list(map(str, row.values())) for row in rows]) if rows else ""
+
+
+def seed_by_seed(cells: Sequence[Cell], _scale: Scale, seeds: Sequence[int]) -> list[Job]:
+    """Return the runs in an order in which an interrupted queue has about as many seeds of every cell."""
+    return [cell.job(seed) for seed in seeds for cell in cells]
+
+
+def by_cell(cell: Cell, _run: Run) -> Line:
+    return {"network": cell.net.label, **dict(cell.row), "method": cell.method.label}
+
+
+def by_result(_cell: Cell, run: Run) -> Line:
     return {"network": run.result["model"], "method": run.label}
 
 
 @dataclass(frozen=True)
 class Experiment:
-    """A table or figure of the paper.
+    """A table or figure of the paper, or one that goes beyond it.
 
-    cost: time of five seeds at CPU scale, on two cores. jobs: all runs, for a scale and seeds; experiments that use the
-    same name for a run share it. report: writes figures to a folder, and returns the tables as Markdown. runs: the
-    folder below --runs for run folders, and below results/; experiments that share runs share it. results: the folder
-    below results/, if it is another. demo: the jobs of a short demonstration. about: the columns of the CSV that name a
-    run. paper: the paper's numbers, as lines of the CSV.
+    runs: the folder below --runs for run folders, and below results/; experiments with the same folder share the runs
+    of the same name. cost: time of five seeds at CPU scale, on two cores. paragraphs: writes figures, and yields the
+    report. cpu, paper: the cells at each scale; by default the same. results: the folder below results/, if it is
+    another. demo: the jobs of a short demonstration. plan: makes jobs of cells. about: the columns of the CSV that name
+    a run.
     """
 
-    what: str
-    cost: str
-    jobs: Callable[[Scale, Sequence[int]], list[Job]]
-    report: Callable[[Scale, Loaded, Path], str]
+    name: str
     runs: str
-    needs_data: Collection[Scale] = ()  # --data-dir, where the recipe's data set cannot be fetched
-    demo: Callable[[], list[Job]] | None = None
+    cost: str
+    what: str
+    paragraphs: Callable[[Outcomes], Iterable[str]]
+    cpu: Sequence[Cell] = ()
+    paper: Sequence[Cell] = ()
     results: str = ""
-    about: Callable[[Scale, Run], Line] = by_method
-    paper: Sequence[Line] = ()
+    demo: Sequence[Job] = ()
+    plan: Callable[[Sequence[Cell], Scale, Sequence[int]], list[Job]] = seed_by_seed
+    about: Callable[[Cell, Run], Line] = by_cell
+
+    def cells(self, scale: Scale) -> Sequence[Cell]:
+        return self.paper if scale == "paper" and self.paper else self.cpu
+
+    def jobs(self, scale: Scale, seeds: Sequence[int]) -> list[Job]:
+        return self.plan(self.cells(scale), scale, seeds)
+
+    def report(self, scale: Scale, loaded: Loaded, folder: Path) -> str:
+        """Write the figures to a folder, and return the tables as Markdown."""
+        paragraphs = self.paragraphs(Outcomes(self.cells(scale), loaded, folder / self.name))
+        return "\n\n".join(filter(None, [*paragraphs, published.text(self.name)]))
 
     def csv(self, scale: Scale, runs: Sequence[Run]) -> str:
         """Return the numbers behind the report: a line for each run, and for each known number of the paper."""
-        ours: list[Line] = [{"source": run.folder.name, **self.about(scale, run), **table.of_run(run)} for run in runs]
-        return table.csv_text([*ours, *({"source": "paper", **line} for line in self.paper)])
+        cells = {cell.name: cell for cell in self.cells(scale)}
+        ours = [
+            {"source": run.folder.name, **self.about(cells[without_seed(run)], run), **table.of_run(run)}
+            for run in runs
+        ]
+        return table.csv_text([*ours, *({"source": "paper", **line} for line in published.numbers(self.name))])

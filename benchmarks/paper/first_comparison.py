@@ -1,69 +1,100 @@
-"""The first comparison to make: a minute a seed, at a rate at which SSGD fails for most seeds and DPSGD for none."""
+"""The first comparison to make: a minute a seed, at a rate at which SSGD fails far more often than DPSGD.
+
+python -m benchmarks.paper.first_comparison FILE.jsonl      # its table and FILE.png, of runs of benchmarks.stacked
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import json
+import math
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any, NamedTuple
 
-from benchmarks.paper.cells import DPSGD, SSGD, Method
-from benchmarks.paper.experiment import Experiment, Scale
-from benchmarks.paper.launch import Job, Loaded
+import numpy as np
+from matplotlib.figure import Figure
+
+from benchmarks.paper.cells import (
+    BOTH,
+    Cell,
+    Net,
+)
+from benchmarks.paper.experiment import Experiment, Outcomes, by_result, seed_by_seed
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.terminal.command_line import OneLineParser
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-LEARNERS = 8
-DEMO_SEEDS = range(3)
 LEARNT = 20.0  # per cent of held-out errors. Runs that fail are near 90
+DEEP = Net("mlp", "cv", "mnist-deep", ("--checkpoint-every", "0"))
+CELLS = [Cell(DEEP, method, 8, called=method.style) for method in BOTH]
 
 
-def jobs(_scale: Scale, seeds: Sequence[int]) -> list[Job]:
-    return [_job(method, seed) for seed in seeds for method in (SSGD, DPSGD)]
+class Seed(NamedTuple):
+    """A run's training losses by step, and its held-out error in per cent. given_up: it ended before the last step."""
+
+    steps: np.ndarray
+    losses: np.ndarray
+    error: float
+    given_up: bool
 
 
-def _job(method: Method, seed: int) -> Job:
-    arguments = ("--recipe", "mnist-deep", *method.arguments, "--seed", str(seed), "--checkpoint-every", "0")
-    return Job(f"{method.file_name}-seed{seed}", "benchmarks/cv/train.py", LEARNERS, arguments)
-
-
-def report(_scale: Scale, loaded: Loaded, folder: Path) -> str:
-    by_method = {method: [run for run in loaded.runs if run.result["algo"] == method.style] for method in (SSGD, DPSGD)}
-    figures.save(_figure(by_method), folder / "first-comparison")
-    rows = [
-        [method.label, str(len(runs)), str(_learnt(runs)), table.median_and_range([run.error_percent for run in runs])]
-        for method, runs in by_method.items()
-    ]
-    header = ["algorithm", "seeds", "learnt the digits", "held-out error %, median (range)"]
-    return f"{table.markdown(header, rows)}\n\n![training loss of each seed](first-comparison.png)"
-
-
-def _learnt(runs: Sequence[Run]) -> int:
-    return sum(run.error_percent < LEARNT for run in runs)
-
-
-def _figure(by_method: dict[Method, list[Run]]) -> Figure:
-    """Draw the training loss of every seed. A cross is where a run was given up, as its loss was not a number."""
-    figure, grid = figures.panels(len(by_method), figures.SMALL)
-    for axes, (method, runs) in zip(grid, by_method.items(), strict=True):
-        color = figures.STYLES[method.style]["color"]
-        for run in runs:
-            steps, losses = run.curve("train_loss")
-            axes.plot(steps, losses, color=color, linewidth=1.2, alpha=0.7)
-            if run.result["diverged"]:
-                axes.plot(steps[-1], 2.3, "x", color=color, markersize=7)
+def _compared(by_algo: Mapping[str, Sequence[Seed]]) -> tuple[str, Figure]:
+    """Return the table, and a figure of the training loss of every seed. A cross is where a run was given up."""
+    figure, grid = figures.panels(len(by_algo), figures.SMALL)
+    rows = []
+    for axes, (algo, seeds) in zip(grid, by_algo.items(), strict=True):
+        color, learnt = figures.STYLES[algo]["color"], sum(seed.error < LEARNT for seed in seeds)
+        for seed in seeds:
+            axes.plot(seed.steps, seed.losses, color=color, linewidth=1.2, alpha=0.7)
+            if seed.given_up:
+                axes.plot(seed.steps[-1], 2.3, "x", color=color, markersize=7)
         axes.set(xlabel="step", ylabel="training loss", ylim=(0, 3), xlim=(0, None))
-        axes.set_title(f"{method.label}: {_learnt(runs)} of {len(runs)} seeds learn", fontsize="medium")
-    return figure
+        axes.set_title(f"{algo.upper()}: {learnt} of {len(seeds)} seeds learn", fontsize="medium")
+        rows.append(
+            [algo.upper(), str(len(seeds)), str(learnt), table.median_and_range([seed.error for seed in seeds])]
+        )
+    return table.markdown(["algorithm", "seeds", "learnt the digits", "held-out error %, median (range)"], rows), figure
 
 
-EXPERIMENT = Experiment(
-    "digits: SSGD fails for most seeds, DPSGD for none",
-    "2 min",
-    jobs,
-    report,
-    "first-comparison",
-    demo=lambda: jobs("cpu", DEMO_SEEDS),
-)
+def _of_learners(run: Run) -> Seed:
+    return Seed(*run.curve("train_loss"), run.error_percent, run.result["diverged"])
+
+
+def _of_stack(line: Mapping[str, Any]) -> Seed:
+    """Return means over as many steps as real learners log, up to the first that is not a number."""
+    every, losses = line["recipe"]["log_every"], line["train_losses"]
+    means = np.array([np.mean(losses[first : first + every]) for first in range(0, len(losses), every)])
+    means = means[: np.isfinite(means).sum() + 1]
+    given_up = not np.isfinite(means[-1])
+    error = math.nan if given_up else line["heldout_error_percents"][str(len(losses))]
+    return Seed(every * np.arange(1, len(means) + 1), means, error, given_up)
+
+
+def _report(outcomes: Outcomes) -> list[str]:
+    text, figure = _compared({cell.name: list(map(_of_learners, runs)) for cell, runs in outcomes.runs.items()})
+    return [text, outcomes.shown(figure, "training loss of each seed")]
+
+
+EXPERIMENTS = [
+    Experiment("first-comparison", "first-comparison", "2 min", "digits: SSGD fails far more often than DPSGD",
+               _report, CELLS, demo=seed_by_seed(CELLS, "cpu", range(3)), about=by_result),
+]  # fmt: skip
+
+
+def main() -> None:
+    parser = OneLineParser(description=__doc__)
+    parser.add_argument("file", type=Path, metavar="FILE.jsonl")
+    file = parser.parse_args().file
+    by_algo: dict[str, list[Seed]] = {cell.name: [] for cell in CELLS}
+    try:
+        for line in map(json.loads, file.read_text().splitlines()):
+            by_algo[line["recipe"]["algo"]].append(_of_stack(line))
+    except (OSError, ValueError, KeyError) as error:
+        parser.error(f"{file} holds no stacked runs of ssgd and dpsgd: {error!r}")
+    text, figure = _compared(by_algo)
+    figures.save(figure, file.with_suffix(".png"))
+    print(text)
+
+
+if __name__ == "__main__":
+    main()

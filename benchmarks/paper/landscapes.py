@@ -1,34 +1,68 @@
 """The loss landscape around the solutions of SSGD and DPSGD (Appendices C and E.4), and its Hessian; eq. 5, the
 effective rate and the smoothing of Theorem 1 during training.
 
+The paper's MNIST network at Figure 2's recipe, with SSGD* beside SSGD and DPSGD; and a network for CIFAR-10 at a rate
+at which both algorithms train. Which networks the paper shows is in appendices that could not be read.
+
 Runs need their checkpoints until they are measured. Reports need only the points that were measured.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from pathlib import Path
-from typing import ClassVar
+from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
-from benchmarks.paper import periods
-from benchmarks.paper.experiment import Experiment, Scale
+from benchmarks.paper import cv, mnist, periods, tables
+from benchmarks.paper.cells import (
+    Cell,
+    Net,
+    by_rate,
+    settings,
+)
+from benchmarks.paper.experiment import Experiment, Outcomes, Scale, by_result, markdown
 from benchmarks.paper.landscape import drawing
-from benchmarks.paper.landscape.picture import OfEachRun
 from benchmarks.paper.landscape.spectra import Density, Eigenvalues, probes
 from benchmarks.paper.landscape.surfaces import Contour, Curvature
 from benchmarks.paper.launch import Job, Loaded
+from benchmarks.paper.measurement import of_landscape
 from benchmarks.paper.points import Point
-from benchmarks.paper.scenes import Cifar10, Mnist, Scene
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run, by_settings
 
-RESULTS = "landscape"
-
+LEARNERS = {"cpu": 2, "paper": 16}  # that divide the points
+OPTIONS = {  # of `landscape.py`, for each kind of picture
+    "MNIST": {
+        "contour": "--points 41",
+        "curvature": "--points 11 --lanczos-steps 40",
+        "eigenvalues": "--top 10 --probes 16",
+    },
+    # A Hessian-vector product takes forty times as long as on MNIST. All samples are one batch, so that its gradient is
+    # computed once.
+    "CIFAR-10": {
+        "contour": "--points 21 --batch-size 500",
+        "curvature": "--points 7 --lanczos-steps 40 --samples 500 --batch-size 500",
+        "eigenvalues": "--top 10 --probes 16 --samples 1000 --batch-size 1000",
+        "density": "--lanczos-steps 40 --probes 4 --samples 1000 --batch-size 1000",
+        "smoothing": "--samples 500 --batch-size 500",
+    },
+}
+# Steps with which periods of training end. On CIFAR-10: the end of the warm-up, and the first cut of the rate.
+PERIODS = {mnist.MLP: mnist.PERIODS, cv.PLAIN: (27, 144), cv.EFFICIENTNET: (60, 960)}
+EQUATION_5 = settings("diagnostics_hessian=true")
+OF_HESSIAN = ("eigenvalues", "density", "curvature")
+NUMBERS = {  # of each kind of picture: what computes its numbers, and those that tables show
+    "contour": (Contour.numbers, ["loss at the solution", "median loss at the rim"]),
+    "eigenvalues": (Eigenvalues.numbers, ["largest eigenvalue", "smallest", "abs(min/max)", "trace"]),
+    "density": (Density.numbers, ["% above 0.01 of largest"]),
+    "curvature": (Curvature.numbers, ["least abs(min/max)", "median abs(min/max)", "largest abs(min/max)"]),
+}
+NAMING = ("step", "x", "y", "of", "probe")  # keys that tell a run's points apart
+RATE = {"alpha_e / peak alpha": periods.of_peak_rate("effective_lr")}
+NOISE = {**periods.NOISE_RATIOS, "right side of eq. 5 / Delta(2)": periods.ratio("noise_2_hessian", "noise_2")}
 
 CONTOURS = (
     "The loss around the solution w_a of each run, on a plane of two random directions, filter by filter as long as "
@@ -53,27 +87,9 @@ THEOREM_1 = (
     "with the largest gradient met for G. A rate is safe up to the inverse of the smoothness. Median and range over "
     "seeds."
 )
-PAPER_LANDSCAPE = (
-    "The paper's (Section 2.2): DPSGD's noise helps to find flat minima with better generalization; its contours are "
-    "in appendices that could not be read."
-)
-PAPER_HESSIAN = "The paper's are in appendices that could not be read."
-PAPER_PROGRESSION = (
-    "The paper's (Sections 2.1 and 2.2): alpha_e is reduced early, when gradients are large, and recovers to alpha; "
-    "the smoothing is strong at first and becomes weaker as training progresses."
-)
 
 
-@dataclass(frozen=True)
-class Columns:
-    """Columns of a table. what: the kind of picture; headings: the names of its numbers, which head the columns."""
-
-    what: str
-    picture: type[OfEachRun]
-    headings: Sequence[str]
-
-
-class Seen:
+class MeasuredRuns:
     """The runs that were measured for all of these kinds of pictures. Raises UserError if there is none."""
 
     def __init__(self, loaded: Loaded, *whats: str) -> None:
@@ -81,14 +97,12 @@ class Seen:
         self.runs = [run for run in loaded.runs if all(self.of(run, what) for what in whats)]
         if not self.runs:
             raise UserError(f"no run has been measured yet: {', '.join(whats)}")
+        self.groups = [(group[0].label, group) for group in by_settings(self.runs)]
+        self.labels = {run.folder.name: (run.label, run.result["algo"]) for run in self.runs}
 
-    def groups(self) -> Iterator[tuple[str, list[Run]]]:
-        """Return the name of each algorithm, and its runs."""
-        return ((group[0].label, group) for group in by_settings(self.runs))
-
-    @property
-    def first_of_each(self) -> list[Run]:
-        return [group[0] for _, group in self.groups()]
+    def first_of_each(self, what: str) -> dict[str, list[Point]]:
+        """Return the points of each algorithm's first seed."""
+        return {label: self.of(group[0], what) for label, group in self.groups}
 
     def of(self, run: Run, what: str) -> list[Point]:
         """Return the points of a run. Measurements of the same point count once: the newest is first in its file."""
@@ -106,167 +120,67 @@ class Seen:
             return f"Measured on {next(iter(numbers.values())):,} training samples, not augmented."
         return "Training samples, not augmented: " + ", ".join(f"{what} {n:,}" for what, n in numbers.items()) + "."
 
-    def labels(self, runs: Sequence[Run]) -> dict[str, tuple[str, str]]:
-        return {run.folder.name: (run.label, run.result["algo"]) for run in runs}
-
-    def table(self, *columns: Columns) -> str:
+    def table(self, *whats: str) -> str:
         """Return a table with a line for each algorithm: median and range over seeds."""
         rows = []
-        for label, group in self.groups():
-            row = [label, str(len(group)), table.median_and_range([run.error_percent for run in group])]
-            for some in columns:
-                numbers = [some.picture.numbers(self.of(run, some.what)) for run in group]
-                row += [_in_three_digits([values[heading] for values in numbers]) for heading in some.headings]
+        for label, group in self.groups:
+            row = {"algorithm": label, "runs": len(group), "held-out error %": tables.errors(group)}
+            for what in whats:
+                numbers_of, headings = NUMBERS[what]
+                numbers = [numbers_of(self.of(run, what)) for run in group]
+                row |= {heading: _in_three_digits([values[heading] for values in numbers]) for heading in headings}
             rows.append(row)
-        headings = [heading for some in columns for heading in some.headings]
-        return table.markdown(["algorithm", "runs", "held-out error %", *headings], rows)
+        return markdown(rows)
 
 
 def _in_three_digits(values: Sequence[float]) -> str:
     return table.median_and_range(values, 3, "g")
 
 
-NAMING = ("step", "x", "y", "of", "probe")  # keys that tell a run's points apart
+def _contours(outcomes: Outcomes) -> Iterator[str]:
+    measured = MeasuredRuns(outcomes.loaded, "contour")
+    yield f"{CONTOURS} {measured.samples('contour')}"
+    yield measured.table("contour")
+    yield outcomes.shown(drawing.contours(measured.first_of_each("contour")), "contours of the loss")
 
 
-@dataclass(frozen=True)
-class Study(ABC):
-    """An experiment: some kinds of pictures of a scene's runs. name: that of the experiment, and of its files."""
-
-    scene: Scene
-    name: str
-    cost: str
-
-    about: ClassVar[str]
-    pictures: ClassVar[tuple[str, ...]]
-
-    def runs(self, scale: Scale, seed: int) -> tuple[Job, ...]:
-        return self.scene.ended(scale, seed)
-
-    def jobs(self, scale: Scale, seeds: Sequence[int]) -> list[Job]:
-        """Return the runs of each seed, followed by their measurements."""
-        jobs: list[Job] = []
-        for seed in seeds:
-            runs = self.runs(scale, seed)
-            jobs += [*runs, *(self.scene.measurement(what, scale, seed, runs) for what in self.pictures)]
-        return jobs
-
-    @abstractmethod
-    def report(self, scale: Scale, loaded: Loaded, folder: Path) -> str:
-        """Write the figures to a folder; return the tables as Markdown."""
-
-    def experiment(self) -> Experiment:
-        return Experiment(
-            f"{self.scene.name}: {self.about}",
-            self.cost,
-            self.jobs,
-            self.report,
-            self.scene.runs,
-            needs_data=self.scene.needs_data,
-            results=RESULTS,
-        )
+def _hessian(outcomes: Outcomes) -> Iterator[str]:
+    measured = MeasuredRuns(outcomes.loaded, *OF_HESSIAN)
+    yield f"{SPECTRA} {measured.samples(*OF_HESSIAN)}"
+    yield measured.table("eigenvalues", "density")
+    top = {run.folder.name: measured.of(run, "eigenvalues")[0]["top"] for run in measured.runs}
+    yield outcomes.shown(drawing.eigenvalues(top, measured.labels), "the largest eigenvalues", "-eigenvalues")
+    pooled = {
+        group[0].folder.name: probes([p for run in group for p in measured.of(run, "density")])
+        for _, group in measured.groups
+    }
+    yield outcomes.shown(drawing.densities(pooled, measured.labels), "density of the eigenvalues", "-density")
+    yield from (CURVATURE, measured.table("curvature"))
+    figure = drawing.curvature(measured.first_of_each("curvature"))
+    yield outcomes.shown(figure, "|lambda_min / lambda_max| around the solutions", "-map")
 
 
-class Landscape(Study):
-    about = "contours of the loss around solutions"
-    pictures = ("contour",)
-
-    def report(self, scale: Scale, loaded: Loaded, folder: Path) -> str:
-        seen = Seen(loaded, "contour")
-        panels = {run.label: seen.of(run, "contour") for run in seen.first_of_each}
-        figures.save(drawing.contours(panels), folder / self.name)
-        headings = ("loss at the solution", "median loss at the rim")
-        return "\n\n".join(
-            [
-                f"{CONTOURS} {seen.samples('contour')}",
-                seen.table(Columns("contour", Contour, headings)),
-                f"![contours of the loss]({self.name}.png)",
-                PAPER_LANDSCAPE,
-            ]
-        )
-
-
-class Hessian(Study):
-    about = "eigenvalues, trace, density, map"
-    pictures = ("eigenvalues", "density", "curvature")
-
-    def report(self, scale: Scale, loaded: Loaded, folder: Path) -> str:
-        seen = Seen(loaded, *self.pictures)
-        top = {run.folder.name: seen.of(run, "eigenvalues")[0]["top"] for run in seen.runs}
-        figures.save(drawing.eigenvalues(top, seen.labels(seen.runs)), folder / f"{self.name}-eigenvalues")
-        pooled = {
-            label: probes([p for run in group for p in seen.of(run, "density")]) for label, group in seen.groups()
-        }
-        styles = {label: (label, group[0].result["algo"]) for label, group in seen.groups()}
-        figures.save(drawing.densities(pooled, styles), folder / f"{self.name}-density")
-        panels = {run.label: seen.of(run, "curvature") for run in seen.first_of_each}
-        ratios = ("least abs(min/max)", "median abs(min/max)", "largest abs(min/max)")
-        figures.save(drawing.curvature(panels), folder / f"{self.name}-map")
-        return "\n\n".join(
-            [
-                f"{SPECTRA} {seen.samples(*self.pictures)}",
-                seen.table(
-                    Columns("eigenvalues", Eigenvalues, ("largest eigenvalue", "smallest", "abs(min/max)", "trace")),
-                    Columns("density", Density, ("% above 0.01 of largest",)),
-                ),
-                f"![the largest eigenvalues]({self.name}-eigenvalues.png)",
-                f"![density of the eigenvalues]({self.name}-density.png)",
-                CURVATURE,
-                seen.table(Columns("curvature", Curvature, ratios)),
-                f"![|lambda_min / lambda_max| around the solutions]({self.name}-map.png)",
-                PAPER_HESSIAN,
-            ]
-        )
-
-
-class Progression(Study):
-    about = "eq. 5, effective rate, smoothing by step"
-    pictures = ("smoothing",)
-
-    def runs(self, scale: Scale, seed: int) -> tuple[Job, ...]:
-        return self.scene.along(scale, seed)
-
-    def report(self, scale: Scale, loaded: Loaded, folder: Path) -> str:
-        everyone = Seen(loaded)  # also those that were not measured: they have logs
-        seen = Seen(loaded, "smoothing")
-        figures.save(figures.progression(everyone.runs, everyone.runs[0].result["lr"]), folder / self.name)
-        points = {run.folder.name: seen.of(run, "smoothing") for run in seen.runs}
-        figures.save(drawing.smoothing(points, seen.labels(seen.runs)), folder / f"{self.name}-smoothing")
-        return "\n\n".join(
-            [
-                DYNAMICS,
-                _dynamics_table(everyone, self.scene.periods[scale]),
-                f"![effective rate and noise along training]({self.name}.png)",
-                f"{THEOREM_1} {seen.samples('smoothing')}",
-                _smoothing_table(seen),
-                f"![smoothness along training]({self.name}-smoothing.png)",
-                PAPER_PROGRESSION,
-            ]
-        )
-
-
-RATE = {"alpha_e / peak alpha": periods.of_peak_rate("effective_lr")}
-NOISE = {
-    **periods.NOISE_RATIOS,
-    "right side of eq. 5 / Delta(2)": periods.ratio("noise_2_hessian", "noise_2"),
-}
-
-
-def _dynamics_table(seen: Seen, ends: Sequence[int]) -> str:
+def _progression(outcomes: Outcomes) -> Iterator[str]:
+    measured = MeasuredRuns(outcomes.loaded, "smoothing")
+    runs, ends = outcomes.loaded.runs, PERIODS[outcomes.nets[0]]  # also runs that were not measured: they have logs
     rows = []
-    for label, group in seen.groups():
+    for group in by_settings(runs):
         quantities = RATE | (NOISE if group[0].result["algo"] == "dpsgd" else {})
-        rows += [[label, *row] for row in periods.rows(group, ends, quantities)]
-    return table.markdown(["algorithm", "quantity", *periods.headings(ends)], rows)
+        rows += [[group[0].label, *row] for row in periods.rows(group, ends, quantities)]
+    yield from (DYNAMICS, table.markdown(["algorithm", "quantity", *periods.headings(ends)], rows))
+    yield outcomes.shown(figures.progression(runs, runs[0].result["lr"]), "effective rate and noise along training")
+    yield from (f"{THEOREM_1} {measured.samples('smoothing')}", _smoothing_table(measured))
+    points = {run.folder.name: measured.of(run, "smoothing") for run in measured.runs}
+    yield outcomes.shown(drawing.smoothing(points, measured.labels), "smoothness along training", "-smoothing")
 
 
-def _smoothing_table(seen: Seen) -> str:
+def _smoothing_table(measured: MeasuredRuns) -> str:
     keys = ("sigma", "loss", "smoothness", "smoothed_smoothness", "bound")
     rows = []
-    for label, group in seen.groups():
+    for label, group in measured.groups:
         by_step: dict[int, list[Point]] = {}
         for run in group:
-            for point in seen.of(run, "smoothing"):
+            for point in measured.of(run, "smoothing"):
                 by_step.setdefault(point["step"], []).append(point)
         for step, points in sorted(by_step.items()):
             numbers = ([point.get(key, np.nan) for point in points] for key in keys)
@@ -275,12 +189,40 @@ def _smoothing_table(seen: Seen) -> str:
     return table.markdown(header, rows)
 
 
-STUDIES = (
-    Landscape(Mnist(), "landscape", "20 min"),
-    Hessian(Mnist(), "hessian", "30 min"),
-    Progression(Mnist(), "progression", "30 min"),
-    Landscape(Cifar10(), "landscape-cifar10", "1 h"),
-    Hessian(Cifar10(), "hessian-cifar10", "40 min"),
-    Progression(Cifar10(), "progression-cifar10", "30 min"),
-)
-EXPERIMENTS = {study.name: study.experiment() for study in STUDIES}
+def _jobs(data: str, whats: Sequence[str], cells: Sequence[Cell], scale: Scale, seeds: Sequence[int]) -> list[Job]:
+    """Return the runs of each seed, followed by their measurements."""
+    jobs: list[Job] = []
+    for seed in seeds:
+        jobs += (runs := tuple(cell.job(seed) for cell in cells))
+        for what in whats:
+            options = OPTIONS[data].get(what, "").split()
+            jobs.append(of_landscape(data.lower(), what, seed, runs, LEARNERS[scale], *options))
+    return jobs
+
+
+def _watched(net: Net, batch: int, often: str) -> list[Cell]:
+    """Return runs with checkpoints and instruments, which are costly where every learner's deviation goes through H."""
+    cells = by_rate([net], batch, [8])  # both algorithms train, at CPU scale by Table 3
+    by_ssgd, by_dpsgd = (cv.evaluated(cell).plus(*often.split(), "--keep", "0", "--diagnostics") for cell in cells)
+    return [by_ssgd, by_dpsgd.plus(*EQUATION_5)]
+
+
+ENDED = [mnist.BY_SSGD, mnist.BY_NOISE[mnist.BEST_NOISE], mnist.BY_DPSGD]
+ALONG = [mnist.BY_SSGD, replace(mnist.BY_DPSGD, called="dpsgd-hessian").plus(*EQUATION_5, "--diagnostics-every", "25")]
+IMAGES_CPU = _watched(cv.PLAIN, 1024, "--checkpoint-every 18 --diagnostics-every 18 --diagnostics-samples 1000")
+IMAGES = _watched(cv.EFFICIENTNET, 8192, "--checkpoint-every 240 --diagnostics-every 60 --diagnostics-samples 4096")
+_study = partial(Experiment, results="landscape", about=by_result)
+EXPERIMENTS = [
+    _study("landscape", "figure-2", "20 min", "MNIST: contours of the loss around solutions",
+           _contours, ENDED, plan=partial(_jobs, "MNIST", ["contour"])),
+    _study("hessian", "figure-2", "30 min", "MNIST: eigenvalues, trace, density, map",
+           _hessian, ENDED, plan=partial(_jobs, "MNIST", OF_HESSIAN)),
+    _study("progression", "figure-2", "30 min", "MNIST: eq. 5, effective rate, smoothing by step",
+           _progression, ALONG, plan=partial(_jobs, "MNIST", ["smoothing"])),
+    _study("landscape-cifar10", "landscape-cifar10", "1 h", "CIFAR-10: contours of the loss around solutions",
+           _contours, IMAGES_CPU, IMAGES, plan=partial(_jobs, "CIFAR-10", ["contour"])),
+    _study("hessian-cifar10", "landscape-cifar10", "40 min", "CIFAR-10: eigenvalues, trace, density, map",
+           _hessian, IMAGES_CPU, IMAGES, plan=partial(_jobs, "CIFAR-10", OF_HESSIAN)),
+    _study("progression-cifar10", "landscape-cifar10", "30 min", "CIFAR-10: eq. 5, effective rate, smoothing by step",
+           _progression, IMAGES_CPU, IMAGES, plan=partial(_jobs, "CIFAR-10", ["smoothing"])),
+]  # fmt: skip

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.paper.points import Points
+from benchmarks.two_hosts import netns
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import archive, runs
 from horovod_dpsgd.report.runs import Run
@@ -27,6 +29,11 @@ from horovod_dpsgd.training.run_log import METRICS, RESULT
 REPOSITORY = Path(__file__).resolve().parents[2]
 INDIFFERENT = runs.INDIFFERENT - {"seed"}  # keys of a recipe that do not change results
 SEVERAL = Path(__file__).resolve().parent / "several.py"
+# Starts a learner as torchrun does, under mpirun, which reaches the other hosts
+AS_TORCHRUN = (
+    "RANK=$OMPI_COMM_WORLD_RANK WORLD_SIZE=$OMPI_COMM_WORLD_SIZE LOCAL_RANK=$OMPI_COMM_WORLD_LOCAL_RANK "
+    'MASTER_ADDR=${0%%,*} MASTER_PORT=29500 TORCHELASTIC_RUN_ID=none GLOO_SOCKET_IFNAME=${0#*,} exec "$@"'
+)
 
 
 @dataclass(frozen=True)
@@ -44,9 +51,6 @@ class Place:
     keep: Path | None = None
     together: int = 1
 
-    def start(self, learners: int) -> list[str]:
-        return [*(word.replace("{np}", str(learners)) for word in self.launcher), sys.executable]
-
 
 @dataclass(frozen=True)
 class Loaded:
@@ -58,12 +62,19 @@ class Loaded:
 
 @dataclass(frozen=True)
 class Job:
-    """One training run: `learners` x `python script arguments --output folder`."""
+    """One training run: `learners` x `python script arguments --output folder`.
+
+    hosts: several are emulated, with links of the rate `link`, as `tc` writes it. uses_mpi: else torch.distributed
+    connects the learners.
+    """
 
     name: str
     script: str
     learners: int
     arguments: tuple[str, ...]
+    hosts: int = 1
+    link: str = ""
+    uses_mpi: bool = True
 
     @property
     def files(self) -> tuple[str, ...]:
@@ -80,13 +91,17 @@ class Job:
         """The runs whose checkpoints the job reads."""
         return ()
 
-    def start(self, place: Place) -> list[str]:
+    def interpreter(self, place: Place) -> list[str]:
         """Return the words of the command before the script."""
-        return place.start(self.learners)
+        if self.hosts == 1:
+            words, meeting = [word.replace("{np}", str(self.learners)) for word in place.launcher], "127.0.0.1,lo"
+        else:
+            words, meeting = netns.mpirun(self.learners, self.link, self.hosts), "10.77.0.1,eth0"
+        return [*words, *(() if self.uses_mpi else ("sh", "-c", AS_TORCHRUN, meeting)), sys.executable]
 
     def impossible(self, place: Place) -> str | None:
         """Return why the job cannot run on this machine or with its inputs; None if it can."""
-        return None
+        return netns.why_not() if self.hosts > 1 else None
 
     def words(self, place: Place) -> list[str]:
         """Return the script's arguments."""
@@ -116,7 +131,7 @@ class Job:
 
 def without_seed(run: Run) -> str:
     """Return the name of the run's folder without its seed."""
-    return run.folder.name.rpartition("-seed")[0]
+    return re.sub(r"-seed\d+$", "", run.folder.name)
 
 
 def check_made_by(run: Run, script: str, learners: int, words: Sequence[str]) -> None:
@@ -148,7 +163,7 @@ def check_same_data(loaded: Iterable[Run]) -> None:
 
 def print_all(jobs: list[Job], place: Place) -> None:
     for job in jobs:
-        print(shlex.join([*job.start(place), str(REPOSITORY / job.script), *job.words(place)]))
+        print(shlex.join([*job.interpreter(place), str(REPOSITORY / job.script), *job.words(place)]))
 
 
 def run_all(jobs: list[Job], place: Place) -> Loaded:
@@ -164,10 +179,10 @@ def run_all(jobs: list[Job], place: Place) -> Loaded:
     lost = {run for job in missing for run in job.inputs if not run.has_checkpoint(place)}
     to_do = [job for job in jobs if job in missing or lost & {job, *job.inputs}]
     failed: list[Job] = []
-    for (script, start), alike in itertools.groupby(to_do, lambda job: (job.script, job.start(place))):
+    for (script, interpreter), alike in itertools.groupby(to_do, lambda job: (job.script, job.interpreter(place))):
         group = [job for job in alike if not set(failed) & set(job.inputs) and not _impossible(job, place)]
         while group:
-            broken = _run(group[: place.together], start, script, place)
+            broken = _run(group[: place.together], interpreter, script, place)
             failed += [broken] if broken else []
             group = group[group.index(broken) + 1 if broken else place.together :]
     _keep([job for job in jobs if job.found(place) is not None], place)
@@ -198,19 +213,19 @@ def _load_all(jobs: Iterable[Job], place: Place) -> Loaded:
     return Loaded(runs, [result for result in loaded if isinstance(result, Points)])
 
 
-def _run(jobs: list[Job], start: list[str], script: str, place: Place) -> Job | None:
+def _run(jobs: list[Job], interpreter: list[str], script: str, place: Place) -> Job | None:
     """Run jobs in one launch. Return the one that failed, after which none has run, or None.
 
     Ends the program after bad input, which other jobs would have too, and after an interruption by the user.
     """
     words = [job.resuming(place) for job in jobs]
     if len(jobs) == 1:
-        command = [*start, str(REPOSITORY / script), *words[0]]
+        command = [*interpreter, str(REPOSITORY / script), *words[0]]
     else:
         place.folder.mkdir(parents=True, exist_ok=True)
         file = place.folder / f"together-{os.getpid()}.jsonl"
         file.write_text("".join(json.dumps(arguments) + "\n" for arguments in words))
-        command = [*start, str(SEVERAL), str(REPOSITORY / script), str(file)]
+        command = [*interpreter, str(SEVERAL), str(REPOSITORY / script), str(file)]
     for job in jobs:  # a file of an earlier launch must not count for this one
         (place.folder / job.name / job.ended).unlink(missing_ok=True)
     names = ", ".join(job.name for job in jobs)

@@ -78,5 +78,5 @@ def _time(file: Path) -> int:
 def of_landscape(scene: str, what: str, seed: int, runs: tuple[Job, ...], learners: int, *options: str) -> Measurement:
     """Return a measurement by `benchmarks/landscape.py`. what: its kind; scene: the network, as a part of its name."""
     name = f"{scene}-{what}-seed{seed}"
-    arguments = ("--what", what, *options)
-    return Measurement(name, "benchmarks/landscape.py", learners, arguments, f"{what}.jsonl", f"{what}.svg", runs)
+    script, arguments = "benchmarks/landscape.py", ("--what", what, *options)
+    return Measurement(name, script, learners, arguments, points=f"{what}.jsonl", ended=f"{what}.svg", of=runs)

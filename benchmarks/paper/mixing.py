@@ -2,129 +2,141 @@
 gain do they keep, and for how many bytes?
 
 On three tasks, each where SSGD suffers from its rate (or its short warm-up) and where it does not.
+
+`mechanism` asks where the gain comes from, and tries each possible cause by itself where SSGD suffers.
+DPSGD differs from SSGD in three things: learners have weights of their own, each has optimizer moments of its own, and
+the gradient is applied after mixing (eq. 2), not before. The methods here have them in all combinations that exist:
+
+    method                                     weights    moments    update
+    SSGD                                       equal      equal      -
+    DPSGD, complete, mixed after the update    equal      own        before mixing
+    DPSGD, complete                            differ     own        after mixing
+    DPSGD, pairs, mixed after the update       differ     own        before mixing
+    DPSGD, pairs                               differ     own        after mixing
+
+A learner's own Adam divides by the noise of a small batch, so that its steps are shorter than SSGD's. On the text, SSGD
+at lower rates shows whether shorter steps are enough.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from functools import partial
-from pathlib import Path
+from collections.abc import Iterator, Sequence
 
-from benchmarks.paper import cells, cv, nlp, tables
-from benchmarks.paper.cells import SSGD, Cell, Method, Net
-from benchmarks.paper.experiment import Experiment, Line, Scale
-from benchmarks.paper.launch import Loaded
-from benchmarks.paper.tables import LOSS, Outcomes
-from horovod_dpsgd.report import table
+import numpy as np
+from matplotlib.figure import Figure
+
+from benchmarks.paper import cv, nlp
+from benchmarks.paper.cells import (
+    SSGD,
+    Cell,
+    Method,
+    Net,
+    by_rate,
+    by_warmup,
+    dpsgd,
+)
+from benchmarks.paper.experiment import Experiment, Line, Outcomes
+from benchmarks.paper.tables import LOSS
+from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run
 
-
-def _way(label: str, *settings: str) -> Method:
-    return Method(label, cells.dpsgd(*settings), "dpsgd")
-
-
+MNIST = Net("MLP, MNIST", "cv", "mnist")
 AFTER = "mix_after_update=true"
-PAIRS = _way("DPSGD, pairs", "topology=matching")
-PAIRS_AFTER = _way("DPSGD, pairs, mixed after the update", "topology=matching", AFTER)
-COMPLETE = _way("DPSGD, complete", "topology=complete")
-COMPLETE_AFTER = _way("DPSGD, complete, mixed after the update", "topology=complete", AFTER)
+PAIRS = dpsgd("DPSGD, pairs", "topology=matching")
+PAIRS_AFTER = dpsgd("DPSGD, pairs, mixed after the update", "topology=matching", AFTER)
+COMPLETE = dpsgd("DPSGD, complete", "topology=complete")
+COMPLETE_AFTER = dpsgd("DPSGD, complete, mixed after the update", "topology=complete", AFTER)
 OUTER = ("local_steps=10", AFTER, "outer_lr=0.7", "outer_momentum=0.5")
+CAUSES = (SSGD, COMPLETE_AFTER, COMPLETE, PAIRS_AFTER, PAIRS)
+LOWER_RATES = tuple(Method(f"SSGD, rate {lr}", (*SSGD.arguments, "--lr", lr), "ssgd") for lr in ("0.003", "0.0015"))
 
 
-def methods(usual: Method, after: Method) -> tuple[Method, ...]:
+def _ways(usual: Method, after: Method) -> tuple[Method, ...]:
     """Ways of mixing with the topology of `usual`, and `after`, which mixes after the update."""
     topology = usual.arguments[-1]
     return (
         SSGD,
         usual,
         after,
-        _way("half of the way", topology, "mixing_strength=0.5"),
-        _way("every 10th step", topology, "local_steps=10"),
-        _way("every 10th step, outer optimizer", topology, *OUTER),
+        dpsgd("half of the way", topology, "mixing_strength=0.5"),
+        dpsgd("every 10th step", topology, "local_steps=10"),
+        dpsgd("every 10th step, outer optimizer", topology, *OUTER),
         Method("AD-PSGD", ("--algo", "adpsgd", "--set", "topology=matching"), "adpsgd"),
     )
 
 
-MNIST = Net("MLP, MNIST", "benchmarks/cv/train.py", "mnist")
-ON_THE_WAY = (0.25, 0.5)  # of the steps
-
-
-def mnist(rate: str, method: Method) -> Cell:
-    words = ("--lr", rate, "--eval-every", "375")
-    return Cell(MNIST, method, 5, (("rate", rate),), float(rate), words)
-
-
-def images(rate: float, method: Method) -> Cell:
-    return cv.cell("cpu", cv.PLAIN, 1024, rate, method)
-
-
-def text(warmup: int, method: Method) -> Cell:
-    words = ("--warmup", str(warmup), "--eval-every", "100")
-    return Cell(nlp.NETS["cpu"], method, nlp.LEARNERS, (("warm-up", str(warmup)),), warmup, words)
-
-
-def _cells(task: str) -> list[Cell]:
-    """At a place where SSGD suffers, and at one where it does not. MNIST's recipe has complete averaging."""
-    if task == "mnist":
-        return [mnist(rate, method) for rate in ("1", "0.1") for method in methods(COMPLETE, COMPLETE_AFTER)]
-    if task == "cifar10":
-        return [images(rate, method) for rate in (16, 4) for method in methods(PAIRS, PAIRS_AFTER)]
-    return [text(warmup, method) for warmup in (25, 100) for method in methods(PAIRS, PAIRS_AFTER)]
-
-
-def report(task: str, _scale: Scale, loaded: Loaded, _folder: Path) -> str:
-    """Held-out loss on the way and at the end, and what a learner has sent for it."""
-    rows = []
-    for cell, runs in Outcomes(_cells(task), loaded.runs).runs.items():
-        if runs:
-            _, place = cell.row[-1]  # the last entry is what the task varies
-            on_the_way = [table.median_and_range([loss_at(run, part) for run in runs]) for part in ON_THE_WAY]
-            rows.append([place, cell.method.label, str(len(runs)), *on_the_way, LOSS.cell(runs), _megabytes(runs)])
-    heading, _ = _cells(task)[0].row[-1]
-    header = [
-        heading,
-        "method",
-        "runs",
-        "loss at 1/4 of the steps",
-        "after 1/2",
-        "at the end",
-        "MB sent by a learner",
+def _digits(rates: Sequence[str], methods: Sequence[Method]) -> list[Cell]:
+    return [
+        Cell(MNIST, way, 5, (("rate", lr),), ("--lr", lr, "--eval-every", "375")) for lr in rates for way in methods
     ]
-    words = f"{_cells(task)[0].net.label}: held-out loss of the learners' mean, median (range) over seeds."
-    return f"{words}\n\n{table.markdown(header, rows)}"
 
 
-def loss_at(run: Run, part: float) -> float:
+def _images(rates: Sequence[int], methods: Sequence[Method]) -> list[Cell]:
+    return [cv.evaluated(cell) for cell in by_rate([cv.PLAIN], 1024, rates, methods)]
+
+
+def _text(warmups: Sequence[int], methods: Sequence[Method]) -> list[Cell]:
+    return [cell.plus("--eval-every", "100") for cell in by_warmup([nlp.NOVELS], warmups, methods)]
+
+
+def _loss_and_bytes(outcomes: Outcomes) -> Iterator[str]:
+    def row(cell: Cell, runs: Sequence[Run]) -> Line:
+        sent = max(run.result["bytes_sent_per_step"] * run.result["steps"] for run in runs)
+        return {
+            **dict(cell.row[-1:]),
+            "method": cell.method.label,
+            "runs": len(runs),
+            "loss at 1/4 of the steps": table.median_and_range([_loss_at(run, 0.25) for run in runs]),
+            "after 1/2": table.median_and_range([_loss_at(run, 0.5) for run in runs]),
+            "at the end": LOSS.cell(runs),
+            "MB sent by a learner": f"{sent / 1e6:,.0f}",
+        }
+
+    yield f"{outcomes.nets[0].label}: held-out loss of the learners' mean, median (range) over seeds."
+    yield outcomes.table(row)
+
+
+def _loss_at(run: Run, part: float) -> float:
     """The held-out loss that was last measured when so much of the run's steps were done."""
     steps, losses = run.curve("heldout_loss")
     before = losses[steps <= part * run.result["steps"]]
     return float(before[-1]) if len(before) else math.nan
 
 
-def _megabytes(runs: Sequence[Run]) -> str:
-    sent = [run.result["bytes_sent_per_step"] * run.result["steps"] / 1e6 for run in runs]
-    return f"{max(sent):,.0f}"
+def _causes(outcomes: Outcomes) -> Iterator[str]:
+    done = outcomes.done.items()
+    rows = [[cell.net.label, cell.place, cell.method.label, str(len(runs)), LOSS.cell(runs)] for cell, runs in done]
+    yield LOSS.heading
+    yield table.markdown(["network", "place", "method", "runs", "held-out loss"], rows)
+    yield outcomes.shown(_figure(outcomes), "held-out loss by method")
 
 
-def about(task: str, _scale: Scale, run: Run) -> Line:
-    return tables.about(_cells(task), run)
+def _figure(outcomes: Outcomes) -> Figure:
+    """Draw a panel for each network that has runs, with a line for each method: its runs, and their median."""
+    by_net = {net: {cell: runs for cell, runs in outcomes.of(net).items() if runs} for net in outcomes.nets}
+    by_net = {net: rows for net, rows in by_net.items() if rows}
+    drawing, panels = figures.panels(len(by_net))
+    for axes, (net, rows) in zip(panels, by_net.items(), strict=True):
+        for at, (cell, runs) in enumerate(rows.items()):
+            losses = [LOSS.of(run) for run in runs]
+            color = figures.STYLES[cell.method.style]["color"]
+            axes.plot(losses, [at] * len(losses), "o", color=color, markersize=4, alpha=0.6)
+            axes.plot(np.median(losses), at, "|", color=color, markersize=16, markeredgewidth=2)
+        labels = [cell.method.label.replace(", mixed", ",\nmixed") for cell in rows]
+        axes.set_yticks(range(len(rows)), labels, fontsize="small")
+        axes.invert_yaxis()
+        axes.set(xlabel=LOSS.name, title=net.label)
+    return drawing
 
 
-def _experiment(task: str, cost: str) -> Experiment:
-    return Experiment(
-        f"{task}: ways of mixing, by loss and bytes sent",
-        cost,
-        lambda _scale, seeds: cells.jobs(_cells(task), seeds),  # the paper's scale is that of two cores here
-        partial(report, task),
-        "mixing",
-        needs_data=() if task == "mnist" else ("cpu", "paper"),
-        about=partial(about, task),
-    )
-
-
-EXPERIMENTS = {
-    "mixing-mnist": _experiment("mnist", "1 h"),
-    "mixing-cifar10": _experiment("cifar10", "4 h"),
-    "mixing-novels": _experiment("novels", "4 h"),
-}
+EXPERIMENTS = [
+    Experiment("mixing-mnist", "mixing", "1 h", "mnist: ways of mixing, by loss and bytes sent", _loss_and_bytes,
+               _digits(["1", "0.1"], _ways(COMPLETE, COMPLETE_AFTER))),  # the recipe has complete averaging
+    Experiment("mixing-cifar10", "mixing", "4 h", "cifar10: ways of mixing, by loss and bytes sent", _loss_and_bytes,
+               _images([16, 4], _ways(PAIRS, PAIRS_AFTER))),
+    Experiment("mixing-novels", "mixing", "4 h", "novels: ways of mixing, by loss and bytes sent", _loss_and_bytes,
+               _text([25, 100], _ways(PAIRS, PAIRS_AFTER))),
+    Experiment("mechanism", "mixing", "2 h", "where DPSGD's gain comes from: weights, moments, order", _causes,
+               _digits(["1"], CAUSES) + _text([25], CAUSES + LOWER_RATES) + _images([16], CAUSES)),
+]  # fmt: skip

@@ -5,139 +5,73 @@ learner and with random delays; and on two emulated hosts, with links of several
 network for CIFAR-10, on the machine or cluster that --launcher names.
 
 Times are those of steps, without start-up and evaluation. They are only comparable on an otherwise idle machine.
+
+Table 6 (Appendix D) has the sizes of all networks, and the times of a step and an epoch with one learner.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Sequence
-from dataclasses import dataclass
-from pathlib import Path
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import product
 
 import numpy as np
+from matplotlib.figure import Figure
 
-from benchmarks.paper import cells, cv
-from benchmarks.paper.cells import DPSGD, SSGD
-from benchmarks.paper.experiment import Experiment, Line, Scale
-from benchmarks.paper.launch import Job, Loaded, Place, without_seed
-from benchmarks.two_hosts import netns
+from benchmarks import model_costs
+from benchmarks.paper import cv, tables
+from benchmarks.paper.cells import (
+    SSGD,
+    Cell,
+    Net,
+    on_topology,
+    settings,
+)
+from benchmarks.paper.experiment import Experiment, Line, Outcomes, Scale
+from benchmarks.paper.launch import Job
+from benchmarks.paper.measurement import Measurement
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.system import machine
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-TRAIN = "benchmarks/cv/train.py"
-NETWORK = "model_options.hidden=[1000, 1000]"  # 1.8 million weights
-COMMON: dict[Scale, tuple[str, ...]] = {
-    "cpu": (
-        *("--recipe", "mnist", "--batch-size", "1600", "--max-steps", "150", "--set", NETWORK, "--log-every", "5"),
-        *("--lr", "0.5"),  # for SGD; a method may set its own after it
-    ),
-    "paper": ("--recipe", "cifar10", "--batch-size", "8192", "--max-steps", "1500", "--log-every", "5"),
-}
-LOSS: dict[Scale, float] = {"cpu": 0.4, "paper": 1.5}  # nats
-LEARNERS: dict[Scale, tuple[int, ...]] = {"cpu": (2, 4, 8, 16), "paper": (16,)}
-DISTURBED_LEARNERS: dict[Scale, int] = {"cpu": 4, "paper": 16}
-LEARNERS_ON_TWO_HOSTS = (2, 4)
-LINKS = ("1gbit", "400mbit")  # between these hosts, as tc writes rates
-
-
-@dataclass(frozen=True)
-class Method(cells.Method):
-    """marker: of its points in figures."""
-
-    marker: str
-
-
+HIDDEN = settings("model_options.hidden=[1000, 1000]")  # 1.8 million weights
+# The rate is for SGD; a method may set its own after it
+MLP = Net("mlp", "cv", "mnist", ("--batch-size", "1600", "--max-steps", "150", *HIDDEN, "--lr", "0.5"))
+CIFAR10 = Net("CIFAR-10", "cv", "cifar10", ("--batch-size", "8192", "--max-steps", "1500"))
+LOSS = {MLP: 0.4, CIFAR10: 1.5}  # nats
 METHODS = {
-    "ssgd": Method("SSGD", SSGD.arguments, "ssgd", "s"),
-    "ssgd-lamb": Method("SSGD, LAMB", (*cv.SSGD_LAMB.arguments, "--lr", "0.01"), "ssgd-lamb", "D"),
-    "dpsgd-matching": Method("DPSGD, matching", (*DPSGD.arguments, "--topology", "matching"), "dpsgd", "o"),
-    "dpsgd-ring": Method("DPSGD, ring", (*DPSGD.arguments, "--topology", "ring"), "dpsgd", "v"),
-    "dpsgd-hierarchical": Method("DPSGD, hierarchical", (*DPSGD.arguments, "--topology", "hierarchical"), "dpsgd", "^"),
-    "adpsgd-matching": Method("AD-PSGD, matching", ("--algo", "adpsgd", "--topology", "matching"), "adpsgd", "x"),
+    "ssgd": SSGD,
+    "ssgd-lamb": replace(cv.SSGD_LAMB, arguments=(*cv.SSGD_LAMB.arguments, "--lr", "0.01")),
+    **{f"dpsgd-{graph}": on_topology("dpsgd", graph) for graph in ("matching", "ring", "hierarchical")},
+    "adpsgd-matching": on_topology("adpsgd", "matching"),
 }
-DISTURBED: dict[str, tuple[str, ...]] = {
-    "slow": ("--slow-learner", "1:4"),
-    "jitter": ("--jitter", "0.5"),
-}
+DISTURBED = {"": (), "slow": ("--slow-learner", "1:4"), "jitter": ("--jitter", "0.5")}
+EXPLAINED = (
+    "Samples a second of all learners, without start-up and evaluation; x SSGD: so many times as fast as SSGD of as "
+    "many learners in the same place with the same seed; exposed: communication that a step waited for. slow: learner "
+    "1 computes four times as long; jitter: the computation of every learner is delayed at random, by 50% on average."
+)
 
 
-@dataclass(frozen=True)
-class Setting:
-    """Where runs are compared: on one host or, if `link` has a rate, on two emulated ones with half of the learners
-    each. disturbed: a key of `DISTURBED`, or empty."""
+def setting(net: Net, learners: int, link: str = "", disturbed: str = "") -> list[Cell]:
+    """Return the methods that differ on one host or, if `link` has a rate, on two emulated ones.
 
-    learners: int
-    link: str | None = None
-    disturbed: str = ""
-
-    @property
-    def place(self) -> str:
-        """The hosts in words."""
-        return f"two emulated hosts, link of {self.link}" if self.link else "one host"
-
-    def methods(self, scale: Scale) -> list[str]:
-        """Return the keys of `METHODS` that differ in this setting.
-
-        Two learners are partners in every topology. SSGD waits for late learners with any optimizer. The hierarchical
-        topology does not work on GPUs, which the paper's scale needs.
-        """
-        left_out = ["-ring", "-hierarchical"] if self.learners == 2 else []
-        left_out += ["-lamb"] if self.disturbed else []
-        left_out += ["-hierarchical"] if scale == "paper" else []
-        return [name for name in METHODS if not name.endswith(tuple(left_out))]
-
-    @property
-    def ladder(self) -> str:
-        """The title of the panel that shows it."""
-        if self.link is None and not self.disturbed:
-            return "one host"
-        return f"{'two emulated hosts' if self.link else 'one host'}, {self.learners} learners"
-
-    def name(self, method: str) -> str:
-        """Return the name of a run without its seed."""
-        host = f"two-hosts-{self.link}" if self.link else "one-host"
-        return "-".join(filter(None, [host, f"n{self.learners}", method, self.disturbed]))
-
-    def job(self, scale: Scale, method: str, seed: int) -> Job:
-        words = (*COMMON[scale], *METHODS[method].arguments, *DISTURBED.get(self.disturbed, ()))
-        name, arguments = f"{self.name(method)}-seed{seed}", (*words, "--seed", str(seed))
-        if self.link is None:
-            return Job(name, TRAIN, self.learners, arguments)
-        return OnTwoHosts(name, TRAIN, self.learners, arguments, self.link)
-
-
-@dataclass(frozen=True)
-class OnTwoHosts(Job):
-    """A run on two emulated hosts, with half of the learners on each. rate: that of the link, as `tc` writes it."""
-
-    rate: str
-
-    def start(self, place: Place) -> list[str]:
-        return [*netns.mpirun(self.learners, self.rate), sys.executable]
-
-    def impossible(self, place: Place) -> str | None:
-        return netns.why_not()
-
-
-def settings(scale: Scale) -> list[Setting]:
-    one_host = [Setting(n) for n in LEARNERS[scale]]
-    disturbed = [Setting(DISTURBED_LEARNERS[scale], disturbed=name) for name in DISTURBED]
-    two_hosts = [Setting(n, link) for n in LEARNERS_ON_TWO_HOSTS for link in LINKS] if scale == "cpu" else []
-    return one_host + disturbed + two_hosts
-
-
-def jobs(scale: Scale, seeds: Sequence[int]) -> list[Job]:
-    """Return the runs seed by seed, with the algorithms of a setting one after the other."""
+    Two learners are partners in every topology. SSGD waits for late learners with any optimizer. The hierarchical
+    topology does not work on GPUs, which the paper's scale needs.
+    """
+    left_out = {
+        "dpsgd-ring": learners == 2,
+        "dpsgd-hierarchical": learners == 2 or net is CIFAR10,
+        "ssgd-lamb": disturbed,
+    }
+    place, host = (f"two emulated hosts, link of {link}", f"two-hosts-{link}") if link else ("one host", "one-host")
+    row = (("place", place), ("learners", str(learners)), ("disturbed", disturbed))
+    words = ("--log-every", "5", *DISTURBED[disturbed])
+    common = Cell(net, SSGD, learners, row, words, hosts=2 if link else 1, link=link)
     return [
-        setting.job(scale, method, seed)
-        for seed in seeds
-        for setting in settings(scale)
-        for method in setting.methods(scale)
+        replace(common, method=method, called=f"{host}-n{learners}-{name}-{disturbed}".rstrip("-"))
+        for name, method in METHODS.items()
+        if not left_out.get(name)
     ]
 
 
@@ -153,106 +87,79 @@ def seconds_to(run: Run, loss: float) -> float:
     return float(reached[0] * seconds_a_step(run)) if len(reached) else float("nan")
 
 
-class Times:
-    """Times of runs by setting, method and seed."""
-
-    def __init__(self, scale: Scale, runs: Sequence[Run]) -> None:
-        self.loss = LOSS[scale]
-        by_name: dict[str, dict[int, Run]] = {}
-        for run in runs:
-            by_name.setdefault(without_seed(run), {})[run.config["seed"]] = run
-        self.of = {
-            (setting, method): by_name[name]
-            for setting in settings(scale)
-            for method in setting.methods(scale)
-            if (name := setting.name(method)) in by_name
-        }
-
-    @property
-    def settings(self) -> list[Setting]:
-        return list(dict.fromkeys(setting for setting, _ in self.of))
-
-    def beside_ssgd(self, setting: Setting, method: str) -> list[float]:
-        """Return the speed relative to SSGD with the same seed, for seeds that both have run."""
-        base = self.of.get((setting, "ssgd"), {})
-        runs = self.of.get((setting, method), {})
-        return [seconds_a_step(base[seed]) / seconds_a_step(runs[seed]) for seed in runs if seed in base]
+def _beside_ssgd(outcomes: Outcomes, cell: Cell) -> list[float]:
+    """Return the speed relative to SSGD in the same setting with the same seed, for seeds that both have run."""
+    base = next(runs for other, runs in outcomes.of(cell.net, SSGD).items() if other.row == cell.row)
+    pairs = product(base, outcomes.runs[cell])
+    return [
+        seconds_a_step(ssgd) / seconds_a_step(run) for ssgd, run in pairs if ssgd.config["seed"] == run.config["seed"]
+    ]
 
 
-def _table(times: Times) -> str:
-    header = ["place", "learners", "disturbed", "algorithm", "runs", "samples/s", "x SSGD"]
-    header += [f"s to a loss of {times.loss:g}", "exposed, ms a step", "held-out error %"]
-    rows = []
-    for (setting, method), by_seed in times.of.items():
-        runs = list(by_seed.values())
-        crowded = " (more than cores)" if setting.learners > machine.cores_in(runs[0].result["machine"]) else ""
-        exposed = [1e3 * run.number("exposed_communication_seconds_median") for run in runs]
-        rows.append(
-            [
-                setting.place,
-                f"{setting.learners}{crowded}",
-                setting.disturbed or "-",
-                METHODS[method].label,
-                str(len(runs)),
-                table.median_and_range([run.number("samples_per_second") for run in runs], 0),
-                table.median_and_range(times.beside_ssgd(setting, method)),
-                table.median_and_range([seconds_to(run, times.loss) for run in runs], 1),
-                table.median_and_range(exposed, 1),
-                table.median_and_range([run.error_percent for run in runs]),
-            ]
-        )
-    return table.markdown(header, rows)
-
-
-def _figure(times: Times) -> Figure:
+def _figure(outcomes: Outcomes) -> Figure:
     """Draw the speed relative to SSGD by the number of learners on one host, and by the link between two."""
-    ladders: dict[str, list[Setting]] = {}
-    for setting in sorted(times.settings, key=lambda setting: bool(setting.disturbed)):  # disturbed settings come last
-        ladders.setdefault(setting.ladder, []).append(setting)
-    figure, grid = figures.panels(len(ladders), figures.SMALL)
+    panels: dict[str, dict[Cell, str]] = {}  # the place of each cell on the x axis, by title
+    for cell in sorted(outcomes.done, key=lambda cell: bool(cell.rung)):  # disturbed settings come last
+        varied, learners = cell.rung or cell.link, f"{cell.learners} learners"
+        title = ("two emulated hosts" if cell.link else "one host") + (f", {learners}" if varied else "")
+        panels.setdefault(title, {})[cell] = varied or learners
+    figure, grid = figures.panels(len(panels), figures.SMALL)
     looks = figures.shades({method.label: method.style for method in METHODS.values()})
-    for axes, (title, ladder) in zip(grid, ladders.items(), strict=True):
-        places = {setting: place for place, setting in enumerate(ladder)}
-        for method, look in METHODS.items():
-            ratios = {setting: times.beside_ssgd(setting, method) for setting in ladder}
-            rungs = [setting for setting, values in ratios.items() if values]
-            style = looks[look.label] | {"marker": look.marker, "markersize": 5}
-            style |= {"linestyle": "none"} if ladder[0].disturbed else {}  # these have no order
-            medians = [float(np.median(ratios[setting])) for setting in rungs]
-            axes.plot([places[setting] for setting in rungs], medians, label=look.label, **style)
-        names = [setting.disturbed or setting.link or f"{setting.learners} learners" for setting in ladder]
-        axes.set_xticks(range(len(names)), names)
-        axes.set(ylabel="samples a second, x SSGD")
+    for axes, (title, places) in zip(grid, panels.items(), strict=True):
+        for method, marker in zip(METHODS.values(), "sDov^x", strict=True):
+            ratios = {x: _beside_ssgd(outcomes, cell) for cell, x in places.items() if cell.method == method}
+            medians = {x: float(np.median(values)) for x, values in ratios.items() if values}
+            style = looks[method.label] | {"marker": marker, "markersize": 5}
+            style |= (
+                {"linestyle": "none"} if medians.keys() <= DISTURBED.keys() and medians else {}
+            )  # they have no order
+            axes.plot(list(medians), list(medians.values()), label=method.label, **style)
+        axes.set(ylabel="samples a second, x SSGD", ylim=(0, None))
         axes.set_title(title, fontsize="medium")
-        axes.set_ylim(bottom=0)
     figures.legend_above(figure, grid)
     return figure
 
 
-def report(scale: Scale, loaded: Loaded, folder: Path) -> str:
-    times = Times(scale, loaded.runs)
-    figures.save(_figure(times), folder / "runtime")
-    missing = sum(len(setting.methods(scale)) for setting in settings(scale)) - len(times.of)
-    return "\n\n".join(
-        [
-            f"{EXPLAINED} Median and range over seeds.",
-            _table(times),
-            *([f"Not run: {missing} of {missing + len(times.of)} lines of the table."] if missing else []),
-            "![speed beside SSGD's](runtime.png)",
-            "The paper's numbers are in an appendix that could not be read.",
-        ]
-    )
+def _report(outcomes: Outcomes) -> Iterator[str]:
+    def row(cell: Cell, runs: Sequence[Run]) -> Line:
+        crowded = " (more than cores)" if cell.learners > machine.cores_in(runs[0].result["machine"]) else ""
+        exposed = [1e3 * run.number("exposed_communication_seconds_median") for run in runs]
+        loss = LOSS[cell.net]
+        return {
+            "place": dict(cell.row)["place"],
+            "learners": f"{cell.learners}{crowded}",
+            "disturbed": cell.rung or "-",
+            "algorithm": cell.method.label,
+            "runs": len(runs),
+            "samples/s": table.median_and_range([run.number("samples_per_second") for run in runs], 0),
+            "x SSGD": table.median_and_range(_beside_ssgd(outcomes, cell)),
+            f"s to a loss of {loss:g}": table.median_and_range([seconds_to(run, loss) for run in runs], 1),
+            "exposed, ms a step": table.median_and_range(exposed, 1),
+            "held-out error %": tables.errors(runs),
+        }
+
+    yield f"{EXPLAINED} Median and range over seeds."
+    yield outcomes.table(row)
+    if missing := len(outcomes.runs) - len(outcomes.done):
+        yield f"Not run: {missing} of {len(outcomes.runs)} lines of the table."
+    yield outcomes.shown(_figure(outcomes), "speed beside SSGD's")
 
 
-EXPLAINED = (
-    "Samples a second of all learners, without start-up and evaluation; x SSGD: so many times as fast as SSGD of as "
-    "many learners in the same place with the same seed; exposed: communication that a step waited for. slow: learner "
-    "1 computes four times as long; jitter: the computation of every learner is delayed at random, by 50% on average."
-)
+def _costs(_cells: Sequence[Cell], scale: Scale, _seeds: Sequence[int]) -> list[Job]:
+    """Return one measurement of all networks. If it is started again, it measures those that are missing."""
+    words = ("--scale", scale, "--device", "cpu" if scale == "cpu" else "cuda")
+    return [
+        Measurement("costs", "benchmarks/model_costs.py", 1, words, points=model_costs.POINTS, ended=model_costs.REPORT)
+    ]
 
 
-def _about(_scale: Scale, run: Run) -> Line:
-    return {"run": without_seed(run)}
-
-
-EXPERIMENT = Experiment("time of SSGD, DPSGD, AD-PSGD, LAMB; stragglers", "6 h", jobs, report, "runtime", about=_about)
+EXPERIMENTS = [
+    Experiment("runtime", "runtime", "6 h", "time of SSGD, DPSGD, AD-PSGD, LAMB; stragglers", _report,
+               cpu=[*(cell for n in (2, 4, 8, 16) for cell in setting(MLP, n)),
+                    *(cell for how in ("slow", "jitter") for cell in setting(MLP, 4, disturbed=how)),
+                    *(cell for n in (2, 4) for link in ("1gbit", "400mbit") for cell in setting(MLP, n, link))],
+               paper=[cell for how in DISTURBED for cell in setting(CIFAR10, 16, disturbed=how)],
+               about=lambda cell, _run: {"run": cell.name}),
+    Experiment("table-6", "table-6", "10 min", "all networks: sizes, step and epoch times",
+               lambda outcomes: map(model_costs.report, outcomes.loaded.measured), plan=_costs),
+]  # fmt: skip

@@ -4,40 +4,38 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
+from matplotlib.figure import Figure
 from torch import Tensor
 
 from benchmarks.paper.landscape import planes
 from benchmarks.paper.landscape.solutions import Landscape, Run, identity
 from benchmarks.paper.points import Point
+from horovod_dpsgd.job.seeds import generator
 from horovod_dpsgd.report.table import markdown
 from horovod_dpsgd.training.checkpoint import Manifest
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+
+def _option(default: float | None, means: str, least: int | None = 1) -> Any:
+    """least: of a whole number; None: any number above 0."""
+    return field(default=default, metadata={"means": means, "least": least})
 
 
 @dataclass(frozen=True)
 class Options:
-    """Options of all pictures.
+    """Options of all pictures, and so of `landscape.py`."""
 
-    points: number along an axis; extent: length of an axis, in lengths of the direction; seed: for directions and
-    random vectors; top: number of largest eigenvalues; probes: number of random vectors; lanczos_steps: Hessian-vector
-    products per random vector; sigma: standard deviation of the smoothing, None: that of the learners' weights; pairs:
-    number of samples of the smoothing.
-    """
-
-    points: int = 21
-    extent: float = 1.0
-    seed: int = 0
-    top: int = 5
-    probes: int = 8
-    lanczos_steps: int = 80
-    sigma: float | None = None
-    pairs: int = 8
+    points: int = _option(21, "along an axis", least=2)
+    extent: float = _option(1.0, "length of an axis, in lengths of the direction", least=None)
+    seed: int = _option(0, "of directions and random vectors", least=0)
+    top: int = _option(5, "number of largest eigenvalues")
+    probes: int = _option(8, "random vectors for trace and density")
+    lanczos_steps: int = _option(80, "Hessian-vector products for a spectrum, at most")
+    sigma: float | None = _option(None, "of the smoothing, in place of the spread of the learners", least=None)
+    pairs: int = _option(8, "samples of the smoothing")
 
 
 class Picture(ABC):
@@ -88,6 +86,10 @@ class Picture(ABC):
     def names(self) -> dict[str, tuple[str, str]]:
         """Return label and algorithm of each run, by name."""
         return {run.name: (run.label, run.recipe.algo) for run in self.landscape.runs}
+
+    def direction(self, w: Tensor, number: int) -> Tensor:
+        """Return a random filter-normalised direction at w, from the same numbers for all runs."""
+        return planes.filter_normalized(self.objective, w, generator("direction", self.options.seed, number))
 
     def axis(self) -> list[float]:
         return planes.steps(-self.options.extent, self.options.extent, self.options.points)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from dataclasses import asdict
+from typing import Any
 
 import numpy as np
+from matplotlib.figure import Figure
 from torch import Tensor
 
-from benchmarks.paper.landscape import hessian
+from benchmarks.paper.landscape import drawing, hessian
 from benchmarks.paper.landscape.picture import OfEachRun, Picture, number
 from benchmarks.paper.landscape.solutions import Run
 from benchmarks.paper.landscape.stability import largest_stable_rate
@@ -17,9 +20,6 @@ from horovod_dpsgd import topology
 from horovod_dpsgd.diagnostics.intervals import mean_and_error
 from horovod_dpsgd.job.seeds import generator
 from horovod_dpsgd.report.table import markdown
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 NEAR_0 = 0.01  # of the largest eigenvalue
 
@@ -43,8 +43,6 @@ class Eigenvalues(OfEachRun):
             return {"trace": hessian.trace_probe(apply, signs)}
 
     def draw(self, measured: Sequence[Point]) -> Figure:
-        from benchmarks.paper.landscape import drawing
-
         ends = {point["run"]: point for point in measured if point["of"] == "ends"}
         return drawing.eigenvalues({name: ends[name]["top"] for name in self.names}, self.names)
 
@@ -104,8 +102,6 @@ class Density(OfEachRun):
         return {"values": ritz.values.tolist(), "weights": ritz.weights.tolist()}
 
     def draw(self, measured: Sequence[Point]) -> Figure:
-        from benchmarks.paper.landscape import drawing
-
         of_runs = {run.name: probes(self.points_of(run, measured)) for run in self.landscape.runs}
         return drawing.densities(of_runs, self.names)
 
@@ -143,12 +139,5 @@ def extremes(picture: Picture, w: Tensor, top: int, tolerance: float = 1e-3) -> 
         with objective.hessian(w) as apply:
             ends = hessian.extreme_eigenvalues(apply, start, top, tolerance, options.lanczos_steps)
     except FloatingPointError:
-        nan = float("nan")
-        return {"top": [nan] * top, "smallest": nan, "negative_share": nan, "error": nan, "products": 0}
-    return {
-        "top": ends.top,
-        "smallest": ends.smallest,
-        "negative_share": ends.negative_share,
-        "error": ends.error,
-        "products": ends.products,
-    }
+        ends = hessian.Extremes([math.nan] * top, math.nan, math.nan, products=0)
+    return asdict(ends) | {"negative_share": ends.negative_share}

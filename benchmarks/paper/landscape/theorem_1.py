@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
-from benchmarks.paper.landscape import smoothing
+from matplotlib.figure import Figure
+
+from benchmarks.paper.landscape import drawing, smoothing
 from benchmarks.paper.landscape.picture import Options, Picture
 from benchmarks.paper.landscape.solutions import Landscape
 from benchmarks.paper.points import Point
 from horovod_dpsgd.report.table import markdown
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 
 class Smoothing(Picture):
@@ -65,8 +63,6 @@ class Smoothing(Picture):
         }
 
     def draw(self, measured: Sequence[Point]) -> Figure:
-        from benchmarks.paper.landscape import drawing
-
         by_run = {run.name: self.points_of(run, measured) for run in self.landscape.runs}
         return drawing.smoothing(by_run, self.names)
 
