@@ -18,10 +18,11 @@ from pathlib import Path
 
 from benchmarks.paper.launch import REPOSITORY, Job, Place, run_all
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.headroom.__main__ import look
-from horovod_dpsgd.headroom.judgement import is_stable
-from horovod_dpsgd.headroom.probe import ALGORITHMS, Probe, Request
-from horovod_dpsgd.headroom.search import Boundary
+from horovod_dpsgd.headroom import answer
+from horovod_dpsgd.headroom.jobs import ALGORITHMS, Inquiry
+from horovod_dpsgd.headroom.judgement import is_stable, of_recipe
+from horovod_dpsgd.headroom.recipes import RecipeRuns
+from horovod_dpsgd.headroom.search import Boundary, Search
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.system.launching import mpirun
@@ -55,32 +56,27 @@ def check(name: str, data_dir: str, folder: Path, seeds: int) -> list[list[str]]
     case, data, launcher = CASES[name], ("--data-dir", data_dir), mpirun("{np}")
     started = shlex.join(launcher).replace("{np}", str(case.learners))
     script = str(REPOSITORY / case.script)
-    probe = look(Request(script, (*case.arguments, *data), started, folder / f"{name}-probe", seeds=seeds))
-    limits = sorted(
-        {
-            rung
-            for boundary in probe.boundaries.values()
-            for rung in (boundary.stable, boundary.fails)
-            if rung is not None
-        }
-    )
+    probe = RecipeRuns(Inquiry(script, (*case.arguments, *data), started, folder / f"{name}-probe", seeds=seeds))
+    search = Search(probe)
+    answer.give(search)
+    limits = sorted({rung for b in search.boundaries.values() for rung in (b.stable, b.fails) if rung is not None})
     place = Place(folder / f"{name}-full", tuple(launcher), data, together=seeds)
     reference = [rung - 1 for rung in limits[:1] if rung - 1 in probe.ladder]
     rows = []
     for algo in ALGORITHMS:
         full = {rung: run_all(_full_runs(case, probe, algo, rung), place).runs for rung in reference + limits}
+        outcomes = {rung: dict(enumerate(map(of_recipe, runs))) for rung, runs in full.items()}
         for rung in limits:
-            predicted, runs = _predicted(probe.boundaries[algo], rung), full[rung]
-            stable = sum(is_stable(run, rung, full) for run in runs)
-            rows.append([name, str(probe.ladder[rung]), algo.upper(), predicted, *_outcome(predicted, stable, runs)])
+            predicted, runs = _predicted(search.boundaries[algo], rung), full[rung]
+            stable = sum(is_stable(run, rung, outcomes) for run in outcomes[rung].values())
+            rows.append([name, f"{probe.values[rung]:g}", algo.upper(), predicted, *_outcome(predicted, stable, runs)])
     return rows
 
 
-def _full_runs(case: Case, probe: Probe, algo: str, rung: int) -> list[Job]:
-    lr = probe.ladder[rung]
-    words = (*case.arguments, "--algo", algo, *lr.words, "--checkpoint-every", "0")
+def _full_runs(case: Case, probe: RecipeRuns, algo: str, rung: int) -> list[Job]:
+    words = (*case.arguments, "--algo", algo, *probe.ladder[rung].words, "--checkpoint-every", "0")
     return [
-        Job(f"{algo}-lr{lr}-seed{seed}", case.script, probe.recipe.learners, (*words, "--seed", str(seed)))
+        Job(probe.name(algo, rung, seed), case.script, case.learners, (*words, "--seed", str(seed)))
         for seed in probe.seeds
     ]
 

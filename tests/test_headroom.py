@@ -17,16 +17,18 @@ from benchmarks import headroom_check
 from benchmarks.paper.launch import Loaded
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import __main__ as command
-from horovod_dpsgd.headroom import answer, jobs, trials, verdict
-from horovod_dpsgd.headroom import probe as probes
-from horovod_dpsgd.headroom.judgement import end_loss, is_stable
-from horovod_dpsgd.headroom.ladder import MAKERS, Recipe, Rung, ladder
-from horovod_dpsgd.headroom.search import Boundary, find_boundary
+from horovod_dpsgd.headroom import answer, jobs, judgement
+from horovod_dpsgd.headroom.jobs import ALGORITHMS, Inquiry
+from horovod_dpsgd.headroom.judgement import of_recipe, of_script
+from horovod_dpsgd.headroom.ladder import MAKERS, Baseline, Rung, ladder
+from horovod_dpsgd.headroom.recipes import FACTS, RecipeRuns
+from horovod_dpsgd.headroom.scripts import is_warming_up
+from horovod_dpsgd.headroom.search import Boundary, Search, find_boundary, helps
+from horovod_dpsgd.headroom.wish import LINE, Wish
 from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.system.launching import mpirun
 from horovod_dpsgd.training import cli, recipe_file
 from horovod_dpsgd.training.from_recipe import make_schedule
-from horovod_dpsgd.trial import Wish
 
 SEEDS = (0, 1, 2)
 
@@ -93,12 +95,24 @@ def test_any_script_is_judged(headroom, loaded_python, monkeypatch, tmp_path, ca
     """The rate that it has learns, and one a million times as large does not."""
     monkeypatch.setattr(sys, "executable", loaded_python)
     options = ("--steps", 40, "--seeds", 1, "--factor", 1e6, "--rungs", 1)
-    assert headroom("--launcher", shlex.join(mpirun(2)), *options, PROGRAMS / "tried_script.py", "--", "0.125") == 0
+    script = (PROGRAMS / "tried_script.py", "--", "0.125", "wrapped")
+    assert headroom("--launcher", shlex.join(mpirun(2)), *options, *script) == 0
     said = " ".join(capsys.readouterr().out.split())
-    assert "0.125 (1.25e+05 fails) 0.125 (1.25e+05 fails)" in said
+    assert "0.125 (125000 fails) 0.125 (125000 fails)" in said
     assert "SSGD's gradients were sent after the backward pass" in said, "nothing overlaps there"
     written = json.loads((tmp_path / "runs/headroom/headroom.json").read_text())
     assert written["learners"] == 2 and written["speed"] is None and abs(written["loss_change"]) < 0.5
+
+
+@pytest.mark.mpi
+def test_a_failing_script_shows_its_traceback(headroom, loaded_python, capsys, tmp_path):
+    torchrun = f"{loaded_python} -m torch.distributed.run --standalone --nproc-per-node 2 --no-python {loaded_python}"
+    with pytest.raises(SystemExit):
+        headroom("--launcher", torchrun, PROGRAMS / "tried_script.py", "--", "0.125", "fails")
+    first, place, *_, error, _ = capsys.readouterr().err.splitlines()
+    assert first.startswith("Traceback") and "tried_script.py" in place and error == "KeyError: 'no such label'"
+    (log,) = tmp_path.glob("runs/headroom/*.log")
+    assert "ChildFailedError" in log.read_text() and "ChildFailedError" not in jobs.last_lines(log)
 
 
 # ---- the criterion for stable runs ----
@@ -114,6 +128,15 @@ def run(losses, diverged=False, heldout=1.0, seed=0):
         "seed": seed,
     }
     return Run(Path(), result | {"chance_loss": math.log(10)}, metrics)
+
+
+def end_loss(run):
+    return of_recipe(run).end_loss
+
+
+def is_stable(run, rung, seen):
+    others = {at: dict(enumerate(map(of_recipe, runs))) for at, runs in seen.items()}
+    return judgement.is_stable(of_recipe(run), rung, others)
 
 
 def test_the_end_loss_is_the_median_of_the_last_fifth():
@@ -154,7 +177,7 @@ def test_one_lucky_run_does_not_make_the_others_unstable():
     ],
 )
 def test_would_dpsgd_help(ssgd, dpsgd, answer):
-    assert verdict.helps(ssgd, dpsgd) == answer
+    assert helps(ssgd, dpsgd) == answer
 
 
 def test_full_runs_that_end_otherwise_are_misses(monkeypatch, tmp_path):
@@ -164,13 +187,17 @@ def test_full_runs_that_end_otherwise_are_misses(monkeypatch, tmp_path):
     """
     found = {"ssgd": Boundary(0, 1), "dpsgd": Boundary(1, 2)}
     rungs = {rung: Rung(2.0**rung, ("--lr", str(2**rung))) for rung in range(-1, 3)}
-    probe = SimpleNamespace(boundaries=found, ladder=rungs, recipe=SimpleNamespace(learners=16), seeds=[0, 1])
+
+    def search(runs):
+        runs.ladder, runs.values, runs.seeds = rungs, {at: rung.value for at, rung in rungs.items()}, [0, 1]
+        return SimpleNamespace(boundaries=found)
 
     def full(jobs, _place):
         ends = {"lr0.5": 1.0, "lr4": 2.3, "dpsgd-lr2-seed1": 1.8}
         return Loaded([run([2.0, 1.6, next((e for part, e in ends.items() if part in job.name), 1.6)]) for job in jobs])
 
-    monkeypatch.setattr(headroom_check, "look", lambda _request: probe)
+    monkeypatch.setattr(headroom_check, "Search", search)
+    monkeypatch.setattr(answer, "give", lambda _search: None)
     monkeypatch.setattr(headroom_check, "run_all", full)
     rows = headroom_check.check("cifar10-cpu", "DIR", tmp_path, 2)
     assert [[row[1], row[2], row[3], row[4], row[6]] for row in rows] == [
@@ -193,8 +220,8 @@ class Script:
     fails after ten steps.
     """
 
-    def __init__(self, ssgd, dpsgd, length=1000, warmup=0, learners=2, seconds=0.01):
-        self.limits, self.length, self.warmup, self.learners = {"ssgd": ssgd, "dpsgd": dpsgd}, length, warmup, learners
+    def __init__(self, ssgd, dpsgd, length=1000, warmup=0, seconds=0.01):
+        self.limits, self.length, self.warmup = {"ssgd": ssgd, "dpsgd": dpsgd}, length, warmup
         self.seconds = {"ssgd": 2 * seconds, "dpsgd": seconds}
         self.runs = []
 
@@ -205,18 +232,19 @@ class Script:
         steps = min(wish.steps, self.length, 10 if fails else 1000)
         losses = [2 * math.exp(-0.02 * wish.scale * max(0, step - self.warmup)) for step in range(steps)]
         known = {
-            "learners": self.learners,
+            "learners": 2,
             "overlapped": True,
             "joins": False,
             "losses": losses,
             "rates": [0.1] * steps,
         }
         if steps == wish.steps:
-            Path(wish.result).write_text(json.dumps(known | {"step_seconds": self.seconds[algo]}))
+            wish.report("record", json.dumps(known | {"step_seconds": self.seconds[algo]}))
         else:
             known["losses"] += [None] * fails
-            Path(f"{wish.result}.1").write_text(json.dumps(known))
-        log.write_text("Epoch 0\nLoss is nan, stopping training\n\nE1 torch/distributed/elastic/api.py failed\n===\n")
+            wish.report("record-1", json.dumps(known))
+        banner = "E1 torch/distributed/elastic/multiprocessing/api.py:9] failed\n===\n"
+        log.write_text(f"Epoch 0\nLoss is nan, stopping training\n\n{banner}")
         return int(fails)
 
 
@@ -257,42 +285,58 @@ def test_runs_last_no_longer_than_the_script(ask):
     said, written = ask(short, "--quick")
     assert [steps for *_, steps in short.runs][:3] == [100, 60, 60]
     assert written["verdict"] == "take" and "it trains, and SSGD does not" in said
+    assert 'SSGD stopped with "Loss is nan, stopping training"' in said
     assert written["algorithms"]["ssgd"][-1]["gave_up"] == ["Loss is nan, stopping training"]
 
 
 @pytest.mark.parametrize(
     ("script", "complaint"),
     [
-        (Script(1, 1, learners=1), "a single learner"),
-        (Script(1, 1, length=0), "has taken no step of DecentralizedOptimizer"),
+        (Script(1, 1, length=0), LINE),
         (Script(1, 1, length=12), "the script ends after 12 steps"),
     ],
 )
-def test_scripts_that_cannot_be_judged(ask, capsys, script, complaint):
+def test_scripts_that_cannot_be_judged(ask, capsys, tmp_path, script, complaint):
     with pytest.raises(SystemExit):
         ask(script)
     assert complaint in capsys.readouterr().err
+    (tmp_path / "train.py").write_text("# mended")
+    assert ask(Script(1, 1), "--quick")[1]["steps"] == 100, "the same folder will do"
+
+
+@pytest.mark.parametrize(
+    ("code", "has_recipe"),
+    [
+        ("from horovod_dpsgd.training import main as go\ngo()", True),
+        ("from horovod_dpsgd import training\ntraining.main()", True),
+        ("from horovod_dpsgd.training import *\nmain()", True),
+        ("import horovod_dpsgd.training.cli\nhorovod_dpsgd.training.cli.main()", True),
+        ("import horovod_dpsgd.training as loop\nloop.main()", True),
+        ('"""Unlike horovod_dpsgd.training.main()."""\nmain()', False),
+        ("from horovod_dpsgd.training import schedules\nmain(schedules)", False),
+    ],
+)
+def test_the_code_tells_whether_a_script_has_a_recipe(code, has_recipe, tmp_path):
+    (tmp_path / "train.py").write_text(code)
+    assert command.has_recipe(tmp_path / "train.py") == has_recipe
 
 
 def test_a_warm_up_is_over_when_the_rate_falls():
-    def rates(*values):
-        return trials.Outcome(0, {"rates": list(values)})
-
-    assert rates(0.1, 0.2, 0.3, 0.4).is_warming_up
-    assert not rates(0.1, 0.2, 0.4, 0.3).is_warming_up and not rates(0.1, 0.4, 0.4, 0.4).is_warming_up
+    assert is_warming_up([0.1, 0.2, 0.3, 0.4])
+    assert not is_warming_up([0.1, 0.2, 0.4, 0.3]) and not is_warming_up([0.1, 0.4, 0.4, 0.4])
 
 
 @pytest.mark.parametrize(
     ("seen", "verdict"),
     [
-        (answer.Seen("no", True, (True, True)), "leave"),
-        (answer.Seen("no", True, (True, True), speed=1.3), "take"),
-        (answer.Seen("no", True, (True, True), speed=1.3, loss=0.1), "try"),
-        (answer.Seen("no", True, (True, True), loss=-0.1), "try"),
-        (answer.Seen("perhaps", True, (True, True)), "try"),
-        (answer.Seen("hurts", True, (True, False), speed=1.3), "leave"),
-        (answer.Seen("yes", True, (False, False)), "try"),
-        (answer.Seen("no", False, (False, False)), "try"),
+        (answer.Findings("no", True, (True, True)), "leave"),
+        (answer.Findings("no", True, (True, True), speed=1.3), "take"),
+        (answer.Findings("no", True, (True, True), speed=1.3, loss=0.1), "try"),
+        (answer.Findings("no", True, (True, True), loss=-0.1), "try"),
+        (answer.Findings("perhaps", True, (True, True)), "try"),
+        (answer.Findings("hurts", True, (True, False), speed=1.3), "leave"),
+        (answer.Findings("yes", True, (False, False)), "try"),
+        (answer.Findings("no", False, (False, False)), "try"),
     ],
 )
 def test_the_advice_follows_from_the_numbers(seen, verdict):
@@ -303,11 +347,11 @@ def test_losses_are_compared_step_by_step():
     noise = [math.sin(7 * step) for step in range(100)]  # of the batches, which are the same
 
     def outcome(shift, seed=0):
-        return trials.Outcome(seed, {"losses": [4 + each + shift for each in noise]})
+        return {seed: of_script([4 + each + shift for each in noise])}
 
-    assert answer.change([outcome(0)], [outcome(0.2)]) == pytest.approx(0.05, rel=0.1)
-    assert answer.change([outcome(0)], [outcome(0)]) == 0
-    assert answer.change([outcome(0)], [outcome(0.2, seed=1)]) == 0, "other batches"
+    assert answer.change(outcome(0), outcome(0.2)) == pytest.approx(0.05, rel=0.1)
+    assert answer.change(outcome(0), outcome(0)) == 0
+    assert answer.change(outcome(0), outcome(0.2, seed=1)) == 0, "other batches"
 
 
 # ---- ladders ----
@@ -321,13 +365,13 @@ BATCH_512 = {"batch_size": 512, "base_batch_size": 16, "base_lr": 0.0125, "warmu
 def pilot():
     """A short run of cifar10-cpu at batch 512, with 10,000 images, 16 learners and an epoch of warm-up."""
     config = recipe_file.load("cifar10-cpu", REPOSITORY / "benchmarks/cv/recipes", BATCH_512).model_dump(mode="json")
-    result = {"config": config, "learners": 16, "steps": 3, "epochs": 3 / 19}
+    result = dict.fromkeys(FACTS) | {"config": config, "learners": 16, "steps": 3, "epochs": 3 / 19}
     return SimpleNamespace(result=result)
 
 
 @pytest.fixture
 def recipe(pilot):
-    return Recipe(pilot)
+    return Baseline(pilot)
 
 
 def values(rungs):
@@ -351,15 +395,15 @@ def test_rungs_that_round_to_the_same_are_one(recipe):
 
 
 @pytest.mark.parametrize("over", MAKERS)
-@pytest.mark.parametrize("algo", probes.ALGORITHMS)
+@pytest.mark.parametrize("algo", ALGORITHMS)
 def test_every_command_is_one_that_training_takes(over, algo, recipe, tmp_path):
     given = {"compression": "bfloat16", "decay": "cosine", "decay_epochs": [], "epochs": 8, "diagnostics": True}
     pilot = recipe_file.load("cifar10-cpu", REPOSITORY / "benchmarks/cv/recipes", BATCH_512 | given)
     (tmp_path / "pilot").mkdir()
     (tmp_path / "pilot/config.yaml").write_text(pilot.text())
-    request = probes.Request("train.py", (), "mpirun -np 16", tmp_path)
+    inquiry = Inquiry("train.py", (), "mpirun -np 16", tmp_path)
     for rung in ladder(over, recipe, 119, 2, 6).values():
-        words = request.probe("name", algo, rung.words, 3, 119)
+        words = RecipeRuns(inquiry).command("name", algo, rung.words, 3, 119)
         parsed = cli.parser("", "").parse_args(words[words.index("train.py") + 1 :])
         parsed.resume = None  # the run to resume does not exist
         asked = cli._recipe(parsed, tmp_path, "")
@@ -376,11 +420,11 @@ def test_a_run_that_learns_more_than_those_before_has_the_limit_searched_again(p
 
     def make(_probe, name, _command):
         loss = 1.0 if name.endswith("-lr0.8-seed1") else 2.0
-        return pilot if name == "pilot" else run([loss] * 5, seed=int(name[-1])), 0.0
+        return pilot if name == "pilot" else run([loss] * 5, seed=int(name[-1]))
 
-    monkeypatch.setattr(probes.Probe, "_run", make)
-    probe = probes.Probe(probes.Request("train.py", (), "", tmp_path, seeds=2, rungs=1))
-    assert probe.boundaries == dict.fromkeys(probes.ALGORITHMS, Boundary(0, None))
+    monkeypatch.setattr(RecipeRuns, "_run", make)
+    probe = Search(RecipeRuns(Inquiry("train.py", (), "", tmp_path, seeds=2, rungs=1)))
+    assert probe.boundaries == dict.fromkeys(ALGORITHMS, Boundary(0, None))
 
 
 # ---- the command ----
@@ -437,30 +481,30 @@ def test_what_a_failed_run_said_last_is_shown_as_it_is(headroom, capsys):
     assert ended.value.code == 2
     *said, reason = capsys.readouterr().err.splitlines()
     assert said == ["one", "two"]
-    assert "a run ended with status 3; above is the end of " in reason
+    assert "a run ended with status 3; its whole output is in " in reason
 
 
 @pytest.mark.mpi
-def test_a_real_ladder(loaded_python, monkeypatch, tmp_path):
+def test_a_real_ladder(loaded_python, monkeypatch, tmp_path, capsys):
     """The ladder has a rate that learns, and one a million times as large. A second probe uses the same runs."""
     monkeypatch.setattr(sys, "executable", loaded_python)
     settings = ("model_options.hidden=[300]", "model_options.standardize=true", "momentum=0.9")
     words = [word for setting in settings for word in ("--set", setting)]
     arguments = ("--synthetic", "--lr", "0.03", "--batch-size", "400", *words)
-    request = probes.Request(
+    inquiry = Inquiry(
         str(TRAIN), arguments, shlex.join(mpirun(2)), tmp_path / "probe", steps=40, seeds=1, factor=1e6, rungs=1
     )
-    probe = probes.Probe(request)
-    assert probe.boundaries == dict.fromkeys(probes.ALGORITHMS, Boundary(0, 1))
-    verdict.write(probe)
-    written = json.loads((request.output / verdict.HEADROOM).read_text())
+    probe = Search(RecipeRuns(inquiry))
+    assert probe.boundaries == dict.fromkeys(ALGORITHMS, Boundary(0, 1))
+    answer.give(probe)
+    written = json.loads((inquiry.output / answer.HEADROOM).read_text())
     assert written["dpsgd_helps"] == "no" and written["learners"] == 2
     assert [written["algorithms"]["dpsgd"][key] for key in ("stable", "fails")] == [0.03, 3e4]
     assert [rung["stable"] for rung in written["algorithms"]["dpsgd"]["rungs"]] == [[True], [False]]
-    assert "0.03 (30000 fails) under SSGD" in written["verdict"]
-    assert not list(request.output.glob("*/checkpoints"))
+    assert capsys.readouterr().out.count("0.03 (30000 fails)") == 2
+    assert not list(inquiry.output.glob("*/checkpoints"))
 
-    again = probes.Probe(request)
-    assert again.boundaries == probe.boundaries and not again.seconds
+    again = Search(RecipeRuns(inquiry))
+    assert again.boundaries == probe.boundaries and not again.runs.seconds[1:], "only the pilot"
     with pytest.raises(UserError, match="give another --output"):
-        probes.Probe(probes.Request(str(TRAIN), ("--synthetic",), request.launcher, request.output, steps=40))
+        Search(RecipeRuns(Inquiry(str(TRAIN), ("--synthetic",), inquiry.launcher, inquiry.output, steps=40)))

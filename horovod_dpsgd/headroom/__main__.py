@@ -3,10 +3,10 @@
     horovod-dpsgd headroom --launcher 'torchrun --nproc-per-node 4' train.py -- --data DIR
     horovod-dpsgd headroom --launcher 'mpirun --oversubscribe -np 16' cv -- --recipe cifar10-cpu --data-dir DIR
 
-SCRIPT is any training script that has DecentralizedOptimizer in it, unchanged. The words after "--" are its arguments.
-Its runs end after --steps steps. They look for the largest stable learning rate under either algorithm, and compare the
-losses and the steps a second at the rate that the script has. What the script writes, these runs write too: give it a
-folder for that. The same command again continues an interrupted search.
+SCRIPT is a training script with DistributedDataParallel or DecentralizedOptimizer in it, unchanged. The words after
+"--" are its arguments. Its runs end after --steps steps. They look for the largest stable learning rate under either
+algorithm, and compare the losses and the steps a second at the rate that the script has. What the script writes, these
+runs write too: give it a folder for that. The same command again continues an interrupted search.
 
 For a script that calls `horovod_dpsgd.training.main`, as this project's own do, the runs keep the recipe's warm-up, and
 hold the peak rate after it. --over batch then searches for the largest batch under linear scaling instead, --over
@@ -17,37 +17,35 @@ The results are written to headroom.json. horovod_dpsgd/headroom/judgement.py de
 
 from __future__ import annotations
 
+import ast
 import math
-import shlex
 import sys
-import textwrap
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 from horovod_dpsgd.console import SCRIPTS, script
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.headroom.jobs import Request
+from horovod_dpsgd.headroom import answer
+from horovod_dpsgd.headroom.jobs import Inquiry, ShortRuns
+from horovod_dpsgd.headroom.scripts import ScriptRuns
+from horovod_dpsgd.headroom.search import Search
 from horovod_dpsgd.terminal.command_line import RaisingParser, give_up, split_arguments
 from horovod_dpsgd.terminal.installed import check_extra
 
-if TYPE_CHECKING:
-    from horovod_dpsgd.headroom import probe
-
 PROGRAM = "python -m horovod_dpsgd.headroom"
 INTERRUPTED = 130
-OPTIONS = {"lr": ("--lr",), "batch": ("--lr", "RATE", "--batch-size"), "warmup": ("--warmup",)}  # to print, by --over
+TRAINING_LOOP = {"horovod_dpsgd.training.main", "horovod_dpsgd.training.cli.main"}
 USUAL = {"seeds": 3, "factor": 2.0, "rungs": 6}
 QUICK = {"seeds": 1, "factor": 4.0, "rungs": 3}
 
 
 def main() -> int:
     try:
-        args, dry_run = _given()
-        if _has_recipe(Path(args["script"])):
-            check_extra("train")
-            _of_recipe(args, dry_run)
+        inquiry, dry_run = _given()
+        runs = _runs(inquiry)
+        if dry_run:
+            print(*runs.dry_run(), sep="\n")
         else:
-            _of_any(Request(**args), dry_run)
+            answer.give(Search(runs))
     except UserError as error:
         give_up(error, PROGRAM)
     except KeyboardInterrupt:
@@ -56,54 +54,36 @@ def main() -> int:
     return 0
 
 
-def _has_recipe(script: Path) -> bool:
-    """Return whether a script calls this project's training loop, which has options for such runs."""
-    return "horovod_dpsgd.training" in script.read_text(errors="replace")
+def _runs(inquiry: Inquiry) -> ShortRuns:
+    if has_recipe(Path(inquiry.script)):
+        check_extra("train")
+        from horovod_dpsgd.headroom.recipes import RecipeRuns
+
+        return RecipeRuns(inquiry)
+    if inquiry.over != "lr":
+        raise UserError(f"--over {inquiry.over} is for scripts that call horovod_dpsgd.training.main")
+    return ScriptRuns(inquiry)
 
 
-def _of_any(request: Request, dry_run: bool) -> None:
-    from horovod_dpsgd.headroom import answer, trials
-
-    if request.over != "lr":
-        raise UserError(f"--over {request.over} is for scripts that call horovod_dpsgd.training.main")
-    if dry_run:
-        print(trials.dry_run(request))
-        print(f"# then the same with {trials.ALGO}=ssgd, and for each scale and seed that the search needs")
-        return
-    search = trials.Trials(request)
-    answer.write(search)
-    print(f"\n{answer.aligned(answer.numbers(search))}\n\n{textwrap.fill(answer.paragraph(search), 100)}\n")
-    print(f"{answer.full_runs(search)}\n\nWritten: {request.output / answer.HEADROOM}")
-
-
-def _of_recipe(args: dict[str, Any], dry_run: bool) -> None:
-    from horovod_dpsgd.headroom import probe
-
-    request = probe.Request(**args)
-    if not dry_run:
-        look(request)
-        return
-    print(shlex.join(request.pilot()))
-    print("# then, for each VALUE and SEED that the search needs, with the recipe that the first run has read:")
-    for algo in probe.ALGORITHMS:
-        words = (*OPTIONS[request.over], "VALUE")
-        name = f"{algo}-{request.over}VALUE-seedSEED"
-        print(shlex.join(request.probe(name, algo, words, "SEED", request.steps or "STEPS")))
+def has_recipe(script: Path) -> bool:
+    """Return whether a script's code uses this project's training loop, under whatever name it was imported."""
+    try:
+        nodes = list(ast.walk(ast.parse(script.read_bytes(), script.name)))
+    except (SyntaxError, ValueError, OSError) as error:
+        raise UserError(f"{script} cannot be read as Python: {error}") from error
+    imported: dict[str, str] = {}
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            package = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            imported |= {alias.asname or alias.name: package + alias.name for alias in node.names}
+    if "horovod_dpsgd.training.*" in imported.values():
+        imported.setdefault("main", "horovod_dpsgd.training.main")
+    used = (ast.unparse(node).partition(".") for node in nodes if isinstance(node, ast.Name | ast.Attribute))
+    return any(imported.get(first, first) + dot + rest in TRAINING_LOOP for first, dot, rest in used)
 
 
-def look(request: probe.Request) -> probe.Probe:
-    """Run the search for a recipe; print and write its results."""
-    from horovod_dpsgd.headroom import probe, verdict
-
-    search = probe.Probe(request)
-    verdict.write(search)
-    print(f"\n{verdict.rungs_table(search)}\n\n{textwrap.fill(verdict.paragraph(search), 100)}\n")
-    print(f"Written: {request.output / verdict.HEADROOM}")
-    return search
-
-
-def _given() -> tuple[dict[str, Any], bool]:
-    """Return the fields of the request, and whether only to print commands."""
+def _given() -> tuple[Inquiry, bool]:
+    """Return the inquiry, and whether only to print commands."""
     words, more = split_arguments(sys.argv[1:])
     usage = f"{PROGRAM} --launcher WORDS [options] SCRIPT [-- ARGUMENTS]"
     p = RaisingParser(PROGRAM, usage=usage, description=__doc__)
@@ -112,7 +92,7 @@ def _given() -> tuple[dict[str, Any], bool]:
         "--launcher", required=True, metavar="WORDS", help="what starts the learners, as 'torchrun --nproc-per-node 4'"
     )
     p.add_argument("--quick", action="store_true", help="a rough answer: one seed, and rates 4 times apart")
-    p.add_argument("--over", choices=list(OPTIONS), default="lr", help="the setting to vary (default: lr)")
+    p.add_argument("--over", choices=list(answer.WORDS), default="lr", help="the setting to vary (default: lr)")
     p.add_argument("--steps", type=int, metavar="N", help="of a run (default: its warm-up, and 100 or more)")
     p.add_argument("--seeds", type=int, metavar="N", help="at the limit (default: 3)")
     p.add_argument("--factor", type=float, metavar="X", help="between values tried (default: 2)")
@@ -133,7 +113,7 @@ def _given() -> tuple[dict[str, Any], bool]:
     dry_run = args.pop("dry_run")
     defaults = QUICK if args.pop("quick") else USUAL
     args |= {name: value for name, value in defaults.items() if args[name] is None}
-    return args | {"arguments": tuple(more)}, dry_run
+    return Inquiry(**args, arguments=tuple(more)), dry_run
 
 
 if __name__ == "__main__":

@@ -3,36 +3,38 @@
 from __future__ import annotations
 
 import math
-import shlex
-from collections.abc import Sequence
-from dataclasses import dataclass
-from pathlib import Path
+import textwrap
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
 from statistics import median
 from typing import Any
 
 import numpy as np
 
-from horovod_dpsgd.headroom.judgement import LAST
-from horovod_dpsgd.headroom.limits import ALGORITHMS
-from horovod_dpsgd.headroom.search import Boundary, helps
-from horovod_dpsgd.headroom.trials import Outcome, Trials, command
-from horovod_dpsgd.script.optimizer import ALGO
+from horovod_dpsgd.headroom.jobs import ALGORITHMS
+from horovod_dpsgd.headroom.judgement import LAST, Outcome
+from horovod_dpsgd.headroom.search import Search, helps
 from horovod_dpsgd.system.files import write_json
 
 HEADROOM = "headroom.json"
 NOTICEABLE = 0.02  # of the loss: smaller differences say little after so few steps
 FASTER = 1.1  # times as many steps a second
+WORDS = {  # by --over: the setting, a harder one, and its limit
+    "lr": ("rate", "larger rate", "largest stable learning rate"),
+    "batch": ("batch", "larger batch", "largest stable global batch"),
+    "warmup": ("warm-up", "shorter warm-up", "shortest stable warm-up (1 step is none)"),
+}
 
 
 @dataclass(frozen=True)
-class Seen:
+class Findings:
     """What the runs have shown, for the advice.
 
     limits: whether DPSGD's is higher (`search.helps`). learns: whether any run has learnt something.
-    trains: whether SSGD and DPSGD train at the script's own rate.
+    trains: whether SSGD and DPSGD train at the script's own setting.
     loss: DPSGD's change of the loss there, as a fraction of it; 0 within the noise.
-    speed: DPSGD's steps a second, divided by SSGD's; 1 unless all runs agree which is faster, and None if SSGD was
-        slower than it need be.
+    speed: DPSGD's steps a second, divided by SSGD's; 1 unless all runs agree which is faster, and None if the
+        runs do not compare speeds fairly.
     """
 
     limits: str
@@ -42,26 +44,27 @@ class Seen:
     speed: float | None = None
 
 
-def advice(seen: Seen) -> tuple[str, str]:
+def advice(seen: Findings, over: str = "lr") -> tuple[str, str]:
     """Return "take", "try" or "leave", and the reason in a sentence or two."""
     ssgd, dpsgd = seen.trains
+    setting, harder, _ = WORDS[over]
     if not seen.learns:
         return "try", (
-            "No run's loss has fallen, at any rate: give more --steps, and look into the logs. Of a loss that is not "
+            "No run's loss has fallen: give more --steps, and look into the logs. Of a loss that is not "
             "meant to fall, as a GAN's, only full runs can tell."
         )
     if dpsgd and not ssgd:
-        return "take", "Take DPSGD: at the rate of your script it trains, and SSGD does not."
+        return "take", f"Take DPSGD: at the {setting} of your script it trains, and SSGD does not."
     if ssgd and not dpsgd:
-        return "leave", "Do not take DPSGD: at the rate of your script SSGD trains, and DPSGD does not."
+        return "leave", f"Do not take DPSGD: at the {setting} of your script SSGD trains, and DPSGD does not."
     if not ssgd:
-        more = " DPSGD stands a larger one than SSGD." if seen.limits == "yes" else ""
-        return "try", f"Neither trains at the rate of your script. Try a smaller rate or a longer warm-up first.{more}"
+        more = f" DPSGD stands a {harder} than SSGD." if seen.limits == "yes" else ""
+        return "try", f"Neither trains your script as it is. Try a smaller rate or a longer warm-up first.{more}"
     is_worse, is_faster = seen.loss > NOTICEABLE, seen.speed is not None and seen.speed >= FASTER
     if seen.limits == "yes":
         return "try", (
-            "Try DPSGD if you want a larger rate, as larger batches do: it trains at one where SSGD fails. At the rate "
-            "that you have there is no need for it."
+            f"Try DPSGD if you want a {harder}: it trains at one where SSGD fails. At the {setting} that you "
+            "have there is no need for it."
         )
     if is_faster and not is_worse:
         return "take", "Take DPSGD for its speed: it takes more steps a second, and each is worth as much."
@@ -70,24 +73,46 @@ def advice(seen: Seen) -> tuple[str, str]:
     if seen.loss < -NOTICEABLE:
         return "try", "Try DPSGD by full runs: in the same number of steps its loss came out lower."
     if seen.limits == "perhaps":
-        return "try", "DPSGD may stand a larger rate, but runs disagree: try more --seeds, or a smaller --factor."
+        return "try", f"DPSGD may stand a {harder}, but runs disagree: try more --seeds, or a smaller --factor."
     no_faster = "" if seen.speed is None else ", and is no faster"
-    return "leave", f"Do not take DPSGD: here it stands no larger rate{no_faster}."
+    return "leave", f"Do not take DPSGD: here it stands no {harder}{no_faster}."
 
 
-def look_at(trials: Trials) -> Seen:
-    runs = {algo: trials.seen[algo][0] for algo in ALGORITHMS}
-    ssgd, dpsgd = (all(trials.stable(algo, 0)) for algo in ALGORITHMS)
-    learns = any(any(trials.stable(algo, rung)) for algo in ALGORITHMS for rung in trials.seen[algo])
-    return Seen(helps(**trials.boundaries), learns, (ssgd, dpsgd), change(runs["ssgd"], runs["dpsgd"]), _speed(trials))
+def give(search: Search) -> None:
+    """Print the answer, and write headroom.json."""
+    runs, seen = search.runs, _findings(search)
+    verdict, reason = advice(seen, runs.inquiry.over)
+    for algo in ALGORITHMS:  # the cause may be a fault of the script
+        if words := next((run.gave_up for run in search.seen[algo][0].values() if run.gave_up), None):
+            reason += f' At your rate a run of {algo.upper()} stopped with "{words}".'
+    paragraph = f"{reason} {_certainty(search, asks_to_act=seen.learns and verdict != 'leave')}"
+    values = asdict(runs.inquiry) | runs.facts | {
+        "command": runs.inquiry.command(), "steps": runs.steps, "seeds": runs.seeds, "advice": verdict,
+        "reason": paragraph, "remarks": runs.remarks(), "dpsgd_helps": seen.limits, "loss_change": seen.loss,
+        "speed": seen.speed, "steps_a_second": {algo: _speeds(search, algo) for algo in ALGORITHMS},
+        "algorithms": {algo: _every_run(search, algo) for algo in ALGORITHMS}, "verdict": paragraph,
+    }  # fmt: skip
+    if not runs.has_recipe:  # programs that read the answers on such scripts expect two keys in another form
+        rungs = {algo: [r | {"rate": r["value"]} for r in values["algorithms"][algo]["rungs"]] for algo in ALGORITHMS}
+        values |= {"verdict": verdict, "algorithms": rungs}
+    file = values.pop("output") / HEADROOM
+    write_json(file, values)
+    print(f"\n{_table(search)}", textwrap.fill(paragraph, 100), *runs.remarks(), f"Written: {file}", sep="\n\n")
 
 
-def change(ssgd: Sequence[Outcome], dpsgd: Sequence[Outcome]) -> float:
+def _findings(search: Search) -> Findings:
+    ssgd, dpsgd = (all(search.stable(algo, 0)) for algo in ALGORITHMS)
+    learns = any(any(search.stable(algo, rung)) for algo in ALGORITHMS for rung in search.seen[algo])
+    loss = change(search.seen["ssgd"][0], search.seen["dpsgd"][0])
+    return Findings(helps(**search.boundaries), learns, (ssgd, dpsgd), loss, _speed(search))
+
+
+def change(ssgd: Mapping[int, Outcome], dpsgd: Mapping[int, Outcome]) -> float:
     """Return how much higher DPSGD's end loss is, as a fraction of SSGD's; 0 if the steps differ by more than that.
 
-    Both have the same batches at each step, so losses are compared step by step.
+    Runs of one seed have the same batches at each step, so losses are compared step by step.
     """
-    pairs = [(a, b) for a in ssgd for b in dpsgd if a.seed == b.seed and a.gave_up is b.gave_up is None]
+    pairs = [(a, b) for seed, a in ssgd.items() if (b := dpsgd.get(seed)) and math.isfinite(a.end_loss + b.end_loss)]
     last = [np.array([a.losses, b.losses])[:, int((1 - LAST) * len(a.losses)) :] for a, b in pairs]
     if not last:
         return 0.0
@@ -98,103 +123,67 @@ def change(ssgd: Sequence[Outcome], dpsgd: Sequence[Outcome]) -> float:
     return mean / float(size) if math.isfinite(mean) and size and abs(mean) > noise else 0.0
 
 
-def speeds(trials: Trials, algo: str) -> list[float]:
-    """Return the steps a second of each run: the rate does not matter for them."""
-    runs = [run for runs in trials.seen[algo].values() for run in runs if run.is_complete]
-    return [1 / run.known["step_seconds"] for run in runs] or [math.nan]
+def _speeds(search: Search, algo: str) -> list[float]:
+    """Return the steps a second of each run that was timed: the rate does not matter for them."""
+    return [1 / run.step_seconds for runs in search.seen[algo].values() for run in runs.values() if run.step_seconds]
 
 
-def _speed(trials: Trials) -> float | None:
-    if not _is_overlapped(trials):
+def _speed(search: Search) -> float | None:
+    ssgd, dpsgd = (_speeds(search, algo) for algo in ALGORITHMS)
+    if not (search.runs.is_speed_comparable and ssgd and dpsgd):
         return None
-    ssgd, dpsgd = (speeds(trials, algo) for algo in ALGORITHMS)
     differ = min(dpsgd) > max(ssgd) or max(dpsgd) < min(ssgd)
     return median(dpsgd) / median(ssgd) if differ else 1.0
 
 
-def _is_overlapped(trials: Trials) -> bool:
-    """Return whether SSGD sent its gradients during the backward pass, as it does wherever speed counts."""
-    return all(run.known["overlapped"] for run in trials.seen["ssgd"][0])
+def _certainty(search: Search, asks_to_act: bool) -> str:
+    runs, seeds = search.runs, len(search.runs.seeds)
+    basis = f"This rests on {runs.steps} steps a run, values {runs.inquiry.factor:g} times apart, and"
+    if seeds == 1:
+        again = " One seed may be chance: ask again with three, and without --quick, before you act on it."
+        return f"{basis} 1 seed.{again if asks_to_act else ''}"
+    may_fail = 100 * (1 - 0.05 ** (1 / seeds))  # if a share p of all seeds fails, n of n are stable with (1 - p)^n
+    return f"{basis} {seeds} seeds. Where all are stable, up to {may_fail:.0f} % of others may fail (95 % confidence)."
 
 
-def numbers(trials: Trials) -> list[list[str]]:
-    """Return the rows of the table that decides."""
-    base = [trials.seen[algo][0] for algo in ALGORITHMS]
-    return [
-        ["", *(algo.upper() for algo in ALGORITHMS)],
-        ["largest stable learning rate", *(_limit(trials, trials.boundaries[algo]) for algo in ALGORITHMS)],
-        [f"training loss at yours, {trials.rate_at(0)}", *(f"{median(r.end_loss for r in runs):.4g}" for runs in base)],
-        ["lowest training loss", *(_lowest(trials, algo) for algo in ALGORITHMS)],
-        ["steps a second", *(f"{median(speeds(trials, algo)):.3g}" for algo in ALGORITHMS)],
-    ]
-
-
-def _lowest(trials: Trials, algo: str) -> str:
-    """Return for instance "0.25 at 0.4"."""
-    losses = {rung: median(run.end_loss for run in runs) for rung, runs in trials.seen[algo].items()}
-    rung = min(losses, key=losses.__getitem__)
-    return f"{losses[rung]:.4g} at {trials.rate_at(rung)}"
-
-
-def _limit(trials: Trials, b: Boundary) -> str:
-    stable = f"none from {trials.rate_at(min(trials.rungs()))}" if b.stable is None else trials.rate_at(b.stable)
-    return f"{stable} (no limit found)" if b.fails is None else f"{stable} ({trials.rate_at(b.fails)} fails)"
-
-
-def aligned(rows: Sequence[Sequence[str]]) -> str:
+def _table(search: Search) -> str:
+    ssgd, dpsgd = (_column(search, algo) for algo in ALGORITHMS)
+    rows = [(name, ssgd.get(name, "-"), dpsgd.get(name, "-")) for name in ssgd | dpsgd]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 
 
-def paragraph(trials: Trials) -> str:
-    seen, seeds = look_at(trials), len(trials.seeds)
-    verdict, reason = advice(seen)
-    words = [
-        reason,
-        f"This rests on {trials.steps} steps a run, rates {trials.request.factor:g} times apart, and "
-        f"{seeds} seed{'s' * (seeds > 1)} at the limits.",
+def _column(search: Search, algo: str) -> dict[str, str]:
+    """Return an algorithm's cells, by the names of their rows. Losses are medians over seeds."""
+    seen, limit = search.seen[algo], search.boundaries[algo]
+    at = {rung: f"{value:g}" for rung, value in search.runs.values.items()}
+    stable = f"none from {at[min(at)]}" if limit.stable is None else at[limit.stable]
+    fails = "no limit found" if limit.fails is None else f"{at[limit.fails]} fails"
+    training = {rung: median(run.end_loss for run in runs.values()) for rung, runs in seen.items()}
+    heldout = {rung: median(run.heldout_loss for run in runs.values()) for rung, runs in seen.items()}
+    cells = {"": algo.upper(), WORDS[search.runs.inquiry.over][2]: f"{stable} ({fails})"}
+    cells[f"training loss at yours, {at[0]}"] = f"{training[0]:.4g}"
+    for name, losses in (("training", training), ("held-out", heldout)):
+        if rungs := [rung for rung in seen if all(search.stable(algo, rung)) and math.isfinite(losses[rung])]:
+            best = min(rungs, key=losses.__getitem__)
+            cells[f"lowest {name} loss"] = f"{losses[best]:.4g} at {at[best]}"
+    if speeds := _speeds(search, algo):
+        cells["steps a second"] = f"{median(speeds):.3g}"
+    return cells
+
+
+def _every_run(search: Search, algo: str) -> dict[str, Any]:
+    """Return an algorithm's limits and runs. A limit is None if no value tried was stable, or none failed."""
+    rungs = [
+        {
+            "value": search.runs.values[rung],
+            "seeds": list(runs),
+            "stable": search.stable(algo, rung),
+            "train_loss": [run.end_loss for run in runs.values()],
+            "heldout_loss": [run.heldout_loss for run in runs.values()],
+            "gave_up": [run.gave_up for run in runs.values()],
+        }
+        for rung, runs in sorted(search.seen[algo].items())
     ]
-    if seeds == 1 and seen.learns and verdict != "leave":
-        words.append("One seed may be chance: ask again with three, and without --quick, before you act on it.")
-    if trials.first.is_warming_up:
-        words.append(
-            "The script still raised its rate when the runs ended, so these are rates of its warm-up: give more "
-            "--steps than that has."
-        )
-    if not _is_overlapped(trials):
-        words.append(
-            "SSGD's gradients were sent after the backward pass: under DistributedDataParallel, or by Horovod, SSGD "
-            "would be faster."
-        )
-    return " ".join(words)
-
-
-def full_runs(trials: Trials) -> str:
-    """Return the commands that train to the end by either."""
-    words = shlex.join(command(trials.request))
-    return f"To be sure, compare full runs of both:\n  {ALGO}=ssgd {words}\n  {words}"
-
-
-def write(trials: Trials) -> None:
-    """Write headroom.json, with every run."""
-    runs = {
-        algo: [
-            {
-                "rate": trials.rate * trials.scale(rung),
-                "seeds": [run.seed for run in runs],
-                "stable": trials.stable(algo, rung),
-                "train_loss": [run.end_loss for run in runs],
-                "gave_up": [run.gave_up for run in runs],
-            }
-            for rung, runs in sorted(trials.seen[algo].items())
-        ]
-        for algo in ALGORITHMS
-    }
-    seen = look_at(trials)
-    values: dict[str, Any] = {
-        "command": shlex.join(command(trials.request)), "learners": trials.first.known["learners"],
-        "steps": trials.steps, "lr": trials.rate, "verdict": advice(seen)[0], "reason": paragraph(trials),
-        "dpsgd_helps": seen.limits, "loss_change": seen.loss, "speed": seen.speed,
-        "steps_a_second": {algo: speeds(trials, algo) for algo in ALGORITHMS}, "algorithms": runs,
-    }  # fmt: skip
-    write_json(trials.request.output / Path(HEADROOM), values)
+    limits = {name: search.runs.values.get(rung) for name, rung in asdict(search.boundaries[algo]).items()}
+    return limits | {"rungs": rungs}

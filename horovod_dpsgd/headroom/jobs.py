@@ -3,25 +3,32 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import subprocess
 import sys
+import time
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.headroom.judgement import Outcome
 from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.system.processes import end_with_parent
 
+ALGORITHMS = ("ssgd", "dpsgd")
 TAKE_SCRIPTS = ("torchrun", "accelerate", "python", "deepspeed")  # launchers that start Python themselves
-LOG_LINES = 15
+LOG_LINES = 30
+BANNER = re.compile(r"torch/distributed/elastic/multiprocessing/api\.py:\d+\]")  # begins torchrun's report of a failure
 
 
 @dataclass(frozen=True)
-class Request:
+class Inquiry:
     """The arguments of the command line.
 
     launcher: the words before the script, or before `python`. steps: of a run (None: as many as fit the training).
@@ -37,19 +44,82 @@ class Request:
     factor: float = 2.0
     rungs: int = 6
 
-    def started(self) -> list[str]:
-        """Return the words that start the script on all learners."""
+    def python(self) -> list[str]:
+        """Return the words that start Python on all learners."""
         words = shlex.split(self.launcher)
-        starts_python = any(Path(word).name.startswith(TAKE_SCRIPTS) for word in words)
-        return [*words, *([] if starts_python else [sys.executable]), self.script]
+        last = takewhile(lambda word: word not in ("--no-python", "--no_python"), reversed(words))
+        return words if any(Path(word).name.startswith(TAKE_SCRIPTS) for word in last) else [*words, sys.executable]
+
+    def command(self) -> str:
+        """Return the command of a full run."""
+        return shlex.join([*self.python(), self.script, *self.arguments])
 
 
-def run(command: list[str], log: Path, wishes: Mapping[str, str] | None = None) -> int:
-    """Run a command until it ends; return its status. wishes: environment variables for it."""
+class ShortRuns(ABC):
+    """Makes the short runs of one training, except those that the output folder has already."""
+
+    has_recipe: bool
+    is_speed_comparable = False
+    # `prepare` sets these
+    steps: int  # of a run
+    seeds: list[int]
+    values: dict[int, float]  # of the setting that is varied, by rung
+    facts: dict[str, Any]  # for headroom.json
+
+    def __init__(self, inquiry: Inquiry) -> None:
+        self.inquiry = inquiry
+        self.seconds: list[float] = []  # the durations of the runs made by this process
+
+    @abstractmethod
+    def dry_run(self) -> list[str]:
+        """Return lines that show the commands."""
+
+    @abstractmethod
+    def prepare(self) -> None:
+        """Learn the training's settings from a first run. Raises UserError if it cannot be tried."""
+
+    @abstractmethod
+    def name(self, algo: str, rung: int, seed: int) -> str: ...
+
+    @abstractmethod
+    def outcome(self, algo: str, rung: int, seed: int) -> Outcome:
+        """Raises UserError if the run fails for another reason than its setting."""
+
+    @abstractmethod
+    def remarks(self) -> list[str]:
+        """Return paragraphs on what these runs cannot show, and on how to make sure."""
+
+    def _start(self, name: str, command: list[str], **variables: str) -> tuple[int, Path]:
+        """Make a run; return its status and its log."""
+        say(f"{name} ...")
+        log, began = self.inquiry.output / f"{name}.log", time.monotonic()
+        status = run(command, log, variables)
+        self.seconds.append(time.monotonic() - began)
+        return status, log
+
+    def _claim(self, **more: str) -> None:
+        """Write the inquiry to the output folder. Raises UserError if the runs in it were made for another one."""
+        output, file = self.inquiry.output, self.inquiry.output / "request.json"
+        asked = {key: getattr(self.inquiry, key) for key in ("script", "launcher", "steps")}
+        asked |= {"arguments": list(self.inquiry.arguments), **more}
+        has_runs = file.exists() and any(path != file and path.suffix != ".log" for path in output.iterdir())
+        before = json.loads(file.read_text()) if has_runs else asked
+        for key, value in asked.items():
+            if before.get(key) != value:
+                raise UserError(f"{output} has runs with {key} {before.get(key)!r}: give another --output")
+        try:
+            output.mkdir(parents=True, exist_ok=True)
+            write_json(file, asked)
+        except OSError as error:
+            raise UserError(f"cannot write to {output}: {error.strerror}") from error
+
+
+def run(command: list[str], log: Path, variables: Mapping[str, str]) -> int:
+    """Run a command until it ends; return its status. variables: for its environment."""
     with log.open("w") as said:
         try:
             job = subprocess.Popen(
-                command, env=environment() | dict(wishes or {}), stdin=subprocess.DEVNULL, stdout=said, stderr=said,
+                command, env=environment() | dict(variables), stdin=subprocess.DEVNULL, stdout=said, stderr=said,
                 preexec_fn=end_with_parent,
             )  # fmt: skip
         except OSError as error:
@@ -57,24 +127,17 @@ def run(command: list[str], log: Path, wishes: Mapping[str, str] | None = None) 
         return job.wait()
 
 
-def fail(status: int, log: Path) -> None:
-    """Print the end of a failed run's output, and raise UserError."""
-    print(*log.read_text(errors="replace").splitlines()[-LOG_LINES:], sep="\n", file=sys.stderr, flush=True)
-    raise UserError(f"a run ended with status {status}; above is the end of {log}")
+def last_lines(log: Path) -> str:
+    """Return the end of what a script has printed; of its launcher's report if it has printed nothing."""
+    lines = log.read_text(errors="replace").splitlines()
+    own = list(takewhile(lambda line: not BANNER.search(line), lines))
+    return "\n".join((own or lines)[-LOG_LINES:]).rstrip()
 
 
-def claim(output: Path, request: Mapping[str, Any]) -> None:
-    """Write what is asked to the output folder. Raises UserError if the runs in it were made for something else."""
-    file = output / "request.json"
-    before = json.loads(file.read_text()) if file.exists() else request
-    for key, value in request.items():
-        if before.get(key) != value:
-            raise UserError(f"{output} has runs with {key} {before.get(key)!r}: give another --output")
-    try:
-        output.mkdir(parents=True, exist_ok=True)
-        write_json(file, dict(request))
-    except OSError as error:
-        raise UserError(f"cannot write to {output}: {error.strerror}") from error
+def fail(status: int, log: Path, traceback: str | None = None) -> NoReturn:
+    """Print the traceback of a failed run, or else the end of its output, and raise UserError."""
+    print(traceback or last_lines(log), file=sys.stderr, flush=True)
+    raise UserError(f"a run ended with status {status}; its whole output is in {log}")
 
 
 def say(line: str) -> None:

@@ -8,9 +8,9 @@ or the held-out loss at w_a is not finite. A run is stable if
 2. it has learnt (chance - end loss) at least half as much as the median run at the best rung that is not harder, with
    the same algorithm. The median is used because the best of many short runs improves with their number alone.
 
-A script that is no recipe's (`trials`) has no known loss at chance, so the loss of its first step stands for it. Such a
-run has learnt something if it ends below half of that, or below what it had after two fifths of its steps. It is
-compared with the runs of both algorithms.
+For a script without a recipe the loss at chance is unknown, and the loss of the first step takes its place. Its run has
+learnt something if the end loss is below half of the first loss. It has also learnt something if the end loss is 2 %
+below both the first loss and the median over the second fifth of the steps. Runs of both algorithms count in rule 2.
 
 So a small rate that learns slowly is stable, and a large rate that learns less than a smaller one is not. Held-out
 losses are reported, but only have to be finite, since BatchNorm statistics lag behind weights that change fast.
@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from statistics import median
 from typing import TYPE_CHECKING
 
@@ -34,36 +35,48 @@ LAST = 0.2  # the fraction of steps whose losses count
 LEARNT = 0.5  # the fraction of what the best rung's median run has learnt
 
 
-def end_loss(run: Run) -> float:
-    """Return the end loss in nats; infinity if the run diverged."""
+@dataclass(frozen=True)
+class Outcome:
+    """What a run has shown.
+
+    losses: the training losses, as means over the learners. has_learnt: whether rule 1 holds.
+    step_seconds: None if the run was not timed. gave_up: the last line of a script that stopped too early.
+    """
+
+    losses: Sequence[float]
+    chance_loss: float
+    end_loss: float
+    has_learnt: bool
+    heldout_loss: float = math.nan
+    step_seconds: float | None = None
+    gave_up: str | None = None
+
+
+def of_recipe(run: Run) -> Outcome:
     steps, losses = run.curve("train_loss")
-    last = losses[steps > (1 - LAST) * run.result["steps"]]
-    finite = len(last) and np.isfinite(np.median(last)) and math.isfinite(run.heldout_loss)
-    return float(np.median(last)) if finite and not run.result["diverged"] else math.inf
+    is_lost = run.result["diverged"] or not math.isfinite(run.heldout_loss)
+    end = math.inf if is_lost else _median(losses[steps > (1 - LAST) * run.result["steps"]].tolist())
+    chance = run.result["chance_loss"]
+    return Outcome(losses.tolist(), chance, end, end < AT_CHANCE * chance, run.heldout_loss)
 
 
-def is_stable(run: Run, rung: int, seen: Mapping[int, Sequence[Run]]) -> bool:
-    """Return whether a run fulfils both conditions above. seen: the runs of its algorithm, by rung."""
-    chance, loss = run.result["chance_loss"], end_loss(run)
-    best = min((median(map(end_loss, runs)) for easier, runs in seen.items() if easier <= rung and runs), default=loss)
-    return loss < AT_CHANCE * chance and chance - loss >= LEARNT * (chance - best)
+def of_script(logged: Sequence[float | None], step_seconds: float | None = None, gave_up: str | None = None) -> Outcome:
+    losses = [math.nan if loss is None else loss for loss in logged]
+    first, early = losses[0], _median(losses, LAST, 2 * LAST)
+    end = math.inf if gave_up else _median(losses, 1 - LAST)
+    has_learnt = first - end > 0.5 * abs(first) or min(first, early) - end > (1 - AT_CHANCE) * abs(end)
+    return Outcome(losses, first, end, has_learnt, step_seconds=step_seconds, gave_up=gave_up)
 
 
-def median_between(losses: Sequence[float], begin: float, end: float) -> float:
+def is_stable(run: Outcome, rung: int, *others: Mapping[int, Mapping[int, Outcome]]) -> bool:
+    """Return whether a run fulfils both rules. others: for each algorithm that counts, its runs by rung and seed."""
+    easier = [runs.values() for by_rung in others for at, runs in by_rung.items() if at <= rung]
+    best = min((median(other.end_loss for other in runs) for runs in easier), default=run.end_loss)
+    return run.has_learnt and run.chance_loss - run.end_loss >= LEARNT * (run.chance_loss - best)
+
+
+def _median(losses: Sequence[float], begin: float = 0, end: float = 1) -> float:
     """Return the median of the losses between two fractions of a run; infinity if it is not finite."""
-    part = np.array(losses[int(begin * len(losses)) : max(1, round(end * len(losses)))], dtype=float)
-    middle = float(np.median(part)) if len(part) else math.inf
+    part = losses[int(begin * len(losses)) : max(1, round(end * len(losses)))]
+    middle = float(np.median(part)) if part else math.inf
     return middle if math.isfinite(middle) else math.inf
-
-
-def has_learnt(losses: Sequence[float]) -> bool:
-    first, early, end = losses[0], median_between(losses, LAST, 2 * LAST), median_between(losses, 1 - LAST, 1)
-    if not math.isfinite(first) or not math.isfinite(end):
-        return False
-    return first - end > 0.5 * abs(first) or min(first, early) - end > (1 - AT_CHANCE) * abs(end)
-
-
-def is_stable_beside(losses: Sequence[float], best: float) -> bool:
-    """Return whether a run is stable by its losses alone. best: the lowest median end loss at rates not larger."""
-    end = median_between(losses, 1 - LAST, 1)
-    return has_learnt(losses) and losses[0] - end >= LEARNT * (losses[0] - min(best, end))

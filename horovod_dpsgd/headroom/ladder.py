@@ -19,11 +19,8 @@ class Rung(NamedTuple):
     value: float
     words: tuple[str, ...]
 
-    def __str__(self) -> str:
-        return f"{self.value:.10g}"
 
-
-class Recipe:
+class Baseline:
     """The settings of the user's training, read from a short run of it."""
 
     def __init__(self, pilot: Run) -> None:
@@ -39,7 +36,7 @@ class Recipe:
         return self.config["warmup"] or round(self.config["warmup_epochs"] * (self.samples // batch))
 
 
-def ladder(over: str, recipe: Recipe, steps: int, factor: float, rungs: int) -> dict[int, Rung]:
+def ladder(over: str, base: Baseline, steps: int, factor: float, rungs: int) -> dict[int, Rung]:
     """Return the rungs by number: up to `rungs` on each side of 0, each `factor` times harder than the one before.
 
     over: "lr", "batch" (the rate grows with the batch, Goyal et al. 2017, Section 2.1) or "warmup".
@@ -48,13 +45,13 @@ def ladder(over: str, recipe: Recipe, steps: int, factor: float, rungs: int) -> 
     (BatchNorm), if there is no warm-up left, and if the warm-up would exceed 2/3 of `steps`.
     """
     make = MAKERS[over]
-    middle = make(recipe, 1, steps)
+    middle = make(base, 1, steps)
     assert middle is not None
     by_number = {0: middle}
     for side in (1, -1):
         number = 0
         for exponent in range(1, rungs + 1):
-            rung = make(recipe, factor ** (side * exponent), steps)
+            rung = make(base, factor ** (side * exponent), steps)
             if rung is None:
                 break
             if rung.value != by_number[number].value:  # small integers may be rounded to the same value
@@ -63,27 +60,27 @@ def ladder(over: str, recipe: Recipe, steps: int, factor: float, rungs: int) -> 
     return by_number
 
 
-def _rate(recipe: Recipe, harder: float, _steps: int) -> Rung:
-    lr = float(f"{recipe.lr * harder:.4g}")
-    return Rung(lr, _rate_words(recipe, lr))
+def _rate(base: Baseline, harder: float, _steps: int) -> Rung:
+    lr = float(f"{base.lr * harder:.4g}")
+    return Rung(lr, _rate_words(base, lr))
 
 
-def _batch(recipe: Recipe, harder: float, steps: int) -> Rung | None:
-    unit = recipe.learners * recipe.config["accumulate"]
-    batch = round(recipe.batch * harder / unit) * unit
-    words = ("--batch-size", str(batch), *_rate_words(recipe, recipe.lr * batch / recipe.batch))
-    fits = 2 * unit <= batch <= recipe.samples and recipe.warmup_at(batch) <= LONGEST_WARMUP * steps
+def _batch(base: Baseline, harder: float, steps: int) -> Rung | None:
+    unit = base.learners * base.config["accumulate"]
+    batch = round(base.batch * harder / unit) * unit
+    words = ("--batch-size", str(batch), *_rate_words(base, base.lr * batch / base.batch))
+    fits = 2 * unit <= batch <= base.samples and base.warmup_at(batch) <= LONGEST_WARMUP * steps
     return Rung(batch, words) if harder == 1 or fits else None
 
 
-def _warmup(recipe: Recipe, harder: float, steps: int) -> Rung | None:
-    warmup = max(1, round(max(1, recipe.warmup) / harder))  # a warm-up of one step is none
+def _warmup(base: Baseline, harder: float, steps: int) -> Rung | None:
+    warmup = max(1, round(max(1, base.warmup) / harder))  # a warm-up of one step is none
     words = ("--warmup", str(warmup))
     return Rung(warmup, words) if harder == 1 or warmup <= LONGEST_WARMUP * steps else None
 
 
-def _rate_words(recipe: Recipe, lr: float) -> tuple[str, ...]:
-    return ("--lr", f"{lr:.6g}", "--set", f"warmup_from={min(lr, recipe.config['warmup_from']):.6g}")
+def _rate_words(base: Baseline, lr: float) -> tuple[str, ...]:
+    return ("--lr", f"{lr:.6g}", "--set", f"warmup_from={min(lr, base.config['warmup_from']):.6g}")
 
 
-MAKERS: dict[str, Callable[[Recipe, float, int], Rung | None]] = {"lr": _rate, "batch": _batch, "warmup": _warmup}
+MAKERS: dict[str, Callable[[Baseline, float, int], Rung | None]] = {"lr": _rate, "batch": _batch, "warmup": _warmup}

@@ -5,6 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from statistics import fmean
+
+from horovod_dpsgd.headroom.jobs import ALGORITHMS, ShortRuns, say
+from horovod_dpsgd.headroom.judgement import Outcome, is_stable
 
 Judge = Callable[[int, int], bool]  # (rung, seed) -> whether this run is stable
 
@@ -20,6 +25,54 @@ class Boundary:
 
     stable: int | None
     fails: int | None
+
+
+class Search:
+    """Finds the limits of both algorithms.
+
+    boundaries: the limits, by algorithm. seen: the outcomes, by algorithm, rung and seed.
+    """
+
+    def __init__(self, runs: ShortRuns) -> None:
+        self.runs = runs
+        self.seen: dict[str, dict[int, dict[int, Outcome]]] = {algo: {} for algo in ALGORITHMS}
+        self.boundaries: dict[str, Boundary] = {}
+        runs.prepare()
+        made = -1
+        while made != (made := sum(map(self._made, ALGORITHMS))):  # a new run may change whether others are stable
+            for algo in ALGORITHMS:
+                judge = partial(self._judge, algo)
+                self.boundaries[algo] = find_boundary(judge, runs.seeds, min(runs.values), max(runs.values))
+                for seed in runs.seeds:  # the losses at the script's own setting are compared, too
+                    judge(0, seed)
+
+    def stable(self, algo: str, rung: int) -> list[bool]:
+        """Return whether each run at this rung is stable, in the order of `seen`."""
+        return [self._judge(algo, rung, seed) for seed in self.seen[algo][rung]]
+
+    def _judge(self, algo: str, rung: int, seed: int) -> bool:
+        runs = self.seen[algo].setdefault(rung, {})
+        if is_new := seed not in runs:
+            runs[seed] = self.runs.outcome(algo, rung, seed)
+        run = runs[seed]
+        stable = is_stable(run, rung, *([self.seen[algo]] if self.runs.has_recipe else self.seen.values()))
+        if is_new:
+            end = run.gave_up or f"training loss {run.end_loss:.3g}"
+            say(f"{self.runs.name(algo, rung, seed)}: {'stable' if stable else 'not stable'}, {end}{self._to_come()}")
+        return stable
+
+    def _made(self, algo: str) -> int:
+        return sum(map(len, self.seen[algo].values()))
+
+    def _to_come(self) -> str:
+        """Estimate the remaining runs and minutes, from the mean duration so far. It rarely takes more or fewer."""
+        made = [self._made(algo) for algo in ALGORITHMS if algo not in self.boundaries]  # by unfinished searches
+        if not self.runs.seconds or not made:
+            return ""
+        mean, seeds = fmean(self.runs.seconds), len(self.runs.seeds)
+        fewest, most = (sum(max(0, limit - done) for done in made) for limit in (2 * seeds, 4 * seeds + 4))
+        minutes = f"{fewest * mean / 60:.0f} to {most * mean / 60:.0f} minutes"
+        return f" ({mean:.0f} s a run; {fewest} to {most} runs to come, {minutes})"
 
 
 def helps(ssgd: Boundary, dpsgd: Boundary) -> str:

@@ -1,0 +1,89 @@
+"""Short runs of a script that calls `horovod_dpsgd.training.main`: its options set all that a run needs."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+from collections.abc import Sequence
+
+from horovod_dpsgd import mixing
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.headroom.jobs import ALGORITHMS, ShortRuns, fail, say
+from horovod_dpsgd.headroom.judgement import Outcome, of_recipe
+from horovod_dpsgd.headroom.ladder import Baseline, ladder
+from horovod_dpsgd.report.runs import Run, load
+from horovod_dpsgd.training.recipe import Recipe
+from horovod_dpsgd.training.run_log import CONFIG, RESULT
+
+AFTER_WARMUP = 100  # the default number of steps after the warm-up
+BARE = (
+    *("--noise-std", "0", "--eval-every", "0", "--checkpoint-every", "0"),
+    *("--set", "diagnostics=false", "--set", "eval_own=false"),
+)
+PEAK_HELD = ("--log-every", "5", "--set", "decay=constant", "--set", "decay_epochs=[]")
+NO_MIXING = [  # SSGD refuses other values
+    f"--set={key}={json.dumps(Recipe.model_fields[key].default)}"
+    for key in (*mixing.DEFAULTS, "mixing_strength_end", "mix_moments")  # only recipes have the last two
+]
+OPTIONS = {"lr": ("--lr",), "batch": ("--lr", "RATE", "--batch-size"), "warmup": ("--warmup",)}  # to print, by --over
+FACTS = ("task", "model", "data", "learners", "global_batch", "lr", "chance_loss", "versions", "hosts", "git")
+PILOT = "pilot"
+
+
+class RecipeRuns(ShortRuns):
+    has_recipe = True
+
+    def dry_run(self) -> list[str]:
+        over, steps = self.inquiry.over, self.inquiry.steps or "STEPS"
+        words = (*OPTIONS[over], "VALUE")
+        commands = [self.command(f"{algo}-{over}VALUE-seedSEED", algo, words, "SEED", steps) for algo in ALGORITHMS]
+        then = "# then, for each VALUE and SEED that the search needs, with the recipe that the first run has read:"
+        return [shlex.join(self._pilot()), then, *map(shlex.join, commands)]
+
+    def prepare(self) -> None:
+        self._claim()
+        inquiry, pilot = self.inquiry, self._run(PILOT, self._pilot())
+        base = Baseline(pilot)
+        self.steps = inquiry.steps or base.warmup + AFTER_WARMUP
+        if self.steps <= base.warmup:
+            raise UserError(f"--steps {self.steps}: the warm-up alone takes {base.warmup}")
+        say(f"{self.steps} steps a run, of which {base.warmup} are warm-up")
+        self.ladder = ladder(inquiry.over, base, self.steps, inquiry.factor, inquiry.rungs)
+        self.values = {number: rung.value for number, rung in self.ladder.items()}
+        self.seeds = [base.config["seed"] + number for number in range(inquiry.seeds)]
+        self.facts = {key: pilot.result[key] for key in FACTS} | {"warmup": base.warmup}
+
+    def name(self, algo: str, rung: int, seed: int) -> str:
+        return f"{algo}-{self.inquiry.over}{self.values[rung]:.10g}-seed{seed}"
+
+    def outcome(self, algo: str, rung: int, seed: int) -> Outcome:
+        name = self.name(algo, rung, seed)
+        return of_recipe(self._run(name, self.command(name, algo, self.ladder[rung].words, seed, self.steps)))
+
+    def remarks(self) -> list[str]:
+        return ["The runs hold the peak rate. Stay one value inside a limit, or confirm it by a full run."]
+
+    def command(self, name: str, algo: str, words: Sequence[str], seed: int | str, steps: int | str) -> list[str]:
+        """Return the command of a run that follows the recipe up to the peak rate, and then holds this rate."""
+        recipe = ["--recipe", str(self.inquiry.output / PILOT / CONFIG), "--algo", algo]
+        recipe += NO_MIXING if algo == "ssgd" else []
+        return self._bare(name, *recipe, *words, "--seed", str(seed), "--max-steps", str(steps), *PEAK_HELD)
+
+    def _pilot(self) -> list[str]:
+        """Return the command of the first run, which reads the recipe. The other runs use the config.yaml it writes."""
+        return self._bare(PILOT, *self.inquiry.arguments, "--algo", "dpsgd", "--max-steps", "3", "--log-every", "1")
+
+    def _bare(self, name: str, *words: str) -> list[str]:
+        output = ("--output", str(self.inquiry.output / name), "--resume", "auto")
+        return [*self.inquiry.python(), self.inquiry.script, *words, *BARE, *output]
+
+    def _run(self, name: str, command: list[str]) -> Run:
+        folder = self.inquiry.output / name
+        if name == PILOT or not (folder / RESULT).exists():  # the pilot checks that the recipe has not changed
+            status, log = self._start(name, command)
+            if status:
+                fail(status, log)
+        if (folder / "checkpoints").exists():  # checkpoints of many runs would need too much disk space
+            shutil.rmtree(folder / "checkpoints")
+        return load(folder)

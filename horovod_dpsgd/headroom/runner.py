@@ -1,0 +1,10 @@
+"""What learners start in the place of a script: `python -m horovod_dpsgd.headroom.runner ARGUMENTS DPSGD_TRIAL=WISH`.
+
+The script runs in this module's namespace. So multiprocessing and Lightning, which start further learners by importing
+the main module again, make trials of those too. They find the wish in the environment.
+"""
+
+if __name__ in ("__main__", "__mp_main__"):
+    from horovod_dpsgd.headroom.trial import run as _run
+
+    _run(globals())

@@ -1,0 +1,137 @@
+"""Short runs of a script without a recipe. The learners start `runner`, which makes a trial of the script."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.headroom.jobs import ShortRuns, fail, last_lines, say
+from horovod_dpsgd.headroom.judgement import Outcome, of_script
+from horovod_dpsgd.headroom.wish import ALGO, LINE, NO_STEP, WISH, Wish
+from horovod_dpsgd.system.files import sha256, write_json
+
+FIRST = ("dpsgd", 0, 0)  # this run shows whether learners have unequal numbers of batches, which DDP must know
+STEPS = 100  # by default, or LONGER times that, and again
+LONGER = (4, 2)  # the first for which a run's steps take no more than SECONDS
+SECONDS = 60.0
+FEWEST = 20  # from which anything can be said
+
+
+class ScriptRuns(ShortRuns):
+    """Runs at multiples of the script's learning rates. Its "own rate" is the largest that it sets in a run."""
+
+    has_recipe = False
+    _first: dict[str, Any]  # the record of the run FIRST
+
+    def dry_run(self) -> list[str]:
+        wish = Wish(self.inquiry.script, "dpsgd", self.inquiry.steps or STEPS, 1.0, 0, "FOLDER")
+        return [shlex.join(self._command(wish)), "# then the same for each algo, scale and seed that the search needs"]
+
+    def prepare(self) -> None:
+        inquiry = self.inquiry
+        self._claim(sha256=sha256(Path(inquiry.script)))
+        self._choose_steps()
+        rate = max(self._first["rates"])
+        self.values = {rung: rate * inquiry.factor**rung for rung in range(-inquiry.rungs, inquiry.rungs + 1)}
+        self.seeds = list(range(inquiry.seeds))
+        self.facts = {"learners": self._first["learners"], "lr": rate}
+
+    def _choose_steps(self) -> None:
+        """Give runs the steps that the script needs to learn something after its warm-up, or all that it takes."""
+        self.steps = self.inquiry.steps or STEPS
+        first = self.outcome(*FIRST)
+        while not self.inquiry.steps and (is_warming_up(self._first["rates"]) or not first.has_learnt):
+            fitting = [n for n in LONGER if first.step_seconds and n * self.steps * first.step_seconds <= SECONDS]
+            if not fitting:
+                break
+            self.steps *= fitting[0]
+            say(f"that was too short to learn something: all runs get {self.steps} steps")
+            first = self.outcome(*FIRST)
+        if len(first.losses) < self.steps and not first.gave_up:
+            self.steps = len(first.losses)
+            say(f"the script ends after {self.steps} steps, and so do all runs")
+            self.outcome(*FIRST)
+
+    def name(self, algo: str, rung: int, seed: int) -> str:
+        return f"{algo}-x{self.inquiry.factor**rung:.4g}-seed{seed}-steps{self.steps}"
+
+    def outcome(self, algo: str, rung: int, seed: int) -> Outcome:
+        file = self.inquiry.output / f"{self.name(algo, rung, seed)}.json"
+        if not file.exists():
+            record, gave_up = self._run(algo, rung, seed)
+            write_json(file, {"known": record, "gave_up": gave_up})
+        stored = json.loads(file.read_text())
+        record = stored["known"]
+        if (algo, rung, seed) == FIRST:
+            self._first = record
+        if (algo, rung) == ("ssgd", 0):
+            self.is_speed_comparable = record["overlapped"]
+        return of_script(record["losses"], record.get("step_seconds"), stored["gave_up"])
+
+    def remarks(self) -> list[str]:
+        remarks, command = [], self.inquiry.command()
+        if is_warming_up(self._first["rates"]):
+            remarks.append("The runs ended in the script's warm-up, and so these are its rates: give more --steps.")
+        if not self.is_speed_comparable:
+            remarks.append("SSGD's gradients were sent after the backward pass: under DDP it would be faster.")
+        if self._first.get("adopted"):
+            remarks.append(f"To train by DPSGD, your script needs this line (docs/ddp.md):\n  {LINE}")
+        return [*remarks, f"To be sure, compare full runs of both:\n  {ALGO}=ssgd {command}\n  {command}"]
+
+    def _command(self, wish: Wish) -> list[str]:
+        """The wish is an argument, since not every launcher passes the environment to other hosts."""
+        python = self.inquiry.python()
+        module = "--module" if any(Path(word).name == "deepspeed" for word in python) else "-m"
+        return [*python, module, f"{__package__}.runner", *self.inquiry.arguments, f"{WISH}={wish}"]
+
+    def _run(self, algo: str, rung: int, seed: int) -> tuple[dict[str, Any], str | None]:
+        """Return the learners' record, and the script's last line if it gave up."""
+        inquiry, is_first = self.inquiry, (algo, rung, seed) == FIRST
+        is_uneven = is_first or self._first["joins"]
+        with tempfile.TemporaryDirectory(dir=inquiry.output.absolute()) as folder:
+            wish = Wish(inquiry.script, algo, self.steps, inquiry.factor**rung, seed, folder, is_uneven)
+            variables = {ALGO: algo, WISH: str(wish)}  # the launcher's words may name them, as in `mpirun -x`
+            status, log = self._start(self.name(algo, rung, seed), self._command(wish), **variables)
+            reports = wish.reports()
+        if "refusal" in reports:
+            raise UserError(reports["refusal"])
+        traceback = reports.pop("traceback", None)
+        is_complete = "record" in reports  # then it does not matter what the script or its launcher made of the end
+        records = map(json.loads, [reports["record"]] if is_complete else reports.values())
+        record: dict[str, Any] = max(records, key=lambda record: len(record["losses"]), default={"losses": []})
+        losses = record["losses"]
+        if status and not is_complete and (not losses or (is_first and not _has_diverged(losses))):
+            fail(status, log, traceback)
+        if not losses:
+            raise UserError(f"{NO_STEP}. The script's output is in {log}")
+        if is_first:
+            _check(record, has_ended=not status and not is_complete)
+        if is_complete or (is_first and not status):
+            return record, None
+        return record, (traceback or last_lines(log)).rpartition("\n")[2].strip() or f"status {status}"
+
+
+def is_warming_up(rates: Sequence[float]) -> bool:
+    """Return whether the script still raised its rate when the run ended."""
+    return rates[-1] == max(rates) > 1.01 * rates[len(rates) // 2]
+
+
+def _has_diverged(losses: Sequence[float | None]) -> bool:
+    """Return whether the loss has risen by more than noise, which would explain why the script failed."""
+    first, last = losses[0], losses[-1]
+    return first is not None and (last is None or last - first > abs(first))
+
+
+def _check(first: dict[str, Any], has_ended: bool) -> None:
+    """Raise UserError if the record of the first run shows that there is nothing to compare."""
+    if all(loss is None for loss in first["losses"]):
+        raise UserError("no loss was seen: the script calls backward() on no single number, or it was never finite")
+    if not any(first["rates"]):
+        raise UserError("no update had a learning rate: there is none to vary")
+    if has_ended and len(first["losses"]) < FEWEST:
+        raise UserError(f"the script ends after {len(first['losses'])} steps, and {FEWEST} are needed to judge it")

@@ -1,0 +1,205 @@
+"""A short run of somebody's training script, seen from inside: with other learning rates, and with a record of losses.
+
+A trial begins with the script's first `DecentralizedOptimizer`. In a script without one it adopts each optimizer of a
+model under DistributedDataParallel (DDP), after its first update: by then both exist, and checkpoints are loaded.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+import sys
+import time
+import traceback
+import weakref
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from horovod_dpsgd.algorithms.ssgd import SSGD
+from horovod_dpsgd.headroom.adoption import Adopted, held_by, trained_by
+from horovod_dpsgd.headroom.patches import Call, Losses, around, reorder_data
+from horovod_dpsgd.headroom.record import Record
+from horovod_dpsgd.headroom.wish import ADD_LINE, ALGO, NO_STEP, WISH, Wish
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.pytorch.state import is_called_by_dcp
+from horovod_dpsgd.script import uneven
+from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
+
+PATIENCE = 20.0  # seconds for which a script may train something else before the trial begins
+
+
+class CannotBeTried(BaseException):
+    """Ends the job, also if the script catches every `Exception` of a step."""
+
+
+def run(namespace: dict[str, Any]) -> None:
+    """Run the script of the wish as a trial. namespace: of the main module."""
+    if sys.argv[-1].startswith(f"{WISH}="):
+        os.environ[WISH] = sys.argv.pop().partition("=")[2]
+    wish = Wish(**json.loads(os.environ[WISH]))
+    script = Path(wish.script).absolute()
+    os.environ.update({ALGO: wish.algo, WISH: str(replace(wish, script=str(script)))})
+    sys.argv[0], sys.path[0] = wish.script, str(script.resolve().parent)
+    namespace.update(__file__=str(script), __package__=None, __doc__=None)
+    trial = Trial(wish)
+    try:
+        exec(compile(script.read_bytes(), script, "exec", dont_inherit=True), namespace)
+    except BaseException as error:
+        # The first learner that ends has the cause. An empty report keeps the others' lost connections from hiding it
+        of_script = error.__traceback__ and error.__traceback__.tb_next
+        lines = [] if isinstance(error, SystemExit) else traceback.format_exception(type(error), error, of_script)
+        wish.report("traceback", "".join(lines).rstrip())
+        trial.record.report_own()  # the job may be ended before exit handlers run
+        raise
+
+
+class Trial:
+    """Watches this process from now on."""
+
+    def __init__(self, wish: Wish) -> None:
+        self._wish, self._passes, self.record = wish, Losses(), Record(wish)
+        self._models: weakref.WeakKeyDictionary[DistributedDataParallel, None] = weakref.WeakKeyDictionary()  # in order
+        self._adopted: list[Adopted] = []  # keeps them alive: learners collect garbage at different times
+        self._optimizers: list[weakref.ref[DecentralizedOptimizer]] = []
+        self._may_adopt = True
+        self._idle_since: float | None = None
+        self._depth = 0  # of nested updates: an optimizer may call its base class, or another optimizer
+        self._own_rates: list[tuple[dict[str, Any], Any]] = []
+        register_optimizer_step_pre_hook(self._before_update)
+        register_optimizer_step_post_hook(self._after_update)
+        around(DistributedDataParallel, "__init__", self._make_ddp)
+        around(DecentralizedOptimizer, "__init__", self._wrap)
+        around(DecentralizedOptimizer, "join", self._join)
+        around(torch.amp.GradScaler, "update", self._update_scaler)
+        around(torch.autograd, "backward", self._backward)
+        # Being ready for join() costs DDP two all-reduces in each step
+        around(SSGD, "take_ddp", lambda take, ssgd, models: take(ssgd, models, wish.is_uneven and not self._may_adopt))
+        reorder_data(wish.seed)
+        atexit.register(self.record.report_own)
+
+    def _open(self) -> list[DecentralizedOptimizer]:
+        return [optimizer for ref in self._optimizers if (optimizer := ref()) and not optimizer.participant.is_closed]
+
+    # The beginning
+
+    def _make_ddp(self, make: Call, model: DistributedDataParallel, *args: Any, **named: Any) -> None:
+        make(model, *args, **named)
+        self._models[model] = None
+        self._passes.take()  # they belong to no step of this model
+
+    def _update_scaler(self, update: Call, *args: Any, **named: Any) -> None:
+        update(*args, **named)
+        if not self._optimizers:
+            self._passes.take()  # of a step that was left out for an overflow
+
+    def _backward(self, backward: Call, *args: Any, **named: Any) -> None:
+        if not self._models:  # else a long first step may be under way
+            self._check_patience()
+        backward(*args, **named)
+
+    def _check_patience(self) -> None:
+        self._idle_since = self._idle_since or time.monotonic()
+        if not self._optimizers and time.monotonic() - self._idle_since > PATIENCE:
+            self._refuse(NO_STEP)
+
+    def _wrap(self, wrap: Call, optimizer: DecentralizedOptimizer, *args: Any, **named: Any) -> None:
+        if self._may_adopt and not isinstance(optimizer, Adopted):
+            self._may_adopt = False
+            self._passes.take()
+            for adopted in self._adopted:  # the script has begun by DDP, and now changes over itself
+                adopted.close()
+        wrap(optimizer, *args, **named)
+        self.record.learners = replace(connect().patient(), while_waiting=optimizer.algorithm.learners.while_waiting)
+        if self.record.learners.size == 1:
+            self._refuse("the launcher starts a single learner: there is nobody to average with")
+        if self._wish.seed and not self._optimizers:
+            torch.manual_seed(torch.initial_seed() + self._wish.seed)
+        self._optimizers.append(weakref.ref(optimizer))
+        # Steps in join() and steps with an overflow have no update, and so no hook
+        around(optimizer.participant, "end_step", partial(self._end_step, self._optimizers[-1]))
+
+    def _refuse(self, reason: str) -> NoReturn:
+        self._wish.report("refusal", reason)
+        raise CannotBeTried(reason)
+
+    # Updates have the rates that are tried. Schedulers see their own
+
+    def _wrapper_of(self, optimizer: Optimizer) -> DecentralizedOptimizer | None:
+        """Optimizers that call each other share their parameter groups."""
+        groups = set(map(id, optimizer.param_groups))
+        return next((other for other in self._open() if groups.intersection(map(id, other.param_groups))), None)
+
+    def _before_update(self, optimizer: Optimizer, *_: object) -> None:
+        if self._depth:
+            self._depth += 1
+            return
+        if not optimizer.state and is_called_by_dcp():  # no training: it only lets the optimizer make its state
+            return
+        wrapper = self._wrapper_of(optimizer)
+        if not (wrapper or (self._may_adopt and trained_by(optimizer, self._models))):
+            self._check_patience()
+            return
+        if isinstance(wrapper, Adopted) and not wrapper.is_in_step:
+            self._refuse(f"the script has replaced its optimizer's step(), or calls it under another name. {ADD_LINE}")
+        self._depth = 1
+        self._own_rates = [(group, group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None]
+        if wrapper is next(iter(self._open()), None):
+            self.record.rates.append(max(float(group.get("lr") or 0) for group in (wrapper or optimizer).param_groups))
+        for group, rate in self._own_rates:
+            group["lr"] = rate * self._wish.scale
+
+    def _after_update(self, optimizer: Optimizer, *_: object) -> None:
+        is_outermost, self._depth = self._depth == 1, max(0, self._depth - 1)
+        if not is_outermost:
+            return
+        for group, rate in self._own_rates:
+            group["lr"] = rate
+        if self._may_adopt and not self._wrapper_of(optimizer):
+            self._adopt(optimizer)
+
+    def _adopt(self, optimizer: Optimizer) -> None:
+        for earlier in self._adopted:
+            if earlier.optimizer is optimizer:
+                self._refuse(f"several optimizers take turns at the same weights. {ADD_LINE}")
+            if held_by(earlier) <= held_by(optimizer):  # the script has replaced it, as after unfreezing layers
+                earlier.close()
+        try:
+            self._adopted.append(Adopted(optimizer, trained_by(optimizer, self._models)))
+        except ValueError as error:
+            self._refuse(f"the script cannot be tried as it is: {error}")
+        self._note_step(self._adopted[-1])
+
+    # Of several optimizers the steps of the first open one count
+
+    def _end_step(self, ref: weakref.ref[DecentralizedOptimizer], end_step: Call, is_updated: bool) -> None:
+        end_step(is_updated)
+        if optimizer := ref():
+            self._note_step(optimizer)
+
+    def _note_step(self, optimizer: DecentralizedOptimizer) -> None:
+        if optimizer is self._open()[0]:
+            is_overlapped = not isinstance(optimizer.algorithm, SSGD) or optimizer.algorithm.is_overlapped
+            self.record.add(self._passes.take(), overlapped=is_overlapped, adopted=self._may_adopt)
+            if self.record.is_complete and _joins_by_ddp(optimizer):
+                uneven.join(optimizer.participant)  # others may be without batches, and in it already
+            self.record.end_if_complete()
+
+    def _join(self, join: Call, optimizer: DecentralizedOptimizer) -> None:
+        self.record.facts["joins"] = True
+        first = next(iter(self._open()), optimizer)
+        before = first.steps_taken
+        join(optimizer)
+        if _joins_by_ddp(optimizer):  # then this learner has taken no part in the others' steps
+            self.record.losses += [None] * (first.steps_taken - before)
+            self.record.end_if_complete()
+
+
+def _joins_by_ddp(optimizer: DecentralizedOptimizer) -> bool:
+    return isinstance(optimizer.algorithm, SSGD) and optimizer.algorithm.gradients.uneven is not None

@@ -1,0 +1,46 @@
+"""What `headroom` and the learners of a trial tell each other."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from horovod_dpsgd.system.files import write_whole
+
+ALGO, WISH = "DPSGD_ALGO", "DPSGD_TRIAL"  # environment variables
+LINE = "optimizer = horovod_dpsgd.DecentralizedOptimizer(optimizer, model)"
+ADD_LINE = f"Add `import horovod_dpsgd`, and `{LINE}` after the optimizer is made (docs/ddp.md)"
+NO_STEP = f"no optimizer has trained a model under DistributedDataParallel. {ADD_LINE}"
+
+
+@dataclass(frozen=True)
+class Wish:
+    """The run that `headroom` wants.
+
+    steps: after which the script ends. scale: of all learning rates. seed: changes the order of the data, unless 0.
+    folder: for the learners' reports. is_uneven: whether learners may call `join()` in these steps.
+    """
+
+    script: str
+    algo: str
+    steps: int
+    scale: float
+    seed: int
+    folder: str
+    is_uneven: bool = True
+
+    def __str__(self) -> str:
+        return json.dumps(asdict(self))
+
+    def report(self, name: str, text: str) -> None:
+        """Write a report, unless another learner has written one of this name, or this host lacks the folder."""
+        file = Path(self.folder, name)
+        with suppress(FileExistsError, FileNotFoundError):
+            file.touch(exist_ok=False)
+            write_whole(file, text)  # the launcher may end this learner at any moment
+
+    def reports(self) -> dict[str, str]:
+        """Return the reports by name: "refusal", "traceback", "record", and "record-RANK" if a script ends early."""
+        return {file.name: text for file in Path(self.folder).glob("[!.]*") if (text := file.read_text("utf-8"))}
