@@ -14,6 +14,7 @@ import sys
 from typing import TYPE_CHECKING, cast
 
 from horovod_dpsgd import lazily, moved
+from horovod_dpsgd.system import processes
 
 if TYPE_CHECKING:
     from horovod_dpsgd.job.learners import Learners
@@ -22,8 +23,12 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 __all__ = ["DecentralizedOptimizer", "Topology", "init", "local_rank", "local_size", "rank", "size"]
-__getattr__ = lazily.importer(__name__, {"DecentralizedOptimizer": "script.optimizer", "Topology": "topology"})
 sys.meta_path.append(moved.OldNames())
+
+
+def __getattr__(name: str) -> object:
+    optimizer = "elastic.optimizer" if processes.is_elastic() else "script.optimizer"
+    return lazily.importer(__name__, {"DecentralizedOptimizer": optimizer, "Topology": "topology"})(name)
 
 
 def __dir__() -> list[str]:
@@ -37,23 +42,25 @@ def init() -> Learners:
     a learner has started, as a DataLoader does, nothing is connected, and what is returned has that learner's `rank`,
     `size`, `local_rank` and `local_size` only.
     """
-    from horovod_dpsgd.system.processes import learner_above
-
-    place = learner_above()
+    place = processes.learner_above()
     if place is not None:
         return cast("Learners", place)
+    if processes.is_elastic():
+        from horovod_dpsgd.elastic import learners
+
+        return learners.connect()
     from horovod_dpsgd.job.connecting import connect
 
     return connect()
 
 
 def rank() -> int:
-    """This learner's number, 0 to size() - 1."""
+    """This learner's number, 0 to size() - 1. In an elastic job it is its place."""
     return init().rank
 
 
 def size() -> int:
-    """The number of learners."""
+    """The number of learners. In an elastic job it is the number of places."""
     return init().size
 
 

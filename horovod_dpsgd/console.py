@@ -7,6 +7,7 @@
     horovod-dpsgd headroom [options]            find the largest stable learning rate of SSGD and DPSGD
     horovod-dpsgd doctor                        check what MPI can do here; under mpirun: between these hosts
     horovod-dpsgd restart [options] -- COMMAND  start a job again when it fails
+    horovod-dpsgd elastic [options] SCRIPT      train on while learners die and new ones join
 
 Each has --help.
 """
@@ -21,7 +22,7 @@ from typing import NoReturn
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.command_line import give_up
 
-MODULES = ("report", "export", "headroom", "doctor", "restart")
+MODULES = ("report", "export", "headroom", "doctor", "restart", "elastic")
 SCRIPTS = {"train": ("cv", "asr", "nlp"), "prepare": ("asr", "nlp")}
 PACKAGE = Path(__file__).resolve().parent
 HOMES = (PACKAGE / "programs", PACKAGE.parent)  # of benchmarks/: in an installed package (setup.py), and in a clone

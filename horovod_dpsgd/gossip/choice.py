@@ -34,11 +34,16 @@ def create(
     Raises MachineError for `hierarchical` without MPI. Raises ValueError for `hierarchical` on a GPU, for `compressed`
     with a topology that sums weights on the way, and for a delay that is not below the topology's local steps.
     """
+    check_fit(topology, compressed, delay)
+    return _kind(learners, parameters, topology)(learners, parameters, topology, compressed, ahead, delay)
+
+
+def check_fit(topology: Topology, compressed: bool, delay: int) -> None:
+    """Raise ValueError if the topology does not allow this compression or delay."""
     if delay >= topology.local_steps:
         raise ValueError(f"mixing_delay {delay} must be below local_steps, which are {topology.local_steps}")
     if compressed and topology.summed:
         raise ValueError(f"topology {topology.name} exchanges no compressed weights: choose one with few partners")
-    return _kind(learners, parameters, topology)(learners, parameters, topology, compressed, ahead, delay)
 
 
 def _kind(learners: Learners, parameters: FlatParameters, topology: Topology) -> type[Exchange]:

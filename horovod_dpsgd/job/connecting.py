@@ -28,6 +28,11 @@ def connect() -> Learners:
             "this is a worker process of a learner (a DataLoader's, for instance), and workers cannot train: put the "
             'training code under `if __name__ == "__main__":`'
         )
+    if processes.is_elastic():
+        raise MachineError(
+            "this needs a fixed group of learners, but DPSGD_MEET is set: elastic jobs are for training loops of your "
+            "own, with horovod_dpsgd.DecentralizedOptimizer (docs/elastic.md)"
+        )
     if _connect.cache_info().currsize and _is_outdated(_connect()):
         _connect.cache_clear()
     return _connect()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
@@ -27,6 +27,7 @@ from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.pytorch import ddp, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import agreement, changes, mean, uneven
+from horovod_dpsgd.script.epochs import epochs
 from horovod_dpsgd.script.joining import Joining
 from horovod_dpsgd.script.mistakes import log
 from horovod_dpsgd.script.participant import Participant, attend, of_model, release_dropped
@@ -95,7 +96,7 @@ class DecentralizedOptimizer(Wrapper):
         mixing = Mixing.among(locals())
         if asynchronous and not ALGORITHMS["adpsgd"].takes.issuperset(mixing.used()):
             raise ValueError("asynchronous takes topology and local_steps, and none of the other ways of mixing")
-        job = learners = replace(connecting.connect(), stall_timeout=stall_timeout)
+        job = learners = replace(self._connect(), stall_timeout=stall_timeout)
         check_arguments(optimizer, model, is_sharded=mesh is not None)
         super().__init__(optimizer)
         scaler.ask_for_every_step(self)
@@ -108,7 +109,7 @@ class DecentralizedOptimizer(Wrapper):
         with job.inside("DecentralizedOptimizer()"), learners.inside("DecentralizedOptimizer()"):
             _warn_of_start(job, module)
             release_dropped(job)
-            make = _algorithm(job, asynchronous)
+            make = self._choose_algorithm(job, asynchronous)
             learners = replace(learners, while_waiting=partial(attend, job.group))
             was_trained = agreement.start_from_mean(module, learners)
             settings = Settings.of(_topology(topology, learners, seed), mixing, ahead=False)
@@ -119,6 +120,13 @@ class DecentralizedOptimizer(Wrapper):
         may_send = mesh is not None or learners.size == 1 or isinstance(self.algorithm, SSGD)
         self._updates = LocalUpdates(optimizer, is_trusted=may_send or is_of_pytorch(optimizer))
         self.has_overflowed = False  # in the last step, under GradScaler
+
+    def _connect(self) -> Learners:
+        """This and `_choose_algorithm` are what `elastic.optimizer` replaces in the constructor."""
+        return connecting.connect()
+
+    def _choose_algorithm(self, job: Learners, asynchronous: bool) -> Callable[..., Adaptable]:
+        return _algorithm(job, asynchronous)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take one step of DPSGD; return the result of `closure`, if given. Raises RuntimeError after `close`."""
@@ -189,6 +197,28 @@ class DecentralizedOptimizer(Wrapper):
     def steps_taken(self) -> int:
         """The steps of the job so far, with those before a checkpoint that this learner has loaded."""
         return self.participant.agreement.step
+
+    def epochs(self, count: int, loader: Any, steps: int | None = None) -> Iterator[tuple[int, Iterator[Any]]]:
+        """Yield (epoch, batches) for what is left of `count` epochs after `steps_taken`.
+
+        steps: of an epoch, equal on all learners; by default len(loader). In the middle of an epoch a learner takes the
+        loader's first batches.
+        """
+        return epochs(count, loader, len(loader) if steps is None else steps, lambda: self.steps_taken)
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this learner is the one to print and save: rank 0, or in an elastic job the lowest that trains."""
+        return self.participant.job.rank == 0
+
+    def register_state(self, *things: Any) -> None:
+        """Name what a new learner of an elastic job takes over, too: a scheduler, a GradScaler, a moving average.
+
+        A fixed group has no new learners. Raises TypeError for a thing without `state_dict` and `load_state_dict`.
+        """
+        for thing in things:
+            if not (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
+                raise TypeError(f"a {type(thing).__name__} has no state_dict() and load_state_dict() to hand over by")
 
     def averaged(self, *others: mean.Weights) -> AbstractContextManager[None]:
         """Inside the block the model holds the mean of all learners' weights and BatchNorm statistics. Collective.

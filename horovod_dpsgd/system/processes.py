@@ -49,6 +49,11 @@ def is_launched() -> bool:
     return any(name in os.environ for name in MPI_RANK_VARIABLES)
 
 
+def is_elastic() -> bool:
+    """Return whether this process belongs to a job whose learners come and go."""
+    return bool(os.environ.get("DPSGD_MEET"))
+
+
 def environment_rank() -> int:
     """Return this process's rank from the launcher's environment, before MPI starts; 0 without a launcher."""
     return _environment_integer(RANK_VARIABLES, 0)

@@ -1,0 +1,170 @@
+"""Train with learners that come and go: start some on this host, and a new one for each that dies.
+
+    horovod-dpsgd elastic --learners 4 train.py ARGUMENTS                        # one host
+    horovod-dpsgd elastic --places 16 --meet host1:29400 --learners 8 train.py   # on each host, at any time
+
+A learner that is killed (SIGKILL, SIGTERM) is always replaced, one that fails up to --max-restarts times in a row, and
+one that refuses its arguments (status 2) never. When one ends with status 0 the job has ended, and the command waits
+for the others. Its status is 0 unless one has failed for good. SIGTERM and SIGINT end the learners of this host.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import random
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import uuid
+from contextlib import suppress
+from pathlib import Path
+
+from horovod_dpsgd.elastic import options
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.system import cgroups
+from horovod_dpsgd.system.processes import end_with_parent
+from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, count, count_from_zero
+
+PROGRAM = "horovod-dpsgd elastic"
+PORTS = range(15000, 30000)  # below those that Linux gives to outgoing connections
+KILLED = (-signal.SIGKILL, -signal.SIGTERM)
+HEALTHY_AFTER = 600.0  # seconds of life, after which earlier failures are forgotten
+GRACE = 30.0  # seconds between SIGTERM and SIGKILL
+
+
+class Slot:
+    """One learner of this host, and those that replace it."""
+
+    def __init__(self, command: list[str], environment: dict[str, str]) -> None:
+        self._command, self._environment = command, environment
+        self._failures = 0
+        self.start()
+
+    def start(self) -> None:
+        self._started = time.monotonic()
+        self.process = subprocess.Popen(self._command, env=self._environment, preexec_fn=end_with_parent)
+
+    def may_restart(self, max_restarts: int) -> bool:
+        """Count the end of the process; return whether another one should follow."""
+        if time.monotonic() - self._started > HEALTHY_AFTER:
+            self._failures = 0
+        self._failures += self.process.returncode not in KILLED
+        return self.process.returncode != BAD_INPUT and self._failures <= max_restarts
+
+
+def main() -> int:
+    args = _arguments()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda number, _frame: sys.exit(128 + number))
+    with tempfile.TemporaryDirectory(prefix="dpsgd-elastic-") as folder:
+        done, command = Path(folder) / "done", [sys.executable, str(args.script), *args.arguments]
+        slots = [Slot(command, _environment(args, index, done)) for index in range(args.learners)]
+        try:
+            return supervise(slots, done, args.max_restarts)
+        finally:
+            _end([slot.process for slot in slots])
+
+
+def supervise(slots: list[Slot], done: Path, max_restarts: int) -> int:
+    """Replace learners until the job has ended, or all are given up. Returns the command's exit status."""
+    running, failure = list(slots), 0
+    while running:
+        time.sleep(0.05)
+        for slot in [slot for slot in running if slot.process.poll() is not None]:
+            status = slot.process.returncode
+            if status == 0:
+                done.touch()
+                running.remove(slot)
+                continue
+            restarts = not done.exists() and slot.may_restart(max_restarts)
+            how = f"by signal {-status}" if status < 0 else f"with status {status}"
+            what = "a new learner starts" if restarts else "it is not replaced"
+            print(f"{PROGRAM}: process {slot.process.pid} ended {how}: {what}", file=sys.stderr, flush=True)
+            if restarts:
+                slot.start()
+                continue
+            running.remove(slot)
+            if status not in KILLED:
+                failure = status if status > 0 else 128 - status
+    return failure
+
+
+def _end(processes: list[subprocess.Popen[bytes]]) -> None:
+    deadline = time.monotonic() + GRACE
+    for process in processes:
+        process.terminate()
+    for process in processes:
+        try:
+            process.wait(deadline - time.monotonic())
+        except subprocess.TimeoutExpired:
+            process.kill()
+
+
+def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, str]:
+    cpus = min([len(os.sched_getaffinity(0)), *cgroups.cpu_quotas().values()])
+    variables = {
+        "DPSGD_MEET": ",".join(map(str, args.meet)),
+        "DPSGD_LISTEN": args.listen,
+        "DPSGD_JOB": args.job,
+        "DPSGD_PLACES": args.places,
+        "DPSGD_PLACE": index if args.places == args.learners else "",
+        "DPSGD_MIN_LEARNERS": args.min_learners or args.learners,
+        "DPSGD_SILENCE": args.silence,
+        "DPSGD_DONE": done,
+        "LOCAL_RANK": index,
+        "LOCAL_WORLD_SIZE": args.learners,
+        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or max(1, int(cpus / args.learners)),
+    }
+    return os.environ | {name: str(value) for name, value in variables.items()}
+
+
+def free_address() -> options.Address:
+    """Return an address for learners of this host to meet at. Raises MachineError if there is none."""
+    for port in random.sample(PORTS, 100):
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):  # else it is in use
+            return options.Address("127.0.0.1", port)
+    raise MachineError("no free port was found at 127.0.0.1: give one by --meet")
+
+
+def _arguments() -> argparse.Namespace:
+    p = OneLineParser(PROGRAM, description=__doc__)
+    add = p.add_argument
+    add("--learners", type=count, required=True, metavar="N", help="on this host")
+    add("--places", type=count, metavar="N", help="the most learners on all hosts together; needed with --meet")
+    add("--meet", type=options.addresses, metavar="HOST:PORT,...", help="hosts of the job; the same words on all")
+    add("--listen", metavar="ADDRESS", help="of this host (default: the one from which it reaches --meet)")
+    add("--job", default="", metavar="NAME", help="learners of another name are not let in (default: that of --meet)")
+    add("--min-learners", type=count, metavar="N", help="that it takes to begin the job (default: --learners)")
+    add("--silence", type=options.silence, default=options.SILENCE, metavar="SECONDS",
+        help="after which a learner counts as dead (default: %(default)s)")  # fmt: skip
+    add("--max-restarts", type=count_from_zero, default=3, metavar="N", help="default: %(default)s")
+    add("script", type=Path)
+    add("arguments", nargs=argparse.REMAINDER, help="of the script").required = False
+    args = p.parse_args()
+    if args.meet and not args.places:
+        p.error("--meet needs --places: the most learners on all hosts together")
+    args.places = args.places or args.learners
+    if (most := max(args.learners, args.min_learners or 0)) > args.places:
+        p.error(f"{most} learners do not fit into {args.places} places")
+    if not args.meet and (args.listen or args.places > args.learners):
+        p.error("--listen, and more --places than --learners, are for several hosts, which need --meet")
+    if not args.script.exists():
+        p.error(f"there is no script {args.script}")
+    try:
+        if not args.meet:
+            args.meet, args.job = [free_address()], uuid.uuid4().hex
+        args.listen = options.own_address(args.meet, args.listen)
+    except MachineError as error:
+        p.error(str(error))
+    if args.places > args.learners:  # on Debian a host's own name stands for 127.0.1.1
+        reach = ", which other hosts cannot reach" if args.listen.startswith("127.") else ""
+        print(f"{PROGRAM}: learners listen at {args.listen}{reach}", file=sys.stderr, flush=True)
+    return args
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,111 @@
+"""The learners of an elastic job, with the interface of a fixed group. The only collective call is the mean."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+from dataclasses import dataclass, field
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.elastic.membership import Membership
+from horovod_dpsgd.elastic.network import Network
+from horovod_dpsgd.elastic.options import Options
+from horovod_dpsgd.elastic.swap import MEAN, Swap
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.groups.alone import Alone
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.whereabouts import Whereabouts
+from horovod_dpsgd.system import processes
+
+log = logging.getLogger(__name__)
+
+
+def refuse(what: str, instead: str = "see docs/elastic.md") -> NoReturn:
+    raise MachineError(f"{what} cannot work in an elastic job, whose learners come and go: {instead}")
+
+
+@dataclass(frozen=True)
+class ElasticLearners(Learners):
+    """`rank` is this learner's place, and `size` the number of places, of which any may be empty."""
+
+    membership: Membership = field(kw_only=True)
+
+    @property
+    def local_rank(self) -> int:
+        return int(os.environ.get("LOCAL_RANK", processes.environment_local_rank()))
+
+    @property
+    def local_size(self) -> int:
+        return int(os.environ.get("LOCAL_WORLD_SIZE", processes.environment_local_size()))
+
+    def mean(self, tensor: Tensor) -> Tensor:
+        """Return the mean over the learners that train, and make the same call after the same step.
+
+        Every pair swaps its tensors, so a death leaves nothing to repeat. The dead learner then counts for those that
+        it has reached. In each round a learner has one partner, which bounds the memory.
+        """
+        network = self.membership.network
+        place, (step, calls, _) = self.membership.place, network.status.sent.get(MEAN, [-1, 0, 0])
+        own = tensor.detach().cpu().contiguous().view(-1)
+        total, places = own.to(torch.float64, copy=True), [place]
+        for round_ in range(self.size):
+            other = (round_ - place) % self.size
+            swap = Swap(network, MEAN, [step, calls + 1, round_], own, [other])
+            if came := swap.wait():
+                total += came[other]
+                places.append(other)
+            elif swap.partners:
+                log.warning("learner %d, step %d: learner %d has no part in this mean", place, step, other)
+        self.membership.note_present(places)
+        dtype = tensor.dtype if tensor.is_floating_point() else torch.float64
+        return total.div_(len(places)).view(tensor.shape).to(tensor.device, dtype)
+
+    def _meet(self, what: str, number: int = 0) -> NoReturn:
+        refuse(what, "there are mean(), mean_of() and optimizer.averaged()")
+
+    def check_mpi(self, what: str) -> NoReturn:
+        refuse("MPI")
+
+
+@dataclass(frozen=True)
+class OwnStart(ElasticLearners):
+    """The learners as the code for fixed groups sees them when it agrees on a state to start from.
+
+    That code gives all learners the state of rank 0. Here every learner is rank 0 and hears only itself, so it keeps
+    the state that it has loaded or taken over. It also takes any learner's checkpoint for its own.
+    """
+
+    @property
+    def rank(self) -> int:
+        return 0
+
+    def gather(self, thing: Any, what: str = "a gathering") -> list[Any]:
+        return [thing]
+
+    def broadcast(self, thing: Any, root: int = 0) -> Any:
+        return thing
+
+    def broadcast_(self, tensor: Tensor, root: int = 0) -> None:
+        """The root's tensor stays as it is."""
+
+
+@functools.cache
+def connect() -> ElasticLearners:
+    """Find the job that the environment names, and take a place in it. Returns the same object every time."""
+    if processes.learner_above() is not None:
+        raise MachineError('a worker of a learner cannot train: put the training under `if __name__ == "__main__":`')
+    if processes.size_by_pytorch() > 1:
+        refuse("a process group of several learners", "start each learner by itself")
+    options = Options.from_environment()
+    membership = Membership(Network(options))
+    processes.at_orderly_exit(membership.network.leave)
+    group, nodes = Alone(), tuple(range(options.places))  # no two learners share memory
+    whereabouts = Whereabouts(group.mailbox(), 0, [group.host])
+    hosts = tuple(group.host if place == membership.place else "unknown" for place in nodes)
+    learners = ElasticLearners(membership.place, nodes, hosts, group, whereabouts, membership=membership)
+    processes.export_place(processes.Place(learners.rank, learners.size, learners.local_rank, learners.local_size))
+    return learners

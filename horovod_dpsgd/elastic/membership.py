@@ -1,0 +1,197 @@
+"""How a learner becomes part of a job: it takes a place, and then the state of a learner that trains.
+
+If nobody trains, the learner with the newest checkpoint begins the job. The job's step is the median of its learners'
+steps. After a network partition those behind it take over a state as newcomers do, and those ahead of it wait. So no
+learner's step goes back, and one that ran on alone does not make the others skip theirs.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from horovod_dpsgd.elastic.link import Message
+from horovod_dpsgd.elastic.network import HEARTBEAT, Network
+from horovod_dpsgd.elastic.peer import Peer, Stage, Status
+from horovod_dpsgd.elastic.state import pack, unpack
+from horovod_dpsgd.elastic.swap import MEAN, WEIGHTS, advance
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.learners import STALL_TIMEOUT
+
+log = logging.getLogger(__name__)
+
+LOOK_AROUND = 3 * HEARTBEAT  # seconds in which the learners of a job that runs call at a door that has just opened
+REQUEST, REPLY = ("request",), ("reply",)  # tags
+
+
+class Membership:
+    """This learner's part in a job. Where it waits to join, it exits with status 0 if the job has ended.
+
+    is_first: whether it had the lowest place of those that trained, at its last step or mean.
+    Raises StallError if the others cannot be found, and MachineError if the place that was asked for is taken.
+    """
+
+    def __init__(self, network: Network) -> None:
+        self.network, self.options = network, network.options
+        self._started = time.monotonic()
+        self.place = self._take_place()
+        self.is_first = False
+
+    # A place
+
+    def _take_place(self) -> int:
+        """Find the others, and take the place that was asked for, or wait for a free one."""
+        place = self.options.place
+        with self.network.changed:
+            self._wait_while(self._why_not_connected, STALL_TIMEOUT)
+            if place is None:
+                self._wait_while(self._why_no_place)
+                place = min(self._free_places())
+            elif place not in self._free_places():
+                raise MachineError(f"place {place} is taken by a learner that lives: give each its own DPSGD_PLACE")
+            self.network.announce(place=place)
+        return place
+
+    def check_place(self) -> None:
+        """Raise MachineError if an older learner has this one's place, which looked free during a partition."""
+        own = self.network.status
+        if any(other.place == own.place and other.born < own.born for other in self._others()):
+            raise MachineError(f"an older learner has place {own.place}, too: start this one again")
+
+    def _others(self) -> list[Status]:
+        with self.network.changed:
+            return [peer.status for peer in self.network.peers.values()]
+
+    def _free_places(self) -> set[int]:
+        return set(range(self.options.places)) - {other.place for other in self._others()}
+
+    def _why_not_connected(self) -> str | None:
+        network = self.network
+        listed = {address for answer in network.answers.values() if isinstance(answer, set) for address in answer}
+        if missing := listed - {network.address, *network.peers}:
+            return f"no connection with the learner at {min(missing)}: a firewall must pass TCP both ways, on all ports"
+        answers = {door: network.answers.get(door, "no answer") for door in self.options.meet}
+        if network.training() and listed:
+            return None
+        if not any(isinstance(answer, set) for answer in answers.values()):
+            return "; ".join(f"cannot meet the others at {door}: {answer}" for door, answer in answers.items())
+        if len(network.peers) + 1 < self.options.places and time.monotonic() < self._started + LOOK_AROUND:
+            return "a job may be running"
+        return None
+
+    def _why_no_place(self) -> str | None:
+        if not self._free_places():
+            return f"all {self.options.places} places are taken"
+        if any(other.place is None and other.born < self.network.status.born for other in self._others()):
+            return "an older learner chooses its place first"
+        return self._why_not_connected()
+
+    # The job's state
+
+    def first_state(self, step: int, part: str) -> Any:
+        """Return a part of the job's state, or None if this learner is to begin the job. step: of its checkpoint."""
+        self.network.announce(stage=Stage.READY, step=step)
+        while True:
+            with self.network.changed:
+                self._wait_while(lambda: None if self.network.training() else self._why_not_begin())
+                if not self.network.training():
+                    return None
+            if (state := self.fetch(part)) is not None:
+                return state
+
+    def _why_not_begin(self) -> str | None:
+        self.check_place()
+        placed = [status for status in (self.network.status, *self._others()) if status.place is not None]
+        if len(placed) < self.options.min_learners:
+            return f"the job begins with {self.options.min_learners} learners, and has {len(placed)}"
+        if late := [status.place for status in placed if status.stage != Stage.READY]:
+            return f"learner {late[0]} has not come to its first step"
+        first = min(placed, key=lambda status: (-status.step, status.place))
+        return self._why_not_connected() if first is self.network.status else f"learner {first.place} begins the job"
+
+    def begin_job(self, step: int, state_of: Callable[[str], Any]) -> None:
+        """Hand the first state over until all learners that are ready have it, so that they begin together."""
+
+        def have_all() -> bool:
+            return all(other.stage != Stage.READY for other in self._others())
+
+        self._train_from(step)
+        while not have_all():
+            self.network.wait_for(lambda: have_all() or self._asking(), lambda: "others take over the first weights")
+            self.hand_over(state_of)
+        self.note_present(self.network.training())
+
+    def begin_step(self, step: int) -> None:
+        """Take part in `step`, and no more in the means before it."""
+        with self.network.changed:
+            advance(self.network, MEAN, [step + 1, 0, 0])
+            if self.network.status.stage != Stage.TRAINING:
+                self._train_from(step)
+            self.network.note(step=step)
+            if not self.network.has_seen_end:  # or all would be first in turn, as those before them end
+                self.note_present(self.network.training())
+
+    def _train_from(self, step: int) -> None:
+        advance(self.network, WEIGHTS, [step - 1])
+        advance(self.network, MEAN, [step, 0, 0])
+        self.network.announce(stage=Stage.TRAINING, step=step)
+
+    def note_present(self, places: Iterable[int]) -> None:
+        self.is_first = self.network.status.stage == Stage.TRAINING and all(self.place <= place for place in places)
+
+    def is_behind(self, slack: int) -> bool:
+        """Return whether this learner has just found lost ones again, and the job is more than `slack` steps ahead."""
+        network = self.network
+        with network.changed:
+            if not network.has_reunited:
+                return False
+            network.has_reunited = False
+            # Those that are joining count too: or a learner's view would depend on who else has noticed first
+            steps = sorted(status.step for status in (network.status, *self._others()) if status.stage >= Stage.JOINING)
+            return steps[len(steps) // 2] > network.status.step + slack
+
+    def fetch(self, part: str) -> Any:
+        """Return a part of the state of a learner at the job's step; None if nobody trains."""
+        while peers := sorted(self.network.training().values(), key=lambda peer: peer.status.step):
+            if reply := self._ask(peers[len(peers) // 2], part):
+                return unpack(Message(reply.header["state"], reply.payload))
+        self._exit_if_ended()
+        return None
+
+    def _ask(self, peer: Peer, part: str) -> Message | None:
+        tag = (*REPLY, part)
+        with self.network.changed:
+            peer.inbox.pop(tag, None)  # the late reply to a request that was given up
+            peer.post(Message({"tag": REQUEST, "part": part}))
+            self.network.wait_for(lambda: tag in peer.inbox or not peer.trains, lambda: f"no state yet from {peer}")
+            return peer.inbox.pop(tag, None)
+
+    def hand_over(self, state_of: Callable[[str], Any]) -> None:
+        """Send `state_of(part)` to the learners that have asked for a part. It travels while this one trains on."""
+        packed: dict[str, Message] = {}
+        for peer in self._asking():
+            with self.network.changed:
+                part = peer.inbox.pop(REQUEST).header["part"]
+            if part not in packed:
+                packed[part] = pack(state_of(part))
+            peer.post(Message({"tag": (*REPLY, part), "state": packed[part].header}, packed[part].payload))
+
+    def _asking(self) -> list[Peer]:
+        with self.network.changed:
+            return [peer for peer in self.network.peers.values() if REQUEST in peer.inbox]
+
+    def _wait_while(self, reason: Callable[[], str | None], timeout: float = 0) -> None:
+        def is_over() -> bool:
+            self._exit_if_ended()
+            return reason() is None
+
+        self.network.wait_for(is_over, lambda: f"the learner at {self.network.address}: {reason()}", timeout)
+
+    def _exit_if_ended(self) -> None:
+        done = self.options.done
+        if not self.network.training() and (self.network.has_seen_end or (done and done.exists())):
+            log.warning("the job has ended before the learner at %s could join it", self.network.address)
+            sys.exit(0)

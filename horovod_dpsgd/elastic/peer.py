@@ -1,0 +1,86 @@
+"""Another learner, for as long as the link to it lasts: what it says of itself, and the messages to and from it."""
+
+from __future__ import annotations
+
+import threading
+from enum import IntEnum
+from queue import SimpleQueue
+from typing import Any, NamedTuple
+
+from horovod_dpsgd.elastic.link import Link, Message
+from horovod_dpsgd.elastic.options import Address
+
+
+class Stage(IntEnum):
+    STARTING = 0  # its script has not come to the first step
+    READY = 1  # it waits for the job to begin, or for its state
+    JOINING = 2  # it has weights, but is not at the job's step
+    TRAINING = 3  # only these learners are waited for
+    ENDED = 4
+
+
+class Status(NamedTuple):
+    """What a learner says of itself, in every heartbeat.
+
+    born: when it started. Of two learners that want one place the older has it.
+    sent: for each kind of swap, the last turn for which it has sent all that it ever will (see `swap`).
+    waited: the seconds for which it has been waiting for others.
+    """
+
+    born: int
+    sent: dict[str, list[int]]
+    place: int | None = None
+    stage: int = Stage.STARTING
+    step: int = 0
+    waited: float = 0.0
+
+
+class Peer:
+    """A learner that this one has a link to. After a broken link the same learner is a new `Peer`.
+
+    inbox: the messages that have come, by their tags. It and `status` are guarded by `changed`.
+    """
+
+    def __init__(self, address: Address, link: Link, status: Status, changed: threading.Condition) -> None:
+        self.address, self.link, self.status = address, link, status
+        self.inbox: dict[tuple[Any, ...], Message] = {}
+        self.is_lost = False
+        self._changed = changed
+        self._posted = self._sent = 0
+        self._outbox: SimpleQueue[Message | None] = SimpleQueue()
+        self._sender = threading.Thread(target=self._send_all, name="horovod_dpsgd-send", daemon=True)
+        self._sender.start()
+
+    def __str__(self) -> str:
+        return f"learner {self.status.place} at {self.address}"
+
+    @property
+    def trains(self) -> bool:
+        return self.status.stage == Stage.TRAINING and not self.is_lost
+
+    def post(self, message: Message) -> int:
+        """Send a message in the background, after those before it. Returns its number, for `has_sent`."""
+        with self._changed:
+            self._outbox.put(message)
+            self._posted += 1
+            return self._posted
+
+    def has_sent(self, number: int) -> bool:
+        """Return whether the payload of a message may be overwritten."""
+        return self._sent >= number or self.is_lost
+
+    def close(self) -> None:
+        self.link.interrupt()
+        self._outbox.put(None)
+        self._sender.join()
+
+    def _send_all(self) -> None:
+        while (message := self._outbox.get()) is not None:
+            try:
+                self.link.send(message)
+            except OSError:
+                self.link.interrupt()  # the thread that receives reports the loss
+                return
+            with self._changed:
+                self._sent += 1
+                self._changed.notify_all()

@@ -1,0 +1,69 @@
+"""Send a tensor to some learners, and get theirs. Learners need not agree on who is there.
+
+Swaps of one kind have turns, which only grow: for weights a turn is a step. A learner waits for a partner until the
+partner's tensor has come, or the partner is lost, or says that it is past this turn. A link keeps the order of its
+messages, so no tensor can follow that word. Hence the learner at the earliest turn never waits for ever, and a slow one
+is never given up. A tensor is used only if one was sent in return, so that mixing keeps the mean of a pair.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.elastic.link import Message
+from horovod_dpsgd.elastic.network import Network
+from horovod_dpsgd.elastic.peer import Peer, Stage
+
+log = logging.getLogger(__name__)
+
+WEIGHTS, MEAN = "weights", "mean"  # the kinds of swaps. Their turns are [step] and [step, call, round]
+
+
+class Swap:
+    """Starts to send `tensor` [n], in main memory, to those of `places` that train. It must not change until `wait`."""
+
+    def __init__(self, network: Network, kind: str, turn: list[int], tensor: Tensor, places: Iterable[int]) -> None:
+        self._network, self._kind, self._turn, self._tag = network, kind, turn, (kind, *turn)
+        self._tensor = tensor
+        message = Message({"tag": self._tag}, tensor.view(torch.uint8))
+        with network.changed:
+            takes_part = network.status.stage == Stage.TRAINING and turn > network.status.sent[kind]
+            there = network.training() if takes_part else {}
+            self.partners = {place: there[place] for place in places if place in there}
+            self._numbers = {peer: peer.post(message) for peer in self.partners.values()}
+            advance(network, kind, turn)
+
+    def wait(self) -> dict[int, Tensor]:
+        """Return the partners' tensors by place, without those that do not come or have another size."""
+        with self._network.changed:
+            self._network.wait_for(lambda: all(map(self._is_done, self._numbers)), self._describe)
+            messages = {place: peer.inbox.pop(self._tag, None) for place, peer in self.partners.items()}
+        came = {}
+        for place, message in messages.items():
+            if message and len(message.payload) == self._tensor.nbytes:
+                came[place] = message.payload.view(self._tensor.dtype)
+            elif message:
+                log.warning("%s of another size from learner %d: all must train the same parameters", self._kind, place)
+        return came
+
+    def _is_done(self, peer: Peer) -> bool:
+        sends_no_more = not peer.trains or peer.status.sent.get(self._kind, []) >= self._turn
+        return peer.has_sent(self._numbers[peer]) and (self._tag in peer.inbox or sends_no_more)
+
+    def _describe(self) -> str:
+        own = self._network.status
+        late = (f"{peer}, which is at step {peer.status.step}" for peer in self._numbers if not self._is_done(peer))
+        return f"learner {own.place}, step {own.step}: no {self._kind} yet from {' and '.join(late)}"
+
+
+def advance(network: Network, kind: str, turn: list[int]) -> None:
+    """Note that this learner sends nothing more up to `turn`, and drop what has come for earlier turns."""
+    with network.changed:
+        network.note(sent=network.status.sent | {kind: max(turn, network.status.sent.get(kind, []))})
+        for peer in network.peers.values():
+            for tag in [tag for tag in peer.inbox if tag[0] == kind and list(tag[1:]) < turn]:
+                del peer.inbox[tag]

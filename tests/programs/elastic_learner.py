@@ -1,0 +1,93 @@
+"""A learner of an elastic job that a test steers by files in a folder (see elastic_jobs.py).
+
+    PLACE.json    written by the learner: how it is       PLACE.WHERE   makes it die there, or sleep so many seconds
+    last          the step at which the job ends          PLACE.result  written at the end: the mean's weights
+
+It fits a linear function. Every learner starts from other weights, and checks its learning rate in every step.
+"""
+
+import json
+import os
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+
+import torch
+
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.elastic.link import PREFIX, PROTOCOL, Link
+
+folder, keywords = Path(sys.argv[1]), json.loads(sys.argv[2])
+place = dpsgd.rank()
+
+
+def fault(where, last_words=lambda: None):
+    for order in (folder / f"{place}.{where}", folder / f"any.{where}"):
+        if order.exists():
+            seconds = order.read_text()
+            order.unlink()
+            if not seconds:
+                last_words()
+                os.kill(os.getpid(), signal.SIGKILL)
+            time.sleep(float(seconds))
+
+
+def send(link, message, whole=Link.send):
+    """Dies in the middle of a message: "weights", "mean", the "request" for a state or the "reply" with it."""
+    if "tag" in message.header:
+        header, size = json.dumps(message.header).encode(), len(message.payload)
+        half = PREFIX.pack(PROTOCOL, len(header), size) + header + b"\x7e" * (size // 2)
+        fault(message.header["tag"][0], lambda: link._socket.sendall(half))
+    whole(link, message)
+
+
+def write(name, save):
+    save(folder / str(os.getpid()))
+    (folder / str(os.getpid())).rename(folder / name)
+
+
+def rate(step):
+    return 1 + 0.1 * (step % 7)
+
+
+Link.send = send
+torch.manual_seed(os.getpid())
+model = torch.nn.Linear(keywords.pop("inputs", 8), 2000)
+optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.05, momentum=0.5), model, **keywords)
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
+optimizer.register_state(scheduler)
+model.register_forward_hook(lambda *_: fault("forward"))
+model.weight.register_hook(lambda _: fault("backward"))
+optimizer.register_step_pre_hook(lambda *_: fault("update"))
+if (folder / f"{place}.pt").exists():
+    for thing, state in zip((optimizer, scheduler), torch.load(folder / f"{place}.pt"), strict=True):
+        thing.load_state_dict(state)
+
+news = {"pid": os.getpid(), "began": optimizer.steps_taken, "own_steps": 0, "worst": 0.0}
+while optimizer.steps_taken < int((folder / "last").read_text()):
+    inputs = torch.randn(32, 8)
+    optimizer.zero_grad()
+    loss = (model(inputs) - inputs.sum(1, keepdim=True)).square().mean()
+    (2000 * loss).backward()
+    optimizer.step()
+    scheduler.step()
+    step = optimizer.steps_taken
+    assert optimizer.param_groups[0]["lr"] == 0.05 * rate(step)
+    news["own_steps"] += 1
+    if step > 50:
+        news["worst"] = max(news["worst"], loss.item())
+    if step % 10 == 0:
+        with optimizer.averaged():
+            present = dpsgd.init().mean(torch.eye(dpsgd.size())[place]).nonzero().flatten().tolist()
+            if optimizer.is_first:  # a file for each place, as on hosts without a common disk
+                write(f"{place}.pt", lambda path: torch.save([optimizer.state_dict(), scheduler.state_dict()], path))
+        news |= {"step": step, "present": present, "threads": threading.active_count()}
+        news["files"] = len(os.listdir("/proc/self/fd"))
+        news["memory"] = int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        write(f"{place}.json", lambda path, news=news: path.write_text(json.dumps(news)))
+    time.sleep(0.005)  # leaves the cores to other tests
+
+with optimizer.averaged():
+    write(f"{place}.result", lambda path: path.write_text(json.dumps([optimizer.is_first, model.weight[0].tolist()])))

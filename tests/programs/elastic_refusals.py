@@ -1,0 +1,34 @@
+"""What needs a fixed group says so in an elastic job."""
+
+import pytest
+import torch
+
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.connecting import connect
+
+model = torch.nn.Linear(2, 2)
+
+
+def wrap(**keywords):
+    return dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, **keywords)
+
+
+def refused(words, call, *arguments, **keywords):
+    with pytest.raises(MachineError, match=f"{words}.* elastic job"):
+        call(*arguments, **keywords)
+
+
+refused("hierarchical", wrap, topology="hierarchical")
+refused("AD-PSGD", wrap, asynchronous=True)
+refused("sharded", wrap, mesh=object())
+optimizer = wrap()
+refused("a second", wrap)
+refused("join", optimizer.join)
+refused("add_param_group", optimizer.add_param_group, {})
+refused("gather", dpsgd.init().gather, 1)
+refused("barrier", dpsgd.init().barrier)
+refused("MPI", lambda: dpsgd.init().world)
+refused("fixed group", connect)
+torch.optim.lr_scheduler.StepLR(optimizer, 1)
+optimizer.step()

@@ -1,0 +1,72 @@
+"""What test_elastic.py does on host1: python elastic_scenes.py SCENE PYTHON FOLDER NUMBER."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import psutil
+from elastic_jobs import PATIENCE, Job
+
+SWITCH = ["nsenter", "--target", "1", "--net"]  # process 1 of the emulated world has the switch
+MEET = ["--meet", "host1:29400"]
+
+
+def host2():
+    """Returns the words that run a command on host2, with this environment."""
+    pid = re.search(r"host2 (\d+)", (Path(os.environ["HOME"]) / "started").read_text())[1]
+    return ["nsenter", "--target", pid, "--net", "--uts"]
+
+
+def cable(*state):
+    subprocess.run([*SWITCH, "ip", "link", "set", "port2", *state], check=True)
+
+
+def cut(job, seconds):
+    """Both halves train on while all packets vanish, and are one job afterwards. Then host1 loses all its learners."""
+    options = [*MEET, "--places", 4, "--learners", 2, "--silence", 10 if seconds else 2]
+    job.start(*options)
+    job.until_together(0, 1)
+    job.start(*options, before=host2())
+    before = [news["pid"] for news in job.until_together(0, 1, 2, 3)]
+    cable("nomaster")
+    time.sleep(seconds)
+    job.until_together(0, 1)
+    job.until_together(2, 3)
+    job.write("0.forward", 1)  # so that one half is behind
+    job.until_together(0, 1)
+    cable("master", "switch")
+    mended = time.monotonic()
+    assert [news["pid"] for news in job.until_together(0, 1, 2, 3)] == before
+    print(f"one job {time.monotonic() - mended:.1f} s after the cut")
+    job.signal(signal.SIGKILL, 0, 1)
+    assert [news["pid"] for news in job.until_together(0, 1, 2, 3, gone=before[:2])][2:] == before[2:]
+    job.finish(0, 1, 2, 3)
+
+
+def example(job, hosts):
+    """The example's four learners are killed one after the other."""
+    job.script = lambda: ["examples/elastic.py", "600"]
+    for before in [[], host2()][:hosts]:
+        job.start(*MEET, "--places", 4, "--learners", 4 // hosts, "--min-learners", 4, before=before)
+
+    def learners():
+        return [each for command in job.commands for each in psutil.Process(command.pid).children()]
+
+    job.until(lambda: len(learners()) == 4)
+    # Only learners that train wait so often
+    job.until(lambda: all(each.num_ctx_switches().voluntary > 2000 for each in learners()))
+    for number, learner in enumerate(learners()):
+        learner.kill()
+        job.until(lambda number=number: job.log.count("joins the job") > number)
+    assert [command.wait(PATIENCE) for command in job.commands] == [0] * hosts, job.log
+    print(job.log)
+
+
+if __name__ == "__main__":
+    assert os.uname().nodename == "host1", "this changes the network: it is for emulated hosts only"
+    with Job(*sys.argv[2:4]) as job:
+        {"cut": cut, "example": example}[sys.argv[1]](job, int(sys.argv[4]))

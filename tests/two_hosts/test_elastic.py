@@ -1,0 +1,33 @@
+"""Elastic jobs on two hosts."""
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+from conftest import HUNG, REPOSITORY
+
+from benchmarks.two_hosts.netns import run_on_host1, why_not
+
+pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
+
+
+def scene(*arguments):
+    words = [sys.executable, Path(__file__).with_name("elastic_scenes.py"), *arguments]
+    env = {"PYTHONPATH": f"{REPOSITORY}:{REPOSITORY / 'tests'}"}
+    done = run_on_host1(list(map(str, words)), HUNG, env=env, cwd=REPOSITORY)
+    assert done.returncode == 0, done.stderr[-6000:]
+    print(done.stdout)
+    return done.stdout
+
+
+def test_after_a_partition_there_is_one_job(loaded_python, tmp_path, soak):
+    scene("cut", loaded_python, tmp_path, 60 if soak else 0)
+
+
+@pytest.mark.parametrize("hosts", [1, 2])
+def test_the_example_learns_while_its_learners_are_killed(tmp_path, soak, hosts):
+    if not soak:
+        pytest.skip("takes minutes, as each new learner loads PyTorch: run it by --soak")
+    (accuracy,) = re.findall(r"accuracy (\S+) %", scene("example", sys.executable, tmp_path, hosts))
+    assert float(accuracy) > 96
