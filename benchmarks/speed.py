@@ -17,6 +17,7 @@ is timed.
 from __future__ import annotations
 
 import argparse
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -97,9 +98,12 @@ def main(benchmark: str) -> None:
     contenders = {BARE: partial(loops.train_bare, plain, task), OURS: partial(loops.train_ours, plain, task, learners)}
     for name, recipe, timed in others:
         contenders[f"{OURS}, {name}"] = partial(loops.train_ours, recipe, timed, learners)
-    seconds = loops.in_turns(contenders, args.turns, args.budget)
+    start = time.perf_counter()
+    for warm_up in contenders.values():
+        warm_up()
+    times = measure.Stopwatch(learners, args.turns, args.budget).in_turns(contenders, start)
     share = float(np.median(task.shares[1:]))  # without the warm-up turn
-    _report(seconds, plain.batch_size, output, subject.per_sample(task.task), subject.unit, share)
+    _report(times, plain.batch_size, output, subject.per_sample(task.task), subject.unit, share)
     output.close()
 
 
@@ -154,19 +158,13 @@ def _options(subject: Subject, variants: Sequence[str]) -> argparse.ArgumentPars
 
 
 def _report(
-    seconds: dict[str, list[float]],
-    batch: int,
-    output: Output,
-    per_sample: int,
-    unit: str,
-    data_share: float,
+    times: dict[str, measure.Times], batch: int, output: Output, per_sample: int, unit: str, data_share: float
 ) -> None:
     """Print a table that compares each loop with the bare one: seconds per step, and throughput in `unit` per second.
 
     Values are medians over turns, with quartiles. Ratios are taken within each turn. per_sample: how many of `unit` a
     sample has; data_share: the share of our loop's steps spent on making batches.
     """
-    times = {name: measure.Times(np.array([values])) for name, values in seconds.items()}
     rows = []
     for name, loop in times.items():
         values = loop.row(times[BARE])

@@ -133,18 +133,16 @@ def test_one_learner_says_it(mpirun, words):
 
 
 def test_every_option_of_gossip_is_that_of_the_exchange_that_is_timed():
-    job, buffers = connecting.connect(), methods.Buffers(1024)
-    for options, kind, name in (
-        ({}, gossip.NeighbourExchange, "gossip exchange"),
-        ({"topology_name": "ring"}, gossip.NeighbourExchange, "gossip exchange (ring)"),
-        ({"compression": "bfloat16"}, gossip.NeighbourExchange, "gossip exchange (matching, bfloat16)"),
-        ({"topology_name": "hierarchical"}, gossip.NodeExchange, "gossip exchange (hierarchical)"),
+    for topology, compression, kind, name in (
+        ("matching", "none", gossip.NeighbourExchange, "gossip exchange"),
+        ("ring", "none", gossip.NeighbourExchange, "gossip exchange (ring)"),
+        ("matching", "bfloat16", gossip.NeighbourExchange, "gossip exchange (matching, bfloat16)"),
+        ("hierarchical", "none", gossip.NodeExchange, "gossip exchange (hierarchical)"),
     ):
-        method = methods.Gossip(job, buffers, True, **options)
+        method = methods.Gossip(connecting.connect(), torch.ones(1024), topology, compression)
         method()
-        assert (type(method.exchange), method.name) == (kind, name)
-        assert method.exchange.topology.name == options.get("topology_name", "matching")
-        assert getattr(method.exchange, "compressed", False) == ("compression" in options)
+        assert (type(method.exchange), method.name, method.exchange.topology.name) == (kind, name, topology)
+        assert getattr(method.exchange, "compressed", False) == (compression != "none")
         method.close()
 
 
@@ -156,11 +154,12 @@ def test_every_option_of_gossip_is_that_of_the_exchange_that_is_timed():
 def test_exchange_compares_all_methods_with_the_floor(tmp_path, mpirun, n):
     file = tmp_path / "out.jsonl"
     done = mpirun(n, COMM / "exchange.py", "--sizes", "1KB,64KB", "--turns", 3, "--no-horovod", "--output", file)
-    assert [row["method"] for row in lines(file)] == 2 * [kind.name for kind in methods.WITHOUT_HOROVOD]
+    names = [methods.FLOOR, methods.GOSSIP, methods.GET, methods.SEND, methods.MPI_ALL_REDUCE]
+    assert [row["method"] for row in lines(file)] == 2 * names
     for row in lines(file):
         assert row["seconds"] > 0
         assert row["turns"] == 3
-        assert (row["ratio"] == 1) == (row["method"] == methods.Floor.name)
+        assert (row["ratio"] == 1) == (row["method"] == methods.FLOOR)
     (about,) = lines(file, "run")
     assert about["learners"] == n
     assert about["command"].startswith(f"mpirun -np {n} python benchmarks/comm/exchange.py --sizes 1KB,64KB")
@@ -173,8 +172,8 @@ def test_exchange_takes_any_topology(tmp_path, mpirun, compression):
     file = tmp_path / "out.jsonl"
     short = ["--sizes", "64KB", "--turns", 3, "--no-horovod", "--output", file]
     mpirun(3, COMM / "exchange.py", "--topology", "ring", "--compression", compression, *short)
-    (row,) = [row for row in lines(file) if row["method"].startswith(methods.Gossip.name)]
-    assert row["method"] == shared_options.exchange_name(methods.Gossip.name, "ring", compression)
+    (row,) = [row for row in lines(file) if row["method"].startswith(methods.GOSSIP)]
+    assert row["method"] == shared_options.exchange_name(methods.GOSSIP, "ring", compression)
     assert (row["topology"], row["compression"]) == ("ring", compression)
 
 
@@ -191,7 +190,7 @@ def test_horovod_is_measured_last(tmp_path, mpirun):
     pytest.importorskip("horovod")
     file = tmp_path / "out.jsonl"
     mpirun(2, COMM / "exchange.py", "--sizes", "1KB", "--turns", 3, "--output", file)
-    assert [row["method"] for row in lines(file)][-2:] == [methods.Floor.name, methods.Horovod.name]
+    assert [row["method"] for row in lines(file)][-2:] == [methods.FLOOR, methods.HOROVOD]
 
 
 SHORT_STEPS = ["--batch-size", 2, "--num-warmup-batches", 1, "--num-batches-per-iter", 1, "--num-iters", 3]
@@ -290,13 +289,6 @@ def test_making_batches_is_told_from_the_rest_of_a_step(monkeypatch):
     assert timed.data_share == 0.25
 
 
-def test_turns_are_fewer_where_time_is_short():
-    calls = iter(range(100))
-    contenders = {"a": lambda: float(next(calls)), "b": lambda: 1.0}
-    assert loops.in_turns(contenders, turns=9, budget=0.0) == {"a": [1.0, 2.0, 3.0], "b": [1.0] * 3}
-    assert len(loops.in_turns(contenders, turns=9, budget=60.0)["a"]) == 9
-
-
 # Between hosts
 
 two_hosts = pytest.mark.skipif(why_not() is not None, reason=why_not() or "")
@@ -312,8 +304,8 @@ def test_an_exchange_between_two_hosts_is_timed_and_its_bytes_are_counted(loaded
     (about,) = lines(file, "run")
     assert (about["nodes"], about["emulated_hosts"], about["threads"]) == (2, True, 1)
     sent = {row["method"]: row["sent"] for row in lines(file)}
-    assert sent[methods.Floor.name] < 0.1
-    assert 1 <= sent[methods.Gossip.name] < 1.2  # both learners send their weights once
+    assert sent[methods.FLOOR] < 0.1
+    assert 1 <= sent[methods.GOSSIP] < 1.2  # both learners send their weights once
 
 
 # run.py, which runs all benchmarks
@@ -394,9 +386,12 @@ def test_committed_lines_are_begun_with_and_the_tables_made_of_them(tmp_path, mo
 def test_steps_are_compared_with_local_ones_that_no_thread_slows_down():
     """Where an algorithm leaves a thread running, the local steps beside it are not those of one alone."""
     one, two = (job for job in measurements.all_jobs() if job.name in ("step-n2", "step-two-hosts-1gbit"))
-    here = measurements.Measured(one, ABOUT, [step(), step(algo="ssgd")])
-    between = measurements.Measured(two, ABOUT, [step(nodes=2)])
-    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in report.steps([here, between]).splitlines()]
+    here = output.Lines(one.name, ABOUT, [step(), step(algo="ssgd")])
+    between = output.Lines(two.name, ABOUT, [step(nodes=2)])
+    rows = [
+        [cell.strip() for cell in line.split("|")[1:-1]]
+        for line in report.steps({one: here, two: between}).splitlines()
+    ]
     assert ["step by", "one node", "two hosts, 1gbit"] in rows
     assert ["DPSGD, by MPI", "1.23", "1.45"] in rows
     assert ["SSGD: Horovod, by MPI", "1.45", "-"] in rows

@@ -34,10 +34,12 @@ from horovod_dpsgd.topology import TOPOLOGIES
 
 RAW = REPOSITORY / "results" / "runtime" / "raw" / "comm"
 MB = 1e6
-IDEAL = Cluster(1, 1, Shared(Cost(0.0, 1e-10)), Shared(Cost(0.0, 1e-10)), "ring", Cost(1e-5, 1e-8), Cost(1e-5, 1e-8))
+IDEAL = Cluster(
+    1, 1, Shared(Cost(0.0, 1e-10)), Shared(Cost(0.0, 1e-10), shape="ring"), Cost(1e-5, 1e-8), Cost(1e-5, 1e-8)
+)
 SLOWED = Cluster(
-    per_node=2, cores=1, mixing=Shared(Cost(0.025, 2e-9), 2.0), node_all_reduce=Shared(Cost(0.05, 1e-9), 2.0),
-    node_shape="tree", link=Cost(0.2, 1e-8), link_all_reduce=Cost(0.1, 8e-9),
+    per_node=2, cores=1, mixing=Shared(Cost(0.025, 2e-9), 2.0), node_all_reduce=Shared(Cost(0.05, 1e-9), 2.0, "tree"),
+    link=Cost(0.2, 1e-8), link_all_reduce=Cost(0.1, 8e-9),
     agreement=0.5, driving=1e-9, background=1.5, overlap=0.25,
 )  # fmt: skip
 names = pytest.mark.parametrize("name", TOPOLOGIES)
@@ -190,8 +192,7 @@ def test_learners_of_one_node_wait_for_the_slowest_where_they_divide_the_averagi
 def test_a_lasting_delay_sets_the_pace_of_all_who_mix():
     computing = np.ones(8)
     computing[3] = 4.0
-    waits = idling.WAITS["matching"](8, 1, np.random.default_rng(0))
-    ends = list(idling.ends_of_steps(waits, Times(1.0), iter([computing] * 200)))
+    ends = list(idling.ends_of_steps("matching", 8, 1, Times(1.0), [computing] * 200, np.random.default_rng(0)))
     assert np.mean(ends[-1] - ends[100]) / 99 == pytest.approx(4.0, rel=0.02)
 
 
@@ -250,23 +251,18 @@ def test_a_new_topology_is_worked_out_from_its_partners(monkeypatch):
         mixing_speed.spread("alternating", 512)
 
 
-@pytest.mark.parametrize("name", ["matching", "ring", "exponential"])
-def test_partners_asked_one_by_one_are_waited_for_as_in_bulk(name):
-    rng = np.random.default_rng(0)
-    factors = 1 + 0.5 * rng.exponential(size=(4000, 6))
-    asked = idling.PartnerWaits(topology.create(name, 6), 3, rng)
-    paces = [
-        idling.pace(np.array(list(idling.ends_of_steps(waits, Times(1.0), iter(factors)))))
-        for waits in (asked, idling.WAITS[name](6, 3, rng))
-    ]
-    assert paces[0] == pytest.approx(paces[1], rel=0.02 if name == "matching" else 1e-9)
+@pytest.mark.parametrize("name", ["matching", "random-ring", "exponential"])
+def test_partners_asked_one_by_one_are_waited_for_as_in_bulk(name, monkeypatch):
+    monkeypatch.setitem(TOPOLOGIES, "unknown", TOPOLOGIES[name])
+    asked, in_bulk = (idling.mean_step(each, 7, 1.0, Times(1.0, transfer=1.5), 3) for each in ("unknown", name))
+    assert asked == pytest.approx(in_bulk, rel=0.02)
 
 
-def test_tables_go_on_without_what_a_new_topology_lacks(tmp_path, monkeypatch, capsys):
+def test_tables_go_on_without_what_a_new_topology_lacks(tmp_path, monkeypatch):
     monkeypatch.setitem(TOPOLOGIES, "alternating", Alternating)
     monkeypatch.setattr(sys, "argv", ["runtime", "mixing", "--learners", "256,512", "--output", str(tmp_path)])
     command.main()
-    text = capsys.readouterr().out
+    text = (tmp_path / "mixing.md").read_text()
     assert "Not shown: no closed form for alternating in mixing_speed.py" in text
     header, _, few, many = ([cell.strip() for cell in line.split("|")] for line in text.splitlines() if "|" in line)
     lacking = header.index("alternating")
@@ -300,8 +296,8 @@ def test_a_fit_gives_back_the_numbers_that_made_the_measurements():
     shared = fit.on_one_node(rows, cores=2)
     assert (shared.cost.start, shared.cost.per_byte, shared.exponent) == pytest.approx((1e-4, 2e-10, 1.5))
     rows = [row for n in (2, 4, 16) for row in timings(fit.HOROVOD, 1e-4, 2e-10, n, 1.0, *costs.tree(n))]
-    shared, shape = fit.all_reduce_on_one_node(rows, cores=2)
-    assert shape == "tree"
+    shared = fit.on_one_node(rows, cores=2)
+    assert shared.shape == "tree"
     assert (shared.cost.start, shared.cost.per_byte) == pytest.approx((1e-4, 2e-10))
 
 
@@ -330,14 +326,14 @@ def test_what_communication_takes_from_computation_is_fitted_on_steps_and_messag
     by_mpi, by_horovod = (timings(fit.MPI_ALL_REDUCE, 1e-4, 8e-9, 2, hops=2.0),
                           timings(fit.HOROVOD, 5e-4, 8e-9, 2, hops=2.0))  # fmt: skip
     away = lines_of(timings(fit.GOSSIP, 2e-4, 8e-9, 2) + by_mpi + by_horovod, "exchange-two-hosts-1gbit", nodes=2)
-    all_reduce = 2e-4 + 4e-10 * fit.model_bytes("resnet18")
+    all_reduce = 2e-4 + 4e-10 * fit.parameter_bytes("resnet18")
     step = {"algo": "ssgd", "model": "resnet18", "learners": 2, "nodes": 1, "local_beside": 1.0}
     step |= {"background_cost": 1.4, "exposed": 0.75 * all_reduce}
     driven = {"algo": "dpsgd", "model": "resnet18", "learners": 2, "seconds": 1.5, "exposed": 0.2, "local_alone": 1.0}
     between = lines_of([driven], "step-two-hosts-1gbit", bench="step_overhead", nodes=2)
     found = fit.cluster([inside, away, lines_of([step], bench="step_overhead"), between], per_node=1).cluster
     assert (found.background, found.overlap) == pytest.approx((1.4, 0.25))
-    assert found.driving == pytest.approx(0.3 / (2 * fit.model_bytes("resnet18")))  # for each byte sent or received
+    assert found.driving == pytest.approx(0.3 / (2 * fit.parameter_bytes("resnet18")))  # for each byte sent or received
     assert found.agreement == pytest.approx(2 * 4e-4)
 
 

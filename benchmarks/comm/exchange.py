@@ -20,8 +20,7 @@ from __future__ import annotations
 import importlib.util
 import shutil
 import sys
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
@@ -29,15 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import numpy as np
 import psutil
 
-from benchmarks.comm.methods import (
-    WITH_HOROVOD,
-    WITHOUT_HOROVOD,
-    Buffers,
-    Floor,
-    Gossip,
-    Method,
-    bytes_needed,
-)
+from benchmarks.comm.methods import FLOOR, GET, HOROVOD, MPI_ALL_REDUCE, SEND, Gossip, Others, bytes_needed
 from benchmarks.timing import measure, shared_options
 from benchmarks.timing.output import Output, duration, size_name
 from horovod_dpsgd.job import hardware
@@ -47,7 +38,6 @@ from horovod_dpsgd.job.learners import Learners
 SIZES = "1KB,4KB,16KB,64KB,256KB,1MB,4MB,16MB,44MB,64MB,256MB,512MB"  # 44 MB: the weights of a ResNet-18
 BYTES_A_TURN = 2**27  # so that small buffers are averaged several times per turn
 MOST_CALLS = 50
-MakeMethod = Callable[[Learners, Buffers, bool], Method]
 HEADER = ("size", "method", "time", "quartiles", "x floor", "quartiles")
 
 
@@ -63,48 +53,47 @@ def main() -> None:
     output = Output(args, "exchange", learners)
     stopwatch = measure.Stopwatch(learners, args.turns, args.budget)
     sizes = _sizes_that_fit(args.sizes, args.compression != "none", learners, output)
-    gossip = partial(Gossip, topology_name=args.topology, compression=args.compression)
-    compare([gossip if kind is Gossip else kind for kind in WITHOUT_HOROVOD], sizes, stopwatch, output)
-    if args.no_horovod:
-        output.skip("Horovod all-reduce", "left out by --no-horovod")
-    elif not importlib.util.find_spec("horovod"):
-        output.skip("Horovod all-reduce", "Horovod is not installed")
+    _compare(sizes, stopwatch, output, {"topology": args.topology, "compression": args.compression})
+    if args.no_horovod or not importlib.util.find_spec("horovod"):
+        output.skip(HOROVOD, "left out by --no-horovod" if args.no_horovod else "Horovod is not installed")
     else:
-        _compare_horovod(sizes, stopwatch, output)
+        import horovod.torch as hvd
+
+        output.say("# from here on Horovod's background thread runs")
+        hvd.init(comm=learners.world)
+        _compare(sizes, stopwatch, output, None)
+        hvd.shutdown()
     output.close()
 
 
-def compare(kinds: Sequence[MakeMethod], sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output) -> None:
-    """Measure methods in turns at every size, and print a table. The first method is the floor."""
+def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output, ours: dict[str, str] | None) -> None:
+    """Measure methods in turns at every size, and print a table. ours: the options of gossip; None: Horovod alone."""
     learners = stopwatch.learners
-    polite = measure.crowded(learners)
     rows = []
     for nbytes in sizes:
-        buffers = Buffers(nbytes // 4)
-        methods = [kind(learners, buffers, polite) for kind in kinds]
-        calls = max(1, min(MOST_CALLS, BYTES_A_TURN // nbytes))
-        times = stopwatch.compare({method.name: method for method in methods}, calls)
-        for method in methods:
-            values = times[method.name].row(times[Floor.name]) | _of_gossip(method)
+        others = Others(learners, nbytes // 4)
+        methods: dict[str, measure.Contender] = {FLOOR: others.floor}
+        if ours:
+            gossip = Gossip(learners, others.own, ours["topology"], ours["compression"])
+            methods |= {gossip.name: gossip, GET: others.get, SEND: others.send, MPI_ALL_REDUCE: others.all_reduce}
+        else:
+            methods[HOROVOD] = others.horovod
+        times = stopwatch.compare(methods, calls=max(1, min(MOST_CALLS, BYTES_A_TURN // nbytes)))
+        for name, method in methods.items():
+            values = times[name].row(times[FLOOR])
             if learners.nodes > 1:
                 values["sent"] = _bytes_sent(learners, method) / nbytes
-            place = {"learners": learners.size, "nodes": learners.nodes, "polite": polite}
-            output.row(method=method.name, bytes=nbytes, **place, **values)
-            rows.append([size_name(nbytes), method.name, *_cells(values)])
-            method.close()
+            if ours and method is gossip:  # its phases are those of this learner, with the warm-up
+                values |= {**ours, "phases": {phase: float(np.median(took)) for phase, took in gossip.phases.items()}}
+                gossip.close()
+            place = {"learners": learners.size, "nodes": learners.nodes, "polite": others.polite}
+            output.row(method=name, bytes=nbytes, **place, **values)
+            rows.append([size_name(nbytes), name, *_cells(values)])
+        others.close()
     output.table(HEADER, rows)
 
 
-def _compare_horovod(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output) -> None:
-    import horovod.torch as hvd
-
-    output.say("# from here on Horovod's background thread runs")
-    hvd.init(comm=stopwatch.learners.world)
-    compare(WITH_HOROVOD, sizes, stopwatch, output)
-    hvd.shutdown()
-
-
-def _bytes_sent(learners: Learners, method: Method) -> int:
+def _bytes_sent(learners: Learners, method: measure.Contender) -> int:
     """Return the bytes that this node sends during a call. Collective."""
 
     def sent_so_far() -> int:
@@ -115,14 +104,6 @@ def _bytes_sent(learners: Learners, method: Method) -> int:
     before = sent_so_far()
     method()
     return sent_so_far() - before
-
-
-def _of_gossip(method: Method) -> dict[str, object]:
-    """Return the options of a gossip exchange, and the median seconds of each phase on this learner with warm-up."""
-    if not isinstance(method, Gossip):
-        return {}
-    phases = {phase: float(np.median(seconds)) for phase, seconds in method.seconds.items()}
-    return {"topology": method.topology.name, "compression": method.compression, "phases": phases}
 
 
 def _cells(values: dict) -> list[str]:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import shlex
 import sys
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
-from benchmarks.paper.launch import REPOSITORY
-from benchmarks.timing.output import read_lines
+from benchmarks.timing.output import REPOSITORY, Lines
 from benchmarks.two_hosts import netns
 from horovod_dpsgd.system.launching import mpirun, mpirun_on
 
@@ -59,31 +57,10 @@ class Job:
         return f"two hosts, {self.link}" if self.link else "one node"
 
 
-@dataclass(frozen=True)
-class Measured:
-    """Results of a job: the description of the run, its rows, and what could not be measured."""
-
-    job: Job
-    about: dict[str, Any] = field(default_factory=dict)
-    rows: list[dict[str, Any]] = field(default_factory=list)
-    skipped: list[dict[str, Any]] = field(default_factory=list)
-
-    @property
-    def command(self) -> str:
-        return str(self.about.get("typed", self.job.shown()))
-
-
-def load(job: Job, folder: Path) -> Measured:
+def load(job: Job, folder: Path) -> Lines:
     """Read the results from `folder`/NAME.jsonl; return empty ones if there is no such file."""
     file = folder / f"{job.name}.jsonl"
-    return parse(job, file.read_text() if file.exists() else "")
-
-
-def parse(job: Job, text: str) -> Measured:
-    """Return the results in the JSON lines of a job. Raises UserError if they are damaged."""
-    about, lines = read_lines(text, f"{job.name}.jsonl")
-    rows, skipped = ([line for line in lines if line.get("kind") == kind] for kind in ("row", "skipped"))
-    return Measured(job, about, rows, skipped)
+    return Lines.parse(file.read_text() if file.exists() else "", file)
 
 
 def all_jobs() -> list[Job]:

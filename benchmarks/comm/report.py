@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
-from benchmarks.comm.measurements import EXCHANGE, STEP, Measured
-from benchmarks.comm.methods import Floor
-from benchmarks.timing.output import duration, size_name
+from benchmarks.comm.measurements import EXCHANGE, STEP, Job
+from benchmarks.comm.methods import FLOOR
+from benchmarks.timing.output import Lines, Row, duration, size_name
 from horovod_dpsgd.report import table
 
-Row = dict[str, Any]
+Measured = dict[Job, Lines]
 NAMES = {  # of algorithms, in the order of the first table
     "dpsgd": "DPSGD, by MPI",
     "script": "DPSGD by `DecentralizedOptimizer`, by MPI",
@@ -22,7 +20,7 @@ NAMES = {  # of algorithms, in the order of the first table
 }
 
 
-def write(measured: Sequence[Measured], folder: Path) -> list[Path]:
+def write(measured: Measured, folder: Path) -> list[Path]:
     """Write both files, and return their paths."""
     folder.mkdir(parents=True, exist_ok=True)
     files = []
@@ -30,18 +28,18 @@ def write(measured: Sequence[Measured], folder: Path) -> list[Path]:
         ("steps", "A training step", STEP, steps),
         ("exchange", "One exchange of weights", EXCHANGE, exchange),
     ):
-        chosen = [result for result in measured if result.job.script == script]
-        done = [result for result in chosen if result.rows]
+        chosen = {job: result for job, result in measured.items() if job.script == script}
+        done = {job: result for job, result in chosen.items() if result.rows}
         parts = [f"# {title}", *([text_of(done), provenance(done)] if done else []), not_measured(chosen)]
         files.append(folder / f"{name}.md")
         files[-1].write_text("\n\n".join(part for part in parts if part) + "\n")
     return files
 
 
-def steps(measured: Sequence[Measured]) -> str:
+def steps(measured: Measured) -> str:
     """Return a table of how much longer steps take than local ones, by place, and one with all that was measured."""
-    places = list(dict.fromkeys(result.job.place for result in measured))
-    rows = [(result.job.place, row) for result in measured for row in result.rows]
+    places = list(dict.fromkeys(job.place for job in measured))
+    rows = [(job.place, row) for job, result in measured.items() for row in result.rows]
     ratios = {(row["algo"], place): f"{over_local(row):.2f}" for place, row in rows}
     known = [algo for algo in NAMES if any(row["algo"] == algo for _, row in rows)]
     summary = [[NAMES[algo], *(ratios.get((algo, place), "-") for place in places)] for algo in known]
@@ -73,11 +71,11 @@ def over_local(row: Row) -> float:
     return float(row["ratio_to_alone" if has_threads else "ratio"])
 
 
-def exchange(measured: Sequence[Measured]) -> str:
-    return "\n\n".join([EXCHANGES, *map(_exchange_of, measured)])
+def exchange(measured: Measured) -> str:
+    return "\n\n".join([EXCHANGES, *map(_exchange_of, measured, measured.values())])
 
 
-def _exchange_of(measured: Measured) -> str:
+def _exchange_of(job: Job, measured: Lines) -> str:
     """Return the table of one job: a row per size, a column per method, with time and ratio to the floor."""
     rows = measured.rows
     names = list(dict.fromkeys(row["method"] for row in rows))
@@ -87,34 +85,35 @@ def _exchange_of(measured: Measured) -> str:
         phases: dict[str, float] = next((row["phases"] for row in row_of.values() if "phases" in row), {})
         cells = [_cell(row_of[name]) if name in row_of else "-" for name in names]
         lines.append([size_name(nbytes), *cells, " + ".join(map(duration, phases.values()))])
-    title = f"## {measured.about['learners']} learners, {measured.job.place}"
+    title = f"## {measured.about['learners']} learners, {job.place}"
     return "\n\n".join([title, table.markdown(["size", *names, "gossip: copy + mix"], lines)])
 
 
 def _cell(row: Row) -> str:
     """Return "9.2 ms (1.04)", and the bytes sent where they were counted: "1.2 s (90, sends 3.1 x)"."""
-    if row["method"] == Floor.name:
+    if row["method"] == FLOOR:
         return duration(row["seconds"])
     sent = f", sends {row['sent']:.1f} x" if "sent" in row else ""
     return f"{duration(row['seconds'])} ({row['ratio']:.3g}{sent})"
 
 
-def not_measured(measured: Sequence[Measured]) -> str:
-    lines = [[result.job.name, line["what"], line["reason"]] for result in measured for line in result.skipped]
-    lines += [[result.job.name, "not yet"] for result in measured if not result.rows and not result.skipped]
+def not_measured(measured: Measured) -> str:
+    lines = [[result.name, line["what"], line["reason"]] for result in measured.values() for line in result.skipped]
+    lines += [[result.name, "not yet"] for result in measured.values() if not result.rows and not result.skipped]
     return "\n".join(["Not measured:", "", *(f"* {': '.join(dict.fromkeys(line))}" for line in lines)]) if lines else ""
 
 
-def provenance(measured: Sequence[Measured]) -> str:
+def provenance(measured: Measured) -> str:
     """Return commands, machine, code and versions, as Markdown."""
-    if not measured:
-        return ""
-    turns = sorted({row["turns"] for result in measured for row in result.rows})
-    commands = "\n".join(f"    {result.command}" for result in measured)
+    turns = sorted({row["turns"] for result in measured.values() for row in result.rows})
+    commands = "\n".join(f"    {result.about.get('typed') or job.shown()}" for job, result in measured.items())
     machines, dates, commits = (
-        "; ".join(sorted({str(result.about[key]) for result in measured})) for key in ("machine", "date", "git")
+        "; ".join(sorted({str(result.about[key]) for result in measured.values()}))
+        for key in ("machine", "date", "git")
     )
-    versions = {", ".join(f"{name} {number}" for name, number in run.about["versions"].items()) for run in measured}
+    versions = {
+        ", ".join(f"{name} {number}" for name, number in run.about["versions"].items()) for run in measured.values()
+    }
     return (
         f"Commands (all by `python benchmarks/comm/run.py`):\n\n{commands}\n\n"
         f"{turns[0]} to {turns[-1]} turns. Machine: {machines}. Measured {dates}. Code: {commits}.\n"

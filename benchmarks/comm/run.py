@@ -35,7 +35,8 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.comm import report
-from benchmarks.comm.measurements import PEER, Job, all_jobs, jobs_between, load, parse
+from benchmarks.comm.measurements import PEER, Job, all_jobs, jobs_between, load
+from benchmarks.timing.output import Lines
 from benchmarks.two_hosts.netns import why_not
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.files import write_whole
@@ -70,7 +71,7 @@ def _measure(parser: argparse.ArgumentParser, args: argparse.Namespace) -> None:
     if args.install_peers:
         _install_peers(folder)
     failed = [] if args.report else [job.name for job in chosen if not _run(job, folder, args.quick, args.again)]
-    measured = [load(job, folder) for job in jobs]
+    measured = {job: load(job, folder) for job in jobs}
     written = report.write(measured, results)
     _copy_lines(jobs, folder, results / "raw")
     print(f"\nWritten: {', '.join(map(os.path.relpath, written))}")
@@ -108,7 +109,7 @@ def _run(job: Job, folder: Path, quick: bool, again: bool) -> bool:
     if reason:
         measured = json.dumps({"kind": "skipped", "what": job.name, "reason": reason}) + "\n"
         print(f"{job.name}: not measured: {reason}", flush=True)
-    if not done_before or parse(job, measured).rows:
+    if not done_before or Lines.parse(measured, partial).rows:
         about = {"kind": "job", "name": job.name, "typed": job.shown(quick)}
         write_whole(file, f"{json.dumps(about)}\n{measured}")
     return not status

@@ -21,10 +21,11 @@ from pathlib import Path
 from benchmarks.runtime import documents, fit, mixing_speed, plots, validate
 from benchmarks.runtime import predict as predicting
 from benchmarks.runtime.costs import Cost
-from benchmarks.runtime.fit import Fitted, Lines
+from benchmarks.runtime.fit import Fitted
 from benchmarks.runtime.predict import Question
 from benchmarks.runtime.step_times import OTHER_WAYS, WAYS
 from benchmarks.timing import shared_options
+from benchmarks.timing.output import Lines
 from benchmarks.timing.shared_options import bits_per_second
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures, table
@@ -43,6 +44,7 @@ def main() -> None:
         args.run(args)
     except (UserError, ValueError) as error:
         give_up(error, PROGRAM)
+    print(f"\nWritten to {args.output}")
 
 
 def _predict(args: argparse.Namespace) -> None:
@@ -60,7 +62,6 @@ def _predict(args: argparse.Namespace) -> None:
     _write(args.output, "prediction.md", "\n\n".join(parts))
     _write(args.output, "prediction.csv", predicting.as_csv(predictions), say=False)
     figures.save(plots.scaling(predictions, predicting.heading(question, link)), args.output / "prediction")
-    _where(args.output)
 
 
 def _cluster(measured: list[Lines], args: argparse.Namespace) -> tuple[Fitted, str]:
@@ -69,14 +70,14 @@ def _cluster(measured: list[Lines], args: argparse.Namespace) -> tuple[Fitted, s
     rate = None if known else bits_per_second(args.link or "")
     need_link = rate is None and args.learners[-1] > args.per_node
     fitted = fit.cluster(measured, args.per_node, None if rate else args.link, need_link)
-    fitted = replace(fitted, cluster=replace(fitted.cluster, cores=args.cores or fitted.cluster.cores))
-    cores = fitted.cluster.cores
+    cores = fitted.cluster.cores = args.cores or fitted.cluster.cores
     if args.per_node > cores:
         raise UserError(f"--per-node {args.per_node}: a node has {cores} cores, unless --cores gives another number")
     if args.spare_core:
-        fitted = fit.with_spare_core(fitted)
+        fitted.assume_spare_core()
     if rate is not None:
-        return fit.with_rate(fitted, args.link, Cost(args.latency, 8 / rate)), f"a link of {args.link}"
+        fitted.assume_link(args.link, Cost(args.latency, 8 / rate))
+        return fitted, f"a link of {args.link}"
     return fitted, f"the link of {fitted.sources[fit.LINK]}" if need_link else "one node"
 
 
@@ -88,7 +89,6 @@ def _validate(args: argparse.Namespace) -> None:
     _write(args.output, "validation.md", "\n\n".join(parts))
     _write(args.output, "validation.csv", _as_csv(compared), say=False)
     figures.save(plots.agreement(compared), args.output / "validation")
-    _where(args.output)
 
 
 def _as_csv(compared: list[validate.Compared]) -> str:
@@ -107,18 +107,13 @@ def _digits(value: float | None, form: str) -> str:
 
 def _mixing(args: argparse.Namespace) -> None:
     names = list(TOPOLOGIES)
-    parts = [
-        "# Mixing at scale",
-        MIXING,
-        documents.agreement(names, args.learners, args.per_node),
-    ]
+    parts = ["# Mixing at scale", MIXING, documents.agreement(names, args.learners, args.per_node)]
     lacking = [mixing_speed.missing(name, args.learners[-1], args.per_node) for name in names]
     parts += [f"Not shown: {reason}." for reason in lacking if reason]
-    if measured := documents.measured_agreement(_read(args.measurements or [])):
-        parts += ["## Beside real training", CONSENSUS, measured]
-    _write(args.output, "mixing_speed.md", "\n\n".join(parts))
+    if rows := [row for lines in _read(args.measurements or []) for row in lines.rows if "distance" in row]:
+        parts += ["## Beside real training", CONSENSUS, documents.measured_agreement(rows)]
+    _write(args.output, "mixing.md", "\n\n".join(parts))
     figures.save(plots.mixing_at_scale(names, args.learners, args.per_node), args.output / "mixing")
-    _where(args.output)
 
 
 def _delays(args: argparse.Namespace) -> None:
@@ -128,7 +123,6 @@ def _delays(args: argparse.Namespace) -> None:
     parts += [f"## One of {n} learners is {late:g} computations late, once", DELAY]
     parts.append(documents.delay(n, late, STEPS_AFTER))
     _write(args.output, "delays.md", "\n\n".join(parts))
-    _where(args.output)
 
 
 def _read(folders: list[Path]) -> list[Lines]:
@@ -140,10 +134,6 @@ def _write(folder: Path, name: str, text: str, say: bool = True) -> None:
     (folder / name).write_text(text.rstrip() + "\n")
     if say:
         print(text.rstrip())
-
-
-def _where(folder: Path) -> None:
-    print(f"\nWritten to {folder}")
 
 
 def numbers_of_learners(text: str) -> tuple[int, ...]:

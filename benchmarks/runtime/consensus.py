@@ -18,9 +18,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import numpy as np
 
 from benchmarks.cv.mnist_task import MnistTask
-from benchmarks.runtime import mixing_speed
+from benchmarks.runtime import documents, mixing_speed
 from benchmarks.timing import shared_options
-from benchmarks.timing.output import Output, off_by
+from benchmarks.timing.output import Output
 from horovod_dpsgd import algorithms, topology
 from horovod_dpsgd.algorithms.averaging import consensus_distance
 from horovod_dpsgd.errors import UserError
@@ -38,7 +38,6 @@ from horovod_dpsgd.training.task import Part, Sampler
 
 RECIPES = Path(__file__).resolve().parents[1] / "cv" / "recipes"
 TOPOLOGIES = [Complete.name, *(name for name in topology.TOPOLOGIES if name not in (Complete.name, Hierarchical.name))]
-HEADER = ("topology", "consensus distance", "x complete", "predicted", "off by")
 
 
 def main() -> None:
@@ -50,7 +49,8 @@ def main() -> None:
     p.add_argument("--synthetic", action="store_true", help="random digits")
     args = p.parse_args()
     learners = connect()
-    shared_options.need_others(learners, "the distance between learners")
+    if learners.size < 2:
+        refuse(learners, "this measures the distance between learners: start 2 or more learners")
     hardware.use_threads(learners)
     changes = {"batch_size": args.batch_size * learners.size, "max_steps": args.steps, "lr": args.lr}
     more = {"synthetic": args.synthetic, "data_dir": str(args.data_dir) if args.data_dir else None}
@@ -60,7 +60,7 @@ def main() -> None:
     except UserError as error:  # the same on all learners
         refuse(learners, str(error))
     output = Output(args, "consensus", learners)
-    rows, base = [], 0.0
+    base = 0.0
     for name in TOPOLOGIES:
         distance = float(np.sqrt(np.mean(np.square(train(name, recipe, task, learners)[args.steps // 2 :]))))
         base = base or distance
@@ -70,8 +70,7 @@ def main() -> None:
         ratio = distance / base
         numbers = {"distance": distance, "ratio": ratio, "predicted": predicted}
         output.row(topology=name, learners=learners.size, **numbers, data=task.data)
-        rows.append([name, f"{distance:.4g}", f"{ratio:.3f}", f"{predicted:.3f}", off_by(predicted, ratio)])
-    output.table(HEADER, rows)
+    output.say(documents.measured_agreement(output.rows))
     output.close()
 
 
@@ -80,7 +79,9 @@ def train(name: str, recipe: Recipe, task: Task, learners: Learners) -> list[flo
     seed_everything(recipe.seed)
     model = task.make_model()
     settings = algorithms.Settings(topology.create(name, learners.size, recipe.seed, learners.node_of))
-    algorithm = algorithms.find("dpsgd")(make_optimizer(recipe, model), model, learners, settings)
+    algorithm = algorithms.find("dpsgd", learners.group.uses_mpi)(
+        make_optimizer(recipe, model), model, learners, settings
+    )
     sampler = Sampler(task.samples, recipe.batch_size, learners.size, recipe.seed, task.order)
     distances = []
     parts = (Part(step, learners.rank) for step in range(recipe.max_steps or 0))

@@ -7,10 +7,9 @@ from collections.abc import Sequence
 import numpy as np
 
 from benchmarks.runtime import idling, mixing_speed, spread_of_delay
-from benchmarks.runtime.fit import Lines
 from benchmarks.runtime.idling import Times
 from benchmarks.runtime.validate import Compared
-from benchmarks.timing.output import duration, off_by
+from benchmarks.timing.output import Row, duration, off_by
 from horovod_dpsgd.report import table
 
 LARGE = 2**20  # bytes; from this size on, start-up time matters little
@@ -43,55 +42,35 @@ def _median_and_largest(values: Sequence[float]) -> str:
 
 def steps(compared: Sequence[Compared]) -> str:
     """Return a table of all measured steps and their predictions."""
-    rows = [
-        [
-            case.file,
-            case.what,
-            str(case.learners),
-            duration(case.measured),
-            duration(case.fitted),
-            off_by(case.fitted, case.measured),
-        ]
-        for case in compared
-        if "step" in case.group
-    ]
+    rows = []
+    for case in compared:
+        if "step" in case.group:
+            seconds = duration(case.measured), duration(case.fitted)
+            rows.append([case.file, case.what, str(case.learners), *seconds, off_by(case.fitted, case.measured)])
     return table.markdown(["file", "what", "learners", "measured", "predicted", "error"], rows)
 
 
 def agreement(names: Sequence[str], learners: Sequence[int], per_node: int) -> str:
     """Return a table of spectral gap and spread, with a row per number of learners and a column per topology."""
-    rows = []
-    for n in learners:
-        cells = []
-        for name in names:
-            if mixing_speed.missing(name, n, per_node):
-                cells.append("-")
-            else:
-                cells.append(
-                    f"{mixing_speed.spectral_gap(name, n, per_node):.2g}, {mixing_speed.spread(name, n, per_node):.3g}"
-                )
-        rows.append([str(n), *cells])
+
+    def cell(name: str, n: int) -> str:
+        if mixing_speed.missing(name, n, per_node):
+            return "-"
+        return f"{mixing_speed.spectral_gap(name, n, per_node):.2g}, {mixing_speed.spread(name, n, per_node):.3g}"
+
+    rows = [[str(n), *(cell(name, n) for name in names)] for n in learners]
     columns = [f"{name}, {per_node} a node" if name == "hierarchical" else name for name in names]
     return table.markdown(["learners", *columns], rows)
 
 
-def measured_agreement(measured: Sequence[Lines]) -> str:
+def measured_agreement(measured: Sequence[Row]) -> str:
     """Return a table of consensus.py's results: distances relative to `complete`, measured and predicted."""
-    rows = [
-        [
-            str(row["learners"]),
-            row["topology"],
-            f"{row['distance']:.4g}",
-            f"{row['ratio']:.3f}",
-            f"{row['predicted']:.3f}",
-            off_by(row["predicted"], row["ratio"]),
-        ]
-        for lines in sorted(measured, key=lambda lines: lines.about["learners"])
-        if lines.about.get("bench") == "consensus"
-        for row in lines.rows
-    ]
+    rows = []
+    for row in sorted(measured, key=lambda row: row["learners"]):
+        numbers = f"{row['distance']:.4g}", f"{row['ratio']:.3f}", f"{row['predicted']:.3f}"
+        rows.append([str(row["learners"]), row["topology"], *numbers, off_by(row["predicted"], row["ratio"])])
     header = ["learners", "topology", "consensus distance", "over that of complete", "predicted", "error"]
-    return table.markdown(header, rows) if rows else ""
+    return table.markdown(header, rows)
 
 
 def jitter(sigmas: Sequence[float], learners: Sequence[int], topologies: Sequence[str]) -> str:

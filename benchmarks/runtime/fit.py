@@ -8,21 +8,19 @@ missing measurements are listed in the result.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
+from benchmarks.comm.methods import GOSSIP, HOROVOD, MPI_ALL_REDUCE
 from benchmarks.runtime.costs import ALL_REDUCES, Cost
 from benchmarks.runtime.step_times import BACKWARD, Cluster, Shared
-from benchmarks.timing.output import read_lines
+from benchmarks.timing.models import parameter_bytes
+from benchmarks.timing.output import Lines, Row
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.system import machine, text_files
+from horovod_dpsgd.system import text_files
 
-Row = dict[str, Any]
-FLOOR, GOSSIP, HOROVOD = "floor: torch.lerp in private memory", "gossip exchange", "Horovod all-reduce"
-MPI_ALL_REDUCE = "MPI Iallreduce, then divide"
 ROUNDS = 12  # iterations of `least_squares`
 EXPONENTS = np.arange(0.5, 3.01, 0.125)  # candidates for `Shared.exponent`
 BETWEEN, STEPS_BETWEEN = "exchange-two-hosts", "step-two-hosts"  # prefixes of the names of measurements between nodes
@@ -31,41 +29,31 @@ NO_LINK = Cost(0.0, 0.0)
 LINK, THREAD, DRIVING = "a link", "Horovod's thread", "driving messages"  # keys of `Fitted.sources`
 
 
-@dataclass(frozen=True)
-class Lines:
-    """The contents of one file. name: without .jsonl; about: the description of the run."""
-
-    name: str
-    about: dict[str, Any]
-    rows: list[Row]
-
-    @property
-    def cores(self) -> int:
-        """Return the number of cores of the machine."""
-        return machine.cores_in(self.about.get("machine", ""))
-
-    @property
-    def between_nodes(self) -> bool:
-        return bool(self.about.get("nodes", 1) > 1)
-
-
-@dataclass(frozen=True)
+@dataclass
 class Fitted:
     """A cluster, the files that each of its numbers comes from, and assumptions for what was not measured."""
 
     cluster: Cluster
-    sources: dict[str, str] = field(default_factory=dict)
-    assumed: list[str] = field(default_factory=list)
+    sources: dict[str, str]
+    assumed: list[str]
+
+    def assume_link(self, link: str, cost: Cost) -> None:
+        """Give the cluster a link of this cost. `agreement` remains as measured over another link."""
+        self.cluster.link = self.cluster.link_all_reduce = cost
+        self.sources = {"agreement to all-reduce" if what == LINK else what: of for what, of in self.sources.items()}
+        self.assumed.append(f"a link of {link}, fully used, and {cost.start:g} s for a message to start")
+
+    def assume_spare_core(self) -> None:
+        """Let the cluster compute on other processors than it communicates, such as accelerators."""
+        self.cluster = replace(self.cluster, driving=0.0, background=1.0, overlap=1.0)
+        self.sources = {what: of for what, of in self.sources.items() if what not in (THREAD, DRIVING)}
+        self.assumed.append("a core to spare: driving messages and Horovod's thread cost no computation")
 
 
 def read(folder: Path) -> list[Lines]:
     """Return all measurements in `folder`, sorted by name. Raises UserError if there are none, or if one is damaged."""
-    measured = []
-    for file in sorted(folder.glob("*.jsonl")):
-        about, lines = read_lines(text_files.read(file), str(file))
-        rows = [line for line in lines if line.get("kind") == "row"]
-        if rows:
-            measured.append(Lines(file.stem, about, rows))
+    files = (Lines.parse(text_files.read(file), file) for file in sorted(folder.glob("*.jsonl")))
+    measured = [lines for lines in files if lines.rows]
     if not measured:
         raise UserError(f"{folder} holds no measurements: python benchmarks/comm/run.py makes them in runs/comm")
     return measured
@@ -94,43 +82,22 @@ def _not_negative(x: np.ndarray, y: np.ndarray) -> np.ndarray:
     return np.asarray(min(alone, key=lambda a: float(np.sum((x @ a - y) ** 2))))
 
 
-def deviation(predicted: np.ndarray, times: np.ndarray) -> float:
-    """Return the sum of the squared logarithms of the ratios of predicted to measured times."""
-    return float(np.sum(np.log(np.maximum(predicted, 1e-12) / times) ** 2))
+def on_one_node(rows: Sequence[Row], cores: int) -> Shared:
+    """Fit the cost of what all learners of a node do at the same time to rows of one method of exchange.py.
 
-
-def on_one_node(rows: Sequence[Row], cores: int, shape: str | None = None) -> Shared:
-    """Fit the cost of what all learners of a node do at the same time to rows with `learners`, `bytes` and `seconds`.
-
-    shape: of an all-reduce, a key of `ALL_REDUCES`; None: an exchange with one partner.
+    All exponents are tried, and for an all-reduce all shapes.
     """
-    n = np.array([row["learners"] for row in rows], dtype=float)
-    counts = np.array([ALL_REDUCES[shape](row["learners"]) if shape else (1.0, 1.0) for row in rows])
-    nbytes, times = (np.array([row[key] for row in rows], dtype=float) for key in ("bytes", "seconds"))
+    n, nbytes, times = (np.array([row[key] for row in rows], dtype=float) for key in ("learners", "bytes", "seconds"))
     per_core = np.maximum(1.0, n / cores)
     fits = []
-    for exponent in EXPONENTS if len(set(per_core)) > 1 else [1.0]:
-        first, second = per_core**exponent * counts[:, 0], per_core * counts[:, 1] * nbytes
-        start, per_byte = least_squares(first, second, times)
-        shared = Shared(Cost(start, per_byte), float(exponent))
-        fits.append((deviation(start * first + per_byte * second, times), shared))
+    for shape in ALL_REDUCES if rows[0]["method"] in (HOROVOD, MPI_ALL_REDUCE) else [""]:
+        counts = np.array([ALL_REDUCES[shape](row["learners"]) if shape else (1.0, 1.0) for row in rows])
+        for exponent in EXPONENTS if len(set(per_core)) > 1 else [1.0]:
+            first, second = per_core**exponent * counts[:, 0], per_core * counts[:, 1] * nbytes
+            start, per_byte = least_squares(first, second, times)
+            deviation = np.sum(np.log(np.maximum(start * first + per_byte * second, 1e-12) / times) ** 2)
+            fits.append((deviation, Shared(Cost(start, per_byte), float(exponent), shape)))
     return min(fits, key=lambda fit: fit[0])[1]
-
-
-def all_reduce_on_one_node(rows: Sequence[Row], cores: int) -> tuple[Shared, str]:
-    """Fit an all-reduce inside a node with each shape of `ALL_REDUCES`. Return the best cost, and its shape."""
-    fits = []
-    for shape in ALL_REDUCES:
-        shared = on_one_node(rows, cores, shape)
-        predicted = np.array([predict_on_one_node(shared, row, cores, shape) for row in rows])
-        fits.append((deviation(predicted, np.array([row["seconds"] for row in rows])), shape, shared))
-    _, shape, shared = min(fits, key=lambda fit: fit[0])
-    return shared, shape
-
-
-def predict_on_one_node(shared: Shared, row: Row, cores: int, shape: str | None = None) -> float:
-    messages, times = ALL_REDUCES[shape](row["learners"]) if shape else (1.0, 1.0)
-    return shared.crowded(row["learners"], cores).seconds(row["bytes"], messages, times)
 
 
 def between_two(rows: Sequence[Row], messages: float = 1.0) -> Cost:
@@ -157,23 +124,25 @@ def cluster(measured: Sequence[Lines], per_node: int, link: str | None = None, n
     if not rows_of(local, GOSSIP):
         raise UserError("no exchange on one node was measured: run.py --only 'exchange-n*' does")
     cores = local[0].cores
-    sources, assumed = {"an exchange on a node": _names(local)}, []
+    sources, assumed = {"an exchange on a node": ", ".join(lines.name for lines in local)}, []
     if not rows_of(exchanges, HOROVOD):
         assumed.append("Horovod was not measured: its all-reduce is taken to be MPI's")
-    shared, shape = all_reduce_on_one_node(rows_of(local, HOROVOD) or rows_of(local, MPI_ALL_REDUCE), cores)
-    cluster = Cluster(per_node, cores, on_one_node(rows_of(local, GOSSIP), cores), shared, shape, NO_LINK, NO_LINK)
+    shared = on_one_node(rows_of(local, HOROVOD) or rows_of(local, MPI_ALL_REDUCE), cores)
+    cluster = Cluster(per_node, cores, on_one_node(rows_of(local, GOSSIP), cores), shared, NO_LINK, NO_LINK)
     remote = _between(exchanges, link)
     if need_link and (remote is None or (link is None and remote.about.get("emulated_hosts"))):
         raise UserError("no exchange between real nodes was measured: give --link RATE, such as 10gbit, or measure it")
     if remote is not None:
-        cluster = with_measured_link(cluster, remote)
+        _fit_link(cluster, remote)
         sources[LINK] = remote.name
-    name = remote.name.removeprefix(BETWEEN) if remote else ""
-    return _with_driving(_with_background(Fitted(cluster, sources, assumed), measured), measured, name)
+    fitted = Fitted(cluster, sources, assumed)
+    _fit_thread(fitted, measured)
+    _fit_driving(fitted, measured, remote.name.removeprefix(BETWEEN) if remote else "")
+    return fitted
 
 
-def with_measured_link(cluster: Cluster, remote: Lines) -> Cluster:
-    """Return the cluster with the costs of a link.
+def _fit_link(cluster: Cluster, remote: Lines) -> None:
+    """Fit the costs of a link.
 
     The part of Horovod's start-up time that exceeds a message's is attributed to `agreement`.
     """
@@ -182,28 +151,8 @@ def with_measured_link(cluster: Cluster, remote: Lines) -> Cluster:
         raise UserError(f"{remote.name} has no {GOSSIP} by matchings, or no all-reduce")
     reducing = between_two(horovod or mpi, IN_ALL_REDUCE)
     message = min(reducing.start, between_two(mpi, IN_ALL_REDUCE).start) if mpi else reducing.start
-    return replace(
-        cluster,
-        link=between_two(gossip),
-        link_all_reduce=Cost(message, reducing.per_byte),
-        agreement=IN_ALL_REDUCE * (reducing.start - message),
-    )
-
-
-def with_rate(fitted: Fitted, link: str, cost: Cost) -> Fitted:
-    """Return the cluster with a link of the given cost. `agreement` remains as measured over another link."""
-    sources = {("agreement to all-reduce" if what == LINK else what): where for what, where in fitted.sources.items()}
-    assumed = f"a link of {link}, fully used, and {cost.start:g} s for a message to start"
-    cluster = replace(fitted.cluster, link=cost, link_all_reduce=cost)
-    return Fitted(cluster, sources, [*fitted.assumed, assumed])
-
-
-def with_spare_core(fitted: Fitted) -> Fitted:
-    """Return the cluster for computation on other processors than communication, such as accelerators."""
-    cluster = replace(fitted.cluster, driving=0.0, background=1.0, overlap=1.0)
-    sources = {what: where for what, where in fitted.sources.items() if what not in (THREAD, DRIVING)}
-    assumed = "a core to spare: driving messages and Horovod's thread cost no computation"
-    return Fitted(cluster, sources, [*fitted.assumed, assumed])
+    cluster.link, cluster.link_all_reduce = between_two(gossip), Cost(message, reducing.per_byte)
+    cluster.agreement = IN_ALL_REDUCE * (reducing.start - message)
 
 
 def _between(exchanges: Sequence[Lines], link: str | None) -> Lines | None:
@@ -218,56 +167,43 @@ def _between(exchanges: Sequence[Lines], link: str | None) -> Lines | None:
     return remote[link]
 
 
-def _with_background(fitted: Fitted, measured: Sequence[Lines]) -> Fitted:
-    """Return the cluster with `background` and `overlap`, fitted to steps of SSGD."""
+def _fit_thread(fitted: Fitted, measured: Sequence[Lines]) -> None:
+    """Fit `background` and `overlap` to steps of SSGD."""
     steps = [row for lines in measured if lines.about.get("bench") == "step_overhead" for row in lines.rows]
     ours = [row for row in steps if row["algo"] == "ssgd" and row["learners"] > 1 and "background_cost" in row]
     local = [row for row in ours if row["nodes"] == 1]
     if not local:
-        assumed = "no SSGD steps were measured: Horovod's thread costs nothing, and all-reduces hide as far as they can"
-        return replace(fitted, assumed=[*fitted.assumed, assumed])
-    times = [(row, inside_node(fitted.cluster, row)) for row in local]
-    shares = [1 - row["exposed"] / seconds for row, seconds in times if seconds < BACKWARD * row["local_beside"]]
-    unknown = [] if shares else ["no all-reduce was short enough to hide: shorter ones hide as far as they can"]
-    cluster = replace(
-        fitted.cluster,
-        background=max(1.0, float(np.median([row["background_cost"] for row in ours]))),
-        overlap=float(np.clip(np.median(shares), 0, 1)) if shares else 1.0,
-    )
-    sources = fitted.sources | {THREAD: f"{len(ours)} rows of step-*"}
-    return Fitted(cluster, sources, [*fitted.assumed, *unknown])
+        fitted.assumed.append(
+            "no SSGD steps were measured: Horovod's thread costs nothing, and all-reduces hide as far as they can"
+        )
+        return
+    shares = []
+    for row in local:
+        node = replace(fitted.cluster, per_node=row["learners"])
+        seconds = node.all_reduce_seconds(parameter_bytes(row["model"]), row["learners"], "ring")
+        if seconds < BACKWARD * row["local_beside"]:
+            shares.append(1 - row["exposed"] / seconds)
+    if shares:
+        fitted.cluster.overlap = float(np.clip(np.median(shares), 0, 1))
+    else:
+        fitted.assumed.append("no all-reduce was short enough to hide: shorter ones hide as far as they can")
+    fitted.cluster.background = max(1.0, float(np.median([row["background_cost"] for row in ours])))
+    fitted.sources[THREAD] = f"{len(ours)} rows of step-*"
 
 
-def inside_node(cluster: Cluster, row: Row) -> float:
-    """Return the seconds of the all-reduce in a step that was measured on one node."""
-    whole = replace(cluster, per_node=row["learners"])
-    return whole.all_reduce_seconds(model_bytes(row["model"]), row["learners"], "ring")
-
-
-def _with_driving(fitted: Fitted, measured: Sequence[Lines], link: str) -> Fitted:
-    """Return the cluster with `driving`, fitted to steps of DPSGD over the same link.
+def _fit_driving(fitted: Fitted, measured: Sequence[Lines], link: str) -> None:
+    """Fit `driving` to steps of DPSGD over the same link.
 
     It is what such a step takes beyond a local one and the communication that the learner waited for.
     """
     rows = [row for lines in measured if lines.name == f"{STEPS_BETWEEN}{link}" for row in lines.rows]
     lost = [
-        max(0.0, row["seconds"] - row["exposed"] - row["local_alone"]) / (2 * model_bytes(row["model"]))
+        max(0.0, row["seconds"] - row["exposed"] - row["local_alone"]) / (2 * parameter_bytes(row["model"]))
         for row in rows
         if row["algo"] == "dpsgd" and "local_alone" in row
     ]
-    if not lost:
-        assumed = "what driving messages costs was not measured over this link: nothing"
-        return replace(fitted, assumed=[*fitted.assumed, assumed])
-    cluster = replace(fitted.cluster, driving=float(np.median(lost)))
-    return Fitted(cluster, fitted.sources | {DRIVING: f"{STEPS_BETWEEN}{link}"}, fitted.assumed)
-
-
-def _names(measured: Sequence[Lines]) -> str:
-    return ", ".join(lines.name for lines in measured)
-
-
-def model_bytes(name: str) -> int:
-    """Return the size of the weights of a model that `benchmarks/timing/models.py` knows."""
-    from benchmarks.timing.models import parameter_bytes  # needs torchvision
-
-    return parameter_bytes(name)
+    if lost:
+        fitted.cluster.driving = float(np.median(lost))
+        fitted.sources[DRIVING] = f"{STEPS_BETWEEN}{link}"
+    else:
+        fitted.assumed.append("what driving messages costs was not measured over this link: nothing")

@@ -17,15 +17,14 @@ learners after all have computed, so that all wait for the slowest, as under SSG
 from __future__ import annotations
 
 import math
-from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import islice
+from itertools import count, cycle
 
 import numpy as np
 
 from horovod_dpsgd import topology as topologies
-from horovod_dpsgd.topology import Complete, Exponential, Hierarchical, Matching, RandomRing, Ring, Topology
+from horovod_dpsgd.topology import Complete, Exponential, Hierarchical, Matching, RandomRing, Ring
 
 LEAST_STEPS, LEARNERS_STEPS = 600, 20_000  # least number of simulated steps, and of steps x learners
 
@@ -70,195 +69,66 @@ class Times:
     mix: float = 0.0
 
 
-class Waits(ABC):
-    """The learners that each learner of a topology waits for.
+def partners_by_step(name: str, n: int, per_node: int, rng: np.random.Generator) -> Iterator[np.ndarray]:
+    """Yield for step 0, 1, ... the partners of all learners, [partners, n]. A learner stands in for those it lacks.
 
-    Methods take the times `ends` [n] at which the last step ended, and return the latest of those waited for, [n].
-    together: whether a step ends only when all learners have computed.
+    Random partners are drawn here for all learners at once: asking the topology for thousands would take minutes.
     """
+    ranks = np.arange(n)
+    while name in (Matching.name, RandomRing.name):
+        if name == Matching.name:
+            neighbours = np.minimum(ranks ^ 1, n - 1)[None]
+        else:
+            neighbours = np.stack([np.roll(ranks, 1), np.roll(ranks, -1)])
+        order, partners = rng.permutation(n), np.empty_like(neighbours)
+        partners[:, order] = order[neighbours]
+        yield partners
+    topology = topologies.create(name, n, node_of=(ranks // per_node).tolist())
 
-    together = False
+    def asked(step: int) -> np.ndarray:
+        rows = [topology.partners(step, rank) or [rank] for rank in range(n)]
+        most = max(map(len, rows))
+        return np.array([row + [rank] * (most - len(row)) for rank, row in enumerate(rows)]).T
 
-    def __init__(self, n: int, per_node: int, rng: np.random.Generator) -> None:
-        self.n = n
-        self.node = np.arange(n) // per_node
-        self.rng = rng
-
-    @abstractmethod
-    def published(self, ends: np.ndarray, step: int) -> np.ndarray:
-        """Return the latest end among the learners whose weights it reads."""
-
-    def read(self, ends: np.ndarray, step: int) -> np.ndarray:
-        """Return the latest end among those that read, in the last step, the weights it now overwrites.
-
-        Learners with the same partners in every step need only `published`.
-        """
-        return ends
-
-
-class MatchingWaits(Waits):
-    before: np.ndarray | None = None  # partners in the last step
-
-    def partners(self, step: int) -> np.ndarray:
-        order = self.rng.permutation(self.n)
-        partner = np.arange(self.n)
-        even = self.n - self.n % 2
-        partner[order[0:even:2]], partner[order[1:even:2]] = order[1:even:2], order[0:even:2]
-        return partner
-
-    def published(self, ends: np.ndarray, step: int) -> np.ndarray:
-        self.now = self.partners(step)
-        return ends[self.now]
-
-    def read(self, ends: np.ndarray, step: int) -> np.ndarray:
-        before, self.before = self.before, self.now
-        if before is None:
-            return ends
-        return np.where(self.node[before] == self.node, ends[before], ends)
+    repeats = name in (Ring.name, Exponential.name)  # of other topologies that is not known
+    yield from cycle(map(asked, range(topology.period))) if repeats else map(asked, count())
 
 
-class ExponentialWaits(MatchingWaits):
-    def partners(self, step: int) -> np.ndarray:
-        ranks = np.arange(self.n)
-        other = ranks ^ (1 << step % max(1, (self.n - 1).bit_length()))
-        return np.where(other < self.n, other, ranks)
-
-
-class RingWaits(Waits):
-    def published(self, ends: np.ndarray, step: int) -> np.ndarray:
-        return np.maximum(np.roll(ends, 1), np.roll(ends, -1))
-
-
-class RandomRingWaits(Waits):
-    before: np.ndarray | None = None  # order in the last step
-
-    def published(self, ends: np.ndarray, step: int) -> np.ndarray:
-        self.now = self.rng.permutation(self.n)
-        return np.maximum(*self._neighbours(ends, self.now))
-
-    def read(self, ends: np.ndarray, step: int) -> np.ndarray:
-        before, self.before = self.before, self.now
-        if before is None:
-            return ends
-        readers = zip(self._neighbours(self.node, before), self._neighbours(ends, before), strict=True)
-        return np.maximum(*(np.where(node == self.node, end, ends) for node, end in readers))
-
-    @staticmethod
-    def _neighbours(values: np.ndarray, order: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return for every learner the value of its left and of its right neighbour."""
-        left, right = np.empty_like(values), np.empty_like(values)
-        left[order], right[order] = np.roll(values[order], 1), np.roll(values[order], -1)
-        return left, right
-
-
-class CompleteWaits(Waits):
-    """For models below a million weights, or between nodes. Larger models on one node wait as `hierarchical` does."""
-
-    def published(self, ends: np.ndarray, step: int) -> np.ndarray:
-        return np.full(self.n, ends.max())
-
-
-class HierarchicalWaits(Waits):
-    """Waits for all learners of its own node and of the node it is matched with."""
-
-    def __init__(self, n: int, per_node: int, rng: np.random.Generator) -> None:
-        super().__init__(n, per_node, rng)
-        self.first = np.arange(0, n, per_node)
-        self.matching = MatchingWaits(len(self.first), 1, rng)
-        self.together = len(self.first) == 1
-
-    def published(self, ends: np.ndarray, step: int) -> np.ndarray:
-        by_node = np.maximum.reduceat(ends, self.first)
-        return np.maximum(by_node, self.matching.published(by_node, step))[self.node]
-
-
-class PartnerWaits(Waits):
-    """Waits for the partners that a topology names. Works for any topology, but is slower than the classes above."""
-
-    before: list[list[int]] | None = None  # partners in the last step
-
-    def __init__(self, topology: Topology, per_node: int, rng: np.random.Generator) -> None:
-        super().__init__(topology.size, per_node, rng)
-        self.topology = topology
-
-    def published(self, ends: np.ndarray, step: int) -> np.ndarray:
-        self.now = [self.topology.partners(step, rank) for rank in range(self.n)]
-        return self._latest(ends, self.now)
-
-    def read(self, ends: np.ndarray, step: int) -> np.ndarray:
-        before, self.before = self.before, self.now
-        if before is None:
-            return ends
-        # partners read each other, so a learner was read by those that it read
-        node = self.node.tolist()
-        return self._latest(ends, [[k for k in ks if node[k] == node[rank]] for rank, ks in enumerate(before)])
-
-    @staticmethod
-    def _latest(ends: np.ndarray, waited_for: list[list[int]]) -> np.ndarray:
-        """Return for each learner the latest of its own end and those of the learners it waits for."""
-        end_of = ends.tolist()
-        return np.array([max(end_of[k] for k in (rank, *others)) for rank, others in enumerate(waited_for)])
-
-
-WAITS: dict[str, type[Waits]] = {
-    Matching.name: MatchingWaits,
-    Ring.name: RingWaits,
-    RandomRing.name: RandomRingWaits,
-    Complete.name: CompleteWaits,
-    Exponential.name: ExponentialWaits,
-    Hierarchical.name: HierarchicalWaits,
-}
-
-
-def waits_of(topology: str, n: int, per_node: int, rng: np.random.Generator) -> Waits:
-    """Return the waits of a topology by its name: from `WAITS`, or worked out from its partners."""
-    if topology in WAITS:
-        return WAITS[topology](n, per_node, rng)
-    node_of = [rank // per_node for rank in range(n)]
-    return PartnerWaits(topologies.create(topology, n, int(rng.integers(2**31)), node_of), per_node, rng)
-
-
-def ends_of_steps(waits: Waits, times: Times, computing: Iterator[np.ndarray]) -> Iterator[np.ndarray]:
+def ends_of_steps(
+    topology: str, n: int, per_node: int, times: Times, computing: Iterable[np.ndarray], rng: np.random.Generator
+) -> Iterator[np.ndarray]:
     """Yield the times [n] at which the learners end step 0, 1, 2, ... of DPSGD. All start at time 0.
 
     computing: for every step the learners' computation times [n], in units of `times.compute`.
     """
-    ends = np.zeros(waits.n)
-    for step, factors in enumerate(computing):
+    # Where sums are sent, groups of learners are matched: nodes, or one group of all. (`complete` is modelled for less
+    # than a million weights, or between nodes. Larger models on one node wait as `hierarchical` does.)
+    group = {Hierarchical.name: per_node, Complete.name: n}.get(topology)
+    ranks = np.arange(n)
+    firsts, group_of, node_of = ranks[::group], ranks // (group or 1), ranks // per_node
+    steps = partners_by_step(Matching.name if group else topology, len(firsts), per_node, rng)
+    ends, readers = np.zeros(n), ranks[None]  # readers: those that read in place, in the last step
+    for factors, partners in zip(computing, steps, strict=False):
         computed = ends + times.compute * factors
-        if waits.together:
-            computed = np.full(waits.n, computed.max())
-        arrived = np.maximum(ends, waits.published(ends, step)) + times.transfer
-        ends = np.maximum(np.maximum(computed, arrived), waits.read(ends, step)) + times.mix
+        if topology == Hierarchical.name and n <= per_node:
+            computed[:] = computed.max()
+        published = np.maximum.reduceat(ends, firsts)
+        arrived = np.maximum(published, published[partners].max(0))[group_of] + times.transfer
+        ends = np.max([computed, arrived, *ends[readers]], axis=0) + times.mix
+        if not group:
+            readers = np.where(node_of[partners] == node_of, partners, ranks)
         yield ends
 
 
-def exponential_jitter(n: int, sigma: float, rng: np.random.Generator) -> Iterator[np.ndarray]:
-    """Yield 1 + sigma E for every learner, [n], for each step, without end."""
-    while True:
-        yield 1 + sigma * rng.exponential(size=n)
-
-
 def mean_step(
-    topology: str,
-    n: int,
-    sigma: float,
-    times: Times,
-    per_node: int | None = None,
-    steps: int | None = None,
-    seed: int = 0,
+    topology: str, n: int, sigma: float, times: Times, per_node: int | None = None, steps: int | None = None
 ) -> float:
     """Return DPSGD's mean seconds per step with jitter sigma, over the second half of `steps` simulated steps.
 
     per_node: default: all learners on one node. steps: by default more for fewer learners, as their mean varies more.
     """
     steps = steps or max(LEAST_STEPS, LEARNERS_STEPS // n)
-    rng = np.random.default_rng((seed, n))
-    ends = ends_of_steps(waits_of(topology, n, per_node or n, rng), times, exponential_jitter(n, sigma, rng))
-    return pace(np.array([end.mean() for end in islice(ends, steps)]))
-
-
-def pace(ends: np.ndarray) -> float:
-    """Return the mean step time over the second half of steps that ended at `ends`, [steps] or [steps, learners]."""
-    half = len(ends) // 2
-    return float(np.mean(ends[-1] - ends[half - 1])) / (len(ends) - half)
+    rng = np.random.default_rng((0, n))
+    computing = (1 + sigma * rng.exponential(size=n) for _ in range(steps))
+    ends = [end.mean() for end in ends_of_steps(topology, n, per_node or n, times, computing, rng)]
+    return float(ends[-1] - ends[steps // 2 - 1]) / (steps - steps // 2)

@@ -11,7 +11,7 @@ Three numbers for mixing matrices T_t of n learners:
 
 Closed forms avoid matrices of 4,096 x 4,096. Where learners are relabelled at random, all eigenvalues but the first are
 equal; a ring's eigenvalues are 1/3 + 2/3 cos(2 pi k/n); each dimension of a hypercube halves what is left.
-`simulated_spread` checks them: it mixes noise with the topology's own rows.
+`simulated_spread` checks them: it mixes noise with the topology's own matrices.
 """
 
 from __future__ import annotations
@@ -103,22 +103,13 @@ def _create(name: str, n: int, per_node: int) -> Topology:
 
 
 def simulated_spread(topology: Topology, steps: int = 200, coordinates: int = 64, seed: int = 0) -> float:
-    """Return `spread` by simulation: mix random noise with the topology's rows, and average over the second half.
-
-    Only non-zero weights are read, so a step costs n x partners operations.
-    """
+    """Return `spread` by simulation: mix noise with the topology's matrices, and average over the second half."""
     rng = np.random.default_rng(seed)
     n = topology.size
     weights: np.ndarray = np.zeros((n, coordinates))
     seen = []
     for step in range(steps):
-        rows = [topology.row(step, rank) for rank in range(n)]
-        reader = np.repeat(np.arange(n), [len(row) for row in rows])
-        read = np.fromiter((k for row in rows for k in row), dtype=int, count=len(reader))
-        share = np.fromiter((weight for row in rows for weight in row.values()), dtype=float, count=len(reader))
-        first = np.searchsorted(reader, np.arange(n))
-        weights = np.add.reduceat(share[:, None] * weights[read], first, axis=0)
-        weights += rng.standard_normal(weights.shape)
+        weights = topology.matrix(step) @ weights + rng.standard_normal(weights.shape)
         if step >= steps // 2:
             seen.append(float(np.mean(np.square(weights - weights.mean(axis=0)))))
     return float(np.mean(seen))

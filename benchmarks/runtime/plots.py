@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import cycle
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 from matplotlib.ticker import NullLocator
 
 from benchmarks.runtime import mixing_speed
 from benchmarks.runtime.predict import Prediction
 from benchmarks.runtime.step_times import OTHER_WAYS, WAYS
 from benchmarks.runtime.validate import Compared
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
+from horovod_dpsgd.report.figures import plt
 
 # Okabe and Ito's palette is safe for colour-blind readers; markers and line styles differ too.
 LOOKS: list[dict[str, Any]] = [
@@ -112,8 +111,6 @@ def mixing_at_scale(names: Sequence[str], learners: Sequence[int], per_node: int
 
 
 def _panels(columns: int, rows: int, title: str) -> tuple[Figure, np.ndarray]:
-    from matplotlib import pyplot as plt
-
     figure, axes = plt.subplots(rows, columns, figsize=(11, 4.6 * rows + 0.6), squeeze=False, layout="constrained")
     figure.suptitle(title)
     return figure, axes

@@ -81,7 +81,10 @@ def numbers(fitted: Fitted) -> str:
     rows = [
         ["learners a node, cores of a node", f"{c.per_node}, {c.cores}"],
         ["exchange inside a node", _cost(c.mixing.cost)],
-        ["all-reduce inside a node, for each message and byte of a " + c.node_shape, _cost(c.node_all_reduce.cost)],
+        [
+            "all-reduce inside a node, for each message and byte of a " + c.node_all_reduce.shape,
+            _cost(c.node_all_reduce.cost),
+        ],
         ["exchange between nodes", _cost(c.link)],
         ["all-reduce between nodes, for each message and byte", _cost(c.link_all_reduce)],
         ["agreement to all-reduce", duration(c.agreement)],

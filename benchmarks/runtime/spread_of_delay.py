@@ -30,10 +30,9 @@ def simulated(topology: str, n: int, delay: float, steps: int, runs: int = 40, s
     late = np.empty((runs, steps, n))
     for run in range(runs):
         rng = np.random.default_rng((seed, run))
-        waits = idling.waits_of(topology, n, n, rng)
         computing = np.ones((steps, n))
         computing[0, rng.integers(n)] += delay
-        for step, ends in enumerate(idling.ends_of_steps(waits, Times(1.0), iter(computing))):
+        for step, ends in enumerate(idling.ends_of_steps(topology, n, n, Times(1.0), computing, rng)):
             late[run, step] = ends - (step + 1)
     return late
 

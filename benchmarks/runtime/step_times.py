@@ -12,6 +12,7 @@ backward pass. Waiting under jitter: idling.py.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from statistics import fmean
 
 from benchmarks.runtime import idling
 from benchmarks.runtime.costs import Cost, all_reduce_seconds, link_loads
@@ -30,24 +31,29 @@ class Shared:
     """The cost of work that all learners of a node do at the same time, if each has its own core.
 
     With r learners per core the time per byte is r times as long, and the start-up time r^exponent times: a learner
-    that waits for others also waits for a core.
+    that waits for others also waits for a core. shape: of an all-reduce, whose `cost` is per message and byte.
     """
 
     cost: Cost
     exponent: float = 1.0
+    shape: str = ""
 
     def crowded(self, learners: int, cores: int) -> Cost:
         per_core = max(1.0, learners / cores)
         return Cost(self.cost.start * per_core**self.exponent, self.cost.per_byte * per_core)
 
+    def seconds(self, nbytes: float, learners: int, cores: int) -> float:
+        cost = self.crowded(learners, cores)
+        return all_reduce_seconds(cost, nbytes, learners, self.shape) if self.shape else cost.seconds(nbytes)
 
-@dataclass(frozen=True)
+
+@dataclass
 class Cluster:
     """A cluster of equal nodes.
 
     per_node, cores: learners per node, and the cores (or GPUs) they compute on.
     mixing: an exchange with one partner inside a node, with averaging; `mix_seconds` has the other topologies.
-    node_all_reduce: an all-reduce inside a node, per message and byte of `node_shape`.
+    node_all_reduce: an all-reduce inside a node.
     link: from a node to the others, in both directions at once, as this library's exchange uses it.
     link_all_reduce: the same link as an all-reduce uses it.
     agreement: seconds before an all-reduce begins, in which Horovod finds that all learners have the gradient.
@@ -60,7 +66,6 @@ class Cluster:
     cores: int
     mixing: Shared
     node_all_reduce: Shared
-    node_shape: str
     link: Cost
     link_all_reduce: Cost
     agreement: float = 0.0
@@ -88,9 +93,7 @@ class Cluster:
         Inside a node it has the shape and cost that were measured there. Between nodes it has the given shape, and each
         of its messages takes the link's start-up time.
         """
-        local = min(n, self.per_node)
-        cost = self.node_all_reduce.crowded(local, self.cores)
-        inside = all_reduce_seconds(cost, nbytes, local, self.node_shape)
+        inside = self.node_all_reduce.seconds(nbytes, min(n, self.per_node), self.cores)
         if n <= self.per_node:
             return inside
         return max(inside, self.agreement + all_reduce_seconds(self.link_all_reduce, nbytes, n, shape))
@@ -137,37 +140,21 @@ def step_seconds(cluster: Cluster, way: Way, compute: float, nbytes: float, n: i
 
     compute: seconds of a step without communication and jitter; jitter: mean random delay, in units of `compute`.
     """
-    if way.algo == "ssgd":
-        return _ssgd(cluster, way.method, compute, nbytes, n, jitter)
-    if way.method not in TOPOLOGIES:
-        raise ValueError(f"unknown topology {way.method!r}: choose one of {', '.join(TOPOLOGIES)}")
     if n == 1:
         return compute * (1 + jitter)
+    if way.algo == "ssgd":
+        computing, all_reduce = compute * cluster.background, cluster.all_reduce_seconds(nbytes, n, way.method)
+        exposed = max((1 - cluster.overlap) * all_reduce, all_reduce - BACKWARD * computing)
+        return computing + jitter * compute * idling.harmonic(n) + exposed
     mix, driving = cluster.mix_seconds(way.method, nbytes, n), cluster.driving_seconds(way.method, nbytes, n)
     if way.algo == "adpsgd":
         alone = compute * (1 + jitter) + mix
         return alone + driving * averages_done(cluster, way, alone, nbytes, n)
     phases = [Times(compute + driving, transfer, mix) for transfer in cluster.transfers(way.method, nbytes, n)]
-    return sum(_dpsgd(cluster, way, compute, phase, n, jitter) for phase in phases) / len(phases)
-
-
-def _dpsgd(cluster: Cluster, way: Way, compute: float, times: Times, n: int, jitter: float) -> float:
     if jitter == 0:
-        return max(times.compute, times.transfer) + times.mix
-    return idling.mean_step(way.method, n, jitter * compute / times.compute, times, min(n, cluster.per_node))
-
-
-def _ssgd(cluster: Cluster, shape: str, compute: float, nbytes: float, n: int, jitter: float) -> float:
-    if n == 1:
-        return compute * (1 + jitter)
-    computing = compute * cluster.background
-    exposed = exposed_all_reduce(cluster, computing, cluster.all_reduce_seconds(nbytes, n, shape))
-    return computing + jitter * compute * idling.harmonic(n) + exposed
-
-
-def exposed_all_reduce(cluster: Cluster, computing: float, seconds: float) -> float:
-    """Return the seconds of an all-reduce that the backward pass does not hide."""
-    return max((1 - cluster.overlap) * seconds, seconds - BACKWARD * computing)
+        return fmean(max(times.compute, times.transfer) + mix for times in phases)
+    sigma = jitter * compute / (compute + driving)
+    return fmean(idling.mean_step(way.method, n, sigma, times, min(n, cluster.per_node)) for times in phases)
 
 
 def averages_done(cluster: Cluster, way: Way, seconds: float, nbytes: float, n: int) -> float:

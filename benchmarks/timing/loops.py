@@ -11,15 +11,14 @@ import contextlib
 import io
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 import torch
 from torch import Tensor, nn
 
-from benchmarks.timing import measure
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.training import Batch, Recipe, Task
 from horovod_dpsgd.training.from_recipe import make_optimizer
@@ -29,7 +28,6 @@ from horovod_dpsgd.training.task import split, to_device
 BARE, OURS = "bare PyTorch loop", "horovod_dpsgd's loop"
 # Steps of a turn that are not timed: the first, which may initialize something, and the last, whose end is not recorded
 UNTIMED = 2
-AnyTask = TypeVar("AnyTask", bound=Task)
 
 
 class Timed:
@@ -74,23 +72,6 @@ class Timed:
     def data_share(self) -> float:
         """Return the share of the timed steps spent on making batches."""
         return sum(self._making[1:-1]) / sum(self.seconds)
-
-
-def in_turns(contenders: Mapping[str, Callable[[], float]], turns: int, budget: float) -> dict[str, list[float]]:
-    """Run all contenders in each turn, and return their seconds per step, by turn, without a first turn for warm-up.
-
-    After `budget` seconds no more turns start, but there are at least `measure.LEAST_TURNS`.
-    """
-    seconds: dict[str, list[float]] = {name: [] for name in contenders}
-    start = time.perf_counter()
-    for turn in range(-1, turns):
-        if turn >= measure.LEAST_TURNS and time.perf_counter() - start > budget:
-            break
-        for name, train in contenders.items():
-            took = train()
-            if turn >= 0:
-                seconds[name].append(took)
-    return seconds
 
 
 def train_ours(recipe: Recipe, timed: Timed, learners: Learners) -> float:

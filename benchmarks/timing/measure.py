@@ -11,11 +11,11 @@ import os
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 
 from horovod_dpsgd.job.learners import Learners
 
@@ -80,9 +80,14 @@ class Stopwatch:
         start = time.perf_counter()
         for contender in contenders.values():
             self.once(contender, warm_up)
+        timed = {name: partial(self.once, contender, calls, lead) for name, contender in contenders.items()}
+        return self.in_turns(timed, start)
+
+    def in_turns(self, contenders: Mapping[str, Callable[[], float]], start: float) -> dict[str, Times]:
+        """Return the seconds that contenders report of themselves. start: of the budget, by `time.perf_counter`."""
         turns: list[list[float]] = []
         while len(turns) < self.turns and not (len(turns) >= LEAST_TURNS and self._spent(start)):
-            turns.append([self.once(contender, calls, lead) for contender in contenders.values()])
+            turns.append([contender() for contender in contenders.values()])
         everyone = np.array(self.learners.gather(turns))
         return {name: Times(everyone[:, :, column]) for column, name in enumerate(contenders)}
 
@@ -121,8 +126,3 @@ def crowded(learners: Learners) -> bool:
     """Return whether a node has more learners than cores, so that spinning would slow down others. Collective."""
     cores = len(frozenset().union(*learners.gather_on_node(os.sched_getaffinity(0))))
     return bool(max(learners.gather(learners.local_size - cores)) > 0)
-
-
-def random_like_weights(numel: int, seed: int = 0) -> torch.Tensor:
-    """Return random float32 [numel]; every page of it has been touched."""
-    return torch.randn(numel, generator=torch.Generator().manual_seed(seed)).mul_(0.01)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 
 import torch
 from torch import Tensor, nn
@@ -114,6 +114,7 @@ def _maker(name: str) -> Callable[[], nn.Module]:
     return partial(models.get_model, name, weights=None)
 
 
+@cache
 def parameter_bytes(name: str) -> int:
     """Return the size of a model's trainable parameters, without allocating them."""
     with torch.device("meta"):

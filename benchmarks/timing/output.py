@@ -12,6 +12,7 @@ import shlex
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from horovod_dpsgd.report import table
 from horovod_dpsgd.system import machine
 
 REPOSITORY = Path(__file__).resolve().parents[2]
+Row = dict[str, Any]
 
 
 class Output:
@@ -125,18 +127,36 @@ def _rounded(value: Any) -> Any:
     return value
 
 
-def read_lines(text: str, name: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Return what the JSON lines of a measurement say about its run, and all lines.
+@dataclass(frozen=True)
+class Lines:
+    """A file of a measurement. name: without .jsonl; about: its run; skipped: what could not be measured."""
 
-    Raises UserError if the text is damaged or something else. name: of the file, for the message.
-    """
-    try:
-        lines = [json.loads(line) for line in text.splitlines()]
-    except ValueError as error:
-        raise UserError(f"{name} is damaged: {error}") from error
-    if not all(isinstance(line, dict) for line in lines):
-        raise UserError(f"{name} holds no measurements")
-    return {key: value for line in lines if line.get("kind") in ("job", "run") for key, value in line.items()}, lines
+    name: str
+    about: Row
+    rows: list[Row]
+    skipped: Sequence[Row] = ()
+
+    @classmethod
+    def parse(cls, text: str, file: Path) -> Lines:
+        """Raises UserError if the text is damaged or something else."""
+        try:
+            lines = [json.loads(line) for line in text.splitlines()]
+        except ValueError as error:
+            raise UserError(f"{file} is damaged: {error}") from error
+        if not all(isinstance(line, dict) for line in lines):
+            raise UserError(f"{file} holds no measurements")
+        about = {key: value for line in lines if line.get("kind") in ("job", "run") for key, value in line.items()}
+        rows, skipped = ([line for line in lines if line.get("kind") == kind] for kind in ("row", "skipped"))
+        return cls(file.stem, about, rows, skipped)
+
+    @property
+    def cores(self) -> int:
+        """Return the number of cores of the machine."""
+        return machine.cores_in(self.about.get("machine", ""))
+
+    @property
+    def between_nodes(self) -> bool:
+        return bool(self.about.get("nodes", 1) > 1)
 
 
 def off_by(predicted: float, measured: float) -> str:

@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from benchmarks.timing import models
-from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.terminal.command_line import OneLineParser, amount, bytes_of, count
 from horovod_dpsgd.topology import TOPOLOGIES, Matching
 
@@ -37,12 +35,6 @@ def parser(description: str | None, turns: int | None = 9) -> OneLineParser:
         help="time limit of a comparison, after at least three turns (default: %(default)s)",
     )
     return p
-
-
-def need_others(learners: Learners, measured: str) -> None:
-    """Refuse a single learner. measured: for the message."""
-    if learners.size < 2:
-        refuse(learners, f"this measures {measured}: start 2 or more learners")
 
 
 # Options of the gossip exchange
