@@ -1,10 +1,13 @@
-"""The reports of figures 2 and 4."""
+"""The reports of figures 2 and 4, and of the first comparison."""
 
 import dataclasses
+import json
+import math
+import sys
 
 from finished_runs import write_run
 
-from benchmarks.paper import launch
+from benchmarks.paper import first_comparison, launch
 from benchmarks.paper.catalogue import EXPERIMENTS
 
 
@@ -38,3 +41,21 @@ def test_figure_4_tells_noise_by_periods(tmp_path):
     assert (ratio[0], ratio[2]) == ("Delta(2) / Delta_S", "5.5 (5 - 6)")
     assert (total[0], total[5]) == ("Delta_DP / (Delta_S + Delta(2))", "1.17 (1.17 - 1.17)")
     assert rate[0] == "alpha_e / alpha" and (tmp_path / "figure-4.png").stat().st_size > 5000
+
+
+def test_stacked_runs_of_the_first_comparison_fail_by_their_error_or_by_nan(tmp_path, monkeypatch, capsys):
+    file = tmp_path / "seeds.jsonl"
+    with file.open("w") as lines:
+        for algo, last, error in (
+            ("ssgd", 2.3, 89.0),
+            ("dpsgd", 0.1, 4.0),
+            ("dpsgd", 0.2, 6.0),
+            ("dpsgd", math.nan, 1.0),
+        ):
+            results = {"train_losses": [2.3, 2.0, last], "heldout_error_percents": {"3": error}}
+            print(json.dumps({"recipe": {"algo": algo, "log_every": 2}, **results}), file=lines)
+    monkeypatch.setattr(sys, "argv", ["first_comparison", str(file)])
+    first_comparison.main()
+    rows = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()[2:]]
+    assert rows == ["| SSGD | 1 | 0 | 89.00 |", "| DPSGD | 3 | 2 | 6.00 (4.00 - 6.00) |"]
+    assert file.with_suffix(".png").exists()

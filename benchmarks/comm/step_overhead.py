@@ -134,7 +134,8 @@ def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, o
     rows = []
     for algo in algos:
         steps = _steps_by(algo, args, workload, learners)
-        lead = int(learners.nodes > 1 or not learners.group.uses_mpi)  # weights travel from one step to the next
+        # Messages travel from one step to the next
+        lead = int(learners.nodes > 1 or algo in WITHOUT_MPI or not learners.group.uses_mpi)
         times = two.compare({"local": local, algo: steps}, calls, warm_up, lead)
         output.progress(f"{algo}: its steps, in turns with local ones, are done")
         exposed = learners.mean_of(float(np.median(steps.exposed))) if steps.exposed else None

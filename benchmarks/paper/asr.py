@@ -10,12 +10,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from benchmarks.paper import tables
-from benchmarks.paper.cells import (
-    Net,
-    by_batch,
-    by_rate,
-    with_noise,
-)
+from benchmarks.paper.cells import Net, by_batch, by_rate, with_noise
 from benchmarks.paper.experiment import Experiment, Outcomes
 from benchmarks.paper.tables import LOSS
 

@@ -13,17 +13,7 @@ from dataclasses import replace
 from functools import partial
 
 from benchmarks.paper import tables
-from benchmarks.paper.cells import (
-    DPSGD,
-    SSGD,
-    Cell,
-    Method,
-    Net,
-    by_batch,
-    by_rate,
-    settings,
-    with_noise,
-)
+from benchmarks.paper.cells import DPSGD, SSGD, Cell, Method, Net, by_batch, by_rate, settings, with_noise
 from benchmarks.paper.experiment import Experiment
 from benchmarks.paper.tables import ACCURACY
 

@@ -10,11 +10,7 @@ from typing import Literal
 from matplotlib.figure import Figure
 
 from benchmarks.paper import published
-from benchmarks.paper.cells import (
-    Cell,
-    Method,
-    Net,
-)
+from benchmarks.paper.cells import Cell, Method, Net
 from benchmarks.paper.launch import Job, Loaded, without_seed
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run

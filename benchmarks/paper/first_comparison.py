@@ -14,11 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from matplotlib.figure import Figure
 
-from benchmarks.paper.cells import (
-    BOTH,
-    Cell,
-    Net,
-)
+from benchmarks.paper.cells import BOTH, Cell, Net
 from benchmarks.paper.experiment import Experiment, Outcomes, by_result, seed_by_seed
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run

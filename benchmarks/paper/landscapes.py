@@ -16,12 +16,7 @@ from functools import partial
 import numpy as np
 
 from benchmarks.paper import cv, mnist, periods, tables
-from benchmarks.paper.cells import (
-    Cell,
-    Net,
-    by_rate,
-    settings,
-)
+from benchmarks.paper.cells import Cell, Net, by_rate, settings
 from benchmarks.paper.experiment import Experiment, Outcomes, Scale, by_result, markdown
 from benchmarks.paper.landscape import drawing
 from benchmarks.paper.landscape.spectra import Density, Eigenvalues, probes

@@ -27,15 +27,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from benchmarks.paper import cv, nlp
-from benchmarks.paper.cells import (
-    SSGD,
-    Cell,
-    Method,
-    Net,
-    by_rate,
-    by_warmup,
-    dpsgd,
-)
+from benchmarks.paper.cells import SSGD, Cell, Method, Net, by_rate, by_warmup, dpsgd
 from benchmarks.paper.experiment import Experiment, Line, Outcomes
 from benchmarks.paper.tables import LOSS
 from horovod_dpsgd.report import figures, table

@@ -13,15 +13,7 @@ from dataclasses import replace
 import numpy as np
 
 from benchmarks.paper import dead_units, periods, tables
-from benchmarks.paper.cells import (
-    SSGD,
-    Cell,
-    Method,
-    Net,
-    file_name,
-    on_topology,
-    ssgd_star,
-)
+from benchmarks.paper.cells import SSGD, Cell, Method, Net, file_name, on_topology, ssgd_star
 from benchmarks.paper.experiment import Experiment, Line, Outcomes, by_result
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run, by_settings

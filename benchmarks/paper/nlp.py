@@ -12,14 +12,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from benchmarks.paper import tables
-from benchmarks.paper.cells import (
-    DPSGD,
-    Net,
-    by_warmup,
-    dpsgd,
-    settings,
-    with_noise,
-)
+from benchmarks.paper.cells import DPSGD, Net, by_warmup, dpsgd, settings, with_noise
 from benchmarks.paper.experiment import Experiment, Outcomes
 from benchmarks.paper.tables import LOSS
 from horovod_dpsgd.report import figures

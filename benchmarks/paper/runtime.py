@@ -20,13 +20,7 @@ from matplotlib.figure import Figure
 
 from benchmarks import model_costs
 from benchmarks.paper import cv, tables
-from benchmarks.paper.cells import (
-    SSGD,
-    Cell,
-    Net,
-    on_topology,
-    settings,
-)
+from benchmarks.paper.cells import SSGD, Cell, Net, on_topology, settings
 from benchmarks.paper.experiment import Experiment, Line, Outcomes, Scale
 from benchmarks.paper.launch import Job
 from benchmarks.paper.measurement import Measurement

@@ -16,15 +16,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from benchmarks.paper import cv, nlp
-from benchmarks.paper.cells import (
-    SSGD,
-    Cell,
-    Method,
-    Net,
-    dpsgd,
-    file_name,
-    settings,
-)
+from benchmarks.paper.cells import SSGD, Cell, Method, Net, dpsgd, file_name, settings
 from benchmarks.paper.experiment import Experiment, Outcomes, Scale
 from benchmarks.paper.launch import Job
 from benchmarks.paper.mixing import AFTER

@@ -11,9 +11,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.paper.cells import (
-    Cell,
-)
+from benchmarks.paper.cells import Cell
 from benchmarks.paper.experiment import Outcomes
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run

@@ -1,5 +1,5 @@
-# Digits in half a minute: with this deeper network, momentum and rate SSGD failed for seven of ten seeds, and DPSGD for
-# none (results/first-comparison). All values are our own choice.
+# Digits in half a minute: with this deeper network, momentum and rate SSGD failed for 20 of 30 seeds, and DPSGD for
+# 4 (results/first-comparison). All values are our own choice.
 #   mpirun -np 8 --oversubscribe python benchmarks/cv/train.py --recipe mnist-deep --algo dpsgd
 task: mnist
 model: mlp
