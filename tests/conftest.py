@@ -192,11 +192,12 @@ def torchrun(loaded_python: str) -> Job:
 
     def job(
         n: int, script: Path | str, *arguments: object,
-        timeout: float = HUNG, status: int | None = 0, afresh: bool = False,
+        timeout: float = HUNG, status: int | None = 0, afresh: bool = False, restarts: int = 0, **kwargs: object,
     ):  # fmt: skip
         words = ["-m", "torch.distributed.run", "--standalone", "--no-python", "--nproc-per-node", str(n)]
+        words += ["--max-restarts", str(restarts)]
         python = sys.executable if afresh else loaded_python
-        return run([loaded_python, *words, python, *map(str, (script, *arguments))], timeout, status)
+        return run([loaded_python, *words, python, *map(str, (script, *arguments))], timeout, status, **kwargs)
 
     return job
 

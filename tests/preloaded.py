@@ -99,24 +99,15 @@ def serve() -> list[str]:
     end_with_parent()
     import atexit
     import gc
+    import importlib.util
     import select
 
     atexit.register(_exit_fast)  # registered first, so that it is called last
     import numpy as np
-    import pydantic  # noqa: F401
-    import torch._dynamo  # otherwise the first optimizer of each learner loads it
-    import torch.utils.tensorboard  # noqa: F401
-    import torchvision  # noqa: F401
-    from transformers import GPT2LMHeadModel, LlamaForCausalLM  # noqa: F401
+    import torch._dynamo  # noqa: F401 (otherwise the first optimizer of each learner loads it)
 
-    import benchmarks.asr.tasks
-    import benchmarks.nlp.tasks  # noqa: F401
-    import horovod_dpsgd.training.loop  # noqa: F401
-    from benchmarks.cv.mnist_task import MnistTask
-    from horovod_dpsgd.training import Recipe
-
-    # Caches the synthetic digits
-    MnistTask(Recipe(task="mnist", model="mlp", lr=1, batch_size=1, max_steps=1, synthetic=True))
+    if importlib.util.find_spec("torchvision"):  # `make test-torch` has the library alone
+        _load_training()
     # Otherwise a learner's first garbage collection would write to all loaded objects, and so copy their memory
     gc.freeze()
     listener = socket.socket(fileno=0)
@@ -176,6 +167,22 @@ def serve() -> list[str]:
                     with suppress(OSError):  # the proxy may have ended
                         client.sendall(f"{status}\n".encode())
                 client.close()
+
+
+def _load_training() -> None:
+    import pydantic  # noqa: F401
+    import torch.utils.tensorboard  # noqa: F401
+    import torchvision  # noqa: F401
+    from transformers import GPT2LMHeadModel, LlamaForCausalLM  # noqa: F401
+
+    import benchmarks.asr.tasks
+    import benchmarks.nlp.tasks  # noqa: F401
+    import horovod_dpsgd.training.loop  # noqa: F401
+    from benchmarks.cv.mnist_task import MnistTask
+    from horovod_dpsgd.training import Recipe
+
+    # Caches the synthetic digits
+    MnistTask(Recipe(task="mnist", model="mlp", lr=1, batch_size=1, max_steps=1, synthetic=True))
 
 
 def _exit_fast() -> None:

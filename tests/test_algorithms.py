@@ -49,6 +49,7 @@ def test_dpsgd_mixes_moments_as_the_weights(mpirun, placements):
 
 @pytest.mark.parametrize("n", [1, 5])
 def test_ssgd_matches_single_process_and_complete_dpsgd(mpirun, n):
+    pytest.importorskip("horovod")
     assert "equal" in mpirun(n, PROGRAMS / "ssgd_matches_single_process.py").stdout
 
 

@@ -1,10 +1,28 @@
 """Scripts for DistributedDataParallel train by DPSGD."""
 
+import re
+
 import pytest
-from conftest import PROGRAMS
+from conftest import PROGRAMS, REPOSITORY
 
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("when", ["after", "before"])
 def test_a_script_for_ddp_trains_by_dpsgd(torchrun, when):
     assert "3 learners equal eq. 2" in torchrun(3, PROGRAMS / "ddp_script.py", when).stdout
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("way", ["plain", "dpsgd", "ssgd"])
+def test_the_whole_example_goes_on_from_its_checkpoint(torchrun, tmp_path, way):
+    words = [REPOSITORY / "examples/ddp_training.py", tmp_path, *["--plain"] * (way == "plain")]
+    runs = [torchrun(2, *words, "--stop-after", epochs, env={"DPSGD_ALGO": way}) for epochs in (5, 6)]
+    ((epoch, accuracy),) = re.findall(r"epoch (\d): accuracy ([\d.]+)", runs[1].stdout)
+    assert epoch == "6" and float(accuracy) > 95
+    assert not any("learner" in done.stderr for done in runs), "no warning"
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("launcher", ["mpirun", "torchrun"])
+def test_the_same_script_trains_by_ssgd(request, launcher):
+    assert "closures and overflows too" in request.getfixturevalue(launcher)(3, PROGRAMS / "ssgd_in_scripts.py").stdout

@@ -11,8 +11,9 @@ def files(folder: Path) -> set[str]:
     return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
 
 
-def check_the_example_learned(output: str) -> None:
-    found = re.findall(r"^accuracy ([\d.]+) %", output, re.MULTILINE)
+def check_the_example_learned(done) -> None:
+    assert "own weights" not in done.stderr, "the frameworks evaluate and save the mean"
+    found = re.findall(r"^accuracy ([\d.]+) %", done.stdout, re.MULTILINE)
     assert len(found) == 1, "only one learner prints"
     assert float(found[0]) > 90
 
@@ -21,7 +22,7 @@ def check_the_example_learned(output: str) -> None:
 def test_transformers_trainer(mpirun, tmp_path):
     pytest.importorskip("accelerate")
     done = mpirun(2, PROGRAMS / "framework_transformers.py", tmp_path)
-    check_the_example_learned(done.stdout)
+    check_the_example_learned(done)
     assert done.stdout.count("train_runtime") == 7, "only learner 0 logs the example and six more runs"
     checkpoints = {f"checkpoint-{step}" for step in (2, 4, 6, 8, 9)}
     assert {path.name for path in (tmp_path / "whole").iterdir()} == checkpoints
@@ -32,7 +33,7 @@ def test_transformers_trainer(mpirun, tmp_path):
 def test_accelerate(mpirun, tmp_path):
     pytest.importorskip("accelerate")
     done = mpirun(2, PROGRAMS / "framework_accelerate.py", tmp_path)
-    check_the_example_learned(done.stdout)
+    check_the_example_learned(done)
     assert files(tmp_path / "model") == {"model.safetensors"}
 
 
@@ -40,7 +41,7 @@ def test_accelerate(mpirun, tmp_path):
 def test_lightning(mpirun, tmp_path):
     pytest.importorskip("lightning")
     done = mpirun(2, PROGRAMS / "framework_lightning.py", tmp_path)
-    check_the_example_learned(done.stdout)
+    check_the_example_learned(done)
     names = {"epoch=0.ckpt", "epoch=1.ckpt", "epoch=2.ckpt"}
     assert files(tmp_path / "whole" / "checkpoints") == names | {f"learner_1/{name}" for name in names} | {"last.ckpt"}
 
@@ -51,7 +52,7 @@ def test_examples_train_without_mpi(torchrun, tmp_path, example):
     pytest.importorskip("accelerate")
     pytest.importorskip("lightning")
     done = torchrun(2, REPOSITORY / "examples" / f"{example}.py", tmp_path)
-    check_the_example_learned(done.stdout)
+    check_the_example_learned(done)
     assert "have equal weights" not in done.stderr, "each learner has its own part of the data"
 
 

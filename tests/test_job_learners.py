@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from conftest import HUNG, PROGRAMS, environment
+from conftest import HUNG, PROGRAMS, environment, run
 
 
 @pytest.mark.mpi
@@ -86,3 +86,11 @@ def test_worker_processes_know_their_learner_and_connect_to_nobody(request, tmp_
     done = request.getfixturevalue(launcher)(2, tmp_path / "train.py", afresh=True)
     assert [done.stdout.count(f"a worker of learner {rank}") for rank in (0, 1)] == [3, 3], done.stderr
     assert done.stderr.count("MachineError: this is a worker process of a learner") == 2, done.stderr
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_multiprocessing_may_start_learners(loaded_python, tmp_path, method):
+    program = PROGRAMS / "started_by_multiprocessing.py"
+    done = run([loaded_python, str(program), method, str(tmp_path / "store")], HUNG, 0)
+    assert all(line in done.stdout for line in ("0 of 1: 1.0", "0 of 2: 1.5", "1 of 2: 1.5")), done.stdout

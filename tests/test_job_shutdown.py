@@ -49,6 +49,7 @@ def test_a_learner_that_leaves_early_is_named_and_ends_the_job_at_once(mpirun):
 
 
 def test_a_learner_that_stops_under_ssgd_ends_the_job_after_the_stall_timeout(mpirun):
+    pytest.importorskip("horovod")
     done = mpirun(2, PROGRAMS / "failing_learner.py", "stop", 4, "ssgd", status=None)
     assert done.returncode != 0
     assert "trained to the end" not in done.stdout
@@ -82,3 +83,28 @@ def test_a_script_that_closes_nothing_ends_well(mpirun, tmp_path, first, last):
         pytest.importorskip("horovod")
     (tmp_path / "train.py").write_text(ENDING.format(first=first, last=last))
     assert mpirun(2, tmp_path / "train.py").stdout.count("ended well") == 2
+
+
+REPORTING = """
+import atexit, sys, threading
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.job import shutdown
+shutdown.HANDLER_SECONDS = {seconds}
+if {hangs}:
+    atexit.register(threading.Event().wait)
+atexit.register(lambda: print("flushed by", dpsgd.rank()))
+hook = sys.excepthook = lambda kind, *_: print("reported", kind.__name__)
+dpsgd.init()
+assert sys.excepthook is hook
+threading.Thread(target=threading.Event().wait).start()
+if dpsgd.rank() == 1:
+    raise KeyError
+dpsgd.init().barrier()
+"""
+
+
+@pytest.mark.parametrize(("launcher", "hangs"), [("mpirun", False), ("torchrun", False), ("mpirun", True)])
+def test_a_failing_script_reports_and_flushes_before_the_job_ends(request, launcher, hangs):
+    script = REPORTING.format(hangs=hangs, seconds=2 if hangs else 1000)
+    done = request.getfixturevalue(launcher)(2, "-c", script, status=1)
+    assert "reported KeyError" in done.stdout and "flushed by 1" in done.stdout

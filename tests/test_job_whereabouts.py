@@ -153,3 +153,27 @@ def test_a_learner_that_waits_for_one_whose_script_has_ended_ends_the_job(mpirun
     assert done.returncode == 1
     assert "learner 0 is in averaged(), learners 1 and 2 in close()" in done.stderr, done.stderr
     assert "evaluated" not in done.stdout
+
+
+VALIDATING = """
+import time, torch, horovod_dpsgd as dpsgd
+model = torch.nn.Linear(2, 2)
+optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters()), model, stall_timeout=4)
+optimizer.step()
+with optimizer.averaged():
+    time.sleep(6 * (dpsgd.rank() == 0))
+for step in range(9):
+    optimizer.step()
+    if step == 4 and dpsgd.rank() == 0:
+        print("went on", flush=True)
+        with optimizer.averaged():
+            pass
+"""
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("launcher", ["mpirun", "torchrun"])
+def test_averaged_may_take_any_time_but_all_have_to_enter_it(request, launcher):
+    done = request.getfixturevalue(launcher)(2, "-c", VALIDATING, status=1)
+    assert "went on" in done.stdout, done.stderr
+    assert "every learner has to enter averaged() after the same step; learner 1 is in step()" in done.stderr

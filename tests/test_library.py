@@ -1,9 +1,16 @@
 """What an import of the library loads, and the names that it offers."""
 
+import re
+import shutil
 import subprocess
 import sys
+import zipfile
+from importlib import import_module
+from importlib.util import find_spec
 
-from conftest import environment
+from conftest import REPOSITORY, environment
+
+from horovod_dpsgd import moved
 
 
 def python(code: str) -> subprocess.CompletedProcess[str]:
@@ -29,3 +36,24 @@ def test_public_names_are_there():
     done = python("import horovod_dpsgd as d; assert set(d.__all__) <= set(dir(d)); [getattr(d, n) for n in d.__all__]")
     assert done.returncode == 0, done.stderr
     assert "has no attribute 'nothing'" in python("import horovod_dpsgd; horovod_dpsgd.nothing").stderr
+
+
+def test_modules_that_have_moved_keep_their_released_names():
+    for old, new in moved.NEW_NAMES.items():
+        assert find_spec(new) and find_spec(old)
+    assert import_module("horovod_dpsgd.optimizer") is import_module("horovod_dpsgd.script.optimizer")
+
+
+def test_a_wheel_has_all_files_and_leaves_pytorch_and_python_as_they_are(tmp_path):
+    source = tmp_path / "source"
+    shutil.copytree(REPOSITORY, source, ignore=shutil.ignore_patterns(".*", "__pycache__", "results", "runs", "data"))
+    code = "from setuptools import build_meta; build_meta.build_wheel('..')"
+    subprocess.run([sys.executable, "-c", code], cwd=source, capture_output=True, check=True)
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
+        names = set(wheel.namelist())
+        metadata = wheel.read(next(name for name in names if name.endswith("METADATA"))).decode()
+    files = {str(file.relative_to(source)) for file in (source / "horovod_dpsgd").rglob("*.*")}
+    assert files | {"horovod_dpsgd/py.typed", "horovod_dpsgd/programs/benchmarks/cv/recipes/mnist.yaml"} <= names
+    assert all(name.startswith("horovod_dpsgd") for name in names)
+    limits = re.findall(r"^Requires-(?:Python: |Dist: torch).*", metadata, re.MULTILINE)
+    assert len(limits) == 4 and not any("<" in limit or "==" in limit.split(";")[0] for limit in limits)

@@ -28,12 +28,13 @@ JOBS = {
     "two_nodes": ("mpirun", 3, "--nodes", "011"),
     "torchrun": ("torchrun", 2),
 }
+# The job varies fastest, so that the workers of `pytest -n` start different ones
+CASES = [(check, job) for check in CHECKS for job in JOBS if job == "torchrun" or not check.startswith("with_ddp.")]
 ENOUGH = 3  # checks that fail in a job, before the others are given up
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("job", JOBS)  # varies fastest, so that the workers of `pytest -n` start different jobs
-@pytest.mark.parametrize("check", CHECKS)
+@pytest.mark.parametrize(("check", "job"), CASES)
 def test_a_wrapped_model_stays_an_ordinary_model(request, shared_folder, check, job):
     with shared_folder(f"ordinary model, {job}") as folder:
         outcomes = folder / "outcomes.json"
@@ -81,3 +82,15 @@ def test_the_script_in_the_readme_runs(mpirun, tmp_path):
     done = mpirun(2, tmp_path / "train.py")
     accuracy = float(re.search(r"accuracy ([\d.]+) %", done.stdout).group(1))
     assert accuracy > 90
+    assert "own weights" not in done.stderr
+
+
+def test_the_algorithm_in_the_docs_learns_and_keeps_its_learners_together():
+    (script,) = re.findall(r"```python\n(.*?)```", (REPOSITORY / "docs/how-it-works.md").read_text(), re.DOTALL)
+    names = {}
+    exec(script, names)
+    weights, mean = names["w"], names["w"].mean(0)
+    assert (mean - names["truth"]).norm() < 0.05
+    apart = {}
+    exec(script.replace("(w + w[partner]) / 2", "w"), apart)
+    assert 0 < (weights - mean).norm() < 0.8 * (apart["w"] - apart["w"].mean(0)).norm()

@@ -3,7 +3,10 @@
 import re
 
 import pytest
+import torch
 from conftest import PROGRAMS, REPOSITORY
+
+pytestmark = pytest.mark.skipif(torch.__version__ < "2.6", reason="sharded models need PyTorch 2.6")
 
 
 @pytest.mark.mpi

@@ -27,7 +27,8 @@ class Followers:
             self._weights[tuple(p.shape)].append(p.detach())
         statistics = {id(b) for module in modules for b in running_statistics(module)}
         buffers = {id(b): b for module in modules for b in module.buffers() if id(b) not in statistics}
-        self.buffers = [b for b in buffers.values() if b.is_floating_point() and tuple(b.shape) in self._weights]
+        fine = (b for b in buffers.values() if b.is_floating_point() and b.itemsize > 1)  # float8 has no arithmetic
+        self.buffers = [b for b in fine if tuple(b.shape) in self._weights]
 
     def follows(self, buffer: Tensor) -> bool:
         """Return whether a buffer is nearer to some weights than 0 is. Masks and unit vectors are not."""

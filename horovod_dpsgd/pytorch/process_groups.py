@@ -35,14 +35,21 @@ def default_store() -> distributed.Store:
 
 
 def forget_addresses() -> None:
-    """Remove this process's address in the default group from the store. All must have made that group.
+    """Remove this process's addresses in the script's groups from torchrun's store. All must have made these groups.
 
-    torchrun's store outlives the workers. After a restart, or in a second `init_process_group`, gloo would find the old
+    The store outlives the workers. After a restart, or in a second `init_process_group`, gloo would find the old
     addresses there, and fail to connect (pytorch/pytorch#135712).
     """
-    if not os.environ.get("TORCH_GLOO_LAZY_INIT"):  # by which gloo reads them later
-        for device in ("cpu", "cuda"):
-            default_store().delete_key(f"{device}//0/{distributed.get_rank()}")
+    if distributed.is_torchelastic_launched() and not os.environ.get("TORCH_GLOO_LAZY_INIT"):  # that reads them later
+        for group, (_, store) in _of_script().items():
+            for device in ("cpu", "cuda"):
+                store.delete_key(f"{device}//0/{group.rank()}")
+
+
+def _of_script() -> dict[distributed.ProcessGroup, tuple[str, distributed.Store]]:
+    """Return the script's process groups that have a store, with the name of the backend and the store of each."""
+    groups = dict(private(distributed_c10d, "_world", "find the script's process groups").pg_map)
+    return {group: (name, store) for group, (name, store) in groups.items() if name not in ("mpi", "fake")}
 
 
 def on_missing_default(make: Callable[[], None]) -> None:
@@ -64,9 +71,7 @@ def on_missing_default(make: Callable[[], None]) -> None:
 def collectives_so_far() -> int:
     """Return a number that grows with each collective call in a process group of the script, by any thread."""
     purpose = "notice optimizers that work over ranks"
-    groups = private(distributed_c10d, "_world", purpose).pg_map if distributed.is_initialized() else {}
-    counting = (group for group, (name, _) in list(groups.items()) if name not in ("mpi", "fake"))
-    return sum(private(group, "_get_sequence_number_for_group", purpose)() for group in counting)
+    return sum(private(group, "_get_sequence_number_for_group", purpose)() for group in _of_script())
 
 
 class LargestMessage(TorchDispatchMode):

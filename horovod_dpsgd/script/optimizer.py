@@ -24,7 +24,7 @@ from horovod_dpsgd.job import connecting
 from horovod_dpsgd.job.groups.find import TORCHRUN
 from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
 from horovod_dpsgd.mixing import Mixing
-from horovod_dpsgd.pytorch import ddp, scaler
+from horovod_dpsgd.pytorch import ddp, process_groups, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import agreement, changes, mean, uneven
 from horovod_dpsgd.script.epochs import epochs
@@ -117,6 +117,7 @@ class DecentralizedOptimizer(Wrapper):
             if not was_trained:
                 agreement.broadcast_state(self.algorithm)
             self.participant = Participant(self, self.algorithm, model, job.group, refresh)
+        process_groups.forget_addresses()  # of groups that the script has made since the learners were connected
         may_send = mesh is not None or learners.size == 1 or isinstance(self.algorithm, SSGD)
         self._updates = LocalUpdates(optimizer, is_trusted=may_send or is_of_pytorch(optimizer))
         self.has_overflowed = False  # in the last step, under GradScaler

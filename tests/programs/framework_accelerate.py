@@ -119,3 +119,19 @@ with pytest.MonkeyPatch.context() as patch:
     patch.setattr(again.accelerator.state, "distributed_type", DistributedType.FSDP)
     with pytest.raises(ValueError, match="FSDP divides the model"):
         again.accelerator.decentralize({})
+
+for accelerator in (again.accelerator, script.accelerator):  # while it trains, and afterwards
+    shadow = [torch.tensor([float(learners.rank)])]
+    with accelerator.averaged(shadow):
+        assert shadow[0] == 0.5
+    assert shadow[0] == learners.rank
+
+scaled = DecentralizedAccelerator()
+scaled.scaler = torch.amp.GradScaler("cpu")  # as mixed_precision="fp16" has one on GPUs
+net = nn.Linear(3, 1)
+plain = torch.optim.SGD(net.parameters(), lr=1.0)
+net, optimizer, scheduler = scaled.prepare(net, plain, torch.optim.lr_scheduler.ExponentialLR(plain, 0.5))
+scaled.backward(net(torch.ones(3)).sum() * (torch.inf if learners.rank == 0 else 1))
+optimizer.step()
+scheduler.step()
+assert learners.gather(plain.param_groups[0]["lr"]) == [1.0, 0.25], "a schedule waits after an overflow"

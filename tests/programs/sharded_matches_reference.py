@@ -9,9 +9,15 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+from torch.distributed.checkpoint.state_dict import (
+    StateDictOptions,
+    get_model_state_dict,
+    get_optimizer_state_dict,
+    set_optimizer_state_dict,
+)
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import topology
@@ -124,6 +130,24 @@ for name, kind, options in CASES:
     optimizer.close()
     if rank == 0:
         print(f"{name} {kind} equal", flush=True)
+
+# Tensor parallelism inside replicas whose ranks descend; torch.distributed.checkpoint gets the first one's whole state
+reversed_mesh = dist.DeviceMesh("cpu", mesh.mesh.flip(0), mesh_dim_names=("replicate", "tp"))
+torch.manual_seed(0)
+net = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
+parallelize_module(net, reversed_mesh["tp"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
+optimizer = dpsgd.DecentralizedOptimizer(torch.optim.Adam(net.parameters()), net, mesh=reversed_mesh["replicate"])
+net(torch.full((1, 4), replica - 0.5)).square().sum().backward()
+optimizer.step()
+mean = dpsgd.init().mean(net[0].weight.full_tensor())
+first = dpsgd.init().broadcast(optimizer.state[net[0].weight]["exp_avg"].full_tensor(), root=shards)
+state = get_optimizer_state_dict(net, optimizer)
+assert torch.equal(state["state"]["0.weight"]["exp_avg"].full_tensor(), first)
+set_optimizer_state_dict(net, optimizer, state)
+assert torch.equal(optimizer.state[net[0].weight]["exp_avg"].full_tensor(), first)
+optimizer.zero_grad()
+optimizer.step()
+torch.testing.assert_close(net[0].weight.full_tensor(), mean)
 
 with pytest.raises(ValueError, match=r"mesh=mesh\[\"replicate\"\]"):
     dpsgd.DecentralizedOptimizer(inner, model)

@@ -109,6 +109,14 @@ for under_ddp in (False, True)[: 1 + dist.is_initialized()]:
     assert torch.equal(problems.flat(net), before) == under_ddp, "DDP's mean is not finite: all leave the update out"
     opt.close()
 
+table = torch.nn.Embedding(size + 1, 2, sparse=True)
+sparse = dpsgd.DecentralizedOptimizer(torch.optim.SparseAdam(table.parameters(), lr=0.1), table)
+before = table.weight.detach().clone()
+table(torch.tensor([rank])).sum().backward()
+sparse.step()
+torch.testing.assert_close(before - table.weight.detach(), torch.tensor([[0.1] * 2] * size + [[0.0] * 2]))
+sparse.close()
+
 os.environ["DPSGD_ALGO"] = "adam"
 with pytest.raises(ValueError, match="DPSGD_ALGO is 'adam'"):
     dpsgd.DecentralizedOptimizer(opt.optimizer, net)

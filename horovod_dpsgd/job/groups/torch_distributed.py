@@ -185,8 +185,7 @@ def everyone() -> TorchGroup:
     group = TorchGroup(_meet(distributed.PrefixStore("horovod_dpsgd", store), rank, size), rank, size)
     if not distributed.is_initialized():
         process_groups.on_missing_default(partial(_make_missing_default, group))
-    elif distributed.is_torchelastic_launched():
-        process_groups.forget_addresses()
+    process_groups.forget_addresses()
     return group
 
 

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import problems
 import torch
 from torch import nn
@@ -37,3 +41,17 @@ def expect_from_averaging(
     for optimizer in optimizers:
         optimizer.step()
     torch.testing.assert_close(problems.flat(model), expected)
+
+
+def are_equal_everywhere(tensor: torch.Tensor) -> bool:
+    return all(torch.equal(tensor, other) for other in learners.gather(tensor.detach()))
+
+
+@contextmanager
+def warnings() -> Iterator[list[str]]:
+    """Yields the list of the warnings that the library logs inside the block."""
+    lines, handler, log = [], logging.Handler(), logging.getLogger("horovod_dpsgd.script")
+    handler.emit = lambda record: lines.append(record.getMessage())
+    log.addHandler(handler)
+    yield lines
+    log.removeHandler(handler)

@@ -341,3 +341,34 @@ def check_the_outer_optimizer_goes_on_when_parameters_are_unfrozen() -> None:
         expected.append(problems.flat(again))
     torch.testing.assert_close(*expected)
     optimizer.close()
+
+
+def check_a_step_without_gradients_under_a_scaler_averages() -> None:
+    model, scaler = problems.model(), torch.amp.GradScaler("cpu")
+    optimizer = wrap(model)
+    train(model, optimizer, 0)
+    optimizer.zero_grad()
+    expected = mixed(optimizer, problems.flat(model))
+    scaler.scale(torch.ones(1))
+    scaler.step(optimizer)
+    torch.testing.assert_close(problems.flat(model), expected)
+    optimizer.close()
+
+
+class Quantized(torch.Tensor):
+    """A tensor with more than its memory, as the moments of torchao's optimizers."""
+
+
+def check_all_get_rank_0s_state_whatever_it_is_made_of() -> None:
+    model = nn.Linear(6, 3).bfloat16()
+    inner = torch.optim.SGD(model.parameters())
+    if learners.rank == 0:
+        codes = torch.ones(3, dtype=torch.bfloat16).as_subclass(Quantized)
+        inner.state[model.bias] = {"codes": codes, "wide": torch.full((3,), 1.001), "sparse": torch.eye(3).to_sparse()}
+    optimizer = dpsgd.DecentralizedOptimizer(inner, model)
+    for _ in range(2):
+        state = inner.state[model.bias]
+        assert type(state["codes"]) is Quantized and state["sparse"].is_sparse
+        assert torch.equal(state["wide"], torch.full((3,), 1.001)), "not rounded to the type of the weights"
+        optimizer.load_state_dict(optimizer.state_dict())
+    optimizer.close()

@@ -1,0 +1,40 @@
+"""By what learners are connected, and where they meet."""
+
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch
+
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.groups import find, torch_distributed
+from horovod_dpsgd.job.groups.group import unpacked
+
+SLURM = {f"SLURM_{name}": "2" for name in ("JOB_ID", "STEP_ID", "PROCID", "STEP_NUM_TASKS", "LOCALID")}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "first"), [("a-1,b", "a-1"), ("gpu[07-09,12],login", "gpu07"), ("r[1,3]n[01-04].ib", "r1n01.ib")]
+)
+def test_learners_of_slurm_meet_at_the_first_host_or_where_the_user_says(nodes, first):
+    variables = SLURM | {"SLURM_STEP_NODELIST": nodes}
+    assert find.meeting_point_of_slurm(variables)["MASTER_ADDR"] == first
+    chosen = {"MASTER_ADDR": "fast-network", "MASTER_PORT": "7"}
+    assert chosen.items() < find.meeting_point_of_slurm(variables | chosen).items()
+
+
+@pytest.mark.parametrize("mpi", [MachineError("no MPI"), SimpleNamespace(size=1), SimpleNamespace(size=2)])
+def test_variables_of_mpi_count_only_if_mpi_connects_all(monkeypatch, mpi):
+    for name, value in {"PMIX_RANK": 0, "RANK": 0, "WORLD_SIZE": 2, "MASTER_ADDR": "a", "MASTER_PORT": 7}.items():
+        monkeypatch.setenv(name, str(value))
+    monkeypatch.setattr(find, "_by_mpi", mock.Mock(side_effect=[mpi]))
+    monkeypatch.setattr(torch_distributed, "everyone", lambda: "PyTorch")
+    assert find.find() == (mpi if getattr(mpi, "size", 0) == 2 else "PyTorch")
+
+
+@pytest.mark.parametrize(("other", "expected"), [((0, "b"), True), ((0, "a"), False), (None, False)])
+def test_nccl_is_taken_if_gpus_differ_whatever_their_numbers(monkeypatch, other, expected):
+    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(uuid="a"))
+    group = SimpleNamespace(node=0, size=2, gather=lambda own, _: [unpacked(own), other])
+    assert torch_distributed.can_use_nccl(group, torch.device("cuda", 0)) == expected
