@@ -13,7 +13,7 @@ FOLDERS = {
     "job": "hardware shutdown waiting whereabouts",
     "pytorch": "ddp",
     "script": "agreement mistakes optimizer schedule_free sharded wrapper",
-    "system": "cfiles launching machine processes text_files",
+    "system": "cgroups files launching machine processes text_files",
     "terminal": "command_line installed progress",
     "training": "schedules",
 }

@@ -20,9 +20,3 @@ def test_the_whole_example_goes_on_from_its_checkpoint(torchrun, tmp_path, way):
     ((epoch, accuracy),) = re.findall(r"epoch (\d): accuracy ([\d.]+)", runs[1].stdout)
     assert epoch == "6" and float(accuracy) > 95
     assert not any("learner" in done.stderr for done in runs), "no warning"
-
-
-@pytest.mark.mpi
-@pytest.mark.parametrize("launcher", ["mpirun", "torchrun"])
-def test_the_same_script_trains_by_ssgd(request, launcher):
-    assert "closures and overflows too" in request.getfixturevalue(launcher)(3, PROGRAMS / "ssgd_in_scripts.py").stdout

@@ -14,7 +14,7 @@ jobs:
         include:
           - {python: "3.11", mpi: openmpi}
           - {python: "3.10", mpi: openmpi}
-          - {python: "3.12", mpi: openmpi}
+          - {python: "3.13", mpi: openmpi}
           - {python: "3.11", mpi: mpich}
     env:
       MPI: ${{ matrix.mpi }}

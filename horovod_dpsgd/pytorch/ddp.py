@@ -85,3 +85,18 @@ def synchronize(model: nn.Module) -> None:
     for module in model.modules():
         if isinstance(module, Unsynchronized):
             cast("Any", module).__class__ = module.original
+            if module.static_graph and distributed.is_initialized():
+                _forget_graph(module)
+
+
+def _forget_graph(model: Any) -> None:
+    """Make DDP's reducer anew. It takes the backward passes that it did not average for parts of the static graph."""
+    part = functools.partial(private, model, purpose="let DistributedDataParallel with a static graph go on")
+    hooks, model._comm_hooks = part("_comm_hooks"), []
+    part("_remove_autograd_hooks")()
+    parameters, are_sparse = part("_build_params_for_reducer")()
+    part("_ddp_init_helper")(parameters, are_sparse, {}, True)
+    model.static_graph = False
+    part("_set_static_graph")()
+    for hook, state in hooks:
+        model.register_comm_hook(state, hook)
