@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from horovod_dpsgd.job.groups import Mailbox
-from horovod_dpsgd.job.waiting import log, wait_until
+from horovod_dpsgd.job.waiting import UNEQUAL, log, wait_until
 
 TELL_AFTER = 5.0  # seconds of waiting: half the time until the first warning
 LISTEN_EVERY = 5.0  # seconds between looks for messages while not waiting; each learner sends at most two in that time
@@ -101,7 +101,10 @@ class Whereabouts:
             return False
 
         def line() -> str:
-            return f"{self.describe()}; {job._excuse if job._excused_at > start else describe()}"
+            if job._excused_at > start:
+                return f"{self.describe()}; {job._excuse}"
+            advice = f". {UNEQUAL}" if self.steps and self._call == "step()" else ""
+            return f"{self.describe()}; {describe()}{advice}"
 
         wait_until(poll, line, stall_timeout, warn=self._warn, excused_at=lambda: job._excused_at)
         if told:

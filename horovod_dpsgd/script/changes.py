@@ -75,7 +75,14 @@ def follow_weights(participant: Participant) -> None:
     algorithm = participant.algorithm
     if algorithm.may_have_made_masters() and algorithm.take_masters():
         participant.note_new_exchange()
-    if algorithm.topology and algorithm.keep_restored_weights():
-        last, participant.changed_at = participant.changed_at, algorithm.step
-        if last is not None and algorithm.step - last <= HABIT * algorithm.topology.local_steps:
-            participant.publishes_late = True
+    if algorithm.keep_restored_weights():
+        participant.publishes_late |= has_changed_lately(participant)
+        participant.changed_at = algorithm.step
+
+
+def has_changed_lately(participant: Participant) -> bool:
+    """Return whether the script has changed published weights within the last exchanges."""
+    last, topology = participant.changed_at, participant.algorithm.topology
+    if last is None or topology is None:
+        return False
+    return participant.algorithm.step <= last + HABIT * topology.local_steps

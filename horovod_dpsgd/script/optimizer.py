@@ -133,7 +133,7 @@ class DecentralizedOptimizer(Wrapper):
         """Take one step of DPSGD; return the result of `closure`, if given. Raises RuntimeError after `close`."""
         if closure is not None:
             return self._step_by(closure)
-        if not self.state and is_called_by_dcp():  # which only lets the optimizer make its state, at a rate of 0
+        if not getattr(self, "state", None) and is_called_by_dcp():  # which only lets the optimizer make its state
             return self.optimizer.step()
         with self._inside("step()"):
             has_gradients = changes.follow(self.participant) & self._unscale()
@@ -177,9 +177,11 @@ class DecentralizedOptimizer(Wrapper):
         A script that changes its weights after every step can call it after the change. The exchange is then hidden
         behind the next forward and backward pass, and not left to `step()`.
         """
-        with self._inside("publish()"):
-            if self.participant.agreement.is_reached and not self.participant.shares_parameters:
-                self.participant.publish()
+        participant = self.participant
+        is_ready = participant.agreement.is_reached and not (participant.is_closed or participant.shares_parameters)
+        # A script that calls it before its change would lose every average
+        if is_ready and not changes.has_changed_lately(participant):
+            participant.publish()
 
     def join(self) -> None:
         """Keep averaging with the learners that still have batches; return when none has any left. Collective.

@@ -45,7 +45,8 @@ class Participant:
         self.owner = weakref.ref(owner)
         self.algorithm, self.job, self.refresh = algorithm, job, refresh
         self.usage = Usage(algorithm, model)
-        self.agreement = Agreement(algorithm, any(other.agreement.weights_may_differ for other in self.of_model()))
+        is_in_training = any(other.agreement.weights_may_differ for other in self.of_model())
+        self.agreement: Agreement = Agreement(algorithm, is_in_training)
         self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
         self.check = PartnerCheck(algorithm.optimizer)
         self.is_published = self.is_stepping = self.is_closed = False

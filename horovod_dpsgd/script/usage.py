@@ -26,7 +26,7 @@ class Usage:
 
     def __init__(self, algorithm: Adaptable, model: nn.Module) -> None:
         self.outermost = model
-        self.steps = self.checkpoint_at = self._evaluated_at = self._state_at = 0
+        self.steps = self.checkpoint_at = self._evaluated_at = self._maybe_used_at = 0
         self._algorithm = algorithm
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
         self._has_trained = self._has_averaged = self._has_ended = False
@@ -53,14 +53,14 @@ class Usage:
             log.warning("DecentralizedOptimizer.step() was never called: nothing has been averaged")
 
     def warn_at_exit(self) -> None:
-        """Warn of a state dict that was taken after the last step: safetensors saves without pickling it."""
-        if self._state_at == self.steps != self.checkpoint_at and not self._has_averaged:
-            self.warn("saved")
+        """Warn of a use after the last step that might have been part of training, had more steps followed."""
+        if self._maybe_used_at == self.steps != self.checkpoint_at and not self._has_averaged:
+            self.warn("saved or evaluated")
 
     def _add_hooks(self) -> None:
         self._handles = [
             hooks.before_forward(self._model, self._note_forward),
-            hooks.after_state_dict(self._model, self._note_state, self._note_saving),
+            hooks.after_state_dict(self._model, self._note_possible_use, self._note_saving),
         ]
 
     def _remove_hooks(self) -> None:
@@ -72,15 +72,18 @@ class Usage:
         if around is not None and around is not self.outermost:  # the optimizer was given the model inside it
             self._algorithm.take_ddp(ddp.found_in(around, self._algorithm.learners.size))
             self.outermost = around
-        if torch.is_grad_enabled():
-            self._has_trained |= self._model.training
-        elif not self._model.training:
+        if self._model.training and torch.is_grad_enabled():
+            self._has_trained = True
+        elif self._model.training or torch.is_grad_enabled():
+            self._note_possible_use()
+        else:
             if self.steps >= self._evaluated_at + APART and not self._has_averaged:
                 self.warn("evaluated")
             self._evaluated_at = self.steps
 
-    def _note_state(self) -> None:
-        self._state_at = self.steps
+    def _note_possible_use(self) -> None:
+        """safetensors saves a state dict without pickling it, and scripts evaluate without `eval()` or `no_grad()`."""
+        self._maybe_used_at = self.steps
 
     def _note_saving(self) -> None:
         if not (self._has_averaged and self.checkpoint_at == self.steps):  # else on purpose, to resume exactly

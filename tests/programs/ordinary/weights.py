@@ -66,6 +66,7 @@ def check_weights_that_are_changed_in_every_step_follow_equation_2() -> None:
                 if len(ends) > 4:
                     optimizer.load_state_dict(saved)
             optimizer.zero_grad()
+            optimizer.publish()  # too early
             for part in range(2):
                 problems.loss(model, problems.batch(2 * step + part, learners.rank)).backward()
             change(model.first.weight.data)
