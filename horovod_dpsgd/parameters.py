@@ -137,8 +137,8 @@ def running_statistics(model: nn.Module) -> list[Tensor]:
 
 
 def checksum(tensors: Iterable[Tensor]) -> int:
-    """Return a checksum of the values of all tensors."""
+    """Return a checksum of the values of all tensors. NumPy gets copies: what it has seen can never be resized."""
     crc = 0
     for t in tensors:
-        crc = zlib.crc32(t.detach().reshape(-1).view(torch.uint8).cpu().numpy().data, crc)
+        crc = zlib.crc32(t.detach().reshape(-1).view(torch.uint8).to("cpu", copy=True).numpy().data, crc)
     return crc

@@ -100,6 +100,7 @@ def serve() -> list[str]:
     import atexit
     import gc
     import importlib.util
+    import multiprocessing.spawn  # noqa: F401 (it notes the real interpreter)
     import select
 
     atexit.register(_exit_fast)  # registered first, so that it is called last

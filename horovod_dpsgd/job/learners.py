@@ -199,7 +199,7 @@ class Learners(Placement):
 
     def broadcast_(self, tensor: torch.Tensor, root: int = 0) -> None:
         """Overwrite `tensor` with the root's values, on every learner."""
-        host = tensor.detach().cpu().contiguous()
+        host = tensor.detach().to("cpu", copy=True).contiguous()  # what NumPy has seen can never be resized
         what = f"a broadcast of {_described(host)}"
         with self.inside("broadcast_()"):
             self._meet(what)
