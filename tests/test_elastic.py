@@ -74,7 +74,7 @@ def test_when_all_die_the_job_begins_from_the_newest_checkpoint(job):
 
 
 def test_a_slow_learner_is_waited_for_and_a_stopped_one_comes_back(job, soak):
-    job.start("--learners", 3, "--silence", 3)
+    job.start("--learners", 3, "--silence", 3, topology="ring")
     before = pids(job.until_together(0, 1, 2))
     job.write("1.backward", 30 if soak else 4)
     job.until(lambda: not (job.folder / "1.backward").exists())
@@ -115,7 +115,7 @@ def test_deaths_leave_nothing_behind(job, soak):
     print(before, after)
     assert after["pid"] == before["pid"]
     assert after["threads"] <= before["threads"] + 1 and after["files"] <= before["files"] + 1  # it may have the door
-    assert after["memory"] < before["memory"] + 8 * 2**20  # 200 states are 29 MB
+    assert after["memory"] < before["memory"] + 6 * 2**20  # 200 states are 29 MB
 
 
 def test_who_is_let_in_and_where_learners_listen(job, loaded_python):

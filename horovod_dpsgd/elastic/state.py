@@ -19,43 +19,45 @@ DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtyp
 def pack(state: Any) -> Message:
     """Return a copy of `state`. Raises TypeError for anything but tensors, numbers, strings and containers of them."""
     parts = [Message(None).payload]
-
-    def outline(value: Any) -> Any:
-        if isinstance(value, np.generic):
-            value = value.item()
-        if value is None or isinstance(value, int | float | str):
-            return value
-        if isinstance(value, torch.dtype):
-            return ["dtype", str(value)]
-        if isinstance(value, Tensor):
-            parts.append(value.detach().to_dense().cpu().contiguous().view(-1).view(torch.uint8))
-            return ["tensor", [str(value.dtype), value.shape]]
-        for name, kind in (SEQUENCES | MAPPINGS).items():
-            if isinstance(value, kind):
-                return [name, [outline(item) for item in (value.items() if name in MAPPINGS else value)]]
-        raise TypeError(f"a state with a {type(value).__name__} cannot be handed over: use tensors, numbers or strings")
-
-    header = outline(state)
+    header = _outline(state, parts)
     return Message(header, torch.cat(parts))
+
+
+def _outline(value: Any, parts: list[Tensor]) -> Any:
+    """Return what JSON can hold of `value`, and append the bytes of its tensors to `parts`."""
+    if isinstance(value, np.generic):
+        value = value.item()
+    if value is None or isinstance(value, int | float | str):
+        return value
+    if isinstance(value, torch.dtype):
+        return ["dtype", str(value)]
+    if isinstance(value, Tensor):
+        parts.append(value.detach().to_dense().cpu().contiguous().view(-1).view(torch.uint8))
+        return ["tensor", [str(value.dtype), value.shape]]
+    for name, kind in (SEQUENCES | MAPPINGS).items():
+        if isinstance(value, kind):
+            return [name, [_outline(item, parts) for item in (value.items() if name in MAPPINGS else value)]]
+    raise TypeError(f"a state with a {type(value).__name__} cannot be handed over: use tensors, numbers or strings")
 
 
 def unpack(message: Message) -> Any:
     """Return the state that `pack` was given, with its tensors in main memory."""
-    rest = message.payload
+    tensors: list[Tensor] = []
+    state = _value(message.header, tensors)
+    for tensor, part in zip(tensors, message.payload.split([t.nbytes for t in tensors]), strict=True):
+        tensor.view(-1).view(torch.uint8).copy_(part)
+    return state
 
-    def value(outline: Any) -> Any:
-        nonlocal rest
-        if not isinstance(outline, list):
-            return outline
-        name, content = outline
-        if name == "dtype":
-            return DTYPES[content]
-        if name == "tensor":
-            tensor = torch.empty(content[1], dtype=DTYPES[content[0]], device="cpu")
-            tensor.view(-1).view(torch.uint8).copy_(rest[: tensor.nbytes])
-            rest = rest[tensor.nbytes :]
-            return tensor
-        items = map(value, content)
-        return MAPPINGS[name](dict(items)) if name in MAPPINGS else SEQUENCES[name](items)
 
-    return value(message.header)
+def _value(outline: Any, tensors: list[Tensor]) -> Any:
+    """Return the value of an outline, and append its tensors, which are still to be filled, to `tensors`."""
+    if not isinstance(outline, list):
+        return outline
+    name, content = outline
+    if name == "dtype":
+        return DTYPES[content]
+    if name == "tensor":
+        tensors.append(torch.empty(content[1], dtype=DTYPES[content[0]], device="cpu"))
+        return tensors[-1]
+    items = (_value(item, tensors) for item in content)
+    return MAPPINGS[name](dict(items)) if name in MAPPINGS else SEQUENCES[name](items)

@@ -6,6 +6,7 @@
 It fits a linear function. Every learner starts from other weights, and checks its learning rate in every step.
 """
 
+import functools
 import json
 import os
 import signal
@@ -21,10 +22,12 @@ from horovod_dpsgd.elastic.link import PREFIX, PROTOCOL, Link
 
 folder, keywords = Path(sys.argv[1]), json.loads(sys.argv[2])
 place = dpsgd.rank()
+# pathlib interns names. New paths in every step make Python copy its table of them, which looks like a leak of 8 MB
+file = functools.cache(folder.joinpath)
 
 
 def fault(where, last_words=lambda: None):
-    for order in (folder / f"{place}.{where}", folder / f"any.{where}"):
+    for order in (file(f"{place}.{where}"), file(f"any.{where}")):
         if order.exists():
             seconds = order.read_text()
             order.unlink()
@@ -44,8 +47,8 @@ def send(link, message, whole=Link.send):
 
 
 def write(name, save):
-    save(folder / str(os.getpid()))
-    (folder / str(os.getpid())).rename(folder / name)
+    save(file(str(os.getpid())))
+    file(str(os.getpid())).rename(file(name))
 
 
 def rate(step):
@@ -61,12 +64,12 @@ optimizer.register_state(scheduler)
 model.register_forward_hook(lambda *_: fault("forward"))
 model.weight.register_hook(lambda _: fault("backward"))
 optimizer.register_step_pre_hook(lambda *_: fault("update"))
-if (folder / f"{place}.pt").exists():
-    for thing, state in zip((optimizer, scheduler), torch.load(folder / f"{place}.pt"), strict=True):
+if file(f"{place}.pt").exists():
+    for thing, state in zip((optimizer, scheduler), torch.load(file(f"{place}.pt")), strict=True):
         thing.load_state_dict(state)
 
 news = {"pid": os.getpid(), "began": optimizer.steps_taken, "own_steps": 0, "worst": 0.0}
-while optimizer.steps_taken < int((folder / "last").read_text()):
+while optimizer.steps_taken < int(file("last").read_text()):
     inputs = torch.randn(32, 8)
     optimizer.zero_grad()
     loss = (model(inputs) - inputs.sum(1, keepdim=True)).square().mean()
