@@ -1,0 +1,1 @@
+"""What the death of learners costs an elastic job and its alternatives, and what a step costs without one."""

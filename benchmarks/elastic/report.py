@@ -1,0 +1,75 @@
+"""The tables and the figure of `python -m benchmarks.elastic`."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.report import figures
+
+NAMES = {"elastic": "DPSGD, elastic", "ddp": "DDP, restarted by torchrun", "torchft": "torchft"}
+STYLES = {"elastic": figures.STYLES["dpsgd"], "ddp": figures.STYLES["ssgd"], "torchft": figures.STYLES["ssgd-star"]}
+Runs = dict[str, list[dict[str, Any]]]  # by method, in the order of seeds
+
+
+def report(folder: Path) -> str:
+    """Draw deaths.png, and return the tables in Markdown. Raises DataError if nothing was measured."""
+    tables = []
+    if runs := _read(folder / "deaths.jsonl"):
+        _draw(runs, folder / "deaths.png")
+        tables.append(_deaths(runs))
+    if runs := _read(folder / "cost.jsonl"):
+        tables.append(_cost(runs))
+    if not tables:
+        raise DataError(f"{folder} has neither deaths.jsonl nor cost.jsonl")
+    return "\n\n".join(tables)
+
+
+def _read(path: Path) -> Runs:
+    runs: Runs = defaultdict(list)
+    for run in map(json.loads, path.read_text().splitlines() if path.exists() else []):
+        runs[run["method"]].append(run)
+    return runs
+
+
+def _deaths(runs: Runs) -> str:
+    lines = ["| | longest pause after a death, s | steps | loss of the last 5 s of training |", "|---|---|---|---|"]
+    for method, seeds in runs.items():
+        pauses = _spread([pause for run in seeds for pause in run["pauses"]], 2)
+        steps = _spread([run["step"][-1] for run in seeds], 0)
+        loss = _spread([np.mean([x for x in run["loss"] if x is not None][-5:]) for run in seeds], 3)
+        lines.append(f"| {NAMES[method]} | {pauses} | {steps} | {loss} |")
+    return "\n".join(lines)
+
+
+def _cost(runs: Runs) -> str:
+    lines = ["| model | elastic, ms a step | over torchrun's | over mpirun's |", "|---|---|---|---|"]
+    for model in dict.fromkeys(run["model"] for run in runs["elastic"]):
+        ms = {method: [run["ms"] for run in seeds if run["model"] == model] for method, seeds in runs.items()}
+        ratios = (_spread(np.divide(ms["elastic"], ms[fixed]).tolist(), 2) for fixed in ("torchrun", "mpirun"))
+        lines.append(f"| {model} | {_spread(ms['elastic'], 1)} | {' | '.join(ratios)} |")
+    return "\n".join(lines)
+
+
+def _spread(values: Sequence[Any], digits: int) -> str:
+    return f"{np.median(values):.{digits}f} ({min(values):.{digits}f} - {max(values):.{digits}f})" if values else ""
+
+
+def _draw(runs: Runs, path: Path) -> None:
+    figure, grid = figures.panels(2, (5.0, 3.6))
+    for axes, key, label in zip(grid, ("loss", "step"), ("training loss", "steps of the job"), strict=True):
+        for method, seeds in runs.items():
+            for run in seeds:
+                values = np.array(run[key], dtype=float)
+                axes.plot(np.arange(len(values)) + 1, values, linewidth=1, label=NAMES[method], **STYLES[method])
+        for at in runs["elastic"][0]["kills"]:
+            axes.axvline(at, color="grey", linestyle=":", label="a learner is killed")
+        axes.set(xlabel="seconds", ylabel=label, yscale="log" if key == "loss" else "linear")
+    figures.legend_above(figure, grid)
+    figure.savefig(path, dpi=110)
