@@ -12,7 +12,7 @@ from conftest import REPOSITORY
 from horovod_dpsgd.training.delays import Stopwatch, delay, random_delay
 
 TRAIN = REPOSITORY / "benchmarks" / "cv" / "train.py"
-SEVERAL = REPOSITORY / "benchmarks" / "experiments" / "several.py"
+SEVERAL = REPOSITORY / "benchmarks" / "paper" / "several.py"
 
 
 def test_delays_are_exponential_with_mean_one():
