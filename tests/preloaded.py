@@ -27,6 +27,7 @@ sys.path.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))  # 
 from horovod_dpsgd.system.processes import end_with_parent, uncaught_exception
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
+PIDFD_OPEN, P_PIDFD = 434, 3  # Linux's numbers. The module os of conda's Python has neither
 
 
 def run_proxy(path: str, words: list[str]) -> NoReturn:
@@ -153,14 +154,14 @@ def serve() -> list[str]:
                     os.close(file)
                 kept += files[3:]
                 proxies[client] = learner
-                learners[os.pidfd_open(learner)] = client
+                learners[ctypes.CDLL(None).syscall(PIDFD_OPEN, learner, 0)] = client
             elif ready in proxies:  # signals for the learner, or the end of its proxy
                 for number in ready.recv(8) or [signal.SIGKILL]:
                     _kill(proxies[ready], number)
                     if number == signal.SIGKILL:
                         del proxies[ready]
             elif ready in learners:
-                ended = os.waitid(os.P_PIDFD, ready, os.WEXITED)
+                ended = os.waitid(P_PIDFD, ready, os.WEXITED)
                 os.close(ready)
                 client = learners.pop(ready)
                 if proxies.pop(client, None):

@@ -8,7 +8,7 @@
 
 Short steps (2.1 million weights, AdamW, about 50 ms on one core), with `DecentralizedOptimizer` by MPI and by gloo:
 
-    SHORT="--compare --model mlp --batch-size 160 --algos script,ddp --num-iters 30 --budget 35"
+    SHORT="--compare --model mlp --batch-size 224 --algos script,ddp --num-iters 30 --budget 35"
     mpirun -np 2 python benchmarks/comm/step_overhead.py $SHORT
     torchrun --standalone --nproc-per-node 2 benchmarks/comm/step_overhead.py $SHORT
 
