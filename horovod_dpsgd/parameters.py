@@ -140,5 +140,6 @@ def checksum(tensors: Iterable[Tensor]) -> int:
     """Return a checksum of the values of all tensors. NumPy gets copies: what it has seen can never be resized."""
     crc = 0
     for t in tensors:
-        crc = zlib.crc32(t.detach().reshape(-1).view(torch.uint8).to("cpu", copy=True).numpy().data, crc)
+        host = t.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
+        crc = zlib.crc32(host.view(-1).view(torch.uint8).numpy().data, crc)
     return crc

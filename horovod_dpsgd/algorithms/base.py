@@ -23,7 +23,7 @@ from torch import nn
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
-from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.topology import Topology, lazy
 
@@ -233,6 +233,8 @@ def map_state(change: Callable[[Any], Any], state: Any) -> Any:
 def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -> None:
     """Broadcast rank 0's values of these named tensors to all learners. Collective.
 
+    Frozen ones that all have already are not sent: a pretrained model would take minutes over a slow link.
+
     Raises ModelError, on all learners, if names, shapes or dtypes differ between them, or a tensor cannot be written
     to.
     """
@@ -240,12 +242,14 @@ def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -
         if not _is_writable(t):
             raise ModelError(f"{name} is sparse, or expanded from fewer numbers: register a dense copy of it")
     layout = " ".join(f"{name}{tuple(t.shape)}{t.dtype}{t.requires_grad}" for name, t in tensors.items())
-    everyone = learners.gather(hashlib.sha256(layout.encode()).hexdigest())
-    different = [rank for rank, other in enumerate(everyone) if other != everyone[0]]
+    frozen = {name: checksum([t]) for name, t in tensors.items() if not t.requires_grad}
+    layouts, checksums = zip(*learners.gather((hashlib.sha256(layout.encode()).hexdigest(), frozen)), strict=True)
+    different = [rank for rank, other in enumerate(layouts) if other != layouts[0]]
     if different:
         raise ModelError(f"the model of learner {different[0]} differs from learner 0's in parameter names or shapes")
-    for tensor in tensors.values():
-        learners.broadcast_(tensor)
+    for name, tensor in tensors.items():
+        if name not in frozen or any(other[name] != frozen[name] for other in checksums):
+            learners.broadcast_(tensor)
 
 
 def _is_writable(t: torch.Tensor) -> bool:

@@ -8,6 +8,7 @@ narrow ones, and adds what that leaves out to the next gradient.
 
 from __future__ import annotations
 
+import inspect
 import time
 from datetime import timedelta
 from typing import Any
@@ -33,6 +34,8 @@ class ByDDP(Gradients):
         group, rank = distributed.new_group(timeout=limit), settings.power_sgd_rank
         # PowerSGD sends in callbacks. gloo pairs messages by their order, which several buckets do not keep
         options = {"bucket_cap_mb": 1 + parameters.nbytes // 2**20} if rank else {}
+        if "init_sync" in inspect.signature(DistributedDataParallel).parameters:  # PyTorch 2.4 lacks it
+            options["init_sync"] = False  # the algorithm has made the weights equal
         network = _Accumulating(settings.accumulate, module, process_group=group, **options)
         if rank:
             self._compression = PowerSGDState(group, rank, FIRST_COMPRESSED, random_seed=settings.seed)
