@@ -79,9 +79,7 @@ def train(name: str, recipe: Recipe, task: Task, learners: Learners) -> list[flo
     seed_everything(recipe.seed)
     model = task.make_model()
     settings = algorithms.Settings(topology.create(name, learners.size, recipe.seed, learners.node_of))
-    algorithm = algorithms.find("dpsgd", learners.group.uses_mpi)(
-        make_optimizer(recipe, model), model, learners, settings
-    )
+    algorithm = algorithms.find("dpsgd")(make_optimizer(recipe, model), model, learners, settings)
     sampler = Sampler(task.samples, recipe.batch_size, learners.size, recipe.seed, task.order)
     distances = []
     parts = (Part(step, learners.rank) for step in range(recipe.max_steps or 0))

@@ -39,7 +39,7 @@ class AlgorithmSteps(Steps):
     def __init__(self, workload: Workload, name: str, learners: Learners, graph: str, mixing: Mixing) -> None:
         super().__init__(workload)
         settings = algorithms.Settings.of(topology.create(graph, learners.size, node_of=learners.node_of), mixing)
-        self.algorithm = algorithms.find(name, learners.group.uses_mpi)(self.optimizer, self.model, learners, settings)
+        self.algorithm = algorithms.find(name)(self.optimizer, self.model, learners, settings)
         self.model = self.algorithm.network(self.model)
 
     def __call__(self) -> None:

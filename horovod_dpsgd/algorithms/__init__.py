@@ -41,8 +41,8 @@ def taking(key: str) -> str:
     return " and ".join(name for name, entry in ALGORITHMS.items() if key in entry.takes)
 
 
-def find(name: str, uses_mpi: bool = True) -> type[Algorithm]:
-    """Return the algorithm called `name`, which is the same with MPI and without. Raises KeyError if there is none."""
+def find(name: str) -> type[Algorithm]:
+    """Return the algorithm called `name`. Raises KeyError if there is none."""
     file, _, kind = ALGORITHMS[name].kind.partition(":")
     algorithm: type[Algorithm] = getattr(import_module(f"{__name__}.{file}"), kind)
     return algorithm

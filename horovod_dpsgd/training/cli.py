@@ -94,8 +94,8 @@ def _prepare(
         )
     task = make_task(recipe, tasks[recipe.task], learners)
     check_consistency(learners, recipe)  # now with the modules that the task has imported
-    all_done = manifest is not None and manifest.step >= recipe.total_steps(task.samples)
-    steps = learners.by_first(partial(_ended_after, folder, all_done)) if args.resume else None
+    ended_after = partial(_ended_after, folder, recipe.total_steps(task.samples))
+    steps = learners.by_first(ended_after) if args.resume else None
     if steps is not None:
         if learners.rank == 0:
             print(
@@ -146,17 +146,17 @@ def _check_length_and_data(manifest: checkpoint.Manifest, recipe: Recipe, task: 
         raise DataError(f"{manifest.folder} was trained on other data: {manifest.data}, and not {task.known_by()}")
 
 
-def _ended_after(folder: Path, all_steps_done: bool) -> int | None:
+def _ended_after(folder: Path, total_steps: int) -> int | None:
     """Return after how many steps the run in `folder` has ended, or None if something is left to do.
 
-    A run that diverged may have no checkpoint. A damaged result is written anew, as if the run had not ended.
+    A run that has ended may have no checkpoint. A damaged result is written anew, as if the run had not ended.
     """
     try:
         result = json.loads((folder / RESULT).read_text())
     except (OSError, ValueError):
         return None
     steps: int = result["steps"]
-    return steps if all_steps_done or result["ended"] == "diverged" else None
+    return steps if steps >= total_steps or result["ended"] == "diverged" else None
 
 
 def recipe_of(words: Sequence[str], recipe_folder: Path) -> Recipe:

@@ -65,9 +65,7 @@ class Trainer:
         self.model = learners.all_or_none(task.make_model, "making the model").to(recipe.device)
         settings = make_settings(recipe, task.samples, learners.size, learners.node_of)
         optimizer = make_optimizer(recipe, self.model)
-        self.algorithm = algorithms.find(recipe.algo, learners.group.uses_mpi)(
-            optimizer, self.model, learners, settings
-        )
+        self.algorithm = algorithms.find(recipe.algo)(optimizer, self.model, learners, settings)
         # The same weights, and called as the model is
         called = cast(torch.nn.Module, torch.compile(self.model)) if recipe.compile else self.model
         self._network = self.algorithm.network(called)
@@ -234,8 +232,8 @@ class Trainer:
         with self.measured.waiting():
             self.algorithm.settle()  # and then all learners have
         at_end = self.step == self.total_steps
-        saves = self._due(self.recipe.checkpoint_every) or at_end or bool(request)
-        if saves or self._due(self.recipe.log_every):  # what is resumed from a checkpoint has nothing left to log
+        saves = self._due(self.recipe.checkpoint_every) or (at_end and self.recipe.checkpoint_at_end) or bool(request)
+        if saves or at_end or self._due(self.recipe.log_every):  # a resumed run has nothing left to log
             self._log_interval()
         if self.divergence.diverged:  # there is nothing to go on from
             return

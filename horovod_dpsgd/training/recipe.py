@@ -25,8 +25,8 @@ LENGTHS = {"epochs", "max_steps"}
 RATES = {"lr", "lr_scale"}
 WARMUPS = {"warmup", "warmup_epochs"}
 WATCHING = {
-    "log_every", "eval_every", "eval_own", "checkpoint_every", "checkpoint_minutes", "keep", "diagnostics",
-    "diagnostics_every", "diagnostics_samples", "diagnostics_hessian",
+    "log_every", "eval_every", "eval_own", "checkpoint_every", "checkpoint_minutes", "checkpoint_at_end", "keep",
+    "diagnostics", "diagnostics_every", "diagnostics_samples", "diagnostics_hessian",
 }  # fmt: skip
 FREE = LENGTHS | WATCHING | {"data_dir", "stall_timeout", "slow_learner", "jitter"}  # may change on resuming
 ELSEWHERE = "elsewhere"  # the validation context of a recipe for another machine
@@ -104,7 +104,8 @@ class Recipe(BaseModel):
     log_every: int = Field(50, gt=0)
     eval_every: int = Field(0, ge=0)
     eval_own: bool = True  # at the end also each learner's own model, on the whole held-out part
-    checkpoint_every: int = Field(1000, ge=0)  # and at the end, unless it has diverged
+    checkpoint_every: int = Field(1000, ge=0)
+    checkpoint_at_end: bool = True  # unless it has diverged; false for runs of which only the result is wanted
     checkpoint_minutes: float = Field(0.0, ge=0, le=1e6)  # one also when there was none for so long; 0: not for that
     keep: int = Field(3, ge=0)  # so many checkpoints, the newest; 0: all
     diagnostics: bool = False
