@@ -42,6 +42,7 @@ class DataOptions(Options):
 
     augment: random crops and flips.
     subset: train on the first so many samples, equally many of each class.
+    heldout_subset: the same for evaluation.
     workers: processes that decode images ahead of time, for images read from disk.
     image_size: pixels a side. Any size for tasks imagenet and folder; for the others a divisor of the original size, to
         which the images are average-pooled, or for pretrained weights any larger size. Up to 64 pixels, names such as
@@ -56,6 +57,7 @@ class DataOptions(Options):
 
     augment: bool = True
     subset: int | None = Field(None, gt=0)
+    heldout_subset: int | None = Field(None, gt=0)
     workers: int = Field(0, ge=0)
     image_size: int | None = Field(None, ge=8)
     in_memory: bool = False
@@ -115,11 +117,13 @@ class ImageTask(Task):
         self.network = models.called(recipe.model, self.size, pretrained)
         statistics = models.statistics(recipe.model, self.channels) if pretrained else (data_set.mean, data_set.std)
         self.mean, self.std = (torch.tensor(values).mul(255)[:, None, None] for values in statistics)
-        self.chosen = self._subset()
+        self.chosen, self.evaluated = self._subset(self.train, "subset"), self._subset(self.heldout, "heldout_subset")
         self.samples = len(self.chosen)
         if self.samples < len(self.train):
             self.data += f", {self.samples:,} of {len(self.train):,} training images"
-        self.heldout_samples = len(self.heldout)
+        self.heldout_samples = len(self.evaluated)
+        if self.heldout_samples < len(self.heldout):
+            self.data += f", {self.heldout_samples:,} of {len(self.heldout):,} held-out images"
         if self.size != self.stored_size:
             self.data += f", {'shrunk' if self.size < self.stored_size else 'enlarged'} to {self.size} x {self.size}"
 
@@ -163,14 +167,14 @@ class ImageTask(Task):
         remarks += (f"{line}: it is left out" for line in decoded.left_out)
         return InMemoryImages(decoded, data_set.augmentation)
 
-    def _subset(self) -> np.ndarray:
-        wanted, available = self.options.subset, len(self.train)
+    def _subset(self, images: Images, option: str) -> np.ndarray:
+        wanted, available = getattr(self.options, option), len(images)
         if wanted is None or wanted == available:
             return np.arange(available)
         try:
-            return first_of_each_class(self.train.labels, self.classes, wanted)
+            return first_of_each_class(images.labels, self.classes, wanted)
         except ValueError as error:
-            raise RecipeError(f"data_options.subset: {error}") from error
+            raise RecipeError(f"data_options.{option}: {error}") from error
 
     def continues(self, data: dict[str, float]) -> bool:
         """Return whether a run on `data` may be resumed. A few images may have been added, or removed as damaged."""
@@ -207,7 +211,7 @@ class ImageTask(Task):
         return BatchRequest(samples, seed_for("augmentation", self.recipe.seed, int.from_bytes(digest, "little")))
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
-        images, samples = (self.train, self.chosen) if part == "train" else (self.heldout, np.arange(len(self.heldout)))
+        images, samples = (self.train, self.chosen) if part == "train" else (self.heldout, self.evaluated)
         batch = max(1, EVALUATION_PIXELS[self.recipe.device] // self.size**2)
         if part == "train":  # these batches are for gradients, which need more memory
             batch = min(batch, self.recipe.samples_at_once(shards))

@@ -2,5 +2,7 @@
 
 from benchmarks.nlp.corpora import CORPORA
 from benchmarks.nlp.language_task import LanguageTask
+from benchmarks.nlp.passage_task import PassageTask
+from horovod_dpsgd.training.cli import TaskFactory
 
-TASKS = dict.fromkeys(CORPORA, LanguageTask)
+TASKS: dict[str, TaskFactory] = {**dict.fromkeys(CORPORA, LanguageTask), "passages": PassageTask}

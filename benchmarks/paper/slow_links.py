@@ -27,20 +27,21 @@ from horovod_dpsgd.report.runs import Run
 LEARNERS = 4
 ROUND = 10  # steps between two exchanges of the methods that do not exchange at every step
 TIMED = 21  # steps
-HOSTS = (2, 4)
-LINKS = ("1gbit", "100mbit", "20mbit")
-PLACES = list(product(HOSTS, LINKS))
 LOCAL, SELDOM = ("topology=complete", f"local_steps={ROUND}", AFTER), ("topology=matching", f"local_steps={ROUND}")
 DDP = replace(SSGD, label="DDP", uses_mpi=False)
 HOROVOD = replace(SSGD, label="Horovod")  # the same steps as DDP's
+DILOCO = dpsgd("DiLoCo", *LOCAL, "outer_lr=0.7", "outer_momentum=0.5", style="dpsgd-lamb")
+EVERY_STEP = dpsgd("DPSGD", "topology=matching")
+EVERY_TENTH = dpsgd("DPSGD, 10th, bfloat16", *SELDOM, "compression=bfloat16", style="adpsgd")
 WAYS = (
     DDP,
     Method("DDP, PowerSGD", (*SSGD.arguments, "--set", "power_sgd_rank=2"), "ssgd-star", uses_mpi=False),
     dpsgd("local SGD", *LOCAL, style="ssgd-lamb"),
-    dpsgd("DiLoCo", *LOCAL, "outer_lr=0.7", "outer_momentum=0.5", style="dpsgd-lamb"),
-    dpsgd("DPSGD", "topology=matching"),
-    dpsgd("DPSGD, 10th, bfloat16", *SELDOM, "compression=bfloat16", style="adpsgd"),
+    DILOCO,
+    EVERY_STEP,
+    EVERY_TENTH,
     dpsgd("DPSGD, 10th, delayed", *SELDOM, f"mixing_delay={ROUND - 1}", style="dpsgd-mixed-moments"),
+    HOROVOD,
 )
 
 
@@ -57,6 +58,21 @@ class Goal:
     others: Mapping[str, str]
     loss: float
     every: int
+    ways: tuple[Method, ...] = WAYS
+    hosts: tuple[int, ...] = (2, 4)
+    links: tuple[str, ...] = ("1gbit", "100mbit", "20mbit")
+
+    @property
+    def _places(self) -> list[tuple[int, str]]:
+        return list(product(self.hosts, self.links))
+
+    @property
+    def _trained_ways(self) -> list[Method]:
+        return [way for way in self.ways if way is not HOROVOD]
+
+    def experiment(self, name: str, folder: str) -> Experiment:
+        return Experiment(name, folder, "1 h", "time to a loss over slow links", self.report, self.cells(),
+                          plan=self.jobs, about=lambda _cell, run: {"run": run.folder.name})  # fmt: skip
 
     def _cell(self, way: Method, name: str, *words: str) -> Cell:
         called = f"slow-links-{self.net.recipe}-{file_name(way.label)}-{name}"
@@ -72,30 +88,30 @@ class Goal:
         return replace(cell, hosts=hosts, link=link)
 
     def cells(self) -> list[Cell]:
-        timed = [self.timed(way, *place) for place in PLACES for way in (*WAYS, HOROVOD)]
-        return [self.trained(way, rate) for way in WAYS for rate in self.rates] + timed
+        timed = [self.timed(way, *place) for place in self._places for way in self.ways]
+        return [self.trained(way, rate) for way in self._trained_ways for rate in self.rates] + timed
 
     def jobs(self, cells: Sequence[Cell], _scale: Scale, seeds: Sequence[int]) -> list[Job]:
         """Return the training runs seed by seed, then the timed ones. Those of one launch follow each other."""
         first = [cell.job(None if cell.link else seeds[0]) for cell in cells]
-        others = [self.trained(way).job(seed) for seed in seeds[1:] for way in WAYS]
+        others = [self.trained(way).job(seed) for seed in seeds[1:] for way in self._trained_ways]
         return sorted(first + others, key=lambda job: (job.hosts, job.link, job.uses_mpi))
 
     def report(self, outcomes: Outcomes) -> Iterator[str]:
         rows, seconds = [], {}
-        for way in (*WAYS, HOROVOD):
+        for way in self.ways:
             if not (trained := outcomes.runs[self.trained(DDP if way is HOROVOD else way)]):
                 continue
             steps = [_steps_to(run, self.loss) for run in trained]
-            timed = [outcomes.runs[self.timed(way, *place)] for place in PLACES]
+            timed = [outcomes.runs[self.timed(way, *place)] for place in self._places]
             seconds[way] = [float(np.median(steps)) * seconds_a_step(runs[0]) if runs else math.nan for runs in timed]
             never = f", {steps.count(math.inf)} never" if math.inf in steps else ""
             row = [way.label, str(trained[0].result["lr"]), table.median_and_range(steps, 0) + never]
             rows.append([*row, f"{trained[0].result['bytes_sent_per_step'] / 1e6:.2f}", *map(_shown, seconds[way])])
-        places = [f"{hosts} hosts, {link}" for hosts, link in PLACES]
+        places = [f"{hosts} hosts, {link}" for hosts, link in self._places]
         yield f"{self.net.label}, {LEARNERS} learners: seconds to a held-out loss of {self.loss}, by hosts and links."
         yield table.markdown(["way", "rate", f"steps to a loss of {self.loss}", "MB a step", *places], rows)
-        yield outcomes.shown(_figure(seconds), "seconds by link")
+        yield outcomes.shown(_figure(seconds, self.hosts, self.links), "seconds by link")
 
 
 def _steps_to(run: Run, loss: float) -> float:
@@ -108,12 +124,12 @@ def _shown(seconds: float) -> str:
     return "never" if math.isinf(seconds) else "-" if math.isnan(seconds) else f"{seconds:.0f}"
 
 
-def _figure(seconds: Mapping[Method, Sequence[float]]) -> Figure:
-    figure, grid = figures.panels(len(HOSTS), figures.SMALL)
-    for index, (axes, hosts) in enumerate(zip(grid, HOSTS, strict=True)):
+def _figure(seconds: Mapping[Method, Sequence[float]], all_hosts: Sequence[int], links: Sequence[str]) -> Figure:
+    figure, grid = figures.panels(len(all_hosts), figures.SMALL)
+    for index, (axes, hosts) in enumerate(zip(grid, all_hosts, strict=True)):
         for marker, (way, values) in zip("osDv^x*P", seconds.items(), strict=False):
-            times = values[index * len(LINKS) : (index + 1) * len(LINKS)]
-            axes.plot(LINKS, times, label=way.label, marker=marker, markersize=5, **figures.STYLES[way.style])
+            times = values[index * len(links) : (index + 1) * len(links)]
+            axes.plot(links, times, label=way.label, marker=marker, markersize=5, **figures.STYLES[way.style])
         axes.set(ylabel="seconds", yscale="log")
         axes.set_title(f"{hosts} hosts", fontsize="medium")
     figures.legend_above(figure, grid)
@@ -125,8 +141,4 @@ GOALS = {
     "cifar10": Goal(VGG11, ("0.025", "0.05"), {}, loss=1.7, every=18),
     "novels": Goal(nlp.NOVELS, ("0.003", "0.006"), {"DPSGD": "0.006"}, loss=5.6, every=20),
 }
-EXPERIMENTS = [
-    Experiment(f"slow-links-{task}", "slow-links", "1 h", "time to a loss over slow links", goal.report, goal.cells(),
-               plan=goal.jobs, about=lambda _cell, run: {"run": run.folder.name})
-    for task, goal in GOALS.items()
-]  # fmt: skip
+EXPERIMENTS = [goal.experiment(f"slow-links-{task}", "slow-links") for task, goal in GOALS.items()]

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
+from benchmarks import lora
 from benchmarks.cv.models import (
     alexnet,
     densenet,
@@ -67,7 +68,8 @@ def make(
     resnet18: above 64 pixels they mean torchvision's model, and "torchvision/resnet18" does at any size. "timm/NAME" is
     a model of timm.
     width: a factor on the numbers of channels.
-    options: the keyword arguments of the model's function, and `pretrained`: load torchvision's or timm's weights.
+    options: the keyword arguments of the model's function; `pretrained`: load torchvision's or timm's weights;
+    `lora_rank`: freeze these, and train adapters and the output layer.
 
     Raises RecipeError, in one line, for an unknown name, an unknown or invalid option, and for a width or number of
     channels that a model of torchvision cannot have.
@@ -75,6 +77,11 @@ def make(
     shape = Shape(classes, factor("width", width), image_size, channels)
     _check_shape(shape)
     pretrained = flag("pretrained", options.pop("pretrained", False))
+    if rank := options.pop("lora_rank", 0):
+        if type(rank) is not int or rank < 0 or not pretrained:
+            raise RecipeError(f"model_options.lora_rank {rank!r}: it is a whole number, and needs pretrained: true")
+        model = make(name, classes, width, image_size, channels, pretrained=True, **options)
+        return lora.adapted(model, rank, head=lora.layers(model)[-1:])
     if name.startswith(from_timm.PREFIX):
         return from_timm.make(name, shape, options, pretrained)
     if pretrained and not imagenet.is_known(name):

@@ -14,8 +14,10 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
+from pydantic import Field
 from torch import Tensor, nn
 
+from benchmarks import lora
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.models.transformer import Shape, Transformer
 from benchmarks.options import Options, parse
@@ -27,10 +29,11 @@ GAIN_STD = 0.02
 
 
 class Common(Options):
-    """Options of all models, except that `pretrained` is for hf: models only."""
+    """Options of all models, except that `pretrained` and `lora_rank` are for hf: models only."""
 
     layer_norm_init: Literal["normal", "ones"] | None = None  # None: the model's default
     pretrained: bool = False
+    lora_rank: int = Field(0, ge=0)  # 0: all weights are trained
 
 
 class Model(NamedTuple):
@@ -38,6 +41,7 @@ class Model(NamedTuple):
 
     maker: Any
     layer_norm_init: str | None
+    lora_rank: int = 0
 
     def make(self) -> nn.Module:
         """Return a new model. Its weights depend on PyTorch's current random state."""
@@ -48,7 +52,7 @@ class Model(NamedTuple):
                     nn.init.normal_(gain, std=GAIN_STD)
                 else:
                     nn.init.ones_(gain)
-        return model
+        return lora.adapted(model, self.lora_rank)
 
 
 def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], may_fetch: bool = True) -> Model:
@@ -63,6 +67,8 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
     named = name.startswith(hugging_face.PREFIX)
     if common.pretrained and not named:
         raise RecipeError(f"model_options.pretrained: {name} has no weights, only {hugging_face.PREFIX} models have")
+    if common.lora_rank and not common.pretrained:
+        raise RecipeError("model_options.lora_rank freezes the weights: it needs pretrained: true")
     if name == "transformer":
         shape = parse(Shape, "model_options", others)
         return Model(partial(Transformer, vocabulary, positions, shape), common.layer_norm_init or "normal")
@@ -73,7 +79,7 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
         place = name.removeprefix(hugging_face.PREFIX)
         config = hugging_face.named_config(place, vocabulary, positions, others, common.pretrained, may_fetch)
         maker = partial(hugging_face.make, config, place if common.pretrained else None)
-        return Model(maker, common.layer_norm_init)
+        return Model(maker, common.layer_norm_init, common.lora_rank)
     known = f"transformer, gpt2, or {hugging_face.PREFIX}NAME_OR_FOLDER"
     raise RecipeError(f"unknown model {name!r}: choose {known}")
 

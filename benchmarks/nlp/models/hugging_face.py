@@ -1,10 +1,13 @@
-"""Causal language models of the transformers library: GPT-2 in the paper's size, and any other by name or folder.
+"""Models of the transformers library: GPT-2 in the paper's size, and language models or classifiers by name or folder.
 
 transformers is imported only for these models, because it takes seconds in every learner.
 """
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -43,13 +46,11 @@ def named_config(
     Models with new weights get the vocabulary of the text; pretrained ones keep their own. Raises RecipeError if the
     model cannot be read, or if the options, the vocabulary or the number of positions do not fit it.
     """
-    try:
+    with _reading(name):
         config = _transformers().AutoConfig.from_pretrained(name, local_files_only=_is_local(name, may_fetch))
         config.dtype = torch.float32  # many are stored in bfloat16, and new weights would have that type
         if pretrained and may_fetch:
             _load(name, config, may_fetch)  # puts it into the cache for the other learners
-    except LIBRARY_ERRORS as error:
-        raise RecipeError(f"model {PREFIX}{name} cannot be read: {error}") from error
     if not pretrained:
         config = _fitted(config, vocabulary, options)
     elif options:
@@ -77,6 +78,43 @@ def make(config: PretrainedConfig, pretrained_name: str | None = None) -> nn.Mod
     if not causal:
         raise RecipeError(f"a {config.model_type} model is not causal: it sees the tokens that it should predict")
     return model
+
+
+def encoder_ends(name: str, positions: int, may_fetch: bool) -> tuple[int, int]:
+    """Return the tokens [CLS] and [SEP] of a pretrained encoder. Raises RecipeError if it is none, or too short."""
+    library, local = _transformers(), _is_local(name, may_fetch)
+    with _reading(name):
+        config = library.AutoConfig.from_pretrained(name, local_files_only=local)
+        tokenizer = library.AutoTokenizer.from_pretrained(name, local_files_only=local)
+    if tokenizer.cls_token_id is None or tokenizer.sep_token_id is None:
+        raise RecipeError(f"model {PREFIX}{name} is no encoder like BERT: its tokenizer lacks [CLS] or [SEP]")
+    _check_positions(config, PREFIX + name, positions)
+    return tokenizer.cls_token_id, tokenizer.sep_token_id
+
+
+def classifier(name: str, classes: int, may_fetch: bool) -> Any:
+    """Return a pretrained model with a head for so many classes. Raises RecipeError if it cannot be read.
+
+    The library reports which weights are new. Only a learner that may fetch shows that.
+    """
+    library, local = _transformers(), _is_local(name, may_fetch)
+    verbosity = library.logging.get_verbosity()
+    library.logging.set_verbosity(verbosity if may_fetch else logging.ERROR)
+    try:
+        with _reading(name):
+            return library.AutoModelForSequenceClassification.from_pretrained(
+                name, num_labels=classes, ignore_mismatched_sizes=True, dtype=torch.float32, local_files_only=local
+            )
+    finally:
+        library.logging.set_verbosity(verbosity)
+
+
+@contextmanager
+def _reading(name: str) -> Iterator[None]:
+    try:
+        yield
+    except LIBRARY_ERRORS as error:
+        raise RecipeError(f"model {PREFIX}{name} cannot be read: {error}") from error
 
 
 @torch.no_grad()

@@ -1,0 +1,24 @@
+# A pretrained ResNet-18 on CIFAR-10, cut down to a minute on two CPU cores (results/pretrained).
+#   mpirun -np 4 --oversubscribe python benchmarks/cv/train.py --recipe fine-tune-resnet --data-dir DIR
+# By LoRA: --set model_options.lora_rank=8.
+task: cifar10
+model: timm/resnet18.a1_in1k
+model_options:
+  pretrained: true
+data_options:
+  image_size: 64
+  augment: false            # no image is seen twice
+  heldout_subset: 1000
+  channels_last: true
+
+algo: dpsgd
+topology: matching
+optimizer: adamw
+lr: 0.001                   # AdamW's default
+warmup: 8
+decay: cosine
+clip_norm: 1.0
+batch_size: 64
+max_steps: 80
+
+log_every: 10

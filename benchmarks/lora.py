@@ -1,0 +1,46 @@
+"""LoRA (Hu et al. 2021, arXiv 2106.09685), by the peft library: the weights are frozen, and adapters are trained.
+
+Learners exchange only what is trained. peft is imported only for such models.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch import nn
+
+from horovod_dpsgd.errors import RecipeError
+
+
+def layers(model: nn.Module) -> list[str]:
+    """Return the names of the linear layers and of the convolutions without groups. The last is the output layer."""
+    return [
+        name
+        for name, module in model.named_modules()
+        # Conv1D is GPT-2's linear layer. Subclasses may compute otherwise than an adapter assumes
+        if type(module).__name__ in ("Linear", "Conv1D", "Conv2d") and getattr(module, "groups", 1) == 1
+    ]
+
+
+def adapted(model: Any, rank: int, head: Sequence[str] = ()) -> nn.Module:
+    """Return a PeftModel with an adapter at each of the `layers` but the last, or for rank 0 the model itself.
+
+    head: the names of new modules, which are trained in full. Raises RecipeError if peft is not installed.
+    """
+    if not rank:
+        return model
+    try:
+        import peft
+    except ImportError as error:
+        raise RecipeError("model_options.lora_rank needs the peft library: pip install peft") from error
+    new = {module for name in head for module in model.get_submodule(name).modules()}
+    targets = [name for name in layers(model)[:-1] if model.get_submodule(name) not in new]
+    config = peft.LoraConfig(
+        r=rank,
+        lora_alpha=2 * rank,
+        target_modules=targets,
+        modules_to_save=list(head),
+        fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),
+    )
+    return peft.get_peft_model(model, config)

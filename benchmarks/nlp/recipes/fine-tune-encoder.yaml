@@ -1,0 +1,20 @@
+# A pretrained MiniLM learns from which text a passage is, in a minute on two CPU cores (results/pretrained).
+#   mpirun -np 4 --oversubscribe python benchmarks/nlp/train.py --recipe fine-tune-encoder --data-dir DIR
+# By LoRA: --set model_options.lora_rank=8 --lr 5e-4. DIR has train/CLASS.txt and valid/CLASS.txt.
+task: passages
+model: hf:sentence-transformers/all-MiniLM-L6-v2
+data_options:
+  block_size: 32
+  heldout_blocks: 128       # of each class
+
+algo: dpsgd
+topology: matching
+optimizer: adamw
+lr: 0.00005                 # Trainer's default
+warmup: 10
+decay: cosine
+clip_norm: 1.0
+batch_size: 16
+max_steps: 100
+
+log_every: 10

@@ -1,0 +1,23 @@
+# A pretrained distilgpt2 on novels, cut down to minutes on two CPU cores (results/pretrained).
+#   mpirun -np 4 --oversubscribe python benchmarks/nlp/train.py --recipe fine-tune-gpt2 --data-dir DIR
+# By LoRA: --set model_options.lora_rank=8 --lr 5e-4. Any other text: --set task=text.
+task: novels
+model: hf:distilbert/distilgpt2
+model_options:
+  pretrained: true
+data_options:
+  tokenizer: distilbert/distilgpt2
+  block_size: 32
+  heldout_blocks: 64
+
+algo: dpsgd
+topology: matching
+optimizer: adamw
+lr: 0.00005                 # Trainer's default
+warmup: 3
+decay: cosine
+clip_norm: 1.0
+batch_size: 8
+max_steps: 30
+
+log_every: 10
