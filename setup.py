@@ -12,7 +12,7 @@ from setuptools.command.build_py import build_py
 
 ROOT = Path(__file__).resolve().parent / "benchmarks"
 FOLDERS = ("cv", "asr", "nlp")
-SHARED = ("__init__.py", "cache.py", "early.py", "litter.py", "options.py", "tasks.py")
+SHARED = ("__init__.py", "cache.py", "early.py", "litter.py", "lora.py", "options.py", "tasks.py")
 LEFT_OUT = ("__pycache__", "speed.py")  # speed.py measures the project itself, with the rest of benchmarks/
 
 
