@@ -8,9 +8,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from pydantic import Field, model_validator
 from torch import nn
 
+from benchmarks.options import Options
 from horovod_dpsgd.errors import RecipeError
+
+
+class Tuning(Options):
+    """The model_options that say which weights a model begins with, and which it trains."""
+
+    pretrained: bool = False
+    lora_rank: int = Field(0, ge=0)  # 0: all weights are trained
+
+    @model_validator(mode="after")
+    def _freezes_no_random_weights(self) -> Tuning:
+        if self.lora_rank and not self.pretrained:
+            raise ValueError("lora_rank freezes the weights: it needs pretrained: true")
+        return self
 
 
 def layers(model: nn.Module) -> list[str]:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
+from collections.abc import Callable
 from typing import Any, TypeVar
 
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 
 from horovod_dpsgd.errors import RecipeError
 
@@ -26,10 +28,17 @@ def parse(kind: type[Kind], key: str, options: dict[str, Any]) -> Kind:
         raise RecipeError("; ".join(_line(key, kind, problem) for problem in error.errors())) from error
 
 
+def of_function(function: Callable[..., object]) -> type[Options]:
+    """Return the options that are a function's keyword-only arguments, with their annotations and defaults."""
+    arguments = inspect.signature(function, eval_str=True).parameters.values()
+    fields: dict[str, Any] = {p.name: (p.annotation, p.default) for p in arguments if p.kind is p.KEYWORD_ONLY}
+    return create_model("Options", __base__=Options, **fields)
+
+
 def _line(key: str, kind: type[Options], problem: Any) -> str:
     place = ".".join(map(str, (key, *problem["loc"])))
     if problem["type"] == "extra_forbidden":
-        return f"{place}: unknown; known are {', '.join(kind.model_fields)}"
+        return f"{place}: unknown; known are {', '.join(kind.model_fields) or 'none'}"
     message, entry = problem["msg"].removeprefix("Value error, "), problem["input"]
     if problem["type"] == "string_type" and isinstance(entry, int | float):
         message += f": put quotes around it, as in --set '{place}=\"{entry}\"'"

@@ -228,8 +228,7 @@ class ImageTask(Task):
     def score(self, model: nn.Module, batch: Batch) -> Score:
         images, labels = batch
         logits = model(self.normalised(images)).float()
-        errors = (logits.argmax(1) != labels).sum()
-        score = Score(float(F.cross_entropy(logits, labels, reduction="sum")), float(errors), len(labels))
+        score = Score.of(logits, labels)
         if not self.other_errors:
             return score
         in_top5 = (logits.topk(5).indices == labels[:, None]).sum()

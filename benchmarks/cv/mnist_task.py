@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.cv import mnist, models
-from benchmarks.cv.models import checks
+from benchmarks.cv.models import mlp
+from benchmarks.options import of_function, parse
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 
@@ -19,26 +19,22 @@ MEAN, STD = 0.1307, 0.3081  # of the pixels, for `standardize`
 EVALUATION_BATCH = 10_000
 
 
-class MnistTask(Task):
-    """Classification of digits, given as vectors of 784 pixels in [0, 1] and kept in memory.
+class ModelOptions(of_function(mlp.mlp)):  # type: ignore[misc]
+    standardize: bool = False  # scale pixels to mean 0 and variance 1
 
-    model: "mlp". model_options: hidden (layer widths, default [50, 50]), activation (relu, tanh or sigmoid; default
-    relu), standardize (scale pixels to mean 0 and variance 1; default false), init_scale (a factor on the initial
-    weights; default 1).
-    """
+
+class MnistTask(Task):
+    """Classification of digits by the model "mlp". They are vectors of 784 pixels in [0, 1], kept in memory."""
 
     classes = 10
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
-        known: dict[str, Any] = {"hidden": [50, 50], "activation": "relu", "standardize": False, "init_scale": 1.0}
-        unknown = set(recipe.model_options) - set(known)
-        if recipe.model != "mlp" or unknown:
-            raise RecipeError(f"task mnist takes only the model mlp, with model_options {', '.join(known)}")
+        if recipe.model != "mlp":
+            raise RecipeError("task mnist takes only the model mlp")
         if recipe.data_options:
             raise RecipeError(f"task mnist has no data_options: remove {', '.join(recipe.data_options)}")
-        self.options = known | recipe.model_options
-        self.standardize = checks.flag("standardize", self.options.pop("standardize"))
-        models.check("mlp", self.classes, image_size=28, channels=1, **self.options)
+        self.options = dict(parse(ModelOptions, "model_options", recipe.model_options))
+        self.standardize = self.options.pop("standardize")
         if recipe.synthetic:
             self.data = "synthetic digits"
             self.train, self.heldout = _random_digits(60_000), _random_digits(10_000)
@@ -67,9 +63,7 @@ class MnistTask(Task):
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
         images, labels = batch
-        logits = model(images)
-        errors = (logits.argmax(1) != labels).sum()
-        return Score(float(F.cross_entropy(logits, labels, reduction="sum")), float(errors), len(labels))
+        return Score.of(model(images), labels)
 
     def _pixels(self, images: Tensor) -> Tensor:
         pixels = images.flatten(1).float().div_(255)

@@ -161,9 +161,7 @@ class LanguageTask(Task):
         return F.cross_entropy(logits, targets)
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
-        logits, targets = _predictions(model, batch)
-        errors = (logits.argmax(1) != targets).sum()
-        return Score(float(F.cross_entropy(logits, targets, reduction="sum")), float(errors), len(targets))
+        return Score.of(*_predictions(model, batch))
 
     @property
     def chance_loss(self) -> float:

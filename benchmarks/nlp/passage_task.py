@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 import torch
@@ -31,8 +32,8 @@ class DataOptions(Options):
     heldout_blocks: int | None = Field(None, gt=0)  # at most so many of each class
 
 
-class ModelOptions(Options):
-    lora_rank: int = Field(0, ge=0)  # 0: all weights are trained
+class ModelOptions(lora.Tuning):
+    pretrained: Literal[True] = True
 
 
 class PassageTask(Task):
@@ -94,9 +95,7 @@ class PassageTask(Task):
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
         tokens, labels = batch
-        logits = model(input_ids=tokens).logits.float()
-        errors = (logits.argmax(1) != labels).sum()
-        return Score(float(F.cross_entropy(logits, labels, reduction="sum")), float(errors), len(labels))
+        return Score.of(model(input_ids=tokens).logits, labels)
 
 
 def _files(data_dir: Path) -> tuple[list[Path], list[Path]]:

@@ -25,6 +25,12 @@ class Score(NamedTuple):
     groups: tuple[Score, ...] = ()  # the same for those samples that belong to each of the task's groups
     other_errors: tuple[float, ...] = ()  # by the task's other kinds of error
 
+    @classmethod
+    def of(cls, logits: Tensor, labels: Tensor) -> Score:
+        """Return the cross-entropy and the errors of logits [N, classes] for labels [N]."""
+        loss = nn.functional.cross_entropy(logits.float(), labels, reduction="sum")
+        return cls(float(loss), float((logits.argmax(1) != labels).sum()), len(labels))
+
 
 class Task(ABC):
     """One data set and loss. A new task is a subclass of this in `benchmarks/`.

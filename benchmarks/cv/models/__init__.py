@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
+from pydantic import Field, PositiveInt
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
@@ -29,8 +29,8 @@ from benchmarks.cv.models import (
     shufflenet,
     vgg,
 )
-from benchmarks.cv.models.checks import factor, flag
 from benchmarks.cv.models.layers import Shape
+from benchmarks.options import of_function, parse
 from horovod_dpsgd.errors import RecipeError
 
 __all__ = ["MODELS", "NAMES", "called", "check", "make", "statistics"]
@@ -51,12 +51,21 @@ MODELS: dict[str, Callable[..., nn.Module]] = {
     "resnext29-2x64d": partial(resnext.resnext29, 2, 64),
     "resnext29-32x4d": partial(resnext.resnext29, 32, 4),
     "senet18": senet.senet18,
-    "vgg11-plain": partial(vgg.vgg_plain, 11),
-    "vgg16-plain": partial(vgg.vgg_plain, 16),
+    "vgg11-plain": vgg.vgg_plain(11),
+    "vgg16-plain": vgg.vgg_plain(16),
     "alexnet-plain": alexnet.alexnet_plain,
 }
 SMALL = 64  # pixels a side: for larger images, names that both have mean torchvision's networks
 NAMES = (*MODELS, *imagenet.PAPER)
+
+
+class Common(lora.Tuning):
+    """What `make` takes for every model."""
+
+    classes: PositiveInt
+    width: float = Field(gt=0)
+    image_size: PositiveInt
+    channels: PositiveInt
 
 
 def make(
@@ -74,30 +83,25 @@ def make(
     Raises RecipeError, in one line, for an unknown name, an unknown or invalid option, and for a width or number of
     channels that a model of torchvision cannot have.
     """
-    shape = Shape(classes, factor("width", width), image_size, channels)
-    _check_shape(shape)
-    pretrained = flag("pretrained", options.pop("pretrained", False))
-    if rank := options.pop("lora_rank", 0):
-        if type(rank) is not int or rank < 0 or not pretrained:
-            raise RecipeError(f"model_options.lora_rank {rank!r}: it is a whole number, and needs pretrained: true")
-        model = make(name, classes, width, image_size, channels, pretrained=True, **options)
-        return lora.adapted(model, rank, head=lora.layers(model)[-1:])
+    shape = Shape(classes, width, image_size, channels)
+    for_all = {key: options.pop(key) for key in lora.Tuning.model_fields if key in options}
+    common = parse(Common, "model_options", shape._asdict() | for_all)
+    model = _plain(name, shape, common.pretrained, options)
+    return lora.adapted(model, common.lora_rank, head=lora.layers(model)[-1:])
+
+
+def _plain(name: str, shape: Shape, pretrained: bool, options: dict[str, Any]) -> nn.Module:
     if name.startswith(from_timm.PREFIX):
         return from_timm.make(name, shape, options, pretrained)
     if pretrained and not imagenet.is_known(name):
         raise RecipeError(f"model {name} has no pretrained weights: choose a classifier of torchvision's, or timm/NAME")
-    build = None if pretrained else _own_model(name, image_size)
+    build = None if pretrained else _own_model(name, shape.image_size)
     if build is None:
         if name not in imagenet.PAPER and not imagenet.is_known(name):
             known = ", ".join([*NAMES, "timm/NAME"])
             raise RecipeError(f"unknown model {name!r}: choose one of {known}, or a classifier of torchvision's")
         return imagenet.make(name, shape, options, pretrained)
-    known_options = [p.name for p in inspect.signature(build).parameters.values() if p.kind is p.KEYWORD_ONLY]
-    for option in options:
-        if option not in known_options:
-            has = f"its options are {', '.join(known_options)}" if known_options else "it has none"
-            raise RecipeError(f"model {name} has no option {option!r}: {has}")
-    return build(shape, **options)
+    return build(shape, **dict(parse(of_function(build), "model_options", options)))
 
 
 def check(
@@ -134,14 +138,6 @@ def statistics(name: str, channels: int) -> tuple[tuple[float, ...], tuple[float
 def _own_model(name: str, image_size: int) -> Callable[..., nn.Module] | None:
     """Return the function that builds this project's model of that name; None if the name means torchvision's."""
     return None if name in MODELS and image_size > SMALL and imagenet.is_known(name) else MODELS.get(name)
-
-
-def _check_shape(shape: Shape) -> None:
-    if shape.width <= 0:
-        raise RecipeError(f"width {shape.width} is not above 0")
-    for what, number in (("classes", shape.classes), ("image_size", shape.image_size), ("channels", shape.channels)):
-        if number < 1:
-            raise RecipeError(f"{what} {number} is not above 0")
 
 
 @contextmanager

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
-from benchmarks.cv.models import checks
 from benchmarks.cv.models.layers import (
+    Probability,
     Residual,
     Shape,
     SqueezeExcite,
@@ -71,14 +71,14 @@ def mbconv(inputs: int, outputs: int, stride: int, expansion: int, kernel: int) 
     return Residual(body, nn.Identity(), activate=False) if same_shape else body
 
 
-def efficientnet_b0(shape: Shape, *, dropout: float = 0.2) -> nn.Module:
+def efficientnet_b0(shape: Shape, *, dropout: Probability = 0.2) -> nn.Module:
     """dropout: before the linear layer. There is no stochastic depth."""
     stem = shape.scaled(STEM)
     plan = [(shape.scaled(outputs), *more) for outputs, *more in PLAN]
     return network(
         stem=conv_norm(shape.channels, stem, kernel=3, activation=nn.SiLU),
         body=stages(mbconv, stem, plan),
-        head=pooled_head(plan[-1][0], shape.classes, checks.fraction("dropout", dropout)),
+        head=pooled_head(plan[-1][0], shape.classes, dropout),
     )
 
 

@@ -9,12 +9,14 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import torch
+from pydantic import Field
 from torch import Tensor, nn
 
 Activation = Callable[[], nn.Module]
+Probability = Annotated[float, Field(ge=0, lt=1)]
 
 
 class Shape(NamedTuple):

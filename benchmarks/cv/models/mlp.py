@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import Literal
 
 import torch
+from pydantic import PositiveInt
 from torch import Tensor, nn
 
-from benchmarks.cv.models import checks
 from benchmarks.cv.models.layers import Shape
 
 ACTIVATIONS = {"relu": nn.ReLU, "tanh": nn.Tanh, "sigmoid": nn.Sigmoid}
+Activation = Literal["relu", "tanh", "sigmoid"]
 
 
 class FullyConnected(nn.Sequential):
@@ -22,17 +24,15 @@ class FullyConnected(nn.Sequential):
 
 
 def mlp(
-    shape: Shape, *, hidden: Sequence[int] = (50, 50), activation: str = "relu", init_scale: float = 1.0
+    shape: Shape, *, hidden: Sequence[PositiveInt] = (50, 50), activation: Activation = "relu", init_scale: float = 1.0
 ) -> nn.Module:
-    """hidden: layer widths; activation: relu, tanh or sigmoid; init_scale: a factor on PyTorch's initial parameters."""
-    kind = ACTIVATIONS[checks.one_of("activation", activation, tuple(ACTIVATIONS))]
-    scale = checks.factor("init_scale", init_scale)
-    inside = [shape.scaled(width, multiple=1) for width in checks.widths("hidden", hidden)]
+    """hidden: layer widths; init_scale: a factor on PyTorch's initial parameters."""
+    inside = [shape.scaled(width, multiple=1) for width in hidden]
     layers: list[nn.Module] = []
     for inputs, outputs in pairwise([shape.channels * shape.image_size**2, *inside, shape.classes]):
-        layers += [nn.Linear(inputs, outputs), kind()]
+        layers += [nn.Linear(inputs, outputs), ACTIVATIONS[activation]()]
     model = FullyConnected(*layers[:-1])
     with torch.no_grad():
         for p in model.parameters():
-            p.mul_(scale)
+            p.mul_(init_scale)
     return model

@@ -14,13 +14,12 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
-from pydantic import Field
 from torch import Tensor, nn
 
 from benchmarks import lora
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.models.transformer import Shape, Transformer
-from benchmarks.options import Options, parse
+from benchmarks.options import parse
 from horovod_dpsgd.errors import RecipeError
 
 __all__ = ["Model", "find", "logits"]
@@ -28,12 +27,10 @@ __all__ = ["Model", "find", "logits"]
 GAIN_STD = 0.02
 
 
-class Common(Options):
+class Common(lora.Tuning):
     """Options of all models, except that `pretrained` and `lora_rank` are for hf: models only."""
 
     layer_norm_init: Literal["normal", "ones"] | None = None  # None: the model's default
-    pretrained: bool = False
-    lora_rank: int = Field(0, ge=0)  # 0: all weights are trained
 
 
 class Model(NamedTuple):
@@ -67,8 +64,6 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
     named = name.startswith(hugging_face.PREFIX)
     if common.pretrained and not named:
         raise RecipeError(f"model_options.pretrained: {name} has no weights, only {hugging_face.PREFIX} models have")
-    if common.lora_rank and not common.pretrained:
-        raise RecipeError("model_options.lora_rank freezes the weights: it needs pretrained: true")
     if name == "transformer":
         shape = parse(Shape, "model_options", others)
         return Model(partial(Transformer, vocabulary, positions, shape), common.layer_norm_init or "normal")
