@@ -15,7 +15,7 @@ from functools import partial
 
 import numpy as np
 
-from benchmarks.paper import cv, mnist, periods, tables
+from benchmarks.paper import cv, mnist, periods, plots, tables
 from benchmarks.paper.cells import Cell, Net, by_rate, settings
 from benchmarks.paper.experiment import Experiment, Outcomes, Scale, by_result, markdown
 from benchmarks.paper.landscape import drawing
@@ -25,7 +25,7 @@ from benchmarks.paper.launch import Job, Loaded
 from benchmarks.paper.measurement import of_landscape
 from benchmarks.paper.points import Point
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.report import figures, table
+from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import Run, by_settings
 
 LEARNERS = {"cpu": 2, "paper": 16}  # that divide the points
@@ -163,7 +163,7 @@ def _progression(outcomes: Outcomes) -> Iterator[str]:
         quantities = RATE | (NOISE if group[0].result["algo"] == "dpsgd" else {})
         rows += [[group[0].label, *row] for row in periods.rows(group, ends, quantities)]
     yield from (DYNAMICS, table.markdown(["algorithm", "quantity", *periods.headings(ends)], rows))
-    yield outcomes.shown(figures.progression(runs, runs[0].result["lr"]), "effective rate and noise along training")
+    yield outcomes.shown(plots.progression(runs, runs[0].result["lr"]), "effective rate and noise along training")
     yield from (f"{THEOREM_1} {measured.samples('smoothing')}", _smoothing_table(measured))
     points = {run.folder.name: measured.of(run, "smoothing") for run in measured.runs}
     yield outcomes.shown(drawing.smoothing(points, measured.labels), "smoothness along training", "-smoothing")

@@ -12,10 +12,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from benchmarks.paper import dead_units, periods, tables
+from benchmarks.paper import dead_units, periods, plots, tables
 from benchmarks.paper.cells import SSGD, Cell, Method, Net, file_name, on_topology, ssgd_star
 from benchmarks.paper.experiment import Experiment, Line, Outcomes, by_result
-from horovod_dpsgd.report import figures, table
+from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import Run, by_settings
 
 MLP = Net("mlp", "cv", "mnist")
@@ -25,7 +25,7 @@ NOISE_GRID = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2)
 BEST_NOISE = 0.05  # of the grid, over five seeds
 PERIODS = (60, 200, 500, 700)  # steps: noise falls fast at first, and alpha_e is reduced until 700 (Section 2.2)
 DYNAMICS = {
-    **{figures.NOISE[name][0]: periods.metric(name) for name in ("noise", "noise_ssgd", "noise_2")},
+    **{plots.NOISE[name][0]: periods.metric(name) for name in ("noise", "noise_ssgd", "noise_2")},
     **periods.NOISE_RATIOS,
     "alpha_e / alpha": periods.of_peak_rate("effective_lr"),
     "weight variance": periods.metric("weight_variance"),
@@ -76,7 +76,7 @@ def _figure_2(outcomes: Outcomes) -> Iterator[str]:
     if len(noisy) > 1:
         yield "SSGD*, the whole grid of noise:"
         yield table.comparison(run for group in noisy for run in group)
-    figure = figures.figure_2(shown, shown[0].result["lr"])
+    figure = plots.figure_2(shown, shown[0].result["lr"])
     yield outcomes.shown(figure, "training loss, effective learning rate, weight variance")
 
 
@@ -93,7 +93,7 @@ def _figure_4(outcomes: Outcomes) -> Iterator[str]:
         "those the median and range."
     )
     yield table.markdown(["quantity", *periods.headings(PERIODS)], periods.rows(runs, PERIODS, DYNAMICS))
-    yield outcomes.shown(figures.noise_strength(runs), "noise strengths along training")
+    yield outcomes.shown(plots.noise_strength(runs), "noise strengths along training")
 
 
 def _ends(runs: Sequence[Run]) -> Line:

@@ -11,11 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from benchmarks.paper import tables
+from benchmarks.paper import plots, tables
 from benchmarks.paper.cells import DPSGD, Net, by_warmup, dpsgd, settings, with_noise
 from benchmarks.paper.experiment import Experiment, Outcomes
 from benchmarks.paper.tables import LOSS
-from horovod_dpsgd.report import figures
 
 NOVELS = Net("small transformer, novels", "nlp", "novels-cpu")
 WIKITEXT = Net("transformer, WikiText-103", "nlp", "wikitext103")
@@ -33,7 +32,7 @@ LADDER = partial(tables.ladder, LOSS, "warm-up")
 def _in_one_panel(outcomes: Outcomes) -> Iterator[str]:
     runs = [run for group in outcomes.runs.values() for run in group]
     yield tables.results_table(outcomes, LOSS)
-    yield outcomes.shown(figures.heldout_loss(runs, outcomes.nets[0].label), "held-out loss")
+    yield outcomes.shown(plots.heldout_loss({outcomes.nets[0].label: runs}), "held-out loss")
 
 
 EXPERIMENTS = [

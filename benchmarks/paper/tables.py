@@ -11,6 +11,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from benchmarks.paper import plots
 from benchmarks.paper.cells import Cell
 from benchmarks.paper.experiment import Outcomes
 from horovod_dpsgd.report import figures, table
@@ -27,6 +28,7 @@ class Measure:
     more_is_better: bool
     learnt: Callable[[Run], float]  # how far the run has come from guessing
     caption: str
+    over_steps: Callable[[Mapping[str, Sequence[Run]]], Figure]
 
     def cell(self, runs: Sequence[Run]) -> str:
         """Return "61.20 (60.02 - 63.11)", with the number of collapsed runs if there are any; "-" without runs."""
@@ -64,6 +66,7 @@ ACCURACY = Measure(
     more_is_better=True,
     learnt=lambda run: _accuracy(run) - _guessing(run),
     caption="accuracy",
+    over_steps=plots.heldout_accuracy,
 )
 LOSS = Measure(
     "held-out loss",
@@ -72,6 +75,7 @@ LOSS = Measure(
     more_is_better=False,
     learnt=lambda run: run.result["chance_loss"] - _loss(run),
     caption="held-out loss",
+    over_steps=plots.heldout_loss,
 )
 
 
@@ -172,7 +176,6 @@ def ladder(measure: Measure, over: str, outcomes: Outcomes, limits: bool = True)
 
 def best_noise(measure: Measure, outcomes: Outcomes) -> Iterator[str]:
     """Report, for each network, a table of all methods and a figure of their curves, with only the best of SSGD*."""
-    draw = figures.heldout_accuracy if measure is ACCURACY else figures.heldout_loss
     for number, net in enumerate(outcomes.nets, 1):
         cells = outcomes.of(net)
         noisy = {cell: runs for cell, runs in cells.items() if cell.method.style == "ssgd-star"}
@@ -182,17 +185,16 @@ def best_noise(measure: Measure, outcomes: Outcomes) -> Iterator[str]:
         lines = [[cell.method.label, str(len(runs)), measure.cell(runs)] for cell, runs in cells.items()]
         yield f"{net.label}, {next(iter(cells)).place}:"
         yield table.markdown(["method", "runs", measure.name], lines)
-        yield outcomes.shown(draw(shown, net.label), measure.name, f"-{number}" if number > 1 else "")
+        yield outcomes.shown(measure.over_steps({net.label: shown}), measure.name, f"-{number}" if number > 1 else "")
 
 
 def curves(measure: Measure, outcomes: Outcomes) -> Iterator[str]:
     """Report the table of results, and a figure of the methods' curves with a panel for each line of the table."""
-    draw = figures.heldout_accuracies if measure is ACCURACY else figures.heldout_losses
     panels: dict[str, list[Run]] = {}
     for cell, runs in outcomes.done.items():
         panels.setdefault(f"{cell.net.label}, {cell.place}", []).extend(runs)
     yield from (measure.heading, results_table(outcomes, measure))
-    yield outcomes.shown(draw(panels), f"{measure.caption} over steps")
+    yield outcomes.shown(measure.over_steps(panels), f"{measure.caption} over steps")
 
 
 def errors(runs: Sequence[Run]) -> str:

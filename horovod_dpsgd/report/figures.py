@@ -97,11 +97,11 @@ def curves(panels_: Sequence[Panel]) -> Figure:
     """Draw panels side by side, with one legend above them."""
     figure, grid = panels(len(panels_), SMALL)
     settings = [setting for panel in panels_ for setting in panel.settings]
-    looks = _looks(settings)
+    looks = looks_of(settings)
     for axes, panel in zip(grid, panels_, strict=True):
         draw(axes, panel.settings, panel.metric, looks, panel.title)
         axes.set(xlabel="step", ylabel=panel.axis)
-    legend_above(figure, grid, _medians(settings))
+    legend_above(figure, grid, medians_note(settings))
     return figure
 
 
@@ -124,11 +124,11 @@ def draw(axes: Axes, settings: Iterable[Setting], metric: str, looks: Styles, ti
     axes.set_title("\n".join(wrapped(line) for line in words if line), fontsize="medium")
 
 
-def _looks(settings: Iterable[Setting]) -> Styles:
+def looks_of(settings: Iterable[Setting]) -> Styles:
     return styles({setting.name: setting.runs[0] for setting in settings})
 
 
-def _medians(settings: Iterable[Setting]) -> str:
+def medians_note(settings: Iterable[Setting]) -> str:
     """Return what the thick and thin lines are, for a legend; empty if there is one run of each setting."""
     numbers = sorted({len(setting.runs) for setting in settings})
     if numbers[-1:] in ([], [1]):
@@ -145,18 +145,8 @@ def _draw_setting(axes: Axes, group: Sequence[Run], metric: str, label: str, sty
 
 
 def median_curve(group: Sequence[Run], metric: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return steps and the median over runs, as `draw` shows them."""
-    return _median([_curve(run, metric) for run in group])
-
-
-def _curve(run: Run, metric: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return a metric's steps and values, without the first step."""
-    steps, values = run.curve(metric)
-    return steps[steps > 1], values[steps > 1]
-
-
-def _median(curves: Sequence[tuple[np.ndarray, np.ndarray]]) -> tuple[np.ndarray, np.ndarray]:
-    """Return the median over runs at the steps where at least half of them have a finite value; others diverged."""
+    """Return the steps where at least half of the runs have a finite value, and the median there; others diverged."""
+    curves = [_curve(run, metric) for run in group]
     steps = np.unique(np.concatenate([steps for steps, _ in curves]))
     values = np.full((len(curves), len(steps)), np.nan)
     for row, (own_steps, own_values) in zip(values, curves, strict=True):
@@ -165,77 +155,10 @@ def _median(curves: Sequence[tuple[np.ndarray, np.ndarray]]) -> tuple[np.ndarray
     return steps[enough], np.nanmedian(values[:, enough], axis=0)
 
 
-def figure_2(runs: Sequence[Run], lr: float) -> Figure:
-    """Figure 2 of the paper: (a) training loss; (b) effective learning rate and weight variance."""
-    panels = "LR\nLV"  # the loss beside the rate over the variance
-    figure, axes = plt.subplot_mosaic(panels, figsize=(9, 4.5), layout="constrained")
-    left, upper, lower = axes["L"], axes["R"], axes["V"]
-    settings = Comparison(runs).settings
-    looks = _looks(settings)
-    draw(left, settings, "train_loss", looks, "(a) training loss")
-    left.set(xlabel="step", ylabel="training loss", yscale="log")
-    draw(upper, _by_algorithm(settings, "dpsgd", "ssgd"), "effective_lr", looks)
-    upper.axhline(lr, color="gray", linewidth=0.8, linestyle=":", label=_ALPHA)
-    upper.set(ylabel=r"$\alpha_e$", ylim=(0, 2 * lr))
-    upper.set_title("(b) effective learning rate and weight variance", fontsize="medium")
-    draw(lower, _by_algorithm(settings, "dpsgd"), "weight_variance", looks)
-    lower.set(xlabel="step", ylabel=r"$\sigma_w^2 = \mathrm{Tr}\,C$", yscale="log", title="")
-    legend_above(figure, axes.values(), _medians(settings))
-    return figure
-
-
-def _by_algorithm(settings: Iterable[Setting], *algorithms: str) -> list[Setting]:
-    return [setting for setting in settings if setting.runs[0].result["algo"] in algorithms]
-
-
-# Metrics of `diagnostics.dynamics`: the name in tables, and the style in figures.
-NOISE: dict[str, tuple[str, dict[str, Any]]] = {
-    "noise": ("Delta_DP", {"color": "#009E73", "linestyle": "-", "label": r"$\Delta_{DP}$"}),
-    "noise_ssgd": ("Delta_S", {"color": "#D55E00", "linestyle": "--", "label": r"$\Delta_S$"}),
-    "noise_2": ("Delta(2)", {"color": "#0072B2", "linestyle": "-.", "label": r"$\Delta^{(2)}$"}),
-    "noise_2_first_order": (
-        "Delta(2), first order in w_j - w_a",
-        {"color": "#E69F00", "linestyle": ":", "label": r"$\Delta^{(2)}$, first order in $w_j - w_a$"},
-    ),
-    "noise_2_hessian": (
-        "right side of eq. 5",
-        {"color": "#CC79A7", "linestyle": "--", "label": r"$\alpha^2 \sum H H C$, eq. 5"},
-    ),
-}
-
-
-def noise_strength(runs: Sequence[Run]) -> Figure:
-    """Draw the noise strengths of the paper's Appendix B during DPSGD's runs."""
-    figure, axes = plt.subplots(figsize=(6.5, 4.5), layout="constrained")
-    _draw_noise(axes, runs)
-    return figure
-
-
-def progression(runs: Sequence[Run], lr: float) -> Figure:
-    """Draw (a) the effective learning rate and (b) DPSGD's noise, with both sides of eq. 5, during training."""
-    figure, (left, right) = plt.subplots(1, 2, figsize=(9, 4.5), layout="constrained")
-    settings = Comparison(runs).settings
-    draw(left, _by_algorithm(settings, "dpsgd", "ssgd"), "effective_lr", _looks(settings))
-    left.axhline(lr, color="gray", linewidth=0.8, linestyle=":", label=r"peak $\alpha$")
-    left.set(xlabel="step", ylabel=r"$\alpha_e$", title="(a) effective learning rate, medians")
-    left.set_ylim(max(-lr, min(0.0, left.get_ylim()[0])), 2 * lr)  # it may be negative for a while
-    legend_below(left)
-    _draw_noise(right, runs)
-    right.set_title(f"(b) {right.get_title()}")
-    return figure
-
-
-def _draw_noise(axes: Axes, runs: Sequence[Run]) -> None:
-    """Draw the noise strengths that were measured, as medians over DPSGD's runs."""
-    dpsgd = [run for run in runs if run.result["algo"] == "dpsgd"]
-    for metric, (_, style) in NOISE.items():
-        curves = [_curve(run, metric) for run in dpsgd]
-        if any(len(steps) for steps, _ in curves):
-            axes.plot(*_median(curves), **style)
-    title = "noise in DPSGD" + (f", median of {len(dpsgd)}" if len(dpsgd) > 1 else "")
-    axes.set(xlabel="step", ylabel="noise strength", title=title)
-    axes.set_yscale("log", nonpositive="mask")  # as estimates from a sample may be
-    legend_below(axes)
+def _curve(run: Run, metric: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return a metric's steps and values, without the first step."""
+    steps, values = run.curve(metric)
+    return steps[steps > 1], values[steps > 1]
 
 
 def learning_curves(runs: Sequence[Run]) -> Figure:
@@ -266,34 +189,6 @@ def _learning(settings: Sequence[Setting], title: str) -> list[Panel]:
     return panels_
 
 
-def heldout_accuracy(runs: Sequence[Run], title: str) -> Figure:
-    """Draw held-out accuracy at w_a over steps, as Figure 1a of the paper."""
-    return heldout_accuracies({title: runs})
-
-
-def heldout_accuracies(of: Mapping[str, Sequence[Run]]) -> Figure:
-    """Draw the same with a panel for each title, as Figure 9."""
-    figure = curves(_panel_each(of, "heldout_error_percent", "held-out accuracy %"))
-    for axes in figure.axes:
-        axes.yaxis.set_major_formatter(lambda error, _position: f"{100 - error:g}")
-        axes.invert_yaxis()
-    return figure
-
-
-def heldout_loss(runs: Sequence[Run], title: str) -> Figure:
-    """Draw held-out loss at w_a over steps, as Figures 1b, 1c and 3 of the paper."""
-    return heldout_losses({title: runs})
-
-
-def heldout_losses(of: Mapping[str, Sequence[Run]]) -> Figure:
-    """Draw the same with a panel for each title, as Figure 10."""
-    return curves(_panel_each(of, "heldout_loss", "held-out loss"))
-
-
-def _panel_each(of: Mapping[str, Sequence[Run]], metric: str, axis: str) -> list[Panel]:
-    return [Panel(Comparison(runs).settings, metric, axis, title) for title, runs in of.items()]
-
-
 def by_condition(compared: Comparison, metric: str, name: str, over: str | None = None) -> tuple[Figure, list[str]]:
     """Draw a metric with a panel for each condition, and a line for each algorithm. name: that of the y axis.
 
@@ -313,7 +208,7 @@ def by_condition(compared: Comparison, metric: str, name: str, over: str | None 
         for setting in settings:
             _draw_setting(axes, setting.runs, metric, plain(setting.method), looks[setting.method])
         if over:
-            axes.plot(*_curve(settings[0].runs[0], over), color="gray", linewidth=0.8, linestyle=":", label=_ALPHA)
+            axes.plot(*_curve(settings[0].runs[0], over), color="gray", linewidth=0.8, linestyle=":", label=ALPHA)
         axes.set_title(title, fontsize="medium")
     for together in [grid] if share else [[axes] for axes in grid]:
         _scale_by_decades(*together)
@@ -323,7 +218,7 @@ def by_condition(compared: Comparison, metric: str, name: str, over: str | None 
     return figure, list(dict.fromkeys(setting.method for setting in logged if setting not in drawn))
 
 
-_ALPHA = r"rate $\alpha$"
+ALPHA = r"rate $\alpha$"
 
 
 def _scale_by_decades(*grid: Axes) -> None:

@@ -1,0 +1,104 @@
+"""The paper's figures of curves over steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from horovod_dpsgd.report import figures
+from horovod_dpsgd.report.compared import Comparison, Setting
+from horovod_dpsgd.report.figures import Panel, draw, legend_above, legend_below, looks_of, median_curve, plt
+from horovod_dpsgd.report.runs import Run
+
+
+def heldout_accuracy(of: Mapping[str, Sequence[Run]]) -> Figure:
+    """Draw held-out accuracy at w_a, with a panel for each title, as Figures 1a and 9."""
+    figure = _panel_each(of, "heldout_error_percent", "held-out accuracy %")
+    for axes in figure.axes:
+        axes.yaxis.set_major_formatter(lambda error, _position: f"{100 - error:g}")
+        axes.invert_yaxis()
+    return figure
+
+
+def heldout_loss(of: Mapping[str, Sequence[Run]]) -> Figure:
+    """Draw held-out loss at w_a, with a panel for each title, as Figures 1b, 1c, 3 and 10."""
+    return _panel_each(of, "heldout_loss", "held-out loss")
+
+
+def _panel_each(of: Mapping[str, Sequence[Run]], metric: str, axis: str) -> Figure:
+    return figures.curves([Panel(Comparison(runs).settings, metric, axis, title) for title, runs in of.items()])
+
+
+def figure_2(runs: Sequence[Run], lr: float) -> Figure:
+    """Figure 2 of the paper: (a) training loss; (b) effective learning rate and weight variance."""
+    panels = "LR\nLV"  # the loss beside the rate over the variance
+    figure, axes = plt.subplot_mosaic(panels, figsize=(9, 4.5), layout="constrained")
+    left, upper, lower = axes["L"], axes["R"], axes["V"]
+    settings = Comparison(runs).settings
+    looks = looks_of(settings)
+    draw(left, settings, "train_loss", looks, "(a) training loss")
+    left.set(xlabel="step", ylabel="training loss", yscale="log")
+    draw(upper, _by_algorithm(settings, "dpsgd", "ssgd"), "effective_lr", looks)
+    upper.axhline(lr, color="gray", linewidth=0.8, linestyle=":", label=figures.ALPHA)
+    upper.set(ylabel=r"$\alpha_e$", ylim=(0, 2 * lr))
+    upper.set_title("(b) effective learning rate and weight variance", fontsize="medium")
+    draw(lower, _by_algorithm(settings, "dpsgd"), "weight_variance", looks)
+    lower.set(xlabel="step", ylabel=r"$\sigma_w^2 = \mathrm{Tr}\,C$", yscale="log", title="")
+    legend_above(figure, axes.values(), figures.medians_note(settings))
+    return figure
+
+
+def _by_algorithm(settings: Iterable[Setting], *algorithms: str) -> list[Setting]:
+    return [setting for setting in settings if setting.runs[0].result["algo"] in algorithms]
+
+
+# Metrics of `diagnostics.dynamics`: the name in tables, and the style in figures.
+NOISE: dict[str, tuple[str, dict[str, Any]]] = {
+    "noise": ("Delta_DP", {"color": "#009E73", "linestyle": "-", "label": r"$\Delta_{DP}$"}),
+    "noise_ssgd": ("Delta_S", {"color": "#D55E00", "linestyle": "--", "label": r"$\Delta_S$"}),
+    "noise_2": ("Delta(2)", {"color": "#0072B2", "linestyle": "-.", "label": r"$\Delta^{(2)}$"}),
+    "noise_2_first_order": (
+        "Delta(2), first order in w_j - w_a",
+        {"color": "#E69F00", "linestyle": ":", "label": r"$\Delta^{(2)}$, first order in $w_j - w_a$"},
+    ),
+    "noise_2_hessian": (
+        "right side of eq. 5",
+        {"color": "#CC79A7", "linestyle": "--", "label": r"$\alpha^2 \sum H H C$, eq. 5"},
+    ),
+}
+
+
+def noise_strength(runs: Sequence[Run]) -> Figure:
+    """Draw the noise strengths of the paper's Appendix B during DPSGD's runs."""
+    figure, axes = plt.subplots(figsize=(6.5, 4.5), layout="constrained")
+    _draw_noise(axes, runs)
+    return figure
+
+
+def progression(runs: Sequence[Run], lr: float) -> Figure:
+    """Draw (a) the effective learning rate and (b) DPSGD's noise, with both sides of eq. 5, during training."""
+    figure, (left, right) = plt.subplots(1, 2, figsize=(9, 4.5), layout="constrained")
+    settings = Comparison(runs).settings
+    draw(left, _by_algorithm(settings, "dpsgd", "ssgd"), "effective_lr", looks_of(settings))
+    left.axhline(lr, color="gray", linewidth=0.8, linestyle=":", label=r"peak $\alpha$")
+    left.set(xlabel="step", ylabel=r"$\alpha_e$", title="(a) effective learning rate, medians")
+    left.set_ylim(max(-lr, min(0.0, left.get_ylim()[0])), 2 * lr)  # it may be negative for a while
+    legend_below(left)
+    _draw_noise(right, runs)
+    right.set_title(f"(b) {right.get_title()}")
+    return figure
+
+
+def _draw_noise(axes: Axes, runs: Sequence[Run]) -> None:
+    """Draw the noise strengths that were measured, as medians over DPSGD's runs."""
+    dpsgd = [run for run in runs if run.result["algo"] == "dpsgd"]
+    for metric, (_, style) in NOISE.items():
+        if dpsgd and len((curve := median_curve(dpsgd, metric))[0]):
+            axes.plot(*curve, **style)
+    title = "noise in DPSGD" + (f", median of {len(dpsgd)}" if len(dpsgd) > 1 else "")
+    axes.set(xlabel="step", ylabel="noise strength", title=title)
+    axes.set_yscale("log", nonpositive="mask")  # as estimates from a sample may be
+    legend_below(axes)
