@@ -127,7 +127,15 @@ class DecentralizedOptimizer(Wrapper):
         return connecting.connect()
 
     def _choose_algorithm(self, job: Learners, asynchronous: bool) -> Callable[..., Adaptable]:
-        return _algorithm(job, asynchronous)
+        """Return the algorithm that learner 0's environment asks for, or else the script's. Collective."""
+        name = job.broadcast(os.environ.get(ALGO))
+        if name not in (None, "", "ssgd", "dpsgd"):
+            raise ValueError(f"{ALGO} is {name!r}: ssgd averages gradients, dpsgd does what the script says")
+        if name != "ssgd":
+            return ADPSGD if asynchronous else DPSGD
+        if job.rank == 0:  # the word may be left over from another run
+            log.warning("%s=ssgd is set: gradients are averaged, and no weights", ALGO)
+        return partial(SSGD, way=AfterBackward)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take one step of DPSGD; return the result of `closure`, if given. Raises RuntimeError after `close`."""
@@ -175,7 +183,8 @@ class DecentralizedOptimizer(Wrapper):
         """Let partners read the weights from now on, unless they can already.
 
         A script that changes its weights after every step can call it after the change. The exchange is then hidden
-        behind the next forward and backward pass, and not left to `step()`.
+        behind the next forward and backward pass, and not left to `step()`. The call does nothing for 20 exchanges
+        after the script has changed weights that were published already.
         """
         participant = self.participant
         is_ready = participant.agreement.is_reached and not (participant.is_closed or participant.shares_parameters)
@@ -303,18 +312,6 @@ def _warn_of_start(job: Learners, model: nn.Module) -> None:
             "an open DecentralizedOptimizer has trained this model: all learners go on from learner 0's weights. "
             "Call its close() before, to go on from their mean"
         )
-
-
-def _algorithm(job: Learners, asynchronous: bool) -> Callable[..., Adaptable]:
-    """Return the algorithm that learner 0's environment asks for, or else the one that the script does. Collective."""
-    name = job.broadcast(os.environ.get(ALGO))
-    if name not in (None, "", "ssgd", "dpsgd"):
-        raise ValueError(f"{ALGO} is {name!r}: ssgd averages gradients, dpsgd does what the script says")
-    if name != "ssgd":
-        return ADPSGD if asynchronous else DPSGD
-    if job.rank == 0:  # the word may be left over from another run
-        log.warning("%s=ssgd is set: gradients are averaged, and no weights", ALGO)
-    return partial(SSGD, way=AfterBackward)
 
 
 def _topology(chosen: str | topology.Topology, learners: Learners, seed: int) -> topology.Topology:
