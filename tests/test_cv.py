@@ -668,6 +668,12 @@ def test_a_subset_takes_the_first_of_each_class_and_says_so(folder):
     assert len(found.heldout) == 9
 
 
+def test_a_heldout_subset_is_all_that_is_evaluated(folder):
+    found = task("folder", folder, image_size=16, heldout_subset=4)
+    assert (found.heldout_samples, found.data) == (4, "own (3 classes), 4 of 9 held-out images")
+    assert all_of(found, "heldout")[1].tolist() == [0, 0, 1, 2]
+
+
 def test_first_of_each_class():
     labels = np.array([1, 0, 1, 1, 0, 2, 2, 0])
     assert first_of_each_class(labels, 3, 3).tolist() == [0, 1, 5]

@@ -322,6 +322,16 @@ def test_resume_auto_starts_what_is_not_there_and_does_nothing_when_all_is_done(
 
 
 @pytest.mark.mpi
+def test_a_run_may_end_without_a_checkpoint_and_is_not_repeated(mpirun, tmp_path):
+    options = "--synthetic", "--max-steps=3", "--set=checkpoint_at_end=false"
+    run = [TRAIN, *options, "--resume=auto", "--output", tmp_path]
+    mpirun(1, *run)
+    assert not checkpoint.folders(tmp_path / "checkpoints")
+    assert '"train_loss"' in (tmp_path / "metrics.jsonl").read_text()
+    assert "nothing is left to do" in mpirun(1, *run).stdout
+
+
+@pytest.mark.mpi
 def test_a_run_goes_on_neither_with_fewer_steps_nor_with_other_data(mpirun, tmp_path):
     run = [TRAIN, *SHORT, "--output", tmp_path, "--resume", "auto", "--max-steps"]
     mpirun(1, *run, 4)

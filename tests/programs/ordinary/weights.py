@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import math
+from unittest.mock import patch
 
 import problems
 import torch
@@ -12,6 +13,8 @@ from ordinary.common import RATE, learners, mixed, train, wrap
 from torch import nn
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd.algorithms.base import broadcast_parameters
+from horovod_dpsgd.job.learners import Learners
 
 
 def check_parameters_stay_where_they_are() -> None:
@@ -293,3 +296,15 @@ def _check_default_device(topology: str) -> None:
     finally:
         torch.set_default_device(None)
     assert problems.flat(model).isfinite().all()
+
+
+def check_frozen_weights_are_sent_only_if_they_differ() -> None:
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 4, bias=False), nn.Linear(4, 5, bias=False), nn.Linear(5, 6, bias=False))
+    model[:2].requires_grad_(False)
+    of_rank_0 = model[1].weight.clone()
+    model[1].weight[-1, -1] += learners.rank == learners.size - 1
+    with patch.object(Learners, "broadcast_", autospec=True, side_effect=Learners.broadcast_) as broadcast:
+        broadcast_parameters(dict(model.named_parameters()), learners)
+    assert [tuple(call.args[1].shape) for call in broadcast.call_args_list] == [(5, 4), (6, 5)]
+    assert model[1].weight.equal(of_rank_0)

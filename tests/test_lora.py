@@ -1,0 +1,61 @@
+"""LoRA in the training programs: only adapters and new heads are trained, and only they are sent."""
+
+import json
+import sys
+
+import pytest
+import torch
+from conftest import REPOSITORY, error_line
+from hub import weights_or_skip
+
+from benchmarks import lora
+from benchmarks.cv import models
+from benchmarks.nlp import models as language_models
+from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.training import checkpoint
+
+transformers = pytest.importorskip("transformers")
+pytest.importorskip("peft")
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize(("launcher", "algo"), [("mpirun", "dpsgd"), ("torchrun", "ssgd")])
+def test_adapters_alone_are_trained_and_sent_and_the_mean_can_be_merged(request, tmp_path, launcher, algo):
+    config = transformers.GPT2Config(vocab_size=300, n_positions=8, n_embd=16, n_layer=1, n_head=2)
+    transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path / "gpt2")
+    changes = [f"model=hf:{tmp_path}/gpt2", "model_options={pretrained: true, lora_rank: 2}"]
+    changes += ["data_options={block_size: 8, vocabulary: 300, tokenizer: null}"]
+    request.getfixturevalue(launcher)(
+        2, REPOSITORY / "benchmarks/nlp/train.py", "--recipe=fine-tune-gpt2", "--synthetic", "--max-steps=4",
+        "--lr=0.01", f"--algo={algo}", f"--output={tmp_path}/run", *(f"--set={change}" for change in changes),
+    )  # fmt: skip
+    adapters = 2 * ((16 + 48) + (16 + 16) + (16 + 64) + (64 + 16))  # rank x (inputs + outputs) of four layers
+    sent = json.loads((tmp_path / "run/result.json").read_text())["bytes_sent_per_step"]
+    assert 4 * adapters <= sent < 8 * adapters  # with padding
+
+    base = transformers.GPT2LMHeadModel.from_pretrained(tmp_path / "gpt2")
+    before = {name: weights.clone() for name, weights in base.state_dict().items()}
+    tuned = lora.adapted(base, 2)
+    tuned.load_state_dict(checkpoint.mean_model(checkpoint.newest(tmp_path / "run/checkpoints", print)))
+    changed = {name for name, w in tuned.merge_and_unload().state_dict().items() if not w.equal(before[name])}
+    layers = ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")
+    assert changed == {f"transformer.h.0.{layer}.weight" for layer in layers}
+
+
+def test_an_image_model_trains_adapters_and_its_new_head():
+    pytest.importorskip("timm")
+    weights_or_skip(name := "timm/resnet18.a1_in1k")
+    model = models.make(name, classes=3, pretrained=True, lora_rank=2)
+    model(torch.randn(2, 3, 32, 32)).sum().backward()
+    trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    assert all(p.grad is not None for p in trained.values())
+    assert [tuple(p.shape) for name, p in trained.items() if ".lora_" not in name] == [(3, 512), (3,)]
+    assert sum(".lora_A." in name for name in trained) == 20  # its convolutions
+
+
+def test_what_lora_needs_is_named(monkeypatch):
+    needs = "lora_rank freezes the weights: it needs pretrained: true"
+    assert needs in error_line(RecipeError, models.check, "resnet18", lora_rank=2)
+    assert needs in error_line(RecipeError, language_models.find, "gpt2", 300, 8, {"lora_rank": 2})
+    monkeypatch.setitem(sys.modules, "peft", None)
+    assert "pip install peft" in error_line(RecipeError, lora.adapted, torch.nn.Linear(1, 1), 2)
