@@ -7,16 +7,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from itertools import product
 
 from benchmarks.paper import tables
-from benchmarks.paper.cells import BOTH, Cell, Net, settings
+from benchmarks.paper.cells import BOTH, SSGD, Cell, Net, settings
 from benchmarks.paper.experiment import Experiment
 from benchmarks.paper.slow_links import DDP, DILOCO, EVERY_STEP, EVERY_TENTH, Goal
 from benchmarks.paper.tables import ACCURACY, LOSS
 
 LEARNERS = 4
-FACTORS = (1, 4, 16)  # of the usual rate
+# By the factor on the usual rate. SSGD at 8 tells whether DPSGD at 16 only takes smaller steps
+METHODS = {1: BOTH, 4: BOTH, 8: (SSGD,), 16: BOTH}
 ONLY_THE_RESULT = settings("eval_own=false", "checkpoint_at_end=false")
 GPT2 = Net("distilgpt2", "nlp", "fine-tune-gpt2")
 RESNET = Net("ResNet-18", "cv", "fine-tune-resnet")
@@ -24,25 +24,27 @@ ENCODER = Net("MiniLM", "nlp", "fine-tune-encoder")
 
 
 def _lora(net: Net, *more: str) -> Net:
-    return replace(net, label=f"{net.label}, LoRA", options=settings("model_options.lora_rank=8", *more))
+    return replace(net, label=f"{net.label}, LoRA", options=(*settings("model_options.lora_rank=8"), *more))
 
 
 def _by_rate(net: Net, usual: float, usual_for_lora: float) -> list[Cell]:
-    rates = {net: usual, _lora(net): usual_for_lora}
     return [
-        Cell(way, method, LEARNERS, (("rate", f"{factor}x"),), ("--lr", f"{factor * rates[way]:g}", *ONLY_THE_RESULT))
-        for way, factor, method in product(rates, FACTORS, BOTH)
+        Cell(tuned, method, LEARNERS, (("rate", f"{factor}x"),), ("--lr", f"{factor * rate:g}", *ONLY_THE_RESULT))
+        for tuned, rate in ((net, usual), (_lora(net), usual_for_lora))
+        for factor, methods in METHODS.items()
+        for method in methods
     ]
 
 
-SLOW = Goal(_lora(GPT2, "checkpoint_at_end=false"), ("0.002",), {}, loss=4.5, every=5,
+LADDER = partial(tables.ladder, limits=False)
+SLOW = Goal(_lora(GPT2, *ONLY_THE_RESULT, "--max-steps", "60"), ("0.002", "0.004"), {}, loss=4.4, every=5,
             ways=(DDP, DILOCO, EVERY_STEP, EVERY_TENTH), hosts=(4,), links=("100mbit", "20mbit"))  # fmt: skip
 EXPERIMENTS = [
-    Experiment("pretrained-gpt2", "pretrained", "1 h", "fine-tuning: distilgpt2 on novels",
-               partial(tables.ladder, LOSS, "rate", limits=False), _by_rate(GPT2, 5e-5, 5e-4)),
-    Experiment("pretrained-resnet", "pretrained", "30 min", "fine-tuning: ResNet-18 on CIFAR-10",
-               partial(tables.ladder, ACCURACY, "rate", limits=False), _by_rate(RESNET, 1e-3, 1e-3)),
-    Experiment("pretrained-encoder", "pretrained", "30 min", "fine-tuning: MiniLM tells novels apart",
-               partial(tables.ladder, ACCURACY, "rate", limits=False), _by_rate(ENCODER, 5e-5, 5e-4)),
+    Experiment("pretrained-gpt2", "pretrained", "40 min", "fine-tuning: distilgpt2 on novels",
+               partial(LADDER, LOSS, "rate"), _by_rate(GPT2, 5e-5, 5e-4)),
+    Experiment("pretrained-resnet", "pretrained", "40 min", "fine-tuning: ResNet-18 on CIFAR-10",
+               partial(LADDER, ACCURACY, "rate"), _by_rate(RESNET, 1e-3, 1e-3)),
+    Experiment("pretrained-encoder", "pretrained", "40 min", "fine-tuning: MiniLM tells novels apart",
+               partial(LADDER, ACCURACY, "rate"), _by_rate(ENCODER, 5e-5, 5e-4)),
     SLOW.experiment("slow-links-gpt2", "pretrained"),
 ]  # fmt: skip
