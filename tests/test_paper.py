@@ -211,6 +211,15 @@ def test_the_stored_runs_give_the_stored_report(name, reproduced, tmp_path):
     assert drawn and all((tmp_path / file).stat().st_size > 5000 for file in drawn)
 
 
+@pytest.mark.parametrize("name", ["pretrained-encoder", "slow-links-gpt2"])
+def test_the_stored_runs_of_fine_tuning_are_those_of_todays_recipes(name, tmp_path):
+    experiment, stored = EXPERIMENTS[name], REPOSITORY / "results/pretrained"
+    jobs = experiment.jobs("cpu", range(3))
+    loaded = launch.those_there(jobs, launch.Place(tmp_path, (), ("--amp",), keep=stored / "raw"))
+    assert len(loaded.runs) == len(jobs)
+    assert (stored / f"{name}.md").read_text().startswith(experiment.report("cpu", loaded, tmp_path))
+
+
 def test_slow_links_are_reported_before_every_way_has_been_trained(tmp_path):
     run = runs.load(REPOSITORY / "results/slow-links/raw/slow-links-novels-cpu-diloco-0.003-seed0")
     text = EXPERIMENTS["slow-links-novels"].report("cpu", launch.Loaded([run]), tmp_path)
