@@ -110,7 +110,7 @@ def test_lines_damaged_by_a_crash_do_not_stop_a_resumed_run(tmp_path, damage):
 
 def test_a_run_with_a_damaged_result_has_not_ended(tmp_path):
     (tmp_path / "result.json").touch()  # as left by a copy that was interrupted, or by a full disk
-    assert cli._ended_after(tmp_path, all_steps_done=True) is None
+    assert cli._ended_after(tmp_path, total=0, newest=None, saves_at_end=True) is None
 
 
 def test_a_run_folder_that_takes_no_new_files_is_named(tmp_path):

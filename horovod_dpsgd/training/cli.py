@@ -94,7 +94,7 @@ def _prepare(
         )
     task = make_task(recipe, tasks[recipe.task], learners)
     check_consistency(learners, recipe)  # now with the modules that the task has imported
-    ended_after = partial(_ended_after, folder, recipe.total_steps(task.samples))
+    ended_after = partial(_ended_after, folder, recipe.total_steps(task.samples), manifest, recipe.checkpoint_at_end)
     steps = learners.by_first(ended_after) if args.resume else None
     if steps is not None:
         if learners.rank == 0:
@@ -146,17 +146,18 @@ def _check_length_and_data(manifest: checkpoint.Manifest, recipe: Recipe, task: 
         raise DataError(f"{manifest.folder} was trained on other data: {manifest.data}, and not {task.known_by()}")
 
 
-def _ended_after(folder: Path, total_steps: int) -> int | None:
+def _ended_after(folder: Path, total: int, newest: checkpoint.Manifest | None, saves_at_end: bool) -> int | None:
     """Return after how many steps the run in `folder` has ended, or None if something is left to do.
 
-    A run that has ended may have no checkpoint. A damaged result is written anew, as if the run had not ended.
+    A run that diverged may have no checkpoint. A damaged result, or a last checkpoint that was lost, is made anew.
     """
     try:
         result = json.loads((folder / RESULT).read_text())
     except (OSError, ValueError):
         return None
     steps: int = result["steps"]
-    return steps if steps >= total_steps or result["ended"] == "diverged" else None
+    done = (newest.step if newest else 0) if saves_at_end else steps
+    return steps if done >= total or result["ended"] == "diverged" else None
 
 
 def recipe_of(words: Sequence[str], recipe_folder: Path) -> Recipe:
