@@ -17,8 +17,9 @@ from sample_text import PARTS, encoder_of, lines, lines_in, recipe, task, tokens
 from torch import nn
 
 import benchmarks.nlp
-from benchmarks.nlp import corpora, language_task, prepare, texts, token_files, unigram
+from benchmarks.nlp import corpora, language_task, passage_task, prepare, texts, token_files, unigram
 from benchmarks.nlp.language_task import DataOptions, LanguageTask
+from benchmarks.nlp.tasks import TASKS
 from benchmarks.nlp.texts import PlainText
 from benchmarks.nlp.tokenizing import Encoder, TrainedHere
 from benchmarks.options import parse
@@ -309,9 +310,9 @@ def test_synthetic_text_needs_no_files_and_can_be_learned():
 @pytest.mark.parametrize("path", sorted(RECIPES.glob("*.yaml")), ids=lambda path: path.stem)
 def test_recipes_are_recipes_of_known_tasks(path):
     made = Recipe(**yaml.safe_load(path.read_text()))
-    assert made.task in corpora.CORPORA
-    made.check_learners(16)
-    parse(DataOptions, "data_options", made.data_options)
+    assert made.task in TASKS
+    made.check_learners(4 if path.stem.startswith("fine-tune") else 16)
+    parse(DataOptions if made.task in corpora.CORPORA else passage_task.DataOptions, "data_options", made.data_options)
 
 
 def test_the_papers_recipe_makes_the_papers_model():

@@ -16,11 +16,11 @@ import pytest
 import torch
 from conftest import REPOSITORY, python_with_pytorch
 
-from benchmarks import landscape, model_costs, reproduce
+from benchmarks import landscape, lora, model_costs, reproduce
 from benchmarks.asr import speech_task
 from benchmarks.cv import image_task, models
 from benchmarks.cv.datasets import DATA_SETS
-from benchmarks.nlp import language_task
+from benchmarks.nlp import language_task, passage_task
 from benchmarks.nlp import models as language_models
 from benchmarks.options import parse
 from benchmarks.paper import cv, dead_units, launch, measurement, mnist, published, tables
@@ -63,10 +63,16 @@ def check_training(job):
     kind = Path(job.script).parent.name
     if kind == "asr":
         parse(speech_task.DataOptions, "data_options", recipe.data_options)
-    if kind == "nlp":
+    if recipe.task == "passages":
+        parse(passage_task.DataOptions, "data_options", recipe.data_options)
+        parse(passage_task.ModelOptions, "model_options", recipe.model_options)
+    elif recipe.model_options.get("pretrained"):  # its model would be downloaded
+        parse((language_task if kind == "nlp" else image_task).DataOptions, "data_options", recipe.data_options)
+        parse(lora.Tuning, "model_options", recipe.model_options)
+    elif kind == "nlp":
         parse(language_task.DataOptions, "data_options", recipe.data_options)
         language_models.find(recipe.model, 300, 256, recipe.model_options)
-    if recipe.task in DATA_SETS:
+    elif recipe.task in DATA_SETS:
         image_task.DataOptions.of(recipe)
         check_model(recipe.task, recipe.model, json.dumps(recipe.model_options))
 

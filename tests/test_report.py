@@ -4,6 +4,7 @@ import json
 import math
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -167,14 +168,14 @@ def test_many_settings_have_a_panel_for_each_condition_and_none_is_covered(tmp_p
     assert not recwarn.list
 
 
-def test_the_median_curve_matches_numpy_where_runs_end_early(tmp_path):
-    whole = (np.array([1, 2, 3]), np.array([1.0, 2.0, 3.0]))
-    short = (np.array([1, 2]), np.array([3.0, 6.0]))
-    steps, median = figures._median([whole, short])
-    np.testing.assert_array_equal(steps, [1, 2, 3])
+def test_the_median_curve_matches_numpy_where_runs_end_early():
+    whole = SimpleNamespace(curve=lambda _: (np.array([2, 3, 4]), np.array([1.0, 2.0, 3.0])))
+    short = SimpleNamespace(curve=lambda _: (np.array([2, 3]), np.array([3.0, 6.0])))
+    steps, median = figures.median_curve([whole, short], "loss")
+    np.testing.assert_array_equal(steps, [2, 3, 4])
     np.testing.assert_array_equal(median, [2.0, 4.0, 3.0])
-    steps, _ = figures._median([whole, short, short])
-    np.testing.assert_array_equal(steps, [1, 2])  # at step 3 only one run of three is left
+    steps, _ = figures.median_curve([whole, short, short], "loss")
+    np.testing.assert_array_equal(steps, [2, 3])  # at step 4 only one run of three is left
 
 
 def test_the_command_prints_the_table_and_names_bad_folders(tmp_path):
