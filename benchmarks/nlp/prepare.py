@@ -13,6 +13,7 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[1]))
 
 from benchmarks.nlp.language_task import LanguageTask  # noqa: E402
+from benchmarks.nlp.tasks import TASKS  # noqa: E402
 from horovod_dpsgd.errors import UserError  # noqa: E402
 from horovod_dpsgd.terminal.command_line import OneLineParser, give_up  # noqa: E402
 from horovod_dpsgd.training import recipe_file  # noqa: E402
@@ -29,7 +30,8 @@ def main() -> None:
         if args.data_dir is not None:
             overrides["data_dir"] = args.data_dir
         overrides["device"] = "cpu"  # tokenizing needs no GPU, whatever the recipe trains on
-        task = LanguageTask(recipe_file.load(args.recipe, HERE / "recipes", overrides))
+        recipe = recipe_file.load(args.recipe, HERE / "recipes", overrides)
+        task = TASKS.get(recipe.task, LanguageTask)(recipe, True)  # LanguageTask refuses an unknown name
     except UserError as error:
         give_up(error)
     sys.stdout.write(f"{task.data}\n")
