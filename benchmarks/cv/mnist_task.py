@@ -24,7 +24,7 @@ class ModelOptions(of_function(mlp.mlp)):  # type: ignore[misc]
 
 
 class MnistTask(Task):
-    """Classification of digits by the model "mlp". They are vectors of 784 pixels in [0, 1], kept in memory."""
+    """Classification of digits by the model "mlp". Digits are vectors of 784 pixels in [0, 1], kept in memory."""
 
     classes = 10
 

@@ -233,7 +233,7 @@ def map_state(change: Callable[[Any], Any], state: Any) -> Any:
 def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -> None:
     """Broadcast rank 0's values of these named tensors to all learners. Collective.
 
-    Frozen ones that all have already are not sent: a pretrained model would take minutes over a slow link.
+    A frozen tensor that is equal on all learners is not sent: a pretrained model would take minutes over a slow link.
 
     Raises ModelError, on all learners, if names, shapes or dtypes differ between them, or a tensor cannot be written
     to.

@@ -233,7 +233,8 @@ class Trainer:
             self.algorithm.settle()  # and then all learners have
         at_end = self.step == self.total_steps
         saves = self._due(self.recipe.checkpoint_every) or (at_end and self.recipe.checkpoint_at_end) or bool(request)
-        if saves or at_end or self._due(self.recipe.log_every):  # a resumed run has nothing left to log
+        # Log before a checkpoint, so that a run that resumes from it has nothing left to log
+        if saves or at_end or self._due(self.recipe.log_every):
             self._log_interval()
         if self.divergence.diverged:  # there is nothing to go on from
             return

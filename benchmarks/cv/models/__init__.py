@@ -86,11 +86,11 @@ def make(
     shape = Shape(classes, width, image_size, channels)
     for_all = {key: options.pop(key) for key in lora.Tuning.model_fields if key in options}
     common = parse(Common, "model_options", shape._asdict() | for_all)
-    model = _plain(name, shape, common.pretrained, options)
+    model = _without_adapters(name, shape, common.pretrained, options)
     return lora.adapted(model, common.lora_rank, head=lora.layers(model)[-1:])
 
 
-def _plain(name: str, shape: Shape, pretrained: bool, options: dict[str, Any]) -> nn.Module:
+def _without_adapters(name: str, shape: Shape, pretrained: bool, options: dict[str, Any]) -> nn.Module:
     if name.startswith(from_timm.PREFIX):
         return from_timm.make(name, shape, options, pretrained)
     if pretrained and not imagenet.is_known(name):

@@ -9,4 +9,7 @@ from functools import partial
 
 from benchmarks.cv.models.plain import plain
 
-alexnet_plain = partial(plain, [(16, 5, True), (48, 5, True), (96, 3, False), (64, 3, False), (64, 3, True)])
+# Output channels, kernel size, whether pooling follows
+PLAN = [(16, 5, True), (48, 5, True), (96, 3, False), (64, 3, False), (64, 3, True)]
+
+alexnet_plain = partial(plain, PLAN)
