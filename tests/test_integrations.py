@@ -23,7 +23,7 @@ def test_transformers_trainer(mpirun, tmp_path):
     pytest.importorskip("accelerate")
     done = mpirun(2, PROGRAMS / "framework_transformers.py", tmp_path)
     check_the_example_learned(done)
-    assert done.stdout.count("train_runtime") == 7, "only learner 0 logs the example and six more runs"
+    assert done.stdout.count("train_runtime") == 8, "only learner 0 logs the example and seven more runs"
     checkpoints = {f"checkpoint-{step}" for step in (2, 4, 6, 8, 9)}
     assert {path.name for path in (tmp_path / "whole").iterdir()} == checkpoints
     assert {"optimizer.pt", "learner_1.pt"} <= files(tmp_path / "whole" / "checkpoint-4")

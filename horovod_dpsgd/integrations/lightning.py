@@ -1,4 +1,4 @@
-"""DPSGD for Lightning's `Trainer`.
+"""DPSGD for Lightning's `Trainer`, from the package `lightning` or `pytorch_lightning`.
 
     from horovod_dpsgd.integrations.lightning import DecentralizedStrategy
 
@@ -9,16 +9,17 @@ As always with Lightning, the data is divided among the learners, and learner 0 
 
 from __future__ import annotations
 
+import functools
 import os
+import sys
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
+from importlib import import_module
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
 import torch
-from lightning.pytorch import Trainer
-from lightning.pytorch.plugins.environments import LightningEnvironment
-from lightning.pytorch.strategies import DDPStrategy
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms.base import copy_state
@@ -28,6 +29,30 @@ from horovod_dpsgd.integrations.resuming import load_own
 from horovod_dpsgd.pytorch import scaler
 from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
+    from lightning.pytorch.plugins.environments import LightningEnvironment
+    from lightning.pytorch.strategies import DDPStrategy
+else:  # Each package refuses the other's classes. So objects get their base class when they are created
+    LightningEnvironment = DDPStrategy = object
+
+PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+
+
+def _package() -> ModuleType:
+    """Return the package that the script has imported; of two, the one whose LightningModule it has subclassed."""
+
+    def is_used(package: ModuleType) -> bool:
+        return any(not cls.__module__.startswith(PACKAGES) for cls in package.LightningModule.__subclasses__())
+
+    imported = [sys.modules[name] for name in PACKAGES if name in sys.modules]
+    return max(imported, key=is_used) if imported else import_module(PACKAGES[0])
+
+
+@functools.cache
+def _with_base(cls: type, base: type) -> type:
+    return cls if base in cls.__mro__ else type(cls.__name__, (cls, base), {"__module__": cls.__module__})
 
 
 class Environment(LightningEnvironment):
@@ -62,9 +87,13 @@ class DecentralizedStrategy(DDPStrategy):
     Every process that the launcher starts is a learner. The Trainer's `devices` and `num_nodes` do not change that.
     """
 
+    def __new__(cls, *_args: Any, **_kwargs: Any) -> DecentralizedStrategy:
+        return object.__new__(_with_base(cls, _package().strategies.DDPStrategy))
+
     def __init__(self, **options: Any) -> None:
         process_group.imitate_torchrun()
-        super().__init__(cluster_environment=Environment())
+        environments = import_module(".plugins.environments", _package().__name__)
+        super().__init__(cluster_environment=_with_base(Environment, environments.LightningEnvironment)())
         self.options = options
         self.mean = Mean()
         self._resumed_from: str | Path | None = None
@@ -109,8 +138,19 @@ class DecentralizedStrategy(DDPStrategy):
 
     def on_train_start(self) -> None:
         self._begin()
+        assert self.lightning_module is not None
+        trainer = self.lightning_module.trainer
+        vars(trainer.fit_loop)["on_run_end"] = functools.partial(self._end_with_mean, trainer.fit_loop)
+        # Where WeightAveraging and StochasticWeightAveraging keep the weights that they copy into the module
+        self.mean.followers = [m for each in trainer.callbacks if (m := vars(each).get("_average_model")) is not None]
 
-    training_step = DDPStrategy.training_step  # released versions define it in this class
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:  # released versions define it in this class
+        return super().training_step(*args, **kwargs)
+
+    def _end_with_mean(self, loop: Any) -> None:
+        """Callbacks and the module may export the model in `on_train_end`. No hook of a strategy comes before that."""
+        self.mean.turn_on(keep_changes=True)
+        type(loop).on_run_end(loop)
 
     def on_train_end(self) -> None:
         """End DPSGD: the module holds the mean of the learners."""
@@ -119,6 +159,7 @@ class DecentralizedStrategy(DDPStrategy):
     def on_exception(self, exception: BaseException) -> None:
         """Forget the optimizers: the other learners may not take part in closing them."""
         super().on_exception(exception)
+        self.mean.turn_off()
         self.mean.optimizers.clear()
 
     def teardown(self) -> None:
@@ -132,7 +173,7 @@ class DecentralizedStrategy(DDPStrategy):
         return self.mean.on(*others)
 
     def on_validation_start(self) -> None:
-        self.mean.turn_on()
+        self.mean.turn_on(keep_changes=True)
 
     def on_validation_end(self) -> None:
         self.mean.turn_off()
@@ -178,3 +219,7 @@ class DecentralizedStrategy(DDPStrategy):
         if os.path.islink(path):  # last.ckpt may be a link
             path = os.path.realpath(path)
         return os.path.join(os.path.dirname(path), f"learner_{self.global_rank}", os.path.basename(path))
+
+
+for name in sys.modules.keys() & PACKAGES:  # LightningCLI checks the class that a configuration names
+    sys.modules[name].strategies.Strategy.register(DecentralizedStrategy)

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 
-from horovod_dpsgd.algorithms.averaging import averaged
+from torch import nn
+
+from horovod_dpsgd.algorithms.averaging import average_, averaged, restored
+from horovod_dpsgd.integrations import hook_changes
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.agreement import start_from_mean
@@ -17,18 +20,29 @@ class Mean:
     """Switches the models of `optimizers` between this learner's own weights and the mean of all learners.
 
     Turning the mean on is collective: every learner must do it equally often.
+
+    followers: further modules to switch, such as moving averages of the weights.
     """
 
     def __init__(self) -> None:
         self.optimizers: list[DecentralizedOptimizer] = []
+        self.followers: list[nn.Module] = []
         self._contexts: ExitStack | None = None  # the open `averaged()` contexts; None while the mean is off
+        self._keeps_changes = False
 
-    def turn_on(self) -> None:
+    def turn_on(self, keep_changes: bool = False) -> None:
+        """keep_changes: do not undo what is changed in the models until `turn_off`. For the framework's hooks."""
         if self._contexts is None:
-            with ExitStack() as stack:
-                for optimizer in self.optimizers:
-                    stack.enter_context(optimizer.averaged())
-                self._contexts = stack.pop_all()
+            stack, block = ExitStack(), self._averaged()
+            stack.enter_context(hook_changes.kept(block, self.optimizers) if keep_changes else block)
+            self._contexts, self._keeps_changes = stack, keep_changes
+
+    @contextmanager
+    def _averaged(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for optimizer in self.optimizers:
+                stack.enter_context(optimizer.averaged(*self.followers))
+            yield
 
     def turn_off(self) -> None:
         if self._contexts is not None:
@@ -36,12 +50,14 @@ class Mean:
             contexts.close()
 
     @contextmanager
-    def on(self, *others: Weights) -> Iterator[None]:
+    def on(self, *others: Weights, keep_changes: bool = False) -> Iterator[None]:
         """Inside the block the models, and `others`, hold the mean, even if it was on before."""
         was_on = self._contexts is not None
-        self.turn_on()
+        self.turn_on(keep_changes)
+        is_in_hook = self._keeps_changes and not keep_changes  # then `turn_off` would not undo this block's changes
         try:
-            with self._of(others) if others else nullcontext():
+            undone = restored(p for p in hook_changes.held_by(self.optimizers) if is_in_hook and p.requires_grad)
+            with undone, self._of(others) if others else nullcontext():
                 yield
         finally:
             if not was_on:
@@ -56,11 +72,11 @@ class Mean:
     @contextmanager
     def off(self) -> Iterator[None]:
         """Inside the block the models hold this learner's own weights, even if the mean was on before."""
-        was_on = self._contexts is not None
+        was_on, keeps_changes = self._contexts is not None, self._keeps_changes
         self.turn_off()
         yield  # not in a `try`: after an exception the other learners may not take part in the averaging
         if was_on:
-            self.turn_on()
+            self.turn_on(keeps_changes)
 
     def leave_training_weights(self) -> None:
         """Set the models of schedule-free optimizers to their evaluation weights, where `eval()` changes nothing."""
@@ -73,6 +89,9 @@ class Mean:
         self.turn_off()
         self.leave_training_weights()
         for optimizer in self.optimizers:
+            algorithm = optimizer.algorithm
             optimizer.close()
-            start_from_mean(optimizer.algorithm.model, optimizer.algorithm.learners)
+            start_from_mean(algorithm.model, algorithm.learners)
+            of_model = set(algorithm.model.parameters())  # the optimizer may also train a loss function
+            average_([p for p in algorithm.exchanged() if p not in of_model], algorithm.learners)
         self.optimizers.clear()

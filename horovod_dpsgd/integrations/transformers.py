@@ -15,11 +15,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar, TypeVar, cast
 
-from transformers import Trainer
+from transformers import Trainer, TrainerCallback
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations import process_group
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
+from horovod_dpsgd.integrations.mean import Mean
 
 AnyTrainer = TypeVar("AnyTrainer", bound=Trainer)
 
@@ -34,6 +35,16 @@ def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]
     process_group.imitate_torchrun()
     bases = (_Decentralized, trainer)
     return cast("type[AnyTrainer]", type(f"Decentralized{trainer.__name__}", bases, {"dpsgd_options": options}))
+
+
+class _MeanAtTheEnd(TrainerCallback):
+    """Comes before the other callbacks, some of which save or upload the model in `on_train_end`."""
+
+    def __init__(self, mean: Mean) -> None:
+        self._mean = mean
+
+    def on_train_end(self, *_args: Any, **_kwargs: Any) -> None:
+        self._mean.turn_on(keep_changes=True)
 
 
 class _Decentralized(Trainer):
@@ -53,7 +64,12 @@ class _Decentralized(Trainer):
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train, then end DPSGD: the model holds the mean of the learners, or the best checkpoint."""
-        output = super().train(*args, **kwargs)
+        self.callback_handler.callbacks.insert(0, _MeanAtTheEnd(self.accelerator.mean))
+        try:
+            output = super().train(*args, **kwargs)
+        finally:
+            self.remove_callback(_MeanAtTheEnd)
+            self.accelerator.mean.turn_off()
         self.optimizer = self.accelerator.mean.optimizers[0].optimizer  # unwrapped, so that `train` can be called again
         self.accelerator.mean.keep()
         return output
@@ -63,11 +79,11 @@ class _Decentralized(Trainer):
         super()._load_best_model()
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
-        with self.accelerator.averaged():
+        with self.accelerator.mean.on(keep_changes=True):
             return super().evaluate(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
-        with self.accelerator.averaged():
+        with self.accelerator.mean.on(keep_changes=True):
             return super().predict(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:

@@ -1,6 +1,6 @@
 """`DecentralizedStrategy`: how samples are divided, and how a run is evaluated, saved and resumed.
 
-The example runs first, in the same process, because importing the framework takes most of the time.
+The example runs in the same process, because importing the framework takes most of the time.
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ from pathlib import Path
 
 import problems
 import pytest
+import pytorch_lightning
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
-from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint, ModelPruning, WeightAveraging
+from lightning.pytorch.strategies import DDPStrategy, Strategy
 from lightning.pytorch.tuner import Tuner
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -22,12 +23,43 @@ from torch.utils.data import DataLoader, TensorDataset
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations.lightning import DecentralizedStrategy
 
-runpy.run_path("examples/lightning_trainer.py", run_name="__main__")
 FOLDER = Path(sys.argv[1])
 SAMPLES, EPOCHS = 48, 3
 learners = dpsgd.init()
 inputs = torch.randn(SAMPLES, 3, generator=torch.Generator().manual_seed(0))
 DATA = TensorDataset(torch.arange(SAMPLES), inputs, inputs.prod(1))
+
+
+class OfTheOtherPackage(pytorch_lightning.LightningModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.net = nn.Linear(3, 1)
+
+    def training_step(self, batch: list[torch.Tensor]) -> torch.Tensor:
+        return nn.functional.mse_loss(self.net(batch[1]).squeeze(1), batch[2])
+
+    def on_train_epoch_end(self) -> None:
+        self.own = problems.flat(self)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+def check_the_package_pytorch_lightning() -> None:
+    """Both packages are imported, and so far only this one has a module."""
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+    trainer = pytorch_lightning.Trainer(
+        strategy=DecentralizedStrategy(), max_epochs=1, default_root_dir=FOLDER, **quiet
+    )
+    trainer.fit(module := OfTheOtherPackage(), DataLoader(DATA, batch_size=4))
+    assert trainer.global_step == SAMPLES // (4 * learners.size)
+    assert not torch.equal(*learners.gather(module.own))
+    torch.testing.assert_close(problems.flat(module), learners.mean(module.own))
+    assert issubclass(DecentralizedStrategy, Strategy), "LightningCLI asks for that"
+
+
+check_the_package_pytorch_lightning()
+runpy.run_path("examples/lightning_trainer.py", run_name="__main__")
 
 
 class Module(LightningModule):
@@ -132,6 +164,38 @@ def check_resuming(whole: Watch) -> None:
         assert torch.equal(weights, whole.own[epoch])
 
 
+def check_changes_in_validation_last() -> None:
+    """Each of three validations prunes half of what is left, and resets a bias. Other weights stay each learner's."""
+    after_validation = []
+
+    def reset(_trainer, module) -> None:
+        module.net[2].bias.data.fill_(7.0)
+        with module.trainer.strategy.averaged():  # the user's own block undoes its changes, here too
+            module.net[0].bias.data.zero_()
+
+    def look(_trainer, module) -> None:
+        after_validation.append((module.net[2].bias.item(), learners.gather(module.net[0].bias.detach().clone())))
+
+    hooks = LambdaCallback(on_validation_end=reset, on_train_epoch_end=look)
+    options = {"parameter_names": ["weight"], "use_lottery_ticket_hypothesis": False, "prune_on_train_epoch_end": False}
+    trainer, _ = fit("pruned", ModelPruning("l1_unstructured", amount=0.5, **options), hooks)
+    assert [bias for bias, _ in after_validation] == [7.0] * EPOCHS
+    assert not any(torch.equal(*biases) for _, biases in after_validation)
+    module = trainer.lightning_module
+    assert module.state_dict().keys() == Module().state_dict().keys(), "on_train_end has removed the masks"
+    assert problems.flat(module).count_nonzero() == 32 // 2**EPOCHS + 9, "of 32 weights, and the 9 biases"
+
+
+def check_on_train_end_sees_the_final_weights() -> None:
+    """Also after a callback that replaces them by their average over time."""
+    seen = []
+    export = LambdaCallback(on_train_end=lambda _trainer, module: seen.append(problems.flat(module)))
+    for before in ([], [WeightAveraging()]):
+        trainer, watch = fit("exported", *before, export)
+        torch.testing.assert_close(seen[-1], problems.flat(trainer.lightning_module))
+        assert torch.allclose(seen[-1], watch.mean[EPOCHS - 1]) == (not before)
+
+
 def check_an_early_end() -> None:
     trainer, _ = fit("early", EarlyStopping("loss", patience=1), rate=0.0)
     assert trainer.current_epoch == 2, "the second evaluation is no better than the first"
@@ -174,6 +238,8 @@ def check_loading_with_lightning_2_5() -> None:
 
 watch = check_training()
 check_resuming(watch)
+check_changes_in_validation_last()
+check_on_train_end_sees_the_final_weights()
 check_an_early_end()
 check_other_orders_of_calls()
 check_loading_with_lightning_2_5()

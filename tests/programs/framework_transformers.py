@@ -170,6 +170,36 @@ def check_an_optimizer_with_evaluation_weights() -> None:
         assert trainer.evaluate()["eval_loss"] == pytest.approx(loss)
 
 
+def check_callbacks_and_weights_beside_the_model() -> None:
+    """What `on_evaluate` changes lasts, and `on_train_end` sees the final weights, also those of a loss function."""
+    of_loss, seen = nn.Parameter(torch.ones(2)), {}
+
+    class Hooks(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs) -> None:
+            seen["own"] = of_loss.detach().clone()
+
+        def on_pre_optimizer_step(self, args, state, control, **kwargs) -> None:
+            of_loss.grad = torch.full((2,), float(learners.rank))
+
+        def on_evaluate(self, args, state, control, model, **kwargs) -> None:
+            model.net[3].bias.data.fill_(state.global_step)
+
+        def on_train_end(self, args, state, control, model, **kwargs) -> None:
+            seen["at the end"] = problems.flat(model)
+
+    def optimizer(parameters) -> torch.optim.Optimizer:
+        return torch.optim.SGD([*parameters, of_loss], lr=0.05)
+
+    options = {"eval_steps": 3, "save_strategy": "no", "load_best_model_at_end": False}
+    trainer, _ = make("hooks", 0.05, optimizer, lr_scheduler_type="constant", **options)
+    trainer.add_callback(Hooks)
+    trainer.train()
+    assert trainer.model.net[3].bias.item() == STEPS
+    torch.testing.assert_close(seen["at the end"], problems.flat(trainer.model))
+    assert not torch.equal(*learners.gather(seen["own"]))
+    torch.testing.assert_close(of_loss.detach(), learners.mean(seen["own"]))
+
+
 def check_arguments_made_too_early_are_refused() -> None:
     args = TrainingArguments(output_dir=str(FOLDER / "none"))
     args.distributed_state = None  # as in arguments made before the process group starts
@@ -181,4 +211,5 @@ _, watch = check_training()
 check_resuming(watch)
 check_an_early_end_and_another_start()
 check_an_optimizer_with_evaluation_weights()
+check_callbacks_and_weights_beside_the_model()
 check_arguments_made_too_early_are_refused()
