@@ -17,7 +17,7 @@ from sample_text import PARTS, encoder_of, lines, lines_in, recipe, task, tokens
 from torch import nn
 
 import benchmarks.nlp
-from benchmarks.nlp import corpora, language_task, passage_task, prepare, texts, token_files, unigram
+from benchmarks.nlp import corpora, encoder_task, language_task, prepare, texts, token_files, unigram
 from benchmarks.nlp.language_task import DataOptions, LanguageTask
 from benchmarks.nlp.tasks import TASKS
 from benchmarks.nlp.texts import PlainText
@@ -312,7 +312,7 @@ def test_recipes_are_recipes_of_known_tasks(path):
     made = Recipe(**yaml.safe_load(path.read_text()))
     assert made.task in TASKS
     made.check_learners(4 if path.stem.startswith("fine-tune") else 16)
-    parse(DataOptions if made.task in corpora.CORPORA else passage_task.DataOptions, "data_options", made.data_options)
+    parse(DataOptions if made.task in corpora.CORPORA else encoder_task.DataOptions, "data_options", made.data_options)
 
 
 def test_the_papers_recipe_makes_the_papers_model():

@@ -211,7 +211,7 @@ def test_json_may_be_an_array(tmp_path):
     write_files(tmp_path, {"train.json": '\n[{"text": "a"},\n {"text": "b\\nc"}]', "valid.json": '[{"text": "a"}, {}]'})
     assert lines_in(JsonText((tmp_path / "train.json",))) == ["a", "b", "c"]
     words = error_line(DataError, lambda: lines_in(JsonText((tmp_path / "valid.json",))))
-    assert "valid.json, object 2: an object with a key" in words
+    assert "valid.json, object 2: the object has no column text" in words
     (tmp_path / "valid.json").write_text('[{"text": "a"},\n{"text": ')
     assert "valid.json, line 2: " in error_line(DataError, lambda: lines_in(JsonText((tmp_path / "valid.json",))))
 
@@ -271,8 +271,8 @@ def test_parquet_files_that_hold_no_text_are_an_error_line(tmp_path):
     assert f"{path} cannot be read: " in error_line(DataError, lambda: lines_in(TableText((path,))))
     for columns, words in (
         ({"label": [1, 2], "content": ["a", "b"]}, " has no column text, only label, content"),
-        ({"text": [0, 2]}, ": column text holds 0, not text"),
-        ({"text": [[], ["a", "b"]]}, ": column text holds [], not text"),
+        ({"text": [0, 2]}, ", row 1: 0 is not text"),
+        ({"text": [[], ["a", "b"]]}, ", row 1: [] is not text"),
         ({"text": [b"one", b"caf\xe9"]}, " is not UTF-8 text in line 2"),
     ):
         parquet.write_table(pyarrow.table(columns), path)
@@ -363,6 +363,17 @@ def test_what_is_missing_is_said_in_one_line(text, tmp_path, name):
     (text / "valid.txt").unlink()
     assert "holds no valid part" in error_line(DataError, task, name, text)
     assert task(name, text, heldout="test")
+
+
+def test_the_end_of_a_text_is_held_out_if_there_is_no_other_part(text):
+    whole = task("text", text).train.ravel().tolist()
+    for part in ("valid", "test"):
+        (text / f"{part}.txt").unlink()
+    made = task("text", text)
+    train, heldout = (blocks.ravel().tolist() for blocks in (made.train, made.heldout))
+    assert train == whole[: len(train)] and len(train) == pytest.approx(0.95 * len(whole), abs=32)
+    assert any(whole[at : at + 16] == heldout[:16] for at in range(len(train), len(train) + 16))
+    assert made.data.endswith("of the last 5% of the text")
 
 
 def test_text_that_is_not_utf8_is_named(text):

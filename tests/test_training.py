@@ -19,7 +19,7 @@ RESULT_KEYS = {
     "task", "model", "algo", "topology", "optimizer", "learners", "global_batch", "lr", "seed", "steps", "epochs",
     "diverged", "diverged_at_step", "heldout", "heldout_by_learner", "consensus_distance", "samples_per_second",
     "step_seconds_median", "exposed_communication_seconds_median", "bytes_sent_per_step", "wall_seconds", "versions",
-    "hosts", "git", "config",
+    "hosts", "git", "config", "classes",
 }  # fmt: skip
 
 
@@ -50,7 +50,7 @@ def test_run_folder_holds_what_is_promised(mpirun, tmp_path, n):
         10,
     ]
     started = mpirun(n, TRAIN, *options, "--output", tmp_path / "run")
-    assert "synthetic digits, mlp (42,310 weights) -> " in started.stdout + started.stderr
+    assert "synthetic digits, mlp (42,310 weights, randomly initialized) -> " in started.stdout + started.stderr
     assert ("1 learner: nobody to average with" in started.stdout + started.stderr) == (n == 1)
     ended = result(tmp_path / "run")
     assert ended.keys() >= RESULT_KEYS

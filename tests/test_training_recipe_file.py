@@ -274,6 +274,25 @@ def test_options_of_a_model_go_with_it(folder):
     assert load(folder, file, **changed).model_options == {"width": 2}
 
 
+def test_another_model_stays_pretrained_and_gets_its_own_tokenizer(folder):
+    tuning = {"pretrained": True, "lora_rank": 4}
+    file = BASE | {"model_options": tuning | {"n_layer": 2}, "data_options": {"tokenizer": "mlp's", "block_size": 8}}
+    other = load(folder, file, model="other")
+    assert (other.model_options, other.data_options) == (tuning, {"block_size": 8})
+    assert load(folder, file, model="other", data_options={"tokenizer": "x"}).data_options["tokenizer"] == "x"
+    assert load(folder, file, model="other", model_options={"pretrained": False}).data_options == file["data_options"]
+
+
+def test_a_resumed_run_ignores_keys_that_a_built_in_recipe_has_gained(tmp_path):
+    stored = Recipe(**BASE, data_options={"old": 1})
+    gained = BASE | {"clip_norm": 2.0, "data_options": {"old": 1, "new": 2}}
+    (tmp_path / "named.yaml").write_text(yaml.safe_dump(gained))
+    assert recipe_file.load("named", tmp_path, {}, resumed=stored).model_dump() == stored.model_dump()
+    # Changes by the user are kept, so that they are refused
+    assert recipe_file.load("named", tmp_path, {"clip_norm": 3.0}, resumed=stored).clip_norm == 3
+    assert recipe_file.load(str(tmp_path / "named.yaml"), tmp_path / "built-in", {}, resumed=stored).clip_norm == 2
+
+
 anything = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5) | st.sampled_from(["steps", "0:2"]),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=3) | st.integers(), inner),

@@ -113,7 +113,7 @@ class ImageTask(Task):
         if self.classes >= TOP5_CLASSES:
             self.other_errors = ("top5",)
         models.check(**self._model_arguments())  # here a bad option is still reported in one line
-        pretrained = recipe.model_options.get("pretrained", False)
+        self.pretrained = pretrained = recipe.model_options.get("pretrained", False)
         self.network = models.called(recipe.model, self.size, pretrained)
         statistics = models.statistics(recipe.model, self.channels) if pretrained else (data_set.mean, data_set.std)
         self.mean, self.std = (torch.tensor(values).mul(255)[:, None, None] for values in statistics)
@@ -138,7 +138,8 @@ class ImageTask(Task):
     def _use_files(self, parts: Found, data_set: DataSet) -> list[str]:
         """Open both parts. Return lines for the user about files that are left out and about assumed pixel ranges."""
         self.data = parts.words
-        self.classes = len(parts.train.classes) if isinstance(parts.train, ClassFolders) else data_set.classes
+        self.class_names = parts.train.classes if isinstance(parts.train, ClassFolders) else ()
+        self.classes = len(self.class_names) or data_set.classes
         remarks = [*parts.remarks]
         self.train, self.heldout = (
             self._images(part, name, data_set, remarks)

@@ -6,11 +6,11 @@ wikitext103   [wikitext-103, wikitext-103-raw, and each with -v1] any of the lay
 novels        [novels] train.txt, valid.txt, and test.txt
 text          any of the layouts below: text of your own
 
-Layouts of the training part: wiki.train.tokens or wiki.train.raw; train.txt or train.txt.gz; train*.parquet or
-train*.jsonl with a column or key "text"; any of these, .arrow (as `datasets` saves it) and .json below a folder train;
-or with something before it, as ptb.train.txt. The other parts have valid (or validation, val, dev) and test in place of
-train. All files may also be in a folder data, or where a download from the Hugging Face hub or its cache puts them. A
-line is a paragraph or a sentence, and its end is a token too.
+Layouts of the training part: wiki.train.tokens or wiki.train.raw; train.txt or train.txt.gz; train*.parquet,
+train*.jsonl or train.csv with a column or key "text"; any of these, .arrow (as `datasets` saves it) and .json below a
+folder train; or with something before it, as ptb.train.txt. The other parts have valid (or validation, val, dev) and
+test in place of train; without them the end of the text is held out. All files may also be in a folder data, or where a
+download from the Hugging Face hub or its cache puts them. A line is a paragraph or a sentence, and its end is a token.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ CORPORA = {
 
 @dataclass(frozen=True)
 class Found:
-    """A corpus on this machine: its title, the training text and the held-out text."""
+    """A corpus on this machine: its title, the training text and the held-out text, if there is one."""
 
     title: str
     train: Text
-    heldout: Text
+    heldout: Text | None
 
 
 def find(task: str, data_dir: Path | None, heldout: str, may_fetch: bool) -> Found:
@@ -87,16 +87,15 @@ def find(task: str, data_dir: Path | None, heldout: str, may_fetch: bool) -> Fou
         raise DataError(f"--data-dir {data_dir} holds no text to train on, but {contents}: {corpus.help}")
     folder, train = home
     kept = layouts.find(folder, heldout)
-    if not kept:
-        other = next((part for part in ("valid", "test") if layouts.find(folder, part)), None)
-        way_out = f"--set data_options.heldout={other} takes its {other} part" if other else corpus.help
+    if not kept and (other := next((part for part in ("valid", "test") if layouts.find(folder, part)), None)):
+        way_out = f"--set data_options.heldout={other} takes its {other} part"
         raise DataError(f"{folder} holds no {heldout} part to evaluate on, but {layouts.contents(folder)}: {way_out}")
-    for line in (*train.remarks, *kept.remarks) if may_fetch else ():
-        say(line)
-    for text in (train.text, kept.text) if may_fetch else ():
+    for text, remarks in filter(None, (train, kept)) if may_fetch else ():
+        for line in remarks:
+            say(line)
         if code := layouts.encoded_as(text):
             say(f"warning: {text.paths[0]} holds {code}, which are tokenized as text: if they encode a text, give that")
-    return Found(corpus.title or layouts.title(folder, data_dir), train.text, kept.text)
+    return Found(corpus.title or layouts.title(folder, data_dir), train.text, kept.text if kept else None)
 
 
 # ---- from the hub ----

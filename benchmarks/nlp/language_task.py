@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.nlp import corpora, models, token_files, unigram
+from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.token_files import Tokens
 from benchmarks.nlp.tokenizing import Given, Tokenizing, TrainedHere
 from benchmarks.options import Options, parse
@@ -25,10 +26,11 @@ SYNTHETIC_VOCABULARY = 28_996  # if the recipe does not set data_options.vocabul
 SYNTHETIC_BLOCKS = 20_000
 DIFFERENT = 500  # distinct ones among them
 SYNTHETIC_HELDOUT = 64
+HELD_OUT = 0.05  # of a text that has no other part than the training part
 
 
 class DataOptions(Options):
-    """A recipe's data_options. Either vocabulary or tokenizer must be set.
+    """A recipe's data_options. Set vocabulary or tokenizer; a model hf:NAME otherwise uses its own tokenizer.
 
     block_size: tokens in a sample.
     vocabulary: train a tokenizer with so many tokens on the text.
@@ -56,10 +58,12 @@ class LanguageTask(Task):
     frequencies. So `chance_loss` is the entropy of these frequencies in the training text.
     """
 
+    heldout_part = "the valid part"
+
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe = recipe
         self.options = parse(DataOptions, "data_options", recipe.data_options)
-        self.order = self.options.order
+        self.order, self.pretrained = self.options.order, bool(recipe.model_options.get("pretrained"))
         if recipe.synthetic:
             train, heldout, title = self._synthetic()
         else:
@@ -83,10 +87,13 @@ class LanguageTask(Task):
         recipe = self.recipe
         texts = corpora.find(recipe.task, recipe.data_dir, self.options.heldout, may_fetch)
         tokenizing = self._tokenizing(texts, may_fetch)
-        train, heldout = (
-            token_files.load(text, tokenizing, f"{recipe.task}-{part}", verify=may_fetch)
-            for text, part in ((texts.train, "train"), (texts.heldout, self.options.heldout))
-        )
+        train = token_files.load(texts.train, tokenizing, f"{recipe.task}-train", verify=may_fetch)
+        if texts.heldout:
+            self.heldout_part = f"the {self.options.heldout} part"
+            heldout = token_files.load(texts.heldout, tokenizing, f"{recipe.task}-{self.options.heldout}", may_fetch)
+        else:
+            self.heldout_part = f"the last {HELD_OUT:.0%} of the text"
+            train, heldout = train.split(round((1 - HELD_OUT) * len(train.numbers)))
         if train.tokenizer != heldout.tokenizer:
             raise DataError(f"the cached tokens of {texts.title} are from two tokenizers: remove them from the cache")
         least = corpora.CORPORA[recipe.task].words
@@ -97,14 +104,16 @@ class LanguageTask(Task):
     def _tokenizing(self, texts: corpora.Found, may_fetch: bool) -> Tokenizing:
         options = self.options
         if options.vocabulary and not options.tokenizer:
-            if may_fetch and self.recipe.model_options.get("pretrained"):
+            if may_fetch and self.pretrained:
                 say(
-                    "the pretrained weights know other tokens than those of this text: give the model's own tokenizer "
-                    "by --set data_options.vocabulary=null --set data_options.tokenizer=NAME"
+                    "the pretrained weights know other tokens than those of this text: use the model's own tokenizer "
+                    "by --set data_options.vocabulary=null"
                 )
             return TrainedHere(texts.train, options.vocabulary)
         if options.tokenizer and not options.vocabulary:
             return Given(options.tokenizer, may_fetch)
+        if not options.tokenizer and self.recipe.model.startswith(hugging_face.PREFIX):
+            return Given(self.recipe.model.removeprefix(hugging_face.PREFIX), may_fetch)
         raise RecipeError("data_options: set either vocabulary (trains a tokenizer) or tokenizer (an existing one)")
 
     def _synthetic(self) -> tuple[Tokens, Tokens, str]:
@@ -132,7 +141,7 @@ class LanguageTask(Task):
     def _heldout_words(self) -> str:
         available, used = len(self.heldout), len(self.evaluated)
         blocks = f"{available:,}" if used == available else f"{used:,} of {available:,}"
-        return f"held out: {blocks} blocks of {self.options.block_size} of the {self.options.heldout} part"
+        return f"held out: {blocks} blocks of {self.options.block_size} of {self.heldout_part}"
 
     # ---- model ----
 

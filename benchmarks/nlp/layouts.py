@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.litter import is_litter
-from benchmarks.nlp.texts import JsonText, PlainText, TableText, Text
+from benchmarks.nlp.texts import CsvText, JsonText, PlainText, Table, TableText, Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 
@@ -26,6 +26,7 @@ KINDS: dict[str, type[Text]] = {  # by how names end; two ends are never mixed: 
     **{f".{name}{packed}": JsonText for name in JSON_LINES for packed in ("", ".gz", ".zst")},
     ".txt": PlainText,
     ".txt.gz": PlainText,
+    **{f".{name}{packed}": CsvText for name in ("csv", "tsv") for packed in ("", ".gz")},
 }
 ANY_NAME = (".parquet", ".jsonl", ".jsonl.gz")  # train_args.json is no text, and train_ids.txt is none either
 END = re.compile(rf"({'|'.join(map(re.escape, KINDS))})$", re.IGNORECASE)
@@ -62,7 +63,7 @@ def home(data_dir: Path, names: Sequence[str]) -> tuple[Path, Part] | None:
                 return named, part
         texts = [(folder, part) for folder in level if (part := find(folder, "train"))]
         if len(texts) > 1:
-            inside = _abridged([str(folder.relative_to(data_dir)) for folder, _ in texts])
+            inside = abridged([str(folder.relative_to(data_dir)) for folder, _ in texts])
             raise DataError(f"--data-dir {data_dir} holds several texts: give the folder of one of them ({inside})")
         if texts:
             return texts[0]
@@ -82,7 +83,7 @@ def title(folder: Path, data_dir: Path) -> str:
 
 def contents(folder: Path) -> str:
     """Return the names of what is in a folder, for a message."""
-    return _abridged([entry.name for entry in _entries(folder)]) or "nothing"
+    return abridged([entry.name for entry in _entries(folder)]) or "nothing"
 
 
 def find(folder: Path, part: str) -> Part | None:
@@ -107,6 +108,15 @@ def find(folder: Path, part: str) -> Part | None:
             if text := _checked(_named(paths, name, end), KINDS[end]):
                 return text
     return None
+
+
+def only_table(place: Path) -> Part | None:
+    """Return the table that `place` is, or the only one in this folder that is not a validation or test part."""
+    parts = filter(None, (find(place, part) for part in ("valid", "test")))
+    others = {path for part in parts for path in part.text.paths}
+    by_end = _by_end(path for path in _entries(place) or [place] if path.is_file() and path not in others)
+    tables = [KINDS[end]((path,)) for end, paths in by_end.items() if issubclass(KINDS[end], Table) for path in paths]
+    return Part(tables[0]) if len(tables) == 1 else None
 
 
 def _single(path: Path) -> Part:
@@ -149,7 +159,7 @@ def _named(files: Iterable[Path], name: str, end: str) -> list[Path]:
         if match := form.fullmatch(COPY.sub("", path.name)):
             texts[match[1]].append(path)
     if len(texts) > 1:
-        firsts = _abridged([paths[0].name for paths in texts.values()])
+        firsts = abridged([paths[0].name for paths in texts.values()])
         (folder,) = {path.parent for paths in texts.values() for path in paths}
         raise DataError(f"{folder} holds several texts ({firsts}): move one of them to a folder of its own")
     return next(iter(texts.values()), [])
@@ -169,7 +179,7 @@ def _checked(paths: Iterable[Path], kind: type[Text]) -> Part | None:
     if not kept:
         return None
     remarks = [
-        f"{some[0].parent}: left out {_abridged([path.name for path in some])}, {why}" for why, some in left_out.items()
+        f"{some[0].parent}: left out {abridged([path.name for path in some])}, {why}" for why, some in left_out.items()
     ]
     return Part(kind(tuple(map(_followed, kept))), (*remarks, *_missing(kept)))
 
@@ -265,6 +275,7 @@ def _saved(folder: Path) -> list[str]:
         raise DataError(f"{path} is damaged, the list of the Arrow files beside it") from error
 
 
-def _abridged(names: Sequence[str]) -> str:
+def abridged(names: Sequence[str]) -> str:
+    """Return the first few names, for a message."""
     others = f" and {len(names) - SHOWN:,} others" if len(names) > SHOWN else ""
     return ", ".join(names[:SHOWN]) + others

@@ -5,66 +5,45 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Literal
 
 import numpy as np
 import torch
-from pydantic import Field
-from torch import Tensor, nn
-from torch.nn import functional as F
+from torch import Tensor
 
-from benchmarks import lora
-from benchmarks.nlp import token_files
+from benchmarks.nlp import layouts, token_files
+from benchmarks.nlp.encoder_task import DataOptions, EncoderTask, ModelOptions  # noqa: F401
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.texts import PlainText
 from benchmarks.nlp.tokenizing import Given
-from benchmarks.options import Options, parse
-from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.training import Batch, Recipe, Score, Task
-
-EVALUATION_BATCH = 64
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training import Batch
 
 
-class DataOptions(Options):
-    block_size: int = Field(128, ge=4)  # tokens in a passage, with [CLS] and [SEP]
-    heldout_blocks: int | None = Field(None, gt=0)  # at most so many of each class
-
-
-class ModelOptions(lora.Tuning):
-    pretrained: Literal[True] = True
-
-
-class PassageTask(Task):
-    """A batch holds tokens [B, block_size] and labels [B].
+class PassageTask(EncoderTask):
+    """Samples are passages of `block_size` tokens.
 
     Each class has as many passages as the shortest text, evenly spread over its own. So guessing has the loss ln K.
     """
 
-    def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
-        self.options = parse(DataOptions, "data_options", recipe.data_options)
-        self.lora_rank = parse(ModelOptions, "model_options", recipe.model_options).lora_rank
-        if recipe.synthetic or recipe.data_dir is None or not recipe.model.startswith(hugging_face.PREFIX):
-            raise RecipeError("task passages needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
-        self.encoder = recipe.model.removeprefix(hugging_face.PREFIX)
-        train, valid = _files(recipe.data_dir)
-        self.classes = len(train)
-        self.ends = hugging_face.encoder_ends(self.encoder, self.options.block_size, may_fetch)
-        if may_fetch:
-            hugging_face.classifier(self.encoder, self.classes, may_fetch)  # puts it into the cache for the others
+    def read(self, data_dir: Path, may_fetch: bool) -> None:
+        train, valid = _files(data_dir)
+        self.class_names = tuple(file.stem for file in train)
+        self.tokenizer = hugging_face.encoder_tokenizer(self.encoder, "block_size", self.options.block_size, may_fetch)
         self.parts = {
             "train": self._passages(train, None, may_fetch),
             "heldout": self._passages(valid, self.options.heldout_blocks, may_fetch),
         }
         self.samples, self.heldout_samples = (len(labels) for _, labels in self.parts.values())
         self.data = (
-            f"{self.samples:,} passages of {self.options.block_size} tokens in {self.classes} classes; "
+            f"{self.samples:,} passages of {self.options.block_size} tokens in {len(train)} classes; "
             f"held out: {self.heldout_samples:,}"
         )
 
     def _passages(self, files: list[Path], most: int | None, may_fetch: bool) -> Batch:
-        size, texts = self.options.block_size - len(self.ends), []
+        ends = self.tokenizer.cls_token_id, self.tokenizer.sep_token_id
+        size, texts = self.options.block_size - len(ends), []
         for file in files:
             tokens = token_files.load(PlainText((file,)), Given(self.encoder, may_fetch), file.stem, may_fetch).numbers
             if len(tokens) < size:
@@ -72,36 +51,35 @@ class PassageTask(Task):
             texts.append(tokens[: len(tokens) // size * size].reshape(-1, size))
         each = min(min(len(text), most or len(text)) for text in texts)
         chosen = np.concatenate([text[np.arange(each) * len(text) // each] for text in texts], dtype=np.int64)
-        passages = np.pad(chosen, ((0, 0), (1, 1)), constant_values=self.ends)
+        if may_fetch:
+            used = f"{len(chosen):,} of {sum(map(len, texts)):,}"
+            say(f"{files[0].parent} is read as running text: {used} passages are used, equally many of each class")
+        passages = np.pad(chosen, ((0, 0), (1, 1)), constant_values=ends)
         return torch.from_numpy(passages), torch.arange(len(texts)).repeat_interleave(each)
 
-    def make_model(self) -> nn.Module:
-        model = hugging_face.classifier(self.encoder, self.classes, may_fetch=False)
-        head = [name for name, part in model.named_children() if part is not model.base_model and lora.layers(part)]
-        return lora.adapted(model, self.lora_rank, head)
+    def batch(self, part: str, indices: Tensor) -> Batch:
+        return tuple(tensor[indices] for tensor in self.parts[part])
 
-    def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
-        tokens, labels = self.parts["train"]
-        return ((tokens[chosen], labels[chosen]) for chosen in indices)
 
-    def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
-        tokens, labels = (tensor[shard::shards] for tensor in self.parts[part])
-        for at in range(0, len(labels), EVALUATION_BATCH):
-            yield tokens[at : at + EVALUATION_BATCH], labels[at : at + EVALUATION_BATCH]
+def holds_passages(data_dir: Path, options: DataOptions) -> bool:
+    """Return whether the data are files of running text, by `DataOptions.class_files`."""
+    folder = _folder(data_dir)
+    by_name = options.class_files == "auto" and "passages" in (folder.name, folder.resolve().name)
+    return (by_name or options.class_files == "passages") and len(_class_files(folder, "train")) > 0
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        tokens, labels = batch
-        return F.cross_entropy(model(input_ids=tokens).logits.float(), labels)
 
-    def score(self, model: nn.Module, batch: Batch) -> Score:
-        tokens, labels = batch
-        return Score.of(model(input_ids=tokens).logits, labels)
+def _folder(data_dir: Path) -> Path:
+    return data_dir / "passages" if (data_dir / "passages").is_dir() else data_dir
+
+
+def _class_files(folder: Path, part: str) -> list[Path]:
+    return next(filter(None, (sorted(folder.glob(f"{name}/[!.]*.txt")) for name in layouts.NAMES[part])), [])
 
 
 def _files(data_dir: Path) -> tuple[list[Path], list[Path]]:
     """Return the training texts and the held-out texts, by class. Raises DataError unless the classes are the same."""
-    folder = data_dir / "passages" if (data_dir / "passages").is_dir() else data_dir
-    train, valid = (sorted(folder.glob(f"{part}/[!.]*.txt")) for part in ("train", "valid"))
+    folder = _folder(data_dir)
+    train, valid = (_class_files(folder, part) for part in ("train", "valid"))
     names = [", ".join(file.name for file in files) or "none" for files in (train, valid)]
     if len(train) < 2 or names[0] != names[1]:
         raise DataError(

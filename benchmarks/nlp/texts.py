@@ -1,13 +1,15 @@
-"""Read text files, parquet and Arrow files, and JSON lines line by line."""
+"""Read text files, parquet and Arrow files, JSON Lines and CSV files line by line."""
 
 from __future__ import annotations
 
+import csv
 import json
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import islice, product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -23,7 +25,9 @@ if TYPE_CHECKING:
 
 LONGEST = 2**16  # characters in a part of a line; longer lines are cut
 BEFORE_A_WORD = re.compile(r".*\S(?= \S)", re.DOTALL)
-ROWS = 1000  # in a read of a parquet file
+ROWS = 1000  # in a read of a table
+SEPARATORS = ",;\t|"
+ABOVE_HEADER = 20  # lines at most, such as a title
 ARROW_FILE = b"ARROW1"  # the other form of Arrow files is a stream, which `datasets` writes
 
 
@@ -82,64 +86,123 @@ class PlainText(Text):
         return text_files.pieces(path)
 
 
-class TableText(Text):
-    """The column "text" of parquet or Arrow files, as in data sets on the hub, read as if its rows were in a text file.
+class Table(Text):
+    """Files with named columns. The column "text" is read as if its rows were in a text file.
 
     A row is one or more lines. A null is an empty line.
     """
 
+    @abstractmethod
+    def rows(self, path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Sequence[Any]]]:
+        """Yield where each row is in the file, and its values in these columns. Raises DataError as `pieces` does."""
+
     def pieces(self, path: Path) -> Iterator[str]:
+        rows = (_as_lines(text, path, place) for place, (text,) in self.rows(path, ["text"]))
+        return text_files.decoded(path, iter(lambda: b"".join(islice(rows, ROWS)), b""))
+
+
+class MissingColumn(DataError):
+    """A table lacks a column that was asked for."""
+
+
+def _found(columns: Sequence[str], names: Sequence[str], where: object) -> list[str]:
+    """Return the name of each column among `names`, ignoring case and padding unless the exact name is there."""
+    found = []
+    for column in columns:
+        alike = [name for name in names if name.strip().lower() == column.strip().lower()]
+        alike = [name for name in alike if name == column] or alike
+        if not alike:
+            raise MissingColumn(f"{where} has no column {column}, only {', '.join(names)[:200] or 'none'}")
+        if len(alike) > 1:
+            raise DataError(f"{where} has {len(alike)} columns named {column}")
+        found += alike
+    return found
+
+
+class TableText(Table):
+    """Parquet or Arrow files, as in data sets on the hub."""
+
+    def rows(self, path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Sequence[Any]]]:
         try:
             import pyarrow
         except ImportError as error:
             raise DataError(f"{path} needs pyarrow to be read: {remedy('train', 'nlp')}") from error
         try:
-            yield from text_files.decoded(path, _rows(path))
-        except (OSError, KeyError, pyarrow.ArrowException) as error:  # KeyError: two columns are called text
+            rows = (row for batch in _batches(path, columns) for row in zip(*batch.to_pydict().values(), strict=True))
+            yield from ((f"row {number}", row) for number, row in enumerate(rows, 1))
+        except (OSError, pyarrow.ArrowException) as error:
             raise DataError(f"{path} cannot be read: {error}") from error
 
 
-def _rows(path: Path) -> Iterator[bytes]:
-    """Yield the text of the rows as bytes with line ends, some rows at a time."""
-    for batch in _batches(path):
-        rows = batch.column("text").to_pylist()
-        if others := [row for row in rows if not isinstance(row, str | bytes | None)]:
-            raise DataError(f"{path}: column text holds {repr(others[0])[:40]}, not text")
-        yield b"".join(map(_as_lines, rows))
-
-
-def _batches(path: Path) -> Iterator[pyarrow.RecordBatch]:
+def _batches(path: Path, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
     from pyarrow import ipc, memory_map, parquet
 
     with memory_map(str(path)) as source:
         if path.suffix.lower() != ".arrow":
             file = parquet.ParquetFile(source)
-            names, batches = file.schema_arrow.names, file.iter_batches(ROWS, columns=["text"])
+            batches = file.iter_batches(ROWS, columns=_found(columns, file.schema_arrow.names, path))
         elif source.read(len(ARROW_FILE)) == ARROW_FILE:
             file = ipc.open_file(source)
-            names, batches = file.schema.names, map(file.get_batch, range(file.num_record_batches))
+            batches = map(file.get_batch, range(file.num_record_batches))
         else:
             source.seek(0)
             batches = ipc.open_stream(source)
-            names = batches.schema.names
-        if "text" not in names:
-            raise DataError(f"{path} has no column text, only {', '.join(names)}: rename the one that holds the text")
-        yield from batches
+        yield from (batch.select(_found(columns, batch.schema.names, path)) for batch in batches)
 
 
-class JsonText(Text):
-    """The key "text" of JSON lines, or of the objects in a JSON array, read as the column "text" of parquet files."""
+class CsvText(Table):
+    """CSV and TSV files. The header is the first line that has the columns, and it shows the separator."""
 
-    def pieces(self, path: Path) -> Iterator[str]:
-        return text_files.decoded(path, map(_as_lines, _values(path)))
+    def rows(self, path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Sequence[Any]]]:
+        csv.field_size_limit(2**31 - 1)
+        top, separator, header = _header(path, columns)
+        indices = [header.index(name) for name in _found(columns, header, path)]
+        reader = _reader(path, top, separator, quoted=separator != "\t" or _is_quoted(path, top))
+        place = f"line {top + 1}"
+        try:
+            for row in reader:
+                if "".join(row[len(header) :]).strip():
+                    raise csv.Error(f"{len(row)} fields, but {len(header)} in the header")
+                if row != header and "".join(row).strip():  # files that were concatenated repeat the header
+                    yield place, [row[index] if index < len(row) else None for index in indices]
+                place = f"line {top + reader.line_num + 1}"
+        except csv.Error as error:
+            advice = f"put texts that contain {separator!r} or quotes in double quotes, and double the quotes in them"
+            raise DataError(f"{path}, {place}: {error}: {advice}") from error
 
 
-def _values(path: Path) -> Iterator[str | None]:
-    for place, record in _objects(path):
-        value = record.get("text", 0) if isinstance(record, dict) else 0
-        if not isinstance(value, str | None):
-            raise DataError(f'{path}, {place}: an object with a key "text" that holds text is expected')
-        yield value
+def _header(path: Path, columns: Sequence[str]) -> tuple[int, str, list[str]]:
+    """Return the header's line number, separator and names; without such a header, those of the widest first line."""
+    candidates = [
+        (number, separator, next(csv.reader([line], delimiter=separator)))
+        for (number, line), separator in product(enumerate(islice(text_files.lines(path), ABOVE_HEADER), 1), SEPARATORS)
+    ]
+    wanted = {column.strip().lower() for column in columns}
+    headers = (header for header in candidates if wanted <= {name.strip().lower() for name in header[2]})
+    return next(headers, None) or max(candidates[: len(SEPARATORS)], key=lambda c: len(c[2]), default=(0, ",", []))
+
+
+def _reader(path: Path, top: int, separator: str, quoted: bool) -> Any:
+    lines = (f"{line}\n" for line in islice(text_files.lines(path), top, None))
+    quoting = csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE
+    return csv.reader(lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=True)
+
+
+def _is_quoted(path: Path, top: int) -> bool:
+    """Return whether a TSV file quotes as CSV does. Many do not, and their texts may begin with a quotation mark."""
+    try:
+        return not any("\t" in field and "\n" in field for row in _reader(path, top, "\t", True) for field in row)
+    except csv.Error:
+        return False
+
+
+class JsonText(Table):
+    """JSON Lines, or a JSON array of objects."""
+
+    def rows(self, path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Sequence[Any]]]:
+        for place, record in _objects(path):
+            names = list(record) if isinstance(record, dict) else []
+            yield place, [record[name] for name in _found(columns, names, f"{path}, {place}: the object")]
 
 
 def _objects(path: Path) -> Iterator[tuple[str, Any]]:
@@ -157,11 +220,18 @@ def _parsed(text: str, path: Path, line: int = 1) -> Any:
         return json.loads(text)
     except ValueError as error:
         at = line + getattr(error, "lineno", 1) - 1
-        raise DataError(f'{path}, line {at}: this is not JSON, but an object with a key "text" is expected') from error
+        raise DataError(f'{path}, line {at}: this is not JSON ({getattr(error, "msg", error)})') from error
 
 
-def _as_lines(row: str | bytes | None) -> bytes:
-    text = row.encode(errors="replace") if isinstance(row, str) else row or b""
+def as_bytes(value: object, path: Path, place: str) -> bytes:
+    """Return the text in a table's cell as UTF-8. Raises DataError if it is not text or null."""
+    if not isinstance(value, str | bytes | None):
+        raise DataError(f"{path}, {place}: {repr(value)[:40]} is not text")
+    return value.encode(errors="replace") if isinstance(value, str) else value or b""
+
+
+def _as_lines(value: object, path: Path, place: str) -> bytes:
+    text = as_bytes(value, path, place)
     return text if text.endswith(b"\n") else text + b"\n"
 
 

@@ -50,6 +50,15 @@ class Tokens:
         """Tokens per word. Line ends count as words, as is usual for WikiText."""
         return len(self.numbers) / (self.words + self.lines)
 
+    def split(self, at: int) -> tuple[Tokens, Tokens]:
+        """Return the tokens before `at` and the rest. Words and lines are divided in proportion."""
+        counts, share = np.bincount(self.numbers[at:], minlength=self.vocabulary), at / max(len(self.numbers), 1)
+        words, lines = int(share * self.words), int(share * self.lines)
+        return (
+            Tokens(self.numbers[:at], self.counts - counts, words, lines, self.tokenizer),
+            Tokens(self.numbers[at:], counts, self.words - words, self.lines - lines, self.tokenizer),
+        )
+
 
 def load(text: Text, tokenizing: Tokenizing, name: str, verify: bool = True) -> Tokens:
     """Return the tokens of `text`, mapped from the cache. On a cache miss the text is tokenized first.

@@ -181,6 +181,8 @@ class Given:
         local = not self.may_fetch or Path(self.place).is_dir()
         try:
             tokenizer = AutoTokenizer.from_pretrained(self.place, use_fast=True, local_files_only=local)
+            if len(tokenizer) <= len(tokenizer.all_special_ids):  # what transformers makes up if the files are missing
+                raise FileNotFoundError("it has no tokenizer files")
             return str(tokenizer.backend_tokenizer.to_str())
         except Exception as error:  # files, the network, the hub and the library raise many types
             raise DataError(

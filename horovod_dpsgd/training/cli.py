@@ -120,12 +120,16 @@ def _announce(trainer: Trainer, manifest: checkpoint.Manifest | None, resume: st
     """Say what is about to be trained, and from where."""
     recipe, task, learners = trainer.recipe, trainer.task, trainer.learners
     weights = sum(p.numel() for p in trainer.model.parameters())
-    network = f"{task.network or recipe.model} ({weights:,} weights)"
+    trained = sum(p.numel() for p in trainer.model.parameters() if p.requires_grad)
+    origin = "pretrained" if task.pretrained else "randomly initialized"
+    frozen = f", {trained:,} trainable" if trained < weights else ""
+    network = f"{task.network or recipe.model} ({weights:,} weights, {origin}{frozen})"
+    length = f"{trainer.total_steps} steps ({trainer.total_steps / recipe.steps_per_epoch(task.samples):.3g} epochs)"
     job = f"{learners.size} learners on {learners.nodes} node(s), "
     if learners.size == 1:
         job = ""
         trainer.log.say("1 learner: nobody to average with (`mpirun -np 4` before the command starts 4)")
-    trainer.log.say(f"{job}{trainer.total_steps} steps, {task.data}, {network} -> {trainer.folder}")
+    trainer.log.say(f"{job}{length}, {task.data}, {network} -> {trainer.folder}")
     if recipe.compile:
         trainer.log.say("the first step compiles the model, which may take minutes")
     if manifest:
@@ -179,8 +183,9 @@ def _recipe(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhe
         recipe = recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere)
     else:
         begun_with = str(args.output / CONFIG)
-        recipe = recipe_file.load(args.recipe or begun_with, recipe_folder, overrides)
-        check_resumable(recipe_file.load(begun_with, recipe_folder, {}), recipe)
+        stored = recipe_file.load(begun_with, recipe_folder, {})
+        recipe = recipe_file.load(args.recipe or begun_with, recipe_folder, overrides, resumed=stored)
+        check_resumable(stored, recipe)
     if args.topology and "topology" not in ALGORITHMS[recipe.algo].takes:
         raise RecipeError(f"--topology is of {taking('topology')}: {recipe.algo} averages over all learners")
     return recipe

@@ -16,19 +16,24 @@ from horovod_dpsgd.training.recipe import ELSEWHERE, LENGTHS, WORDS, Recipe
 
 RATES = {"lr", "lr_scale"}
 WARMUPS = {"warmup", "warmup_epochs"}
+TUNING = ("pretrained", "lora_rank")  # the model_options that apply to any model
 
 
-def load(name_or_file: str, folder: Path, overrides: dict[str, Any], elsewhere: bool = False) -> Recipe:
+def load(
+    name_or_file: str, folder: Path, overrides: dict[str, Any], elsewhere: bool = False, resumed: Recipe | None = None
+) -> Recipe:
     """Read the recipe `folder`/NAME.yaml, or a file, and apply `overrides` (mappings key by key).
 
     * If epochs or max_steps is overridden, the file's other one is dropped. The same holds for warmup and
       warmup_epochs, and for lr and lr_scale.
     * lr_scale and synthetic_lr are no keys of a Recipe: lr follows from the first, or is the second for synthetic data.
     * If the file's lr is base_lr by linear scaling, another batch size changes it.
-    * Another model drops the file's model_options.
+    * Another model drops the file's model_options, except for `TUNING`. A pretrained one drops its tokenizer too.
 
-    elsewhere: the recipe is for another machine, so what this one lacks does not matter. Raises RecipeError, in one
-    line, for a file that is missing or not YAML, an unknown key, or an impossible value.
+    elsewhere: the recipe is for another machine, so what this one lacks does not matter. resumed: the recipe stored by
+    the run to resume. Keys that a recipe in `folder` has gained since that run began are ignored.
+
+    Raises RecipeError, in one line, for a file that is missing or not YAML, an unknown key, or an impossible value.
     """
     path = folder / f"{name_or_file}.yaml"
     if name_or_file.lower().endswith((".yaml", ".yml")) or (Path(name_or_file).is_file() and not path.exists()):
@@ -48,8 +53,10 @@ def load(name_or_file: str, folder: Path, overrides: dict[str, Any], elsewhere: 
         keys["lr"] = synthetic_lr
     if "batch_size" in overrides and "lr" in keys and keys["lr"] == _scaled_rate(keys):
         del keys["lr"]
+    if resumed and path == folder / f"{name_or_file}.yaml":
+        keys = _without_new_keys(keys, resumed)
     if "model" in overrides and overrides["model"] != keys.get("model"):
-        keys.pop("model_options", None)
+        keys = _for_another_model(keys, overrides)
     for alternatives in (LENGTHS, WARMUPS, RATES):
         if alternatives & overrides.keys():
             keys = {key: value for key, value in keys.items() if key not in alternatives}
@@ -61,6 +68,25 @@ def load(name_or_file: str, folder: Path, overrides: dict[str, Any], elsewhere: 
     if overrides.keys() & {*RATES, "batch_size"} and "warmup_from" not in overrides:
         keys = _with_lower_warmup(keys)
     return _validated(keys, places, elsewhere)
+
+
+def _without_new_keys(keys: dict[str, Any], stored: Recipe) -> dict[str, Any]:
+    """Return `keys` without the recipe keys and options that a stored recipe does not have."""
+    new = Recipe.model_fields.keys() - stored.model_fields_set
+    keys = {key: value for key, value in keys.items() if key not in new}
+    for group in keys.keys() & {"model_options", "data_options"}:
+        keys[group] = {key: value for key, value in keys[group].items() if key in getattr(stored, group)}
+    return keys
+
+
+def _for_another_model(keys: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:
+    """Return `keys` without what belongs to the file's own model."""
+    options, data = keys.get("model_options"), keys.get("data_options")
+    kept = {key: options[key] for key in TUNING if isinstance(options, dict) and key in options}
+    final = _merged(kept, overrides.get("model_options", {}))
+    if kept.get("pretrained") and isinstance(final, dict) and final["pretrained"] and isinstance(data, dict):
+        keys = keys | {"data_options": {key: value for key, value in data.items() if key != "tokenizer"}}
+    return keys | {"model_options": kept}
 
 
 def _merged(before: Any, value: Any) -> Any:

@@ -50,6 +50,7 @@ def result_of(
         "lr": recipe.lr,
         "seed": recipe.seed,
         "data": task.data,
+        "classes": list(task.class_names) or None,
         "chance_loss": task.chance_loss,
         "steps": steps,
         "epochs": steps / recipe.steps_per_epoch(task.samples),

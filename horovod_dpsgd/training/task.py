@@ -39,7 +39,8 @@ class Task(ABC):
     as it stands beside results. heldout_samples: how many there are, to show how far an evaluation is (None: unknown).
     network: the model in words, if the recipe's name for it is not enough. groups: names of kinds of held-out samples
     that are also scored on their own. other_errors: names of errors that are counted too, such as "top5". order: of the
-    training samples, see `Sampler`.
+    training samples, see `Sampler`. class_names: by class index, if the data have names. pretrained: whether the
+    model starts from pretrained weights.
     """
 
     samples: int
@@ -50,6 +51,8 @@ class Task(ABC):
     groups: tuple[str, ...] = ()
     other_errors: tuple[str, ...] = ()
     order: Order = "random"
+    class_names: tuple[str, ...] = ()
+    pretrained: bool = False
 
     @abstractmethod
     def make_model(self) -> nn.Module:

@@ -63,7 +63,10 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
     others = {key: value for key, value in options.items() if key not in names}
     named = name.startswith(hugging_face.PREFIX)
     if common.pretrained and not named:
-        raise RecipeError(f"model_options.pretrained: {name} has no weights, only {hugging_face.PREFIX} models have")
+        raise RecipeError(
+            f"model_options.pretrained: {name} has no weights, only {hugging_face.PREFIX} models have; "
+            "--set model_options.pretrained=false trains it from scratch"
+        )
     if name == "transformer":
         shape = parse(Shape, "model_options", others)
         return Model(partial(Transformer, vocabulary, positions, shape), common.layer_norm_init or "normal")

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 HELP = "pip install 'transformers>=4.56,<6'"
 PREFIX = "hf:"  # of names and folders
 PAPER = {"n_embd": 410, "n_inner": 2100, "n_head": 10, "n_layer": 16}  # as in `transformer.Shape`
+USUAL_LENGTH = 512  # tokens that an encoder such as BERT takes
 DROPOUTS = ("resid_pdrop", "embd_pdrop", "attn_pdrop")
 NAMED_TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")
 LIBRARY_ERRORS = (
@@ -80,16 +81,23 @@ def make(config: PretrainedConfig, pretrained_name: str | None = None) -> nn.Mod
     return model
 
 
-def encoder_ends(name: str, positions: int, may_fetch: bool) -> tuple[int, int]:
-    """Return the tokens [CLS] and [SEP] of a pretrained encoder. Raises RecipeError if it is none, or too short."""
+def encoder_tokenizer(name: str, option: str, length: int | None, may_fetch: bool) -> Any:
+    """Return the tokenizer of a pretrained encoder. It truncates to `length`, by default to what the model takes.
+
+    option: the name of `length` in data_options. Raises RecipeError if the model is no encoder, or takes fewer tokens.
+    """
     library, local = _transformers(), _is_local(name, may_fetch)
     with _reading(name):
         config = library.AutoConfig.from_pretrained(name, local_files_only=local)
         tokenizer = library.AutoTokenizer.from_pretrained(name, local_files_only=local)
+    if len(tokenizer) <= len(tokenizer.all_special_ids):  # what transformers makes up if the files are missing
+        raise RecipeError(f"model {PREFIX}{name} has no tokenizer: save it beside the weights, by save_pretrained")
     if tokenizer.cls_token_id is None or tokenizer.sep_token_id is None:
         raise RecipeError(f"model {PREFIX}{name} is no encoder like BERT: its tokenizer lacks [CLS] or [SEP]")
-    _check_positions(config, PREFIX + name, positions)
-    return tokenizer.cls_token_id, tokenizer.sep_token_id
+    positions = getattr(config, "max_position_embeddings", USUAL_LENGTH)
+    tokenizer.model_max_length = length or min(positions, tokenizer.model_max_length, USUAL_LENGTH)
+    _check_positions(config, PREFIX + name, tokenizer.model_max_length, option)
+    return tokenizer
 
 
 def classifier(name: str, classes: int, may_fetch: bool) -> Any:
@@ -146,10 +154,10 @@ def _fitted(config: PretrainedConfig, vocabulary: int, options: dict[str, Any]) 
     return config
 
 
-def _check_positions(config: PretrainedConfig, name: str, positions: int) -> None:
+def _check_positions(config: PretrainedConfig, name: str, positions: int, option: str = "block_size") -> None:
     longest = getattr(config, "max_position_embeddings", None)
     if longest is not None and longest < positions:
-        raise RecipeError(f"model {name} has {longest} positions: data_options.block_size must not be larger")
+        raise RecipeError(f"model {name} has {longest} positions: data_options.{option} must not be larger")
 
 
 def _load(name: str, config: PretrainedConfig, may_fetch: bool) -> nn.Module:

@@ -1,11 +1,12 @@
-# A pretrained MiniLM learns from which text a passage is, in a minute on two CPU cores (results/pretrained).
+# A pretrained MiniLM classifies texts, in a minute on two CPU cores (results/pretrained).
 #   mpirun -np 4 --oversubscribe python benchmarks/nlp/train.py --recipe fine-tune-encoder --data-dir DIR
-# By LoRA: --set model_options.lora_rank=8 --lr 5e-4. DIR has train/CLASS.txt and valid/CLASS.txt.
+# By LoRA: --set model_options.lora_rank=8 --lr 5e-4. For your own data, see docs/fine-tuning.md.
 task: passages
 model: hf:sentence-transformers/all-MiniLM-L6-v2
 data_options:
-  block_size: 32
-  heldout_blocks: 128       # of each class
+  class_files: auto         # train/CLASS.txt has a sample in each line, except in a folder named passages
+  block_size: 32            # tokens in a passage
+  heldout_blocks: 128       # passages of each class
 
 algo: dpsgd
 topology: matching

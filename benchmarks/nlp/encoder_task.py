@@ -1,0 +1,94 @@
+"""Classification by a pretrained encoder such as BERT: the model, the loss and the options, for any kind of sample."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+from pydantic import Field
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from benchmarks import lora
+from benchmarks.nlp.models import hugging_face
+from benchmarks.options import Options, parse
+from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.training import Batch, Recipe, Score, Task
+
+EVALUATION_BATCH = 64
+
+
+class DataOptions(Options):
+    """A recipe's data_options.
+
+    class_files: how train/CLASS.txt is read: as running text that is cut into "passages", or as "lines" with one sample
+        each. "auto" means passages in a folder of that name, and lines elsewhere.
+    """
+
+    class_files: Literal["passages", "lines", "auto"] = "passages"
+    # For passages
+    block_size: int = Field(128, ge=4)  # tokens in a passage, with [CLS] and [SEP]
+    heldout_blocks: int | None = Field(None, gt=0)  # at most so many of each class
+    # For labelled texts
+    max_length: int | None = Field(None, ge=4)  # tokens; default: what the model takes, up to 512
+    text_column: str = "text"
+    label_column: str = "label"
+    heldout: Literal["valid", "test"] = "valid"
+
+
+class ModelOptions(lora.Tuning):
+    pretrained: Literal[True] = True
+
+
+class EncoderTask(Task):
+    """A batch holds tokens [B, T], labels [B], and an attention mask [B, T] if the samples are padded."""
+
+    pretrained = True
+    heldout_samples: int
+    tokenizer: Any
+
+    def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
+        self.options = parse(DataOptions, "data_options", recipe.data_options)
+        self.lora_rank = parse(ModelOptions, "model_options", recipe.model_options).lora_rank
+        if recipe.synthetic or recipe.data_dir is None or not recipe.model.startswith(hugging_face.PREFIX):
+            raise RecipeError("task passages needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
+        self.encoder = recipe.model.removeprefix(hugging_face.PREFIX)
+        self.read(recipe.data_dir, may_fetch)
+        self.classes = len(self.class_names)
+        if may_fetch:
+            hugging_face.classifier(self.encoder, self.classes, may_fetch)  # puts it into the cache for the others
+
+    @abstractmethod
+    def read(self, data_dir: Path, may_fetch: bool) -> None:
+        """Read the data, and set `tokenizer`, `class_names`, `samples`, `heldout_samples` and `data`."""
+
+    @abstractmethod
+    def batch(self, part: str, indices: Tensor) -> Batch:
+        """Return these samples of "train" or "heldout"."""
+
+    def make_model(self) -> nn.Module:
+        model = hugging_face.classifier(self.encoder, self.classes, may_fetch=False)
+        head = [name for name, part in model.named_children() if part is not model.base_model and lora.layers(part)]
+        return lora.adapted(model, self.lora_rank, head)
+
+    def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
+        return (self.batch("train", chosen) for chosen in indices)
+
+    def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
+        indices = torch.arange(self.samples if part == "train" else self.heldout_samples)[shard::shards]
+        return (self.batch(part, chosen) for chosen in indices.split(EVALUATION_BATCH) if len(chosen))
+
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        return F.cross_entropy(_logits(model, batch).float(), batch[1])
+
+    def score(self, model: nn.Module, batch: Batch) -> Score:
+        logits, labels = _logits(model, batch), batch[1]
+        by_class = (Score.of(logits[labels == k], labels[labels == k]) for k in range(len(self.groups)))
+        return Score.of(logits, labels)._replace(groups=tuple(by_class))
+
+
+def _logits(model: nn.Module, batch: Batch) -> Tensor:
+    return model(input_ids=batch[0], attention_mask=batch[2] if len(batch) > 2 else None).logits
