@@ -3,13 +3,13 @@
     horovod-dpsgd train cv|asr|nlp [options]    train by SSGD, SSGD*, DPSGD or AD-PSGD; under mpirun -np N: N learners
     horovod-dpsgd prepare asr|nlp [options]     make recordings or large texts ready for training
     horovod-dpsgd report RUN... [options]       compare runs: a table, a figure or a page
-    horovod-dpsgd export RUN FILE               write the averaged model of a run as a plain state dict
+    horovod-dpsgd export RUN FILE_OR_FOLDER     write the averaged model as a state dict, or for from_pretrained
     horovod-dpsgd headroom [options]            find the largest stable learning rate of SSGD and DPSGD
     horovod-dpsgd doctor                        check what MPI can do here; under mpirun: between these hosts
     horovod-dpsgd restart [options] -- COMMAND  start a job again when it fails
     horovod-dpsgd elastic [options] SCRIPT      train on while learners die and new ones join
 
-Each has --help.
+Each has --help. --version prints the version.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
+from horovod_dpsgd import __version__
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.command_line import give_up
 
@@ -32,6 +33,9 @@ def main() -> None:
     """Replace this process by the program that is asked for, which has all of the terminal, the signals and MPI."""
     if len(sys.argv) < 2 or sys.argv[1] in ("-h", "--help"):
         print(__doc__)
+        return
+    if sys.argv[1] in ("-V", "--version"):
+        print(f"horovod-dpsgd {__version__}")
         return
     os.execv(sys.executable, [sys.executable, *program(sys.argv[1:])])
 

@@ -1,5 +1,6 @@
 """The command `horovod-dpsgd`, and the package installed outside a clone."""
 
+import json
 import os
 import subprocess
 import sys
@@ -50,6 +51,12 @@ def test_help_needs_no_pytorch(words):
     assert not [line for line in done.stderr.splitlines() if line.endswith(" torch")]
 
 
+def test_the_version_is_that_of_the_package(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["horovod-dpsgd", "--version"])
+    console.main()
+    assert capsys.readouterr().out == f"horovod-dpsgd {metadata.version('horovod_dpsgd')}\n"
+
+
 def test_packages_that_an_extra_lacks_are_named(monkeypatch):
     requirements = [
         "torch<3",
@@ -61,7 +68,7 @@ def test_packages_that_an_extra_lacks_are_named(monkeypatch):
     for extras, named in ((["train"], "no-such-package"), (["train", "y"], "no-such-package, x")):
         with pytest.raises(UserError) as raised:
             installed.check_extra(*extras)
-        command = f"pip install 'horovod_dpsgd[{','.join(extras)}]'"  # torchaudio alone would bring another PyTorch
+        command = f"pip install 'horovod_dpsgd[{','.join(extras)}]' torch=={metadata.version('torch')}"
         assert str(raised.value) == f"packages are missing ({named}): {command}"
 
 
@@ -90,9 +97,12 @@ def test_an_installed_package_trains_outside_a_clone(tmp_path):
         assert done.returncode == 0, done.stderr
         return done.stdout
 
+    author = ["-c", "user.name=A", "-c", "user.email=a@example.org"]
+    for words in (["init"], [*author, "commit", "--allow-empty", "-m", "A user's repository"]):
+        subprocess.run(["git", *words], cwd=tmp_path, capture_output=True, check=True)
     training = ["train", "cv", "--synthetic", "--lr", "0.05", "--max-steps", "2", "--output", "run"]
     assert "mnist dpsgd: 2 steps" in installed_python("-m", "horovod_dpsgd.console", *training)
-    assert (tmp_path / "run/result.json").exists()
+    assert json.loads((tmp_path / "run/result.json").read_text())["git"] is None
     here = "import sys; sys.path.insert(0, 'site/horovod_dpsgd/programs'); from benchmarks import tasks; "
     found = installed_python("-c", f"{here}print(tasks.__file__, tasks.find('speech'), tasks.find('novels'))")
     assert found.startswith("site/horovod_dpsgd/programs/benchmarks/tasks.py") or str(tmp_path) in found

@@ -28,9 +28,10 @@ def check_extra(*extras: str) -> None:
 def remedy(*extras: str) -> str:
     """Return the command that installs the packages of these extras.
 
-    The names of the packages alone would let pip replace PyTorch by a version that this package does not work with.
+    It pins the installed PyTorch, which pip would otherwise replace to suit the newest torchvision or torchaudio.
     """
-    return f"pip install 'horovod_dpsgd[{','.join(extras)}]'"
+    pin = f" torch=={metadata.version('torch')}" if _is_installed("torch") else ""
+    return f"pip install 'horovod_dpsgd[{','.join(extras)}]'{pin}"
 
 
 def end_without(*extras: str, program: str) -> None:

@@ -141,8 +141,11 @@ def _version(package: str) -> str:
 
 
 def git_revision() -> str | None:
-    """Return the commit of this code, with "-dirty" if files have changed; None outside a git checkout."""
-    command = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty", "--abbrev=12"]
+    """Return the commit of this code, with "-dirty" if files have changed; None outside a clone of this project."""
+    root = Path(__file__).resolve().parents[2]
+    if not ((root / ".git").exists() and (root / "benchmarks/nlp").is_dir()):  # git would find a user's repository
+        return None
+    command = ["git", "-C", str(root), "describe", "--always", "--dirty", "--abbrev=12"]
     try:
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
     except (OSError, subprocess.CalledProcessError):
