@@ -5,7 +5,10 @@ Learners exchange only what is trained. peft is imported only for such models.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from pydantic import Field, model_validator
@@ -59,3 +62,21 @@ def adapted(model: Any, rank: int, head: Sequence[str] = ()) -> nn.Module:
         fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),
     )
     return peft.get_peft_model(model, config)
+
+
+def save_config(model: Any, folder: Path, task_type: str | None = None, new: Collection[str] = ()) -> dict[str, str]:
+    """Write a PeftModel's adapter_config.json. Return the state dict's key for each tensor of peft's weights file.
+
+    These are all that the base model cannot supply: the trained weights, buffers such as BatchNorm's statistics, and
+    frozen weights that were initialized at random, whose names in the base model are `new`.
+    """
+    config = model.peft_config["default"]
+    base = config.base_model_name_or_path
+    base = str(Path(base).resolve()) if base and Path(base).is_dir() else base
+    replace(config, base_model_name_or_path=base, task_type=task_type, inference_mode=True).save_pretrained(str(folder))
+    frozen = {key for key, weight in model.named_parameters(remove_duplicate=False) if not weight.requires_grad}
+    return {
+        re.sub(r"(\.modules_to_save)?\.default\.", ".", key): key  # the file has no adapter names
+        for key in model.state_dict()
+        if key not in frozen or key.removeprefix("base_model.model.").replace(".base_layer.", ".") in new
+    }

@@ -1,7 +1,9 @@
-"""Write the averaged model of a run, w_a, as a plain state dict that PyTorch, torchvision and transformers load.
+"""Write the averaged model of a run, w_a, as a plain state dict, or as a folder for `from_pretrained`.
 
     python -m horovod_dpsgd.export RUN_DIR model.safetensors      # or model.pt
-    python -m horovod_dpsgd.export RUN_DIR model.safetensors --step 2000
+    python -m horovod_dpsgd.export RUN_DIR FOLDER --step 2000
+
+A FOLDER gets the adapter alone of a LoRA run, for peft, or else the whole model, for transformers.
 
 Weights and floating buffers (BatchNorm's running statistics) are the means over the learners of the newest intact
 checkpoint, or of that of a step. Integer buffers are learner 0's.
@@ -25,30 +27,34 @@ from torch import Tensor
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
-from horovod_dpsgd.training import checkpoint
+from horovod_dpsgd.training import checkpoint, model_folder
 from horovod_dpsgd.training.checkpoint import Manifest
 
 
 def main() -> None:
     p = OneLineParser("python -m horovod_dpsgd.export", description=__doc__)
     p.add_argument("run", type=Path, metavar="RUN_DIR")
-    p.add_argument("output", type=Path, metavar="FILE", help="its suffix says the format: .safetensors or .pt")
+    p.add_argument("output", type=Path, metavar="FILE_OR_FOLDER", help="a .safetensors or .pt file, or a folder")
     p.add_argument("--step", type=int, help="of which step (default: the newest)")
     args = p.parse_args()
     try:
         manifest = _manifest(args.run / "checkpoints", args.step)
         weights = checkpoint.mean_model(manifest)  # tied tensors stand under each of their names, apart
-        save(weights, args.output)
+        file = args.output
+        if file.is_dir() or not file.suffix[1:2].isalpha():  # adapter-v1.5 is a folder, model.h5 an unknown format
+            file, keys = model_folder.copy(args.run, args.output)
+            weights = {name: weights[key] for name, key in keys.items()}
+        save(weights, file)
     except UserError as error:
         give_up(error, p.prog)
     count = sum(tensor.numel() for tensor in weights.values())
-    print(f"{args.output}: the mean of {manifest.learners} learners after step {manifest.step}, {count} numbers")
+    print(f"{file}: the mean of {manifest.learners} learners after step {manifest.step}, {count} numbers")
 
 
 def save(weights: dict[str, Tensor], path: Path) -> None:
     """Raises UserError if the file cannot be written, or its suffix is no format."""
     if path.suffix not in (".safetensors", ".pt", ".pth"):
-        raise UserError(f"{path}: the format is said by the suffix, .safetensors or .pt")
+        raise UserError(f"{path}: the format is said by the suffix, .safetensors or .pt; a new folder has none")
     try:
         content = _safetensors(weights) if path.suffix == ".safetensors" else _pickled(weights)
         write_whole(path, content)

@@ -7,20 +7,22 @@ import pytest
 import torch
 from conftest import REPOSITORY, error_line
 from hub import weights_or_skip
+from safetensors.torch import load_file, save_file
 
 from benchmarks import lora
 from benchmarks.cv import models
 from benchmarks.nlp import models as language_models
+from horovod_dpsgd import export
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import checkpoint
 
 transformers = pytest.importorskip("transformers")
-pytest.importorskip("peft")
+peft = pytest.importorskip("peft")
 
 
 @pytest.mark.mpi
 @pytest.mark.parametrize(("launcher", "algo"), [("mpirun", "dpsgd"), ("torchrun", "ssgd")])
-def test_adapters_alone_are_trained_and_sent_and_the_mean_can_be_merged(request, tmp_path, launcher, algo):
+def test_adapters_alone_are_trained_sent_and_exported(request, monkeypatch, tmp_path, launcher, algo):
     config = transformers.GPT2Config(vocab_size=300, n_positions=8, n_embd=16, n_layer=1, n_head=2)
     transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path / "gpt2")
     changes = [f"model=hf:{tmp_path}/gpt2", "model_options={pretrained: true, lora_rank: 2}"]
@@ -41,8 +43,14 @@ def test_adapters_alone_are_trained_and_sent_and_the_mean_can_be_merged(request,
     layers = ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")
     assert changed == {f"transformer.h.0.{layer}.weight" for layer in layers}
 
+    monkeypatch.setattr(sys, "argv", ["export", str(tmp_path / "run"), str(tmp_path / "adapter")])
+    export.main()
+    assert sum(w.numel() for w in load_file(tmp_path / "adapter/adapter_model.safetensors").values()) == adapters
+    loaded = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter").merge_and_unload()
+    torch.testing.assert_close(loaded.state_dict(), base.state_dict())
 
-def test_an_image_model_trains_adapters_and_its_new_head():
+
+def test_an_image_model_trains_adapters_and_its_new_head(tmp_path):
     pytest.importorskip("timm")
     weights_or_skip(name := "timm/resnet18.a1_in1k")
     model = models.make(name, classes=3, pretrained=True, lora_rank=2)
@@ -51,6 +59,13 @@ def test_an_image_model_trains_adapters_and_its_new_head():
     assert all(p.grad is not None for p in trained.values())
     assert [tuple(p.shape) for name, p in trained.items() if ".lora_" not in name] == [(3, 512), (3,)]
     assert sum(".lora_A." in name for name in trained) == 20  # its convolutions
+
+    state = model.state_dict()  # the forward pass has changed BatchNorm's statistics, which the adapter must keep
+    adapter = {name: state[key] for name, key in lora.save_config(model, tmp_path).items()}
+    save_file(adapter, tmp_path / "adapter_model.safetensors")
+    loaded = peft.PeftModel.from_pretrained(models.make(name, classes=3, pretrained=True), tmp_path)
+    images = torch.randn(2, 3, 32, 32)
+    torch.testing.assert_close(loaded.eval()(images), model.eval()(images))
 
 
 def test_what_lora_needs_is_named(monkeypatch):

@@ -6,6 +6,7 @@ import hashlib
 import logging
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from benchmarks import lora
 from benchmarks.cv import in_memory, models
 from benchmarks.cv.class_folders import ClassFolders
 from benchmarks.cv.datasets import DATA_SETS, DataSet, DecodedFolders, Found
@@ -187,6 +189,9 @@ class ImageTask(Task):
 
     def make_model(self) -> nn.Module:
         return models.make(**self._model_arguments())
+
+    def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
+        return lora.save_config(model, folder) if self.recipe.model_options.get("lora_rank") else {}
 
     def _model_arguments(self) -> dict[str, Any]:
         fixed = {

@@ -74,6 +74,9 @@ class EncoderTask(Task):
         head = [name for name, part in model.named_children() if part is not model.base_model and lora.layers(part)]
         return lora.adapted(model, self.lora_rank, head)
 
+    def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
+        return hugging_face.save_config(model, self.tokenizer, folder, self.class_names)
+
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
         return (self.batch("train", chosen) for chosen in indices)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import Literal
 
 import numpy as np
@@ -15,7 +16,7 @@ from torch.nn import functional as F
 from benchmarks.nlp import corpora, models, token_files, unigram
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.token_files import Tokens
-from benchmarks.nlp.tokenizing import Given, Tokenizing, TrainedHere
+from benchmarks.nlp.tokenizing import Given, Tokenizing, TrainedHere, for_transformers
 from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
@@ -59,6 +60,7 @@ class LanguageTask(Task):
     """
 
     heldout_part = "the valid part"
+    tokenizing: Tokenizing | None = None  # None for synthetic text
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe = recipe
@@ -86,7 +88,7 @@ class LanguageTask(Task):
     def _text(self, may_fetch: bool) -> tuple[Tokens, Tokens, str]:
         recipe = self.recipe
         texts = corpora.find(recipe.task, recipe.data_dir, self.options.heldout, may_fetch)
-        tokenizing = self._tokenizing(texts, may_fetch)
+        self.tokenizing = tokenizing = self._tokenizing(texts, may_fetch)
         train = token_files.load(texts.train, tokenizing, f"{recipe.task}-train", verify=may_fetch)
         if texts.heldout:
             self.heldout_part = f"the {self.options.heldout} part"
@@ -147,6 +149,11 @@ class LanguageTask(Task):
 
     def make_model(self) -> nn.Module:
         return self.model.make()
+
+    def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
+        if self.recipe.model == "transformer":
+            return {}
+        return hugging_face.save_config(model, self.tokenizing and for_transformers(self.tokenizing), folder)
 
     # ---- data ----
 

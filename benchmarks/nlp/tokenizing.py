@@ -191,6 +191,17 @@ class Given:
             ) from error
 
 
+def for_transformers(tokenizing: Tokenizing) -> Any:
+    """Return the tokenizer as transformers has it: with its special tokens and chat template, if it came with them."""
+    from transformers import AutoTokenizer, PreTrainedTokenizerFast
+
+    if isinstance(tokenizing, Given):
+        path = Path(tokenizing.place)
+        if not path.exists() or any(path.glob("*config.json")):
+            return AutoTokenizer.from_pretrained(tokenizing.place, local_files_only=not tokenizing.may_fetch)
+    return PreTrainedTokenizerFast(tokenizer_object=tokenizing.encoder().tokenizer)
+
+
 def _read(path: Path) -> tokenizers.Tokenizer:
     """Read a tokenizer.json. Raises DataError if it is missing or damaged."""
     content = text_files.read(path)

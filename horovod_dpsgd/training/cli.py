@@ -26,7 +26,7 @@ from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.command_line import give_up
 from horovod_dpsgd.terminal.progress import bar, say
-from horovod_dpsgd.training import checkpoint, recipe_file
+from horovod_dpsgd.training import checkpoint, model_folder, recipe_file
 from horovod_dpsgd.training.arguments import parser
 from horovod_dpsgd.training.consistency import check_consistency
 from horovod_dpsgd.training.loop import Trainer
@@ -97,6 +97,8 @@ def _prepare(
     ended_after = partial(_ended_after, folder, recipe.total_steps(task.samples), manifest, recipe.checkpoint_at_end)
     steps = learners.by_first(ended_after) if args.resume else None
     if steps is not None:
+        if manifest and manifest.data and task.continues(manifest.data):  # runs of earlier versions lack these files
+            learners.patient().by_first(partial(model_folder.prepare, folder, task))
         if learners.rank == 0:
             print(
                 f"{folder}: the run has ended, after {steps} steps; nothing is left to do "
@@ -106,6 +108,7 @@ def _prepare(
     if manifest:
         _check_length_and_data(manifest, recipe, task)
     trainer = Trainer(recipe, task, learners, folder, manifest, others, requests)
+    learners.patient().by_first(partial(model_folder.prepare, folder, task, trainer.model))
     _announce(trainer, manifest, args.resume)
     return trainer
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import Literal, NamedTuple
 
 import torch
@@ -89,6 +90,13 @@ class Task(ABC):
 
     def heldout_figures(self, loss: float) -> dict[str, float]:
         """Return further figures that follow from the mean held-out loss, such as perplexity."""
+        return {}
+
+    def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
+        """Write what `from_pretrained` needs besides the weights, and return the state dict's key for each of these.
+
+        By default the model has no such form, and nothing is written.
+        """
         return {}
 
 

@@ -6,14 +6,16 @@ transformers is imported only for these models, because it takes seconds in ever
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
+from benchmarks import lora
 from horovod_dpsgd.errors import RecipeError
 
 if TYPE_CHECKING:
@@ -110,11 +112,29 @@ def classifier(name: str, classes: int, may_fetch: bool) -> Any:
     library.logging.set_verbosity(verbosity if may_fetch else logging.ERROR)
     try:
         with _reading(name):
-            return library.AutoModelForSequenceClassification.from_pretrained(
-                name, num_labels=classes, ignore_mismatched_sizes=True, dtype=torch.float32, local_files_only=local
-            )
+            options = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": torch.float32}
+            return _pretrained(library.AutoModelForSequenceClassification, name, local_files_only=local, **options)
     finally:
         library.logging.set_verbosity(verbosity)
+
+
+def save_config(model: Any, tokenizer: Any, folder: Path, class_names: Sequence[str] = ()) -> dict[str, str]:
+    """Do what `Task.save_config` says, for a classifier or a language model, with or without adapters."""
+    if tokenizer is not None:
+        tokenizer.save_pretrained(folder)
+    if hasattr(model, "peft_config"):  # without config.json, by which transformers would take it for a whole model
+        return lora.save_config(model, folder, "SEQ_CLS" if class_names else "CAUSAL_LM", model.new_weights)
+    config = deepcopy(model.config)
+    config.architectures = [type(model).__name__]
+    if class_names:
+        config.id2label = dict(enumerate(class_names))
+        config.label2id = {name: index for index, name in enumerate(class_names)}
+        config.problem_type = "single_label_classification"
+    config.save_pretrained(folder)
+    if model.can_generate():
+        model.generation_config.to_json_file(folder / "generation_config.json")
+    tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
+    return {key: key for key in model.state_dict() if key not in tied}
 
 
 @contextmanager
@@ -162,7 +182,13 @@ def _check_positions(config: PretrainedConfig, name: str, positions: int, option
 
 def _load(name: str, config: PretrainedConfig, may_fetch: bool) -> nn.Module:
     local = _is_local(name, may_fetch)
-    model: nn.Module = _transformers().AutoModelForCausalLM.from_pretrained(name, config=config, local_files_only=local)
+    return _pretrained(_transformers().AutoModelForCausalLM, name, config=config, local_files_only=local)
+
+
+def _pretrained(kind: Any, name: str, **options: Any) -> Any:
+    """Load a model, and note in `new_weights` which weights its files lack, as many lack BERT's pooler."""
+    model, report = kind.from_pretrained(name, output_loading_info=True, **options)
+    model.new_weights = set(report["missing_keys"])
     return model
 
 
