@@ -54,5 +54,11 @@ def moving_averages(
 
 def fingerprint(tensor: Tensor) -> int:
     """Return a number that changes with the values: their sum as integers. It is quick, also on a GPU."""
-    words = tensor.detach().contiguous().view(-1).view(WORDS[tensor.itemsize])
-    return int(words.sum(dtype=torch.int64))
+    return int(fingerprints([tensor]))
+
+
+def fingerprints(tensors: Iterable[Tensor]) -> Tensor:
+    """Return the `fingerprint` of each tensor, on their device: the host does not wait for them."""
+    words = (t.detach().contiguous().view(-1).view(WORDS[t.itemsize]) for t in tensors)
+    # Summing in the words' own type wraps around, and spares a GPU a widened copy
+    return torch.stack([part.sum(dtype=torch.promote_types(part.dtype, torch.int32)).long() for part in words])

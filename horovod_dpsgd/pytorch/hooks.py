@@ -21,6 +21,17 @@ def before_forward(model: nn.Module, call: Callable[[], None]) -> RemovableHandl
     return model.register_forward_pre_hook(_Hook(lambda _inputs: call()))
 
 
+def after_gradient(parameter: torch.Tensor, call: Callable[[torch.Tensor], None]) -> RemovableHandle:
+    """Call `call` with the parameter's gradient whenever a backward pass has added to it."""
+
+    def hook(p: torch.Tensor) -> None:
+        if not torch.compiler.is_compiling() and p.grad is not None:
+            call(p.grad)
+
+    handle: RemovableHandle = parameter.register_post_accumulate_grad_hook(hook)
+    return handle
+
+
 def after_state_dict(model: nn.Module, taken: Callable[[], None], pickled: Callable[[], None]) -> RemovableHandle:
     """Call `taken` whenever the model's state dict is made, and `pickled` when `torch.save` writes such a one."""
 

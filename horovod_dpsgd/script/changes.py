@@ -7,22 +7,21 @@ import torch
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.script.participant import Participant
 
-HABIT = 20  # exchanges: a script that changes its weights twice within so many is expected to go on doing it
-
 
 def follow(participant: Participant) -> bool:
     """Bring the exchange up to date with the script. Collective.
 
     Returns False if this learner got weights from rank 0, so that its gradients are those of other weights.
     """
+    participant.refresh()
+    has_changed = participant.timing.observe()  # before the weights may be replaced by rank 0's
     keeps_weights = follow_parameters(participant)
-    follow_weights(participant)
+    follow_weights(participant, has_changed)
     return keeps_weights
 
 
 def follow_parameters(participant: Participant) -> bool:
     """Do the part of `follow` that may give this learner other weights."""
-    participant.refresh()
     keeps_weights = agree(participant)
     participant.is_stepping = True  # learners without batches hear of it, and take part in what follows
     return take_new_parameters(participant) and keeps_weights
@@ -50,6 +49,7 @@ def _agree_alone(participant: Participant) -> bool:
         if participant.algorithm.masters.of:  # a loaded state may have replaced the copies
             participant.algorithm.take_new_parameters()
     participant.note_new_exchange()
+    participant.timing.begin_trial()
     participant.joined_at = participant.algorithm.step
     for other in participant.of_model():
         other.agreement.weights_may_differ = True
@@ -65,8 +65,10 @@ def take_new_parameters(participant: Participant) -> bool:
     return keeps_weights
 
 
-def follow_weights(participant: Participant) -> None:
+def follow_weights(participant: Participant, has_changed: bool | None) -> None:
     """Exchange master copies that the optimizer has made, and see to weights that are not the published ones any more.
+
+    has_changed: the result of `Timing.observe`.
 
     A single change costs one average. After repeated ones (clipping, masks, decay by hand) the weights are published
     later, with the change in them. Adding each change to the average would be unstable: where a script overwrites a
@@ -75,14 +77,6 @@ def follow_weights(participant: Participant) -> None:
     algorithm = participant.algorithm
     if algorithm.may_have_made_masters() and algorithm.take_masters():
         participant.note_new_exchange()
+    participant.timing.decide(has_changed)
     if algorithm.keep_restored_weights():
-        participant.publishes_late |= has_changed_lately(participant)
-        participant.changed_at = algorithm.step
-
-
-def has_changed_lately(participant: Participant) -> bool:
-    """Return whether the script has changed published weights within the last exchanges."""
-    last, topology = participant.changed_at, participant.algorithm.topology
-    if last is None or topology is None:
-        return False
-    return participant.algorithm.step <= last + HABIT * topology.local_steps
+        participant.timing.note_change()

@@ -45,7 +45,7 @@ class DecentralizedOptimizer(Wrapper):
 
     `step()` averages the weights with this step's partners, then applies the wrapped optimizer's update. The model
     stays an ordinary PyTorch model: its parameters keep their memory, and may be changed between steps in any way.
-    Partners read a copy of the weights. It is made when a step ends, and travels during the next forward pass.
+    Partners read a copy of the weights. It is made when a forward pass begins, and travels until `step()`.
     `zero_grad`, `param_groups`, step hooks, learning-rate schedulers and every attribute that this class lacks are the
     wrapped optimizer's.
 
@@ -116,7 +116,7 @@ class DecentralizedOptimizer(Wrapper):
             self.algorithm = make(optimizer, module, learners, settings)
             if not was_trained:
                 agreement.broadcast_state(self.algorithm)
-            self.participant = Participant(self, self.algorithm, model, job.group, refresh)
+            self.participant = Participant(self, self.algorithm, model, job.group, refresh, changes.follow)
         process_groups.forget_addresses()  # of groups that the script has made since the learners were connected
         may_send = mesh is not None or learners.size == 1 or isinstance(self.algorithm, SSGD)
         self._updates = LocalUpdates(optimizer, is_trusted=may_send or is_of_pytorch(optimizer))
@@ -144,11 +144,13 @@ class DecentralizedOptimizer(Wrapper):
         if not getattr(self, "state", None) and is_called_by_dcp():  # which only lets the optimizer make its state
             return self.optimizer.step()
         with self._inside("step()"):
+            self.participant.make_up_for_skips()
             has_gradients = changes.follow(self.participant) & self._unscale()
-            self.participant.begin_step()  # publish w_j(t), unless the last step has done it
+            self.participant.begin_step()  # publish w_j(t), unless the forward pass has done it
             with self._updates.checked():
                 self.algorithm.end_step(has_gradients)  # mix, update: sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))
-            self.participant.end_step(has_gradients)  # publish w_j(t+1)
+            self.participant.end_step(has_gradients)
+        self.participant.note_gradients_used()
         return None
 
     def _step_by(self, closure: Callable[[], Any]) -> Any:
@@ -159,6 +161,7 @@ class DecentralizedOptimizer(Wrapper):
         """
         if is_of_pytorch(self.optimizer) and type(self.optimizer) is not torch.optim.LBFGS:
             with self._inside("step()"):
+                self.participant.refresh()
                 changes.follow_parameters(self.participant)
             with torch.enable_grad():
                 loss = closure()
@@ -172,7 +175,18 @@ class DecentralizedOptimizer(Wrapper):
         with self._inside("step()"):
             self.algorithm.end_step(update=False)
             self.participant.end_step(is_updated=False)
+        self.participant.note_gradients_used()
         return loss
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Reset the gradients. If the script has skipped `step()` for them, first average without an update."""
+        self._finish_skipped_step()
+        super().zero_grad(set_to_none)
+
+    def _finish_skipped_step(self) -> None:
+        if not (self.participant.is_closed or self.participant.is_stepping):  # a closure may discard what it likes
+            self.participant.skips.note_discarded()
+            self.participant.make_up_for_skips()
 
     def _unscale(self) -> bool:
         """Under GradScaler a learner whose gradients have overflowed still averages, but leaves its update out."""
@@ -182,14 +196,14 @@ class DecentralizedOptimizer(Wrapper):
     def publish(self) -> None:
         """Let partners read the weights from now on, unless they can already.
 
-        A script that changes its weights after every step can call it after the change. The exchange is then hidden
-        behind the next forward and backward pass, and not left to `step()`. The call does nothing for 20 exchanges
-        after the script has changed weights that were published already.
+        A script that changes its weights during every forward pass can call it after the change. The exchange is then
+        hidden behind the backward pass, and not left to `step()`. The call does nothing for 20 exchanges after the
+        script has changed weights that were published already.
         """
         participant = self.participant
         is_ready = participant.agreement.is_reached and not (participant.is_closed or participant.shares_parameters)
         # A script that calls it before its change would lose every average
-        if is_ready and not changes.has_changed_lately(participant):
+        if is_ready and not participant.timing.has_changed_lately():
             participant.publish()
 
     def join(self) -> None:
@@ -253,6 +267,8 @@ class DecentralizedOptimizer(Wrapper):
     def close(self) -> None:
         """Leave the exchange; the model keeps this learner's weights. Called at exit, if not before. Collective."""
         if not self.participant.is_closed:
+            if not self.participant.job.has_ended:
+                self._finish_skipped_step()
             self.participant.leave()
             agreement.note_closed(agreement.learnt(self.algorithm.model))
             if not self.participant.of_model():
@@ -277,7 +293,7 @@ class DecentralizedOptimizer(Wrapper):
             return getattr(self.algorithm.optimizer, "as_sharded", dict)(state)
         participant.usage.checkpoint_at = participant.usage.steps
         state = participant.agreement.state_dict()
-        state[agreement.DECENTRALIZED]["changes"] = [participant.publishes_late, participant.changed_at]
+        state[agreement.DECENTRALIZED]["changes"] = [participant.publishes_late, participant.timing.changed_at]
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -291,7 +307,7 @@ class DecentralizedOptimizer(Wrapper):
             participant.refresh()
             participant.agreement.load_state_dict(state_dict)
         if "changes" in (own := state_dict.get(agreement.DECENTRALIZED, {})):
-            participant.publishes_late, participant.changed_at = own["changes"]
+            participant.publishes_late, participant.timing.changed_at = own["changes"]
 
     def _inside(self, call: str) -> AbstractContextManager[None]:
         """Name a call for stall messages. Raises RuntimeError after `close`."""

@@ -20,10 +20,14 @@ from horovod_dpsgd.gossip import PartnerExchange
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
+from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
 from horovod_dpsgd.script.agreement import Agreement
 from horovod_dpsgd.script.joining import Joining
 from horovod_dpsgd.script.mistakes import PartnerCheck, warn_about_unaveraged
+from horovod_dpsgd.script.publishing import Timing
+from horovod_dpsgd.script.skipping import Skips
 from horovod_dpsgd.script.usage import Usage
+from horovod_dpsgd.system import interrupts
 from horovod_dpsgd.system.processes import at_orderly_exit
 
 _open: defaultdict[Group, list[Participant]] = defaultdict(list)  # by job, in the same order on all learners
@@ -34,35 +38,87 @@ class Participant:
 
     job: all processes. refresh: call it before and after the weights of a sharded model are used.
     is_published: whether the algorithm has begun its current step. is_stepping: whether the script has, too.
-    publishes_late: whether the weights are published when `step()` begins, and not when the step before ends.
+    follow: brings the exchange up to date with the script before a step (`changes.follow`).
     shares_parameters: whether another optimizer mixes some of them too, which would outdate an early copy.
-    changed_at: the last step before which the script had changed published weights. joined_at: that of the last join.
+    joined_at: the step of the last join.
     """
 
     def __init__(
-        self, owner: object, algorithm: Adaptable, model: nn.Module, job: Group, refresh: Callable[[], None]
+        self,
+        owner: object,
+        algorithm: Adaptable,
+        model: nn.Module,
+        job: Group,
+        refresh: Callable[[], None],
+        follow: Callable[[Participant], object],
     ) -> None:
         self.owner = weakref.ref(owner)
-        self.algorithm, self.job, self.refresh = algorithm, job, refresh
-        self.usage = Usage(algorithm, model)
+        self.algorithm, self.job, self.refresh, self._follow = algorithm, job, refresh, follow
+        self.usage = Usage(algorithm, model, self._before_training_pass)
+        self.timing = Timing(algorithm)
+        self.skips = Skips(algorithm.held_parameters if isinstance(algorithm, DPSGD) else tuple)
         is_in_training = any(other.agreement.weights_may_differ for other in self.of_model())
         self.agreement: Agreement = Agreement(algorithm, is_in_training)
         self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
         self.check = PartnerCheck(algorithm.optimizer)
-        self.is_published = self.is_stepping = self.is_closed = False
-        self.publishes_late = self.shares_parameters = False
-        self.changed_at: int | None = None
+        self.is_published = self.is_stepping = self.is_closed = self.shares_parameters = False
         self.joined_at = 0
         self.usage.may_warn &= not self.of_model()  # one warning for a model is enough
         _open[job].append(self)
         self.note_new_exchange()
         at_orderly_exit(partial(_leave_at_exit, job))
 
+    @property
+    def publishes_late(self) -> bool:
+        """Whether the weights are published only when `step()` begins."""
+        return self.timing.is_late
+
+    @publishes_late.setter
+    def publishes_late(self, is_late: bool) -> None:
+        self.timing.is_late = is_late
+
     def publish(self) -> None:
         """Let partners read the current weights. Only the first call for a step has an effect."""
         if not self.is_published:
-            self.is_published = True
-            self.algorithm.begin_step()
+            with interrupts.deferred():  # half a message would block the connection that `averaged()` needs
+                self.is_published = True
+                self.algorithm.begin_step()
+
+    def _publish_early(self) -> None:
+        may_publish = not (self.is_published or self.shares_parameters) and self.timing.may_publish()
+        if may_publish and self.agreement.is_reached and not self.algorithm.has_new_parameters():
+            with self.algorithm.learners.inside("step()"):
+                self.publish()
+
+    def _before_training_pass(self, is_through_ddp: bool) -> None:
+        self.make_up_for_skips()
+        self.skips.is_through_ddp, self.timing.sees_forward = is_through_ddp, True
+        self._publish_early()
+
+    def make_up_for_skips(self) -> None:
+        """Average, without an update, once for each step that the script has skipped on this learner."""
+        if self.is_stepping:  # a closure may discard what it likes
+            return
+        self.skips.look()
+        while self.skips.owed:
+            self.skips.owed -= 1
+            # Scripts may call zero_grad() between the next forward pass and its backward pass
+            with self.algorithm.learners.inside("step()"), hidden_from_autograd(self.algorithm.exchanged()):
+                self._follow(self)
+                self.average_only()
+
+    def note_gradients_used(self) -> None:
+        """Call it when the script has taken a step."""
+        self.skips.note_step()
+        for other in _open[self.job]:
+            if other is not self:
+                other.skips.note_other_step()
+
+    def average_only(self) -> None:
+        """Take a step without an update."""
+        self.begin_step()
+        self.algorithm.end_step(update=False)
+        self.end_step(is_updated=False)
 
     def begin_step(self) -> None:
         """Tell learners without batches of this step, and publish the weights if that is still to be done."""
@@ -73,7 +129,7 @@ class Participant:
         self.publish()
 
     def end_step(self, is_updated: bool) -> None:
-        """Publish the new weights, so that they travel while the script computes the next gradient."""
+        """Finish a step. Publish the new weights now if the next forward pass will not do it."""
         algorithm = self.algorithm
         algorithm.masters.write_back(is_updated)
         if self.usage.steps == 0:
@@ -83,11 +139,12 @@ class Participant:
         if algorithm.topology and algorithm.topology.exchange(algorithm.step - 1) is not None:
             self.check.note_rate()
         self.is_stepping = self.is_published = False
-        if not (self.publishes_late or self.shares_parameters):
-            self.publish()
+        if not self.timing.sees_forward:
+            self._publish_early()
 
     def note_new_exchange(self) -> None:
         """Call it when the algorithm has taken other parameters."""
+        self.skips.note_new_parameters()
         self.is_published = False
         exchange = self.algorithm.exchange if isinstance(self.algorithm, DPSGD) else None
         if isinstance(exchange, PartnerExchange) and not exchange.compressed:
@@ -103,10 +160,12 @@ class Participant:
         _open[self.job].remove(self)
         _note_shared_parameters(self.job)
         self.usage.end()
+        self.skips.close()
         with self.algorithm.learners.inside("close()"):
             if together and not self.job.has_ended:  # by hvd.shutdown() or dist.destroy_process_group()
                 self.algorithm.close()
                 self.joining.close()
+                self.timing.close()
             elif isinstance(self.algorithm, DPSGD) and not self.job.uses_mpi:
                 self.algorithm.exchange.finish_messages()
 
@@ -123,6 +182,7 @@ def of_model(model: nn.Module, job: Group) -> list[Participant]:
 
 def attend(job: Group) -> None:
     """Answer learners without batches, of which each waits for news in the mailbox of one optimizer."""
+    interrupts.deliver()
     for participant in _open[job]:
         participant.joining.attend()
 

@@ -12,6 +12,7 @@ from horovod_dpsgd.script.participant import Participant
 def join(participant: Participant) -> None:
     """Take the others' steps, with all optimizers of the model, until no learner has batches left. Collective."""
     participant.refresh()
+    participant.make_up_for_skips()
     changes.agree(participant)
     algorithm, together = participant.algorithm, participant.of_model()
     if isinstance(algorithm, SSGD) and algorithm.gradients.uneven:
@@ -38,13 +39,11 @@ def _next_of(most: dict[Participant, int]) -> Participant:
 def _average_only(participant: Participant, together: list[Participant]) -> None:
     if participant.algorithm.step == participant.joined_at:  # it had no batches: the others do this in step()
         changes.take_new_parameters(participant)
-    changes.follow_weights(participant)
+    changes.follow_weights(participant, participant.timing.observe())
     for other in together:  # another learner may wait for them in another order
         if other.agreement.is_reached and not other.shares_parameters:
             other.publish()
-    participant.begin_step()
-    participant.algorithm.end_step(update=False)
-    participant.end_step(is_updated=False)
+    participant.average_only()
 
 
 def _catch_up(algorithm: Adaptable) -> None:

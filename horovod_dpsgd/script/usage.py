@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import torch
@@ -22,10 +22,11 @@ class Usage:
 
     outermost: the model, or the DistributedDataParallel around it. steps: taken in this process.
     checkpoint_at: the value of `steps` when the script last took the optimizer's state.
+    before_training: called before each forward pass of training, with whether it goes through DistributedDataParallel.
     """
 
-    def __init__(self, algorithm: Adaptable, model: nn.Module) -> None:
-        self.outermost = model
+    def __init__(self, algorithm: Adaptable, model: nn.Module, before_training: Callable[[bool], None]) -> None:
+        self.outermost, self._before_training = model, before_training
         self.steps = self.checkpoint_at = self._evaluated_at = self._maybe_used_at = 0
         self._algorithm = algorithm
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
@@ -74,6 +75,7 @@ class Usage:
             self.outermost = around
         if self._model.training and torch.is_grad_enabled():
             self._has_trained = True
+            self._before_training(around is not None)
         elif self._model.training or torch.is_grad_enabled():
             self._note_possible_use()
         else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import math
+import time
 from unittest.mock import patch
 
 import problems
@@ -34,7 +35,7 @@ def check_parameters_stay_where_they_are() -> None:
 
 
 def check_weights_may_be_changed_between_steps() -> None:
-    """The first two changes cost an average each; later ones belong to w_j(t). PyTorch does not notice all of them."""
+    """The changes belong to w_j(t). PyTorch does not notice all of them."""
     model = problems.model()
     optimizer = wrap(model, topology="ring")
     changes = {
@@ -48,7 +49,7 @@ def check_weights_may_be_changed_between_steps() -> None:
         with torch.no_grad():
             for p in optimizer.algorithm.parameters.parameters:
                 change(p)
-        expected = mixed(optimizer, problems.flat(model)) if step >= 2 else problems.flat(model)
+        expected = mixed(optimizer, problems.flat(model))
         optimizer.zero_grad()
         if step % 2:
             optimizer.publish()
@@ -69,7 +70,6 @@ def check_weights_that_are_changed_in_every_step_follow_equation_2() -> None:
                 if len(ends) > 4:
                     optimizer.load_state_dict(saved)
             optimizer.zero_grad()
-            optimizer.publish()  # too early
             for part in range(2):
                 problems.loss(model, problems.batch(2 * step + part, learners.rank)).backward()
             change(model.first.weight.data)
@@ -77,23 +77,62 @@ def check_weights_that_are_changed_in_every_step_follow_equation_2() -> None:
             expected = mixed(optimizer, problems.flat(model)) - RATE * gradient
             optimizer.step()
             ends.append(problems.flat(model))
-            if step > 2:
-                torch.testing.assert_close(ends[-1], expected, rtol=0, atol=1e-12)
+            torch.testing.assert_close(ends[-1], expected, rtol=0, atol=1e-12)
         assert torch.equal(ends[6], ends[-1])
         optimizer.close()
 
 
-def check_weights_are_published_when_a_step_ends() -> None:
-    """Learner 0 takes a step while the others wait for it elsewhere."""
-    model = problems.model()
-    optimizer = wrap(model, topology="ring")
-    train(model, optimizer, 0)
-    for is_first in (True, False):
-        if is_first == (learners.rank == 0):
-            train(model, optimizer, 1)
-        learners.barrier()
-    assert learners.gather(optimizer.steps_taken) == [2] * learners.size
-    optimizer.close()
+def check_clipping_after_each_step_follows_equation_2() -> None:
+    """From the first step on, whether or not a hook sees the forward pass."""
+    for is_hooked in (True, False):
+        model = problems.model()
+        optimizer = wrap(model, topology="ring")
+        for step in range(5):
+            optimizer.zero_grad()
+            problems.loss(model if is_hooked else model.forward, problems.batch(step, learners.rank)).backward()
+            gradient = torch.cat([p.grad.reshape(-1) for p in model.parameters() if p.requires_grad])
+            expected = mixed(optimizer, problems.flat(model)) - RATE * gradient
+            optimizer.step()
+            torch.testing.assert_close(problems.flat(model), expected, rtol=0, atol=1e-12)
+            model.first.weight.data.clamp_(-0.01, 0.01)
+        assert optimizer.participant.publishes_late != is_hooked
+        optimizer.close()
+
+
+def check_weights_are_published_before_the_step() -> None:
+    """Learner 0 takes a step while the others wait for it after their forward pass."""
+    for is_hooked in (True, False):
+        model = problems.model()
+        optimizer, network = wrap(model, topology="ring"), model if is_hooked else model.forward
+        for step in range(2):
+            train(network, optimizer, step)
+        assert optimizer.participant.is_published != is_hooked, "synchronizing after a step waits for no partner"
+        problems.loss(network, problems.batch(2, learners.rank))
+        for is_first in (True, False):
+            if is_first == (learners.rank == 0):
+                optimizer.step()
+            learners.barrier()
+        assert learners.gather(optimizer.steps_taken) == [3] * learners.size
+        optimizer.close()
+
+
+def check_learners_on_nccl_begin_to_publish_late_together() -> None:
+    """One learner changes its weights after each backward pass: from the beginning, or from step 3 on."""
+    for start, expected in ((0, 1), (3, 16)):
+        model, late = problems.model(), []
+        with patch("horovod_dpsgd.script.publishing.must_agree", return_value=True):
+            optimizer = wrap(model)
+        for step in range(18):
+            optimizer.zero_grad()
+            problems.loss(model, problems.batch(step, learners.rank)).backward()
+            if learners.rank == 1 and step >= start:
+                model.first.weight.data.mul_(0.9)
+            time.sleep(0.02 * (step == 15))  # a mailbox is not read twice within 10 ms
+            optimizer.step()
+            late.append(optimizer.participant.publishes_late)
+            learners.barrier()
+        assert late.index(True) == expected
+        optimizer.close()
 
 
 def check_a_change_after_the_forward_pass_is_kept() -> None:
@@ -112,8 +151,8 @@ def check_a_change_after_the_forward_pass_is_kept() -> None:
     optimizer.close()
 
 
-def check_weights_that_are_restored_before_a_new_forward_pass() -> None:
-    """Learning-rate finders do this, and scripts that go back after a loss that is not finite: all keep what they had.
+def check_weights_that_are_restored_after_publishing() -> None:
+    """Scripts that go back after a loss that is not finite do this: all keep what they had.
 
     If one learner does it alone, it keeps its weights, too.
     """
@@ -129,9 +168,9 @@ def check_weights_that_are_restored_before_a_new_forward_pass() -> None:
             for p in optimizer.algorithm.parameters.parameters:
                 p.grad[0] = bad * (1 + learners.rank)
         optimizer.step()
+        problems.loss(model, problems.batch(2, learners.rank))
         if restores:
             model.load_state_dict(good)
-        problems.loss(model, problems.batch(2, learners.rank))
         optimizer.zero_grad()
         optimizer.step()
         assert torch.equal(problems.flat(model), expected) == restores, (bad, who, topology)
