@@ -100,7 +100,7 @@ def _label(value: object, place: str) -> str:
     if isinstance(value, list | dict):
         raise DataError(f"{place}: the label is {repr(value)[:40]}, but each text must have exactly one class")
     name = value.decode(errors="replace") if isinstance(value, bytes) else "" if value is None else str(value)
-    name = "" if name.strip().lower() == "nan" else name.strip()
+    name = "" if name.strip().lower() == "nan" else " ".join(name.split())
     if integer := INTEGER.fullmatch(name):
         return integer[1]
     return name.lower() if name.lower() in ("true", "false") else name

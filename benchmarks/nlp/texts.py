@@ -184,7 +184,7 @@ def _header(path: Path, columns: Sequence[str]) -> tuple[int, str, list[str]]:
 
 def _reader(path: Path, top: int, separator: str, quoted: bool) -> Any:
     lines = (f"{line}\n" for line in islice(text_files.lines(path), top, None))
-    quoting = csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE
+    quoting: Any = csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE
     return csv.reader(lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=True)
 
 
