@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -45,6 +46,10 @@ class Adaptable(Algorithm):
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         """Return the closure for an optimizer that takes its update itself, before `end_step`."""
         return closure
+
+    def rescaled(self, closure: Callable[[], Any] | None = None) -> AbstractContextManager[Any]:
+        """Apply `rescale_updates` to the optimizer's step in the block. Yields the closure to pass to that step."""
+        return nullcontext(closure)
 
     def keep_restored_weights(self) -> bool:
         """Leave this step's average out, and return True, if the script has changed the weights published for it."""

@@ -52,7 +52,8 @@ class ADPSGD(Decentralized):
             self.clip_gradients()
         with self.exchange.mixed():  # x_j <- (x_j + x_k) / 2
             if update:
-                self.optimizer.step()  # x_j <- x_j - alpha grad L_j(w_j)
+                with self.rescaled():
+                    self.optimizer.step()  # x_j <- x_j - alpha grad L_j(w_j)
         self.exposed_seconds = self.exchange.exposed_seconds
         self.step += 1
 

@@ -47,6 +47,8 @@ class Settings:
     accumulate: backward passes per step.
     mix_moments: DPSGD mixes the optimizer's moments like the weights.
     power_sgd_rank: of the matrices that PowerSGD sends in place of SSGD's gradients (0: none).
+    rescale_updates: decentralized algorithms lengthen the steps of Adam and its like to SSGD's (see `rescaling`).
+        None: the script has not chosen, which counts as False.
     ahead: nothing but the algorithm changes the weights between two steps, as in the training loop.
     """
 
@@ -62,6 +64,7 @@ class Settings:
     outer: Outer | None = None
     ahead: bool = True
     power_sgd_rank: int = 0
+    rescale_updates: bool | None = False
 
     @classmethod
     def of(cls, graph: Topology, mixing: Mixing, **others: Any) -> Settings:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 from abc import abstractmethod
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import numpy as np
@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.gossip import Exchange, PairAveraging
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import ddp
@@ -40,7 +41,31 @@ class Decentralized(Adaptable):
         check_agreement(settings.topology, learners)
         super().__init__(optimizer, model, learners, settings)
         self.topology = settings.topology
+        whole = getattr(optimizer, "of_whole_tensors", optimizer)  # see `script.sharded`
+        self.rescaler = Rescaler(whole, model, self._averaged_learners, bool(settings.rescale_updates))
         self.exchange = self.make_exchange()
+
+    def _averaged_learners(self) -> float:
+        """Return the n of `rescaling`: the number of learners over which the noise of an update is averaged."""
+        return self.count_learners() / self.topology.local_steps
+
+    def count_learners(self) -> int:
+        """Return the number of learners that are training."""
+        return self.learners.size
+
+    def suggest_rescaling(self) -> None:
+        """Log a hint if the script has not chosen whether to rescale updates, and would gain by it."""
+        if self.settings.rescale_updates is None:
+            self.rescaler.suggest()
+
+    def rescaled(self, closure: Callable[[], Any] | None = None) -> AbstractContextManager[Any]:
+        return self.rescaler.applied(closure)
+
+    def own_state(self) -> dict[str, Any]:
+        return self.rescaler.state_dict()
+
+    def load_own_state(self, state: dict[str, Any]) -> None:
+        self.rescaler.load_state_dict(state)
 
     def _close_exchange(self) -> None:
         self.exchange.close()

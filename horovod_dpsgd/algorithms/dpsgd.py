@@ -92,7 +92,8 @@ class DPSGD(Decentralized):
     def _update(self, update: bool) -> None:
         if update:
             self.clip_gradients()
-            self.optimizer.step()
+            with self.rescaled():
+                self.optimizer.step()
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         return self.exchange.bytes_sent(step, between_nodes) + self.moments.bytes_sent(step, between_nodes)
@@ -118,10 +119,13 @@ class DPSGD(Decentralized):
 
     def own_state(self) -> dict[str, Any]:
         in_flight = self.exchange.in_flight()
-        state = {} if in_flight is None else {"published": in_flight.detach().to("cpu", copy=True)}
+        state = super().own_state()
+        if in_flight is not None:
+            state["published"] = in_flight.detach().to("cpu", copy=True)
         return state | {"outer": self.outer.state_dict()} if self.outer else state
 
     def load_own_state(self, state: dict[str, Any]) -> None:
+        super().load_own_state(state)
         if "published" in state:
             self.exchange.publish_again(state["published"])
         if self.outer and "outer" in state:  # it was saved with an outer optimizer

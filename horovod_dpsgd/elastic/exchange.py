@@ -55,6 +55,9 @@ class ElasticExchange(PartnerExchange):
 
 
 class ElasticDPSGD(DPSGD):
+    def count_learners(self) -> int:
+        return 1 + len(connect().membership.network.training())
+
     def _exchange_of(self, parameters: FlatParameters, ahead: bool = False, delay: int = 0) -> Exchange:
         check_fit(self.topology, self.settings.compressed, delay)
         return ElasticExchange(connect(), parameters, self.topology, self.settings.compressed, ahead, delay)

@@ -56,6 +56,10 @@ class DecentralizedOptimizer(Wrapper):
     compression, local_steps, mixing_strength, mixing_delay, mix_after_update, outer_lr, outer_momentum: see `Mixing`.
     mesh: for a model that `fully_shard` has divided: the mesh over its replicas, as mesh["replicate"] (see `sharded`).
     asynchronous: AD-PSGD, in which no learner waits for another's step. Of the ways of mixing it takes local_steps.
+    rescale_updates: True gives Adam, AdamW and other optimizers that normalize their step the step size that they have
+        under DDP, so that DDP's learning rate can be kept. It does not change SGD. With False a step is exactly eq. 2;
+        so it is with None, but rank 0 then logs a hint if the optimizer would gain. Raises ValueError for an optimizer
+        that chooses its own step size.
 
     All learners start from the weights, buffers, hyper-parameters and optimizer state that rank 0 has at the first
     step. If a closed optimizer has trained the model before, they start from the mean of their weights.
@@ -92,10 +96,13 @@ class DecentralizedOptimizer(Wrapper):
         asynchronous: bool = False,
         mesh: DeviceMesh | None = None,
         mixing_delay: int = 0,
+        rescale_updates: bool | None = None,
     ) -> None:
         mixing = Mixing.among(locals())
         if asynchronous and not ALGORITHMS["adpsgd"].takes.issuperset(mixing.used()):
             raise ValueError("asynchronous takes topology and local_steps, and none of the other ways of mixing")
+        if rescale_updates not in (None, True, False):
+            raise ValueError(f"rescale_updates must be True or False, not {rescale_updates!r}")
         job = learners = replace(self._connect(), stall_timeout=stall_timeout)
         check_arguments(optimizer, model, is_sharded=mesh is not None)
         super().__init__(optimizer)
@@ -112,7 +119,8 @@ class DecentralizedOptimizer(Wrapper):
             make = self._choose_algorithm(job, asynchronous)
             learners = replace(learners, while_waiting=partial(attend, job.group))
             was_trained = agreement.start_from_mean(module, learners)
-            settings = Settings.of(_topology(topology, learners, seed), mixing, ahead=False)
+            graph = _topology(topology, learners, seed)
+            settings = Settings.of(graph, mixing, ahead=False, rescale_updates=rescale_updates)
             self.algorithm = make(optimizer, module, learners, settings)
             if not was_trained:
                 agreement.broadcast_state(self.algorithm)
@@ -170,8 +178,9 @@ class DecentralizedOptimizer(Wrapper):
         with self._inside("step()"):
             changes.follow(self.participant)
             self.participant.begin_step()
-        with self._updates.checked():
-            loss = self.optimizer.step(self.algorithm.closure(partial(self._updates.unchecked, closure)))
+        closure = self.algorithm.closure(partial(self._updates.unchecked, closure))
+        with self._updates.checked(), self.algorithm.rescaled(closure) as closure:
+            loss = self.optimizer.step(closure)
         with self._inside("step()"):
             self.algorithm.end_step(update=False)
             self.participant.end_step(is_updated=False)

@@ -135,6 +135,8 @@ class Participant:
         if self.usage.steps == 0:
             exchanged = (p for other in _open[self.job] for p in other.algorithm.exchanged())
             warn_about_unaveraged(algorithm.model, exchanged)
+            if self.usage.may_warn and isinstance(algorithm, Decentralized):
+                algorithm.suggest_rescaling()
         self.usage.steps += 1
         if algorithm.topology and algorithm.topology.exchange(algorithm.step - 1) is not None:
             self.check.note_rate()

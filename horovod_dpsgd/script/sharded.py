@@ -107,6 +107,11 @@ class ShardOptimizer(torch.optim.Optimizer):
         self._optimizer, self._shards = optimizer, shards
 
     @property
+    def of_whole_tensors(self) -> torch.optim.Optimizer:
+        """The script's optimizer, whose groups hold the learning rates that its step uses."""
+        return self._optimizer
+
+    @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
         shards = self._shards.of
         return [group | {"params": [shards[p] for p in group["params"]]} for group in self._optimizer.param_groups]

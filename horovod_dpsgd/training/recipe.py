@@ -77,6 +77,7 @@ class Recipe(BaseModel):
     exempt_vectors: bool | None = None  # biases and normalization weights, from weight decay and LAMB's trust ratio;
     # null: under LAMB alone
     betas: tuple[Fraction, Fraction] = (0.9, 0.999)
+    rescale_updates: bool = False  # DPSGD, AD-PSGD: adam, adamw and lamb take steps as long as SSGD's; else no effect
     clip_norm: float | None = Field(None, gt=0)  # of the gradient an update is made from: DPSGD's is the learner's own
 
     # For how long, and at which rate

@@ -1,0 +1,15 @@
+"""`rescale_updates`: give a learner's Adam the step size that it would have under DistributedDataParallel.
+
+Adam divides by the root mean square of the gradient. A learner's own gradient has n times the variance of the mean
+gradient of n learners. If the share r of its squared norm is signal and the rest is noise, its step is therefore
+shorter than under DDP by the factor
+
+    c = 1 / sqrt(r + (1 - r) / n),        1 <= c <= sqrt(n).
+
+Each learner estimates r for every tensor from its own gradients (`signal`), and multiplies that tensor's learning rate
+by c during the update (`groups`), if the optimizer normalizes its step (`optimizers`). No more bytes are sent.
+"""
+
+from horovod_dpsgd.algorithms.rescaling.rescaler import Rescaler
+
+__all__ = ["Rescaler"]

@@ -1,0 +1,53 @@
+"""`rescale_updates` among real learners. tests/test_algorithms_rescaling.py has what one process can show."""
+
+from __future__ import annotations
+
+import copy
+
+import problems
+import torch
+from ordinary.common import learners, mixed, train
+
+import horovod_dpsgd as dpsgd
+
+
+def rescaled(model: torch.nn.Module, **options) -> dpsgd.DecentralizedOptimizer:
+    adamw = torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0.5)
+    return dpsgd.DecentralizedOptimizer(adamw, model, rescale_updates=True, **options)
+
+
+def check_the_rescaled_update_is_applied_to_the_average() -> None:
+    model = problems.model()
+    optimizer = rescaled(model)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    reference = copy.deepcopy(model)
+    plain = torch.optim.AdamW([{"params": [p]} for p in reference.parameters()])
+    for step in range(8):
+        average = mixed(optimizer, problems.flat(model)).to(problems.flat(model).dtype)
+        train(model, optimizer, step)
+        torch.nn.utils.vector_to_parameters(average, [p for p in reference.parameters() if p.requires_grad])
+        factors = optimizer.algorithm.rescaler.factors
+        for group, p, factor in zip(plain.param_groups, model.parameters(), factors, strict=True):
+            group.update(lr=0.01 * 0.9**step * factor, weight_decay=0.5 / factor)
+            group["params"][0].grad = p.grad
+        plain.step()
+        scheduler.step()
+        torch.testing.assert_close(problems.flat(model), problems.flat(reference))
+    assert 1 < max(learners.gather(max(factors))) <= learners.size**0.5 + 1e-9
+    optimizer.close()
+
+
+def check_a_rescaled_run_resumes_exactly() -> None:
+    model, resumed = problems.model(), problems.model()
+    optimizer = rescaled(model)
+    for step in range(18):
+        if step == 8:
+            state = optimizer.state_dict()
+        train(model, optimizer, step)
+    optimizer.close()
+    optimizer = rescaled(resumed)
+    optimizer.load_state_dict(state)
+    for step in range(8, 18):
+        train(resumed, optimizer, step)
+    assert torch.equal(problems.flat(resumed), problems.flat(model))
+    optimizer.close()

@@ -1,0 +1,340 @@
+"""`rescale_updates` in one process, on gradients whose signal and noise are known."""
+
+import copy
+import io
+import logging
+import math
+
+import pytest
+import torch
+from torch import nn, optim
+
+from horovod_dpsgd.algorithms.rescaling import Rescaler
+from horovod_dpsgd.algorithms.rescaling.optimizers import Rule, rules_of
+from horovod_dpsgd.lamb import LAMB
+
+N = 16
+NOISES = (0.0, 1.0, 3.0, 1000.0)  # for each tensor, the standard deviation of the noise on a signal of size 1
+ROUNDING = N ** (1 / 24)  # half a level
+
+
+def exact_factor(noise, n=N):
+    return math.sqrt((1 + noise**2) / (1 + noise**2 / n))
+
+
+def weights(dtype=torch.float32, count=4):
+    generator = torch.Generator().manual_seed(0)
+    return nn.ParameterList(torch.randn(64, 48, generator=generator).to(dtype) for _ in range(count))
+
+
+def give_gradients(model, step, noises=NOISES, signal=1.0):
+    generator = torch.Generator().manual_seed(step)
+    for p, noise in zip(model, noises, strict=True):
+        p.grad = (signal + noise * torch.randn(p.shape, generator=generator)).to(p.dtype)
+
+
+def train(model, optimizer, steps, rescaler=None, give=give_gradients):
+    rescaler = rescaler or Rescaler(optimizer, model, lambda: N)
+    for step in steps:
+        give(model, step)
+        with rescaler.applied():
+            optimizer.step()
+    return rescaler
+
+
+def assert_exact_factors(factors):
+    for factor, noise in zip(factors, NOISES, strict=True):
+        assert exact_factor(noise) / ROUNDING**2 < factor < exact_factor(noise) * ROUNDING**2
+
+
+class Sign(optim.Optimizer):
+    """Another library's optimizer, like Lion. It counts its steps in the groups and in an attribute."""
+
+    def __init__(self, params, lr=0.01, weight_decay=0.0, decay="decoupled"):
+        super().__init__(params, {"lr": lr, "weight_decay": weight_decay})
+        self.decay, self.calls = decay, 0
+
+    def direction(self, gradient, group):
+        return gradient / gradient.square().mean().sqrt()
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        with torch.enable_grad():
+            loss = closure and closure()
+        self.calls += 1
+        for group in self.param_groups:
+            group.setdefault("step", torch.tensor(0)).add_(1)
+            for p in group["params"]:
+                gradient = p.grad + group["weight_decay"] * p * (self.decay == "coupled")
+                p.mul_(1 - group["weight_decay"] * {"decoupled": group["lr"], "independent": 0.01}.get(self.decay, 0))
+                p.sub_(self.direction(gradient, group), alpha=group["lr"])
+        return loss
+
+
+class Plain(Sign):
+    def direction(self, gradient, group):
+        return gradient
+
+
+class OwnRate(Sign):
+    def direction(self, gradient, group):
+        return 0.01 / group["lr"] * super().direction(gradient, group)
+
+
+class GroupNorm(Sign):
+    def direction(self, gradient, group):
+        return gradient / torch.stack([p.grad.norm() for p in group["params"]]).norm()
+
+
+class LargestRate(Sign):
+    def direction(self, gradient, group):
+        group["lr_max"] = max(group["lr"], group.get("lr_max", 0))
+        return super().direction(gradient, group)
+
+
+class Logged(optim.AdamW):
+    def step(self, closure=None):
+        return super().step(closure)
+
+
+class Around(optim.Optimizer):
+    """A wrapper, like Lookahead."""
+
+    def __init__(self, inner):
+        self.inner, self.param_groups, self.state = inner, inner.param_groups, inner.state
+
+    def step(self, closure=None):
+        return self.inner.step(closure)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16])
+def test_factors_are_those_of_the_formula(dtype):
+    model = weights(dtype)
+    assert_exact_factors(train(model, optim.AdamW(model.parameters(), eps=1e-4), range(60)).factors)
+
+
+def test_the_mean_step_of_learners_is_that_of_adam_on_their_mean_gradient():
+    def distance(noise, n):
+        model = weights(count=1)
+        start, optimizer = model[0].detach().clone(), optim.Adam(model.parameters())
+        rescaler = Rescaler(optimizer, model, lambda: n)
+        train(model, optimizer, range(200), rescaler, lambda model, step: give_gradients(model, step, [noise]))
+        return (start - model[0]).mean().item()
+
+    ddp = distance(4 / math.sqrt(N), n=1)
+    assert distance(4, n=1) < 0.4 * ddp
+    assert distance(4, n=N) == pytest.approx(ddp, rel=ROUNDING - 1)
+
+
+def test_an_oscillating_gradient_counts_as_signal():
+    model = weights()
+
+    def give(model, step):
+        give_gradients(model, step, signal=(-1) ** step)
+
+    assert_exact_factors(train(model, optim.Adam(model.parameters()), range(60), give=give).factors)
+
+
+def test_adam_with_a_large_eps_acts_like_sgd_and_is_left_alone():
+    model = weights()
+    assert train(model, optim.Adam(model.parameters(), eps=1e5), range(20)).factors == [1.0] * 4
+
+
+OPTIMIZERS = {
+    "fused AdamW": (lambda ps: optim.AdamW(ps, weight_decay=5, fused=True), True),
+    "foreach AdamW": (lambda ps: optim.AdamW(ps, weight_decay=5, foreach=True), True),
+    "tensor rate": (lambda ps: optim.AdamW(ps, torch.tensor(1e-3), weight_decay=5, foreach=False), True),
+    "Adam": (lambda ps: optim.Adam(ps, weight_decay=0.1), False),
+    "NAdam": (lambda ps: optim.NAdam(ps, weight_decay=5, decoupled_weight_decay=True), True),
+    "RMSprop": (lambda ps: optim.RMSprop(ps, weight_decay=0.1, momentum=0.5), False),
+    "Adagrad": (lambda ps: optim.Adagrad(ps, weight_decay=0.1), False),
+    "LAMB": (lambda ps: LAMB(ps, weight_decay=0.1), True),
+    "subclass": (lambda ps: Logged(ps, weight_decay=5), True),
+    "wrapper": (lambda ps: Around(optim.AdamW(ps, weight_decay=5)), True),
+    "decoupled": (lambda ps: Sign(ps, weight_decay=1), True),
+    "coupled": (lambda ps: Sign(ps, weight_decay=0.1, decay="coupled"), False),
+    "independent": (lambda ps: Sign(ps, weight_decay=1, decay="independent"), False),
+}
+OPTIMIZERS |= {
+    name: (lambda ps, name=name: getattr(optim, name)(ps, weight_decay=1), True)
+    for name in ("Adafactor", "Muon")
+    if hasattr(optim, name)
+}
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_each_tensor_steps_at_its_own_rate_with_unchanged_weight_decay(name):
+    make, is_decoupled = OPTIMIZERS[name]
+    model, reference = weights(), weights()
+    optimizer, each = make(model.parameters()), [make([p]) for p in reference]
+    rescaler = Rescaler(optimizer, model, lambda: N)
+    lr, decay = (optimizer.param_groups[0][key] for key in ("lr", "weight_decay"))
+    for step in range(16):
+        train(model, optimizer, [step], rescaler)
+        give_gradients(reference, step)
+        for one, factor in zip(each, rescaler.factors, strict=True):
+            one.param_groups[0].update(lr=lr * factor, weight_decay=decay / factor if is_decoupled else decay)
+            one.step()
+    assert rescaler.factors[0] == 1 and rescaler.factors[-1] > 3
+    torch.testing.assert_close(list(model), list(reference))
+    (group,) = optimizer.param_groups
+    assert (group["lr"], group["weight_decay"], group.get("step", 16)) == (lr, decay, 16)
+    assert getattr(optimizer, "calls", 16) == 16
+
+
+def test_coupled_weight_decay_that_outweighs_the_noise_is_not_strengthened():
+    model = weights()
+    optimizer = optim.Adam(model.parameters(), weight_decay=1.0)
+    rescaler = train(model, optimizer, range(20), give=lambda model, step: give_gradients(model, step, [0.1] * 4, 0))
+    assert rescaler.factors == [1.0] * 4
+
+
+@pytest.mark.parametrize("make", [lambda ps: optim.SGD(ps, 0.01, momentum=0.9), Plain])
+def test_sgd_is_unchanged(make):
+    model, reference = weights(), weights()
+    train(model, make(model.parameters()), range(16))
+    plain = make(reference.parameters())
+    train(reference, plain, range(16), Rescaler(plain, reference, lambda: N, is_enabled=False))
+    assert all(map(torch.equal, model, reference))
+
+
+@pytest.mark.parametrize(
+    ("make", "reason"),
+    [
+        (optim.LBFGS, "chooses its own step size"),
+        (optim.Rprop, "chooses its own step size"),
+        (lambda ps: Sign(ps, lr=None), "no learning rate"),
+        (OwnRate, "not the learning rate times a normalized gradient"),
+        (GroupNorm, "not the learning rate times a normalized gradient"),
+        (LargestRate, "stores values in its parameter groups"),
+    ],
+)
+def test_optimizers_that_cannot_be_rescaled_are_refused(make, reason):
+    with pytest.raises(ValueError, match=f"rescale_updates=True does not support .*{reason}"):
+        rules_of(make(weights().parameters()))
+
+
+def test_trial_steps_leave_the_optimizer_and_the_random_numbers_alone():
+    model, calls = weights(), []
+    optimizer = Sign(model.parameters())
+    optim.lr_scheduler.LambdaLR(optimizer, lambda step: step / 10)  # the rate is 0 at first
+    optimizer.register_step_pre_hook(lambda *_: calls.append(1))
+    give_gradients(model, 0)
+    before, random = copy.deepcopy(optimizer.state_dict()), torch.get_rng_state()
+    assert rules_of(optimizer) == [Rule.DECOUPLED]
+    assert (optimizer.state_dict(), optimizer.calls, calls) == (before, 0, [])
+    assert all(map(torch.equal, model, weights())) and torch.equal(random, torch.get_rng_state())
+
+
+@pytest.mark.parametrize("has_hooks", [False, True])
+def test_closures_and_hooks_see_the_scripts_own_groups(has_hooks):
+    model, reference, seen = weights(), weights(), []
+    optimizer = Sign(model.parameters())
+    rescaler = Rescaler(optimizer, model, lambda: N)
+
+    def look(*_):
+        seen.append([group["lr"] for group in optimizer.param_groups])
+
+    if has_hooks:
+        optimizer.register_step_pre_hook(look)
+        optimizer.register_step_post_hook(look)
+    for step in range(16):
+        with rescaler.applied(lambda step=step: (look(), give_gradients(model, step), step)[-1]) as closure:
+            assert optimizer.step(closure) == step
+    train(reference, Sign(reference.parameters()), range(16))
+    assert seen == [[0.01]] * 16 * (3 if has_hooks else 1)
+    assert all(map(torch.equal, model, reference))
+
+
+def test_groups_are_restored_after_an_error_in_the_step():
+    model = weights()
+    optimizer = optim.AdamW(model.parameters())
+    rescaler, groups = train(model, optimizer, range(6)), list(optimizer.param_groups)
+    with pytest.raises(MemoryError, match=r"[2-4]"), rescaler.applied():
+        raise MemoryError(len(optimizer.param_groups))
+    assert list(map(id, optimizer.param_groups)) == list(map(id, groups))
+
+
+def test_a_model_of_many_tensors_needs_few_groups():
+    model = weights(count=100)
+    optimizer = optim.AdamW(model.parameters(), fused=True)
+    noises = torch.logspace(-1, 2, 100).tolist()
+    rescaler = train(model, optimizer, range(6), give=lambda model, step: give_gradients(model, step, noises))
+    with rescaler.applied():
+        assert len(optimizer.param_groups) == 7
+
+
+def test_missing_and_overflowed_gradients_do_not_bias_the_estimate():
+    model = weights()
+
+    def give(model, step):
+        give_gradients(model, step)
+        model[step % 2].grad = None
+        if step == 20:
+            model[2].grad.fill_(math.inf)
+
+    assert_exact_factors(train(model, optim.Adam(model.parameters()), range(60), give=give).factors)
+
+
+def test_sparse_and_permuted_gradients_are_sampled():
+    def sparse(model, step):
+        give_gradients(model, step)
+        for p in model:
+            p.grad = p.grad.to_sparse(1)
+
+    model = weights()
+    assert_exact_factors(train(model, optim.SparseAdam(list(model)), range(60), give=sparse).factors)
+
+    def transposed(model, step):
+        give_gradients(model, step)
+        for p in model:
+            p.grad = p.grad.T.contiguous().T
+
+    assert_exact_factors(train(model, optim.Adam(model.parameters()), range(60), give=transposed).factors)
+
+
+def test_scalars_empty_and_frozen_tensors_can_be_among_the_parameters():
+    model = nn.ParameterList([torch.tensor(1.0), torch.zeros(0, 3), torch.ones(5), torch.ones(5)])
+    model[3].requires_grad_(False)
+
+    def give(model, step):
+        give_gradients(list(model)[:3], step, [0, 1, 1000])
+
+    factors = train(model, optim.AdamW(model.parameters()), range(60), give=give).factors
+    assert factors[2] > 1.5 and [factors[i] for i in (0, 1, 3)] == [1, 1, 1]
+
+
+def test_an_added_group_gets_its_own_factors():
+    model = weights()
+    optimizer = optim.AdamW(list(model)[:2])
+    rescaler = train(model, optimizer, range(18))
+    optimizer.add_param_group({"params": list(model)[2:]})
+    assert_exact_factors(train(model, optimizer, range(18, 60), rescaler).factors)
+
+
+def test_parameters_that_ddp_ignores_keep_their_rate():
+    model = weights()
+    model._ddp_params_and_buffers_to_ignore = ["3"]
+    factors = train(model, optim.AdamW(model.parameters()), range(6)).factors
+    assert factors[2] > 1 == factors[3]
+
+
+@pytest.mark.parametrize("stop", [0, 3, 5, 12])
+def test_resuming_is_exact(stop):
+    whole, model = weights(), weights()
+    train(whole, optim.AdamW(whole.parameters()), range(30))
+    optimizer, file = optim.AdamW(model.parameters()), io.BytesIO()
+    torch.save(train(model, optimizer, range(stop)).state_dict(), file)
+    resumed = Rescaler(optimizer, model, lambda: N)
+    resumed.load_state_dict(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
+    train(model, optimizer, range(stop, 30), resumed)
+    assert all(map(torch.equal, model, whole))
+
+
+def test_the_hint_is_logged_once_and_only_where_it_helps(caplog, monkeypatch):
+    monkeypatch.setattr(Rescaler, "_has_suggested", False)
+    model = weights()
+    with caplog.at_level(logging.WARNING):
+        for kind, n in ((optim.SGD, N), (optim.Adam, 1), (optim.AdamW, N), (optim.RMSprop, N)):
+            Rescaler(kind(model.parameters(), lr=0.1), model, lambda n=n: n, is_enabled=False).suggest()
+    assert [record.getMessage().split()[0] for record in caplog.records] == ["AdamW"]
