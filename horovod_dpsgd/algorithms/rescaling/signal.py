@@ -2,10 +2,12 @@
 
 The noise of two batches is independent, so it cancels in the inner product of two successive gradients:
 
-    p <- p + 0.2 (<g_t, g_t-1> - p)        A <- beta A + |p|        B <- beta B + <g_t, g_t>        r = min(1, A / B)
+    p <- p + 0.2 (<g_t, g_t-1> - p)
+    A <- beta A + p + 2 max(0, -p - e)        B <- beta B + <g_t, g_t>        r = A / B, between 0 and 1
 
-The absolute value counts a gradient that oscillates as signal. So the steps of a tensor that is becoming unstable get
-shorter, as they do under DDP. Estimates from Adam's first moment miss this, and training collapses with them.
+e is the standard error of p. A product that is clearly negative belongs to a gradient that oscillates, which is signal
+too. So the steps of a tensor that is becoming unstable get shorter, as they do under DDP. Estimates from Adam's first
+moment miss this, and training collapses with them. |p| would count the noise of p as signal, and give too short steps.
 """
 
 from __future__ import annotations
@@ -29,8 +31,7 @@ class SignalShare:
         self._last = torch.zeros(0, SAMPLES, dtype=torch.float32, device="cpu")  # the latest sample of each gradient
         self._pending: list[Tensor] = []  # for each step since `estimate`: <g_t, g_t-1> and <g_t, g_t>, [2, tensors]
         self._present: list[list[bool]] = []  # for the same steps: which tensors had a gradient
-        # For each tensor: the number of gradients seen, p, A, B, and the sum of the weights in A and B
-        self._sums = torch.zeros(5, 0, dtype=torch.float64, device="cpu")
+        self._sums = torch.zeros(7, 0, dtype=torch.float64, device="cpu")  # see `_updated`
 
     @torch.no_grad()
     def observe(self, parameters: Sequence[Tensor], penalties: Sequence[float]) -> None:
@@ -54,20 +55,16 @@ class SignalShare:
 
         betas: for each parameter, the decay rate of A and B. Collective among the ranks that share a sharded model.
         """
-        count, product, signal, square, weight = self._sums
         beta = torch.tensor(betas, dtype=torch.float64, device="cpu")
         pending = torch.stack([step.to(self._last.device) for step in self._pending])
         products = _sum_over_shards(pending, parameters).to("cpu", torch.float64)
         usable = torch.tensor(self._present, device="cpu") & products.isfinite().all(1)
         for (with_last, with_itself), is_usable in zip(products, usable, strict=True):
-            rate = count.reciprocal().clamp(min=SMOOTHING)  # a plain mean of the first few
-            new = product + rate * (with_last - product)
-            sums = torch.stack([new, beta * signal + new.abs(), beta * square + with_itself, beta * weight + 1])
-            self._sums[1:] = torch.where(is_usable & (count > 0), sums, self._sums[1:])
-            count += is_usable
+            self._sums = torch.where(is_usable, _updated(self._sums, with_last, with_itself, beta), self._sums)
+        *_, signal, square, weight = self._sums
         self._pending, self._present = [], []
         sampled = torch.tensor([min(SAMPLES, p.numel()) for p in parameters], device="cpu")
-        return (signal / square).nan_to_num(1.0).clamp(max=1), (square / weight / sampled).nan_to_num(0.0)
+        return (signal / square).nan_to_num(1.0).clamp(0, 1), (square / weight / sampled).nan_to_num(0.0)
 
     def _resize(self, count: int) -> None:
         """Follow an optimizer that has gained or lost parameters at the end, as by `add_param_group`."""
@@ -82,6 +79,22 @@ class SignalShare:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._last, self._pending, self._present = state["last"], state["pending"], state["present"]
         self._sums = state["sums"].to(torch.float64)
+
+
+def _updated(sums: Tensor, product: Tensor, square: Tensor, beta: Tensor) -> Tensor:
+    """Return `sums`, [7, tensors], after a step with <g_t, g_t-1> = `product` and <g_t, g_t> = `square`.
+
+    Its rows are the number of gradients seen, the last product, the variance of the products, p, A, B, and the sum of
+    the weights in A and B.
+    """
+    count, previous, variance, p, a, b, weight = sums
+    rate = count.reciprocal().clamp(min=SMOOTHING)  # a plain mean of the first few
+    p = p.lerp(product, rate)
+    variance = variance.lerp((product - previous).square() / 2, count.reciprocal().clamp(min=SMOOTHING / 2))
+    error = (variance * rate / (2 - rate)).sqrt()
+    signal = p + 2 * (-p - error).clamp(min=0)
+    new = torch.stack([product, variance, p, beta * a + signal, beta * b + square, beta * weight + 1])
+    return torch.cat([count[None] + 1, new.where(count > 0, 0)])  # the first gradient has none before it
 
 
 def _vector(values: Sequence[float], device: torch.device) -> Tensor:
