@@ -20,7 +20,7 @@ from benchmarks import landscape, lora, model_costs, reproduce
 from benchmarks.asr import speech_task
 from benchmarks.cv import image_task, models
 from benchmarks.cv.datasets import DATA_SETS
-from benchmarks.nlp import language_task, passage_task
+from benchmarks.nlp import encoder_task, language_task
 from benchmarks.nlp import models as language_models
 from benchmarks.options import parse
 from benchmarks.paper import cv, dead_units, launch, measurement, mnist, published, tables
@@ -64,8 +64,8 @@ def check_training(job):
     if kind == "asr":
         parse(speech_task.DataOptions, "data_options", recipe.data_options)
     if recipe.task == "passages":
-        parse(passage_task.DataOptions, "data_options", recipe.data_options)
-        parse(passage_task.ModelOptions, "model_options", recipe.model_options)
+        parse(encoder_task.DataOptions, "data_options", recipe.data_options)
+        parse(encoder_task.ModelOptions, "model_options", recipe.model_options)
     elif recipe.model_options.get("pretrained"):  # its model would be downloaded
         parse((language_task if kind == "nlp" else image_task).DataOptions, "data_options", recipe.data_options)
         parse(lora.Tuning, "model_options", recipe.model_options)

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.nlp import layouts, token_files
-from benchmarks.nlp.encoder_task import DataOptions, EncoderTask, ModelOptions  # noqa: F401
+from benchmarks.nlp.encoder_task import DataOptions, EncoderTask
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.texts import PlainText
 from benchmarks.nlp.tokenizing import Given

@@ -5,10 +5,22 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from benchmarks.paper import asr, cv, first_comparison, landscapes, mixing, mnist, nlp, pretrained, runtime, slow_links
+from benchmarks.paper import (
+    asr,
+    cv,
+    first_comparison,
+    landscapes,
+    mixing,
+    mnist,
+    nlp,
+    pretrained,
+    rescaling,
+    runtime,
+    slow_links,
+)
 from benchmarks.paper.experiment import Experiment
 
-SUBJECTS = (first_comparison, cv, asr, nlp, landscapes, mixing, runtime, slow_links, pretrained, mnist)
+SUBJECTS = (first_comparison, cv, asr, nlp, landscapes, mixing, runtime, slow_links, pretrained, rescaling, mnist)
 EXPLAINED = (
     "5 seeds: on two cores, about how long training takes, by the runs kept in results/ (a guess where none are);\n"
     "starting the learners, mostly 16, comes on top. runs: of one seed, here / with --scale paper, some shared.\n"

@@ -18,13 +18,14 @@ LEARNERS = 4
 # By the factor on the usual rate. SSGD at 8 tells whether DPSGD at 16 only takes smaller steps
 METHODS = {1: BOTH, 4: BOTH, 8: (SSGD,), 16: BOTH}
 ONLY_THE_RESULT = settings("eval_own=false", "checkpoint_at_end=false")
-GPT2 = Net("distilgpt2", "nlp", "fine-tune-gpt2")
-RESNET = Net("ResNet-18", "cv", "fine-tune-resnet")
-ENCODER = Net("MiniLM", "nlp", "fine-tune-encoder")
+PLAIN = settings("rescale_updates=false")  # the recipes rescale; `rescaling.py` has these runs
+GPT2 = Net("distilgpt2", "nlp", "fine-tune-gpt2", PLAIN)
+RESNET = Net("ResNet-18", "cv", "fine-tune-resnet", PLAIN)
+ENCODER = Net("MiniLM", "nlp", "fine-tune-encoder", PLAIN)
 
 
 def _lora(net: Net, *more: str) -> Net:
-    return replace(net, label=f"{net.label}, LoRA", options=(*settings("model_options.lora_rank=8"), *more))
+    return replace(net, label=f"{net.label}, LoRA", options=(*PLAIN, *settings("model_options.lora_rank=8"), *more))
 
 
 def _by_rate(net: Net, usual: float, usual_for_lora: float) -> list[Cell]:

@@ -14,6 +14,7 @@ data_options:
 algo: dpsgd
 topology: matching
 optimizer: adamw
+rescale_updates: true       # so that the learning rate means what it does under SSGD
 lr: 0.001                   # AdamW's default
 warmup: 8
 decay: cosine

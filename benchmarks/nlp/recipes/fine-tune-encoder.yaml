@@ -11,6 +11,7 @@ data_options:
 algo: dpsgd
 topology: matching
 optimizer: adamw
+rescale_updates: true       # so that the learning rate means what it does under SSGD
 lr: 0.00005                 # Trainer's default
 warmup: 10
 decay: cosine

@@ -13,6 +13,7 @@ data_options:
 algo: dpsgd
 topology: matching
 optimizer: adamw
+rescale_updates: true       # so that the learning rate means what it does under SSGD
 lr: 0.00005                 # Trainer's default
 warmup: 3
 decay: cosine
