@@ -431,3 +431,14 @@ def test_measurements_say_in_a_line_what_they_cannot_do(monkeypatch, capsys, scr
         script.main()
     said = capsys.readouterr().err
     assert ended.value.code == 2 and line in said and said.count("\n") == 1
+
+
+@pytest.mark.mpi
+def test_measured_waiting_is_shown_beside_the_model(mpirun, tmp_path, monkeypatch):
+    script, file = REPOSITORY / "benchmarks/runtime/jitter.py", tmp_path / "jitter.jsonl"
+    mpirun(2, script, "--steps", 4, "--compute", 0.001, "--jitter", 0, "--output", file)
+    monkeypatch.setattr(command, "JITTERS", ())
+    monkeypatch.setattr(sys, "argv", ["runtime", "delays", "--measurements", str(tmp_path), "--output", str(tmp_path)])
+    command.main()
+    row = next(line for line in (tmp_path / "delays.md").read_text().splitlines() if "dpsgd, ring" in line)
+    assert row.split("|")[5].strip() == "1.000", "without delays nobody waits"

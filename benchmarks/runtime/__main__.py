@@ -120,6 +120,8 @@ def _delays(args: argparse.Namespace) -> None:
     n, late = DELAYED
     topologies = ["matching", "ring", "complete"]
     parts = ["# Delays and waiting", JITTER, documents.jitter(JITTERS, JITTERED, topologies)]
+    if rows := [row for lines in _read(args.measurements or []) for row in lines.rows if "even_seconds" in row]:
+        parts += ["## Beside real learners", WAITING, documents.measured_waiting(rows)]
     parts += [f"## One of {n} learners is {late:g} computations late, once", DELAY]
     parts.append(documents.delay(n, late, STEPS_AFTER))
     _write(args.output, "delays.md", "\n\n".join(parts))
@@ -180,7 +182,8 @@ def _parser() -> RaisingParser:
     _measurements(p, required=False)
     p.add_argument("--learners", type=numbers_of_learners, default="2..4096", help="default: %(default)s")
     p.add_argument("--per-node", type=count, default=8, help="of hierarchical (default: %(default)s)")
-    _command(commands, "delays", _delays, "waiting under jitter, and how one delay spreads")
+    p = _command(commands, "delays", _delays, "waiting under jitter, and how one delay spreads")
+    _measurements(p, required=False)
     return parser
 
 
@@ -226,6 +229,10 @@ JITTER = (
     "exponential of mean 1 (`--jitter s`). DPSGD has slack, as it needs the weights that its partners had one step "
     "ago. All learners are on one node, where weights are read in place and a learner also waits for its readers. "
     "There `hierarchical`, and `complete` from a million weights on, wait as SSGD does."
+)
+WAITING = (
+    "Learners that sleep instead of computing (`python benchmarks/runtime/jitter.py`), and the model for the same "
+    "delays. The time of communication in a step without delays is subtracted."
 )
 DELAY = "Simulated, in brackets by the mean-field formula of spread_of_delay.py. Random matchings, equal steps."
 

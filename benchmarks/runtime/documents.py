@@ -86,6 +86,16 @@ def jitter(sigmas: Sequence[float], learners: Sequence[int], topologies: Sequenc
     return table.markdown(header, rows)
 
 
+def measured_waiting(measured: Sequence[Row]) -> str:
+    """Return a table of jitter.py's results: mean steps in units of a computation without delay."""
+    rows = []
+    for row in measured:
+        case = f"{row['jitter']:g}", str(row["learners"]), f"{row['algo']}, {row['topology']}"
+        steps = f"{row['measured']:.3f}", f"{row['predicted']:.3f}"
+        rows.append([*case, *steps, off_by(row["predicted"], row["measured"])])
+    return table.markdown(["jitter", "learners", "algorithm", "measured", "predicted", "error"], rows)
+
+
 def delay(n: int, late: float, steps: Sequence[int]) -> str:
     """Return a table of the percentage of learners that are late by D - 1, D - 2, ...: simulated, and by formula."""
     waves = min(4, int(np.ceil(late)) - 1)
