@@ -6,29 +6,57 @@ import sys
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from pathlib import Path
 from types import ModuleType
 
-FOLDERS = {
-    "gossip": "blocks",
-    "job": "hardware shutdown waiting whereabouts",
-    "pytorch": "ddp",
-    "script": "agreement mistakes optimizer schedule_free sharded wrapper",
-    "system": "cgroups files launching machine processes text_files",
-    "terminal": "command_line installed progress",
-    "training": "schedules",
+# By old and new package: the modules that have moved from one to the other. OLD=NEW if they were renamed, too
+MOVES = {
+    ("horovod_dpsgd", "horovod_dpsgd.gossip"): "blocks",
+    ("horovod_dpsgd", "horovod_dpsgd.headroom"): "trial",
+    ("horovod_dpsgd", "horovod_dpsgd.job"): "groups hardware shutdown waiting whereabouts",
+    ("horovod_dpsgd", "horovod_dpsgd.job.groups"): "openmpi",
+    ("horovod_dpsgd", "horovod_dpsgd.pytorch"): "ddp forward_hook=hooks",
+    ("horovod_dpsgd", "horovod_dpsgd.script"): (
+        "agreement mistakes optimizer schedule_free sharded starting=agreement wrapper"
+    ),
+    ("horovod_dpsgd", "horovod_dpsgd.system"): "cgroups files launching limits=cgroups machine processes text_files",
+    ("horovod_dpsgd", "horovod_dpsgd.terminal"): "command_line installed progress",
+    ("horovod_dpsgd", "horovod_dpsgd.training"): "schedules",
+    ("horovod_dpsgd.algorithms", "horovod_dpsgd.algorithms"): "ssgd_ddp=gradients_ddp ssgd_script=gradients",
+    ("horovod_dpsgd.diagnostics", "benchmarks.paper"): "points",
+    ("horovod_dpsgd.diagnostics", "benchmarks.paper.landscape"): (
+        "hessian lanczos landscape=planes objective planes smoothing stability"
+    ),
+    ("horovod_dpsgd.doctor", "horovod_dpsgd.doctor"): "judgement=findings",
+    ("horovod_dpsgd.gossip", "horovod_dpsgd.gossip"): (
+        "base=exchange pairs=asynchronous progress=engine room=shared_memory slots=exchange"
+    ),
+    ("horovod_dpsgd.gossip", "horovod_dpsgd.script"): "joining",
+    ("horovod_dpsgd.groups", "horovod_dpsgd.job.groups"): "alone find group mpi torch_distributed",
+    ("horovod_dpsgd.headroom", "horovod_dpsgd.headroom"): "limits=search probe=recipes trials=scripts verdict=answer",
+    ("horovod_dpsgd.report", "benchmarks.paper.landscape"): "landscape_figures=drawing landscapes=drawing",
+    ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency outcome=result requests=signals",
 }
 NEW_NAMES = {
-    f"{__package__}.{module}": f"{__package__}.{folder}.{module}"
-    for folder, modules in FOLDERS.items()
+    f"{old}.{module.partition('=')[0]}": f"{new}.{module.rpartition('=')[2]}"
+    for (old, new), modules in MOVES.items()
     for module in modules.split()
 }
 
 
 class OldNames(MetaPathFinder, Loader):
-    """An entry of `sys.meta_path`, by which the old name and the new one give the same module."""
+    """An entry of `sys.meta_path`, by which the old name and the new one give the same module.
+
+    It must be the first: Python's own finder would load the modules of a package that has moved a second time.
+    """
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         return ModuleSpec(name, self) if name in NEW_NAMES else None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(NEW_NAMES[module.__name__])
+        name, package = NEW_NAMES[module.__name__], Path(__file__).parent
+        if name.startswith("benchmarks."):  # in an installed package (setup.py), or next to it in a clone
+            home = str(package / "programs" if (package / "programs").is_dir() else package.parent)
+            if home not in sys.path:
+                sys.path.append(home)
+        sys.modules[module.__name__] = import_module(name)

@@ -6,11 +6,8 @@ import subprocess
 import sys
 import zipfile
 from importlib import import_module
-from importlib.util import find_spec
 
 from conftest import REPOSITORY, environment
-
-from horovod_dpsgd import moved
 
 
 def python(code: str) -> subprocess.CompletedProcess[str]:
@@ -39,9 +36,16 @@ def test_public_names_are_there():
 
 
 def test_modules_that_have_moved_keep_their_released_names():
-    for old, new in moved.NEW_NAMES.items():
-        assert find_spec(new) and find_spec(old)
-    assert import_module("horovod_dpsgd.optimizer") is import_module("horovod_dpsgd.script.optimizer")
+    for line in (REPOSITORY / "tests" / "released_modules.txt").read_text().splitlines()[2:]:
+        module, *names = line.split()
+        try:
+            found = import_module(f"horovod_dpsgd.{module}")
+        except ModuleNotFoundError as error:  # CI also runs this without the extras
+            if error.name in ("pydantic", "yaml", "matplotlib", "jinja2", "tqdm"):
+                continue
+            raise
+        assert all(hasattr(found, name) for name in names), line
+        assert found.__name__ != f"horovod_dpsgd.{module}", "the module itself, and not a second copy"
 
 
 def test_a_wheel_has_all_files_and_leaves_pytorch_and_python_as_they_are(tmp_path):
