@@ -10,7 +10,9 @@ Needs torch and numpy, and MPI only for jobs that mpirun starts; Horovod is neit
 
 from __future__ import annotations
 
+import os
 import sys
+from importlib import import_module
 from typing import TYPE_CHECKING, cast
 
 from horovod_dpsgd import lazily, moved
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 __all__ = ["DecentralizedOptimizer", "Topology", "init", "local_rank", "local_size", "rank", "size"]
-sys.meta_path.append(moved.OldNames())
+sys.meta_path.insert(0, moved.OldNames())
 
 
 def __getattr__(name: str) -> object:
@@ -72,3 +74,8 @@ def local_rank() -> int:
 def local_size() -> int:
     """The number of learners on this one's node."""
     return init().local_size
+
+
+# `headroom` cannot put its runner in front of a script that a shell script starts
+if '"begins_on_import": true' in os.environ.get("DPSGD_TRIAL", ""):
+    import_module("horovod_dpsgd.headroom.trial").begin()

@@ -17,15 +17,16 @@ from benchmarks import headroom_check
 from benchmarks.paper.launch import Loaded
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import __main__ as command
-from horovod_dpsgd.headroom import answer, jobs, judgement
+from horovod_dpsgd.headroom import answer, jobs, judgement, undo
 from horovod_dpsgd.headroom.jobs import ALGORITHMS, Inquiry
 from horovod_dpsgd.headroom.judgement import of_recipe, of_script
 from horovod_dpsgd.headroom.ladder import MAKERS, Baseline, Rung, ladder
 from horovod_dpsgd.headroom.recipes import FACTS, RecipeRuns
-from horovod_dpsgd.headroom.scripts import is_warming_up
+from horovod_dpsgd.headroom.scripts import FIRST, ScriptRuns, is_warming_up
 from horovod_dpsgd.headroom.search import Boundary, Search, find_boundary, helps
 from horovod_dpsgd.headroom.wish import LINE, Wish
 from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.system import launching
 from horovod_dpsgd.system.launching import mpirun
 from horovod_dpsgd.training import cli, recipe_file
 from horovod_dpsgd.training.from_recipe import make_schedule
@@ -102,6 +103,80 @@ def test_any_script_is_judged(headroom, loaded_python, monkeypatch, tmp_path, ca
     assert "SSGD's gradients were sent after the backward pass" in said, "nothing overlaps there"
     written = json.loads((tmp_path / "runs/headroom/headroom.json").read_text())
     assert written["learners"] == 2 and written["speed"] is None and abs(written["loss_change"]) < 0.5
+
+
+SAVES = """
+import os, shutil, torch
+from pathlib import Path
+from safetensors.torch import save_file
+import horovod_dpsgd as dpsgd
+
+assert Path("model.pt").read_text() == "model.pt" and not Path("new").exists(), "each trial finds the user's files"
+Path("download").touch()
+model = torch.nn.Linear(2, 1)
+optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+for step in range(30):
+    optimizer.zero_grad()
+    model(torch.ones(2)).square().sum().backward()
+    optimizer.step()
+    if step == 2:
+        torch.save(model.state_dict(), "model.pt")  # by both learners at once
+    if step == 2 and dpsgd.rank() == 0:
+        save_file(model.state_dict(), Path("best").absolute())
+        print("a line", file=open("log", "a"))
+        shutil.rmtree("old")
+        os.mkdir("draft")
+        Path("draft/state").write_text("new")
+        shutil.copy("draft/state", "draft/copy")
+        os.replace("draft/copy", "replaced")
+        os.rename("draft", "new")
+        os.rename("moved", "new/moved")
+"""
+
+
+@pytest.mark.mpi
+def test_trials_of_a_shell_script_leave_the_users_files_as_they_were(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+
+    def contents():
+        paths = (path for path in tmp_path.rglob("*") if "runs" not in path.relative_to(tmp_path).parts)
+        return {path.name: (path.is_symlink(), path.is_file() and path.read_bytes()) for path in paths}
+
+    for name in ("model.pt", "log", "replaced", "linked", "old/deep/state", "moved/weights"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(name)
+    (tmp_path / "best").symlink_to("linked")
+    (tmp_path / "train.py").write_text(SAVES)
+    (tmp_path / "job.sh").write_text(f"#!/bin/sh\nexec {sys.executable} train.py\n")
+    before = contents()
+    runs = ScriptRuns(Inquiry("job.sh", (), f"{shlex.join(mpirun(2))} sh", tmp_path / "runs", steps=10))
+    runs.prepare()
+    assert runs.facts == {"learners": 2, "lr": 0.1} and len(runs.outcome(*FIRST).losses) == 10
+    assert contents() == before | {"download": (False, b"")}
+
+
+def test_a_user_at_a_terminal_is_asked_before_a_shell_script_runs(headroom, monkeypatch, tmp_path):
+    (tmp_path / "job.sh").write_text("echo started > log")
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True, readline=lambda: "\n"))
+    with pytest.raises(SystemExit):
+        headroom("--launcher", "sh", "job.sh")
+    assert [path.name for path in tmp_path.iterdir()] == ["job.sh"]
+
+
+def test_originals_that_a_killed_search_has_left_are_kept(tmp_path):
+    original = tmp_path / undo.JOURNAL / "entry" / undo.ORIGINAL
+    original.parent.mkdir(parents=True)
+    original.write_text("trained")
+    with pytest.raises(UserError, match="an earlier run was not undone"), undo.afterwards(tmp_path):
+        pass
+    assert original.read_text() == "trained"
+
+
+def test_an_installed_package_leaves_the_python_path_alone(monkeypatch, tmp_path):
+    monkeypatch.setenv("PYTHONPATH", "mine")
+    assert launching.environment()["PYTHONPATH"] == f"{REPOSITORY}:mine"
+    monkeypatch.setattr(launching, "ROOT", tmp_path)
+    assert launching.environment()["PYTHONPATH"] == "mine"
 
 
 @pytest.mark.mpi

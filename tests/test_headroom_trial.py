@@ -72,3 +72,22 @@ def test_a_script_without_ddp_is_not_trained_to_its_end(loaded_python, tmp_path)
     wish = Wish(str(tmp_path / "train.py"), "dpsgd", 12, 1, 0, str(tmp_path / "reports"))
     run([loaded_python, "-m", RUNNER, f"DPSGD_TRIAL={wish}"], HUNG, status=1)
     assert LINE in wish.reports()["refusal"]
+
+
+def test_a_script_that_wraps_its_optimizer_may_first_train_something_else(loaded_python, tmp_path):
+    (tmp_path / "later.py").write_text("def wrap(dpsgd, *both): return dpsgd.DecentralizedOptimizer(*both)")
+    (tmp_path / "train.py").write_text(
+        "import later, torch\nfrom horovod_dpsgd.headroom import trial\ntrial.PATIENCE = -1\n"
+        "torch.ones(1, requires_grad=True).backward()\nprint('still running')"
+    )
+    wish = Wish(str(tmp_path / "train.py"), "dpsgd", 12, 1, 0, str(tmp_path / "reports"))
+    assert "still running" in run([loaded_python, "-m", RUNNER, f"DPSGD_TRIAL={wish}"], HUNG, status=0).stdout
+
+
+def test_a_file_that_headroom_could_not_restore_is_not_changed(loaded_python, tmp_path):
+    """As on a host that does not see the output folder."""
+    (model := tmp_path / "model.pt").write_text("trained")
+    (tmp_path / "train.py").write_text(f"import torch\ntorch.save(0, {str(model)!r})")
+    wish = Wish(str(tmp_path / "train.py"), "dpsgd", 12, 1, 0, str(tmp_path / "reports"), search_began=2.0**40)
+    done = run([loaded_python, "-m", RUNNER, f"DPSGD_TRIAL={wish}"], HUNG, status=1)
+    assert f"the script would change {model}" in done.stderr and model.read_text() == "trained"

@@ -5,8 +5,8 @@
 
 SCRIPT is a training script with DistributedDataParallel or DecentralizedOptimizer in it, unchanged. The words after
 "--" are its arguments. Its runs end after --steps steps. They look for the largest stable learning rate under either
-algorithm, and compare the losses and the steps a second at the rate that the script has. What the script writes, these
-runs write too: give it a folder for that. The same command again continues an interrupted search.
+algorithm, and compare the losses and the steps a second at the rate that the script has. Files that the script changes
+are restored after each run (limits: docs/headroom.md). The same command again resumes an interrupted search.
 
 For a script that calls `horovod_dpsgd.training.main`, as this project's own do, the runs keep the recipe's warm-up, and
 hold the peak rate after it. --over batch then searches for the largest batch under linear scaling instead, --over
@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import ast
 import math
+import signal
 import sys
 from pathlib import Path
 
@@ -55,7 +56,7 @@ def main() -> int:
 
 
 def _runs(inquiry: Inquiry) -> ShortRuns:
-    if has_recipe(Path(inquiry.script)):
+    if inquiry.is_python() and has_recipe(Path(inquiry.script)):
         check_extra("train")
         from horovod_dpsgd.headroom.recipes import RecipeRuns
 
@@ -117,4 +118,7 @@ def _given() -> tuple[Inquiry, bool]:
 
 
 if __name__ == "__main__":
+    for number in (signal.SIGTERM, signal.SIGHUP):  # so that files are restored, as after Ctrl-C
+        if signal.getsignal(number) == signal.SIG_DFL:  # not under nohup
+            signal.signal(number, signal.default_int_handler)
     sys.exit(main())

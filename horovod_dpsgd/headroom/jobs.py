@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 import shlex
@@ -23,6 +24,7 @@ from horovod_dpsgd.system.processes import end_with_parent
 
 ALGORITHMS = ("ssgd", "dpsgd")
 TAKE_SCRIPTS = ("torchrun", "accelerate", "python", "deepspeed")  # launchers that start Python themselves
+REQUEST = "request.json"
 LOG_LINES = 30
 BANNER = re.compile(r"torch/distributed/elastic/multiprocessing/api\.py:\d+\]")  # begins torchrun's report of a failure
 
@@ -50,9 +52,24 @@ class Inquiry:
         last = takewhile(lambda word: word not in ("--no-python", "--no_python"), reversed(words))
         return words if any(Path(word).name.startswith(TAKE_SCRIPTS) for word in last) else [*words, sys.executable]
 
-    def command(self) -> str:
+    def is_python(self) -> bool:
+        """Return whether the script is Python's, and not a shell script or another program that starts one."""
+        if self.script.endswith(".py"):
+            return True
+        source = Path(self.script).read_bytes()
+        if source.startswith(b"#!"):
+            return b"python" in source.partition(b"\n")[0]
+        try:
+            return bool(ast.parse(source))
+        except (SyntaxError, ValueError):
+            return False
+
+    def words(self) -> list[str]:
         """Return the command of a full run."""
-        return shlex.join([*self.python(), self.script, *self.arguments])
+        return [*(self.python() if self.is_python() else shlex.split(self.launcher)), self.script, *self.arguments]
+
+    def command(self) -> str:
+        return shlex.join(self.words())
 
 
 class ShortRuns(ABC):
@@ -99,7 +116,7 @@ class ShortRuns(ABC):
 
     def _claim(self, **more: str) -> None:
         """Write the inquiry to the output folder. Raises UserError if the runs in it were made for another one."""
-        output, file = self.inquiry.output, self.inquiry.output / "request.json"
+        output, file = self.inquiry.output, self.inquiry.output / REQUEST
         asked = {key: getattr(self.inquiry, key) for key in ("script", "launcher", "steps")}
         asked |= {"arguments": list(self.inquiry.arguments), **more}
         has_runs = file.exists() and any(path != file and path.suffix != ".log" for path in output.iterdir())
@@ -109,7 +126,8 @@ class ShortRuns(ABC):
                 raise UserError(f"{output} has runs with {key} {before.get(key)!r}: give another --output")
         try:
             output.mkdir(parents=True, exist_ok=True)
-            write_json(file, asked)
+            if not has_runs:  # the file's time tells when the search began
+                write_json(file, asked)
         except OSError as error:
             raise UserError(f"cannot write to {output}: {error.strerror}") from error
 
@@ -124,7 +142,12 @@ def run(command: list[str], log: Path, variables: Mapping[str, str]) -> int:
             )  # fmt: skip
         except OSError as error:
             raise UserError(f"{command[0]} cannot be started: {error.strerror}") from error
-        return job.wait()
+        try:
+            return job.wait()
+        except KeyboardInterrupt:  # its files can only be restored once it has stopped writing
+            job.terminate()
+            job.wait()
+            raise
 
 
 def last_lines(log: Path) -> str:

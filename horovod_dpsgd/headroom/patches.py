@@ -1,9 +1,11 @@
-"""What a trial needs of PyTorch, and for which it has no hooks: the losses, and another order of the data."""
+"""What a trial needs of PyTorch, and for which it has no hooks: losses, saved files, another order of the data."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 import torch
@@ -49,6 +51,18 @@ class Losses:
         if isinstance(outputs, Tensor) and scaled is not outputs:
             setattr(scaled, UNSCALED, outputs)
         return scaled
+
+
+def before_saving(note: Callable[[object], None]) -> None:
+    """Call `note` with the file of each function that saves weights by compiled code, without Python's `open`."""
+
+    def noted(keyword: str, save: Call, *args: Any, **named: Any) -> Any:
+        note(args[1] if len(args) > 1 else named.get(keyword))
+        return save(*args, **named)
+
+    around(torch, "save", functools.partial(noted, "f"))
+    if find_spec("safetensors"):  # not `save_file`, which modules import by name
+        around(import_module("safetensors.torch"), "serialize_file", functools.partial(noted, "filename"))
 
 
 def reorder_data(seed: int) -> None:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import shlex
+import sys
 import tempfile
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.headroom.jobs import ShortRuns, fail, last_lines, say
+from horovod_dpsgd.headroom import undo
+from horovod_dpsgd.headroom.jobs import REQUEST, ShortRuns, fail, last_lines, say
 from horovod_dpsgd.headroom.judgement import Outcome, of_script
 from horovod_dpsgd.headroom.wish import ALGO, LINE, NO_STEP, WISH, Wish
 from horovod_dpsgd.system.files import sha256, write_json
@@ -30,10 +33,15 @@ class ScriptRuns(ShortRuns):
 
     def dry_run(self) -> list[str]:
         wish = Wish(self.inquiry.script, "dpsgd", self.inquiry.steps or STEPS, 1.0, 0, "FOLDER")
-        return [shlex.join(self._command(wish)), "# then the same for each algo, scale and seed that the search needs"]
+        wish = replace(wish, begins_on_import=not self.inquiry.is_python())
+        variables = f"{ALGO}={wish.algo} {WISH}={shlex.quote(str(wish))} " if wish.begins_on_import else ""
+        command = variables + shlex.join(self._command(wish))
+        return [command, "# then the same for each algo, scale and seed that the search needs"]
 
     def prepare(self) -> None:
         inquiry = self.inquiry
+        if not inquiry.is_python():
+            _confirm(inquiry.script)
         self._claim(sha256=sha256(Path(inquiry.script)))
         self._choose_steps()
         rate = max(self._first["rates"])
@@ -85,6 +93,8 @@ class ScriptRuns(ShortRuns):
 
     def _command(self, wish: Wish) -> list[str]:
         """The wish is an argument, since not every launcher passes the environment to other hosts."""
+        if wish.begins_on_import:
+            return self.inquiry.words()
         python = self.inquiry.python()
         module = "--module" if any(Path(word).name == "deepspeed" for word in python) else "-m"
         return [*python, module, f"{__package__}.runner", *self.inquiry.arguments, f"{WISH}={wish}"]
@@ -93,8 +103,10 @@ class ScriptRuns(ShortRuns):
         """Return the learners' record, and the script's last line if it gave up."""
         inquiry, is_first = self.inquiry, (algo, rung, seed) == FIRST
         is_uneven = is_first or self._first["joins"]
-        with tempfile.TemporaryDirectory(dir=inquiry.output.absolute()) as folder:
+        began = (inquiry.output / REQUEST).stat().st_mtime
+        with undo.afterwards(inquiry.output), tempfile.TemporaryDirectory(dir=inquiry.output.absolute()) as folder:
             wish = Wish(inquiry.script, algo, self.steps, inquiry.factor**rung, seed, folder, is_uneven)
+            wish = replace(wish, search_began=began, begins_on_import=not inquiry.is_python())
             variables = {ALGO: algo, WISH: str(wish)}  # the launcher's words may name them, as in `mpirun -x`
             status, log = self._start(self.name(algo, rung, seed), self._command(wish), **variables)
             reports = wish.reports()
@@ -114,6 +126,16 @@ class ScriptRuns(ShortRuns):
         if is_complete or (is_first and not status):
             return record, None
         return record, (traceback or last_lines(log)).rpartition("\n")[2].strip() or f"status {status}"
+
+
+def _confirm(script: str) -> None:
+    """Warn that a shell script's own commands are not undone. At a terminal, raise UserError unless the user agrees."""
+    say(
+        f"{script} will be run some ten times. Files are restored only where Python changes them after importing "
+        "horovod_dpsgd. Whatever else the script writes or removes stays so."
+    )
+    if sys.stdin and sys.stdin.isatty() and input("Continue? [y/N] ").strip().lower() not in ("y", "yes"):
+        raise UserError("nothing was run")
 
 
 def is_warming_up(rates: Sequence[float]) -> bool:

@@ -9,13 +9,15 @@ from __future__ import annotations
 import atexit
 import json
 import os
+import re
 import sys
 import time
 import traceback
 import weakref
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
+from types import ModuleType
 from typing import Any, NoReturn
 
 import torch
@@ -24,15 +26,17 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.headroom.adoption import Adopted, held_by, trained_by
-from horovod_dpsgd.headroom.patches import Call, Losses, around, reorder_data
+from horovod_dpsgd.headroom.patches import Call, Losses, around, before_saving, reorder_data
 from horovod_dpsgd.headroom.record import Record
+from horovod_dpsgd.headroom.undo import Journal
 from horovod_dpsgd.headroom.wish import ADD_LINE, ALGO, NO_STEP, WISH, Wish
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import uneven
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
-PATIENCE = 20.0  # seconds for which a script may train something else before the trial begins
+PATIENCE = 20.0  # seconds for which a script without DecentralizedOptimizer may train without DDP
+WRAPS = re.compile(rb"DecentralizedOptimizer|horovod_dpsgd\.integrations")
 
 
 class CannotBeTried(BaseException):
@@ -48,7 +52,7 @@ def run(namespace: dict[str, Any]) -> None:
     os.environ.update({ALGO: wish.algo, WISH: str(replace(wish, script=str(script)))})
     sys.argv[0], sys.path[0] = wish.script, str(script.resolve().parent)
     namespace.update(__file__=str(script), __package__=None, __doc__=None)
-    trial = Trial(wish)
+    trial = begin()
     try:
         exec(compile(script.read_bytes(), script, "exec", dont_inherit=True), namespace)
     except BaseException as error:
@@ -58,6 +62,21 @@ def run(namespace: dict[str, Any]) -> None:
         wish.report("traceback", "".join(lines).rstrip())
         trial.record.report_own()  # the job may be ended before exit handlers run
         raise
+
+
+@cache
+def begin() -> Trial:
+    """Return this process's trial. One that a shell script has started calls this when it imports the package."""
+    return Trial(Wish(**json.loads(os.environ[WISH])))
+
+
+@cache
+def _may_wrap_later() -> bool:
+    """Return whether the script, or a module that it has imported, names DecentralizedOptimizer or an integration."""
+    modules = (module for name, module in sys.modules.copy().items() if not name.startswith("horovod_dpsgd"))
+    files = (str(vars(module).get("__file__")) for module in modules if isinstance(module, ModuleType))
+    sources = (Path(file) for file in files if not file.endswith(".so"))
+    return any(source.is_file() and WRAPS.search(source.read_bytes()) for source in sources)
 
 
 class Trial:
@@ -72,6 +91,8 @@ class Trial:
         self._idle_since: float | None = None
         self._depth = 0  # of nested updates: an optimizer may call its base class, or another optimizer
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
+        self._journal = Journal(wish, self._refuse)
+        before_saving(self._journal.before_writing)
         register_optimizer_step_pre_hook(self._before_update)
         register_optimizer_step_post_hook(self._after_update)
         around(DistributedDataParallel, "__init__", self._make_ddp)
@@ -106,7 +127,7 @@ class Trial:
 
     def _check_patience(self) -> None:
         self._idle_since = self._idle_since or time.monotonic()
-        if not self._optimizers and time.monotonic() - self._idle_since > PATIENCE:
+        if not self._optimizers and time.monotonic() - self._idle_since > PATIENCE and not _may_wrap_later():
             self._refuse(NO_STEP)
 
     def _wrap(self, wrap: Call, optimizer: DecentralizedOptimizer, *args: Any, **named: Any) -> None:
@@ -184,6 +205,7 @@ class Trial:
             self._note_step(optimizer)
 
     def _note_step(self, optimizer: DecentralizedOptimizer) -> None:
+        self._journal.removes_new = True
         if optimizer is self._open()[0]:
             is_overlapped = not isinstance(optimizer.algorithm, SSGD) or optimizer.algorithm.is_overlapped
             self.record.add(self._passes.take(), overlapped=is_overlapped, adopted=self._may_adopt)

@@ -21,6 +21,7 @@ class Wish:
 
     steps: after which the script ends. scale: of all learning rates. seed: changes the order of the data, unless 0.
     folder: for the learners' reports. is_uneven: whether learners may call `join()` in these steps.
+    search_began: a time; files that are older are the user's. begins_on_import: of the package, without `runner`.
     """
 
     script: str
@@ -30,6 +31,8 @@ class Wish:
     seed: int
     folder: str
     is_uneven: bool = True
+    search_began: float = 0.0
+    begins_on_import: bool = False
 
     def __str__(self) -> str:
         return json.dumps(asdict(self))
