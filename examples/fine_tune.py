@@ -23,7 +23,7 @@ parser.add_argument("--steps", type=int, default=100)
 parser.add_argument("--block-size", type=int, default=64, help="tokens in a sample")
 args = parser.parse_args()
 
-DecentralizedTrainer = decentralized(Trainer, topology="matching")  # 2: before TrainingArguments are made
+DecentralizedTrainer = decentralized(Trainer, rescale_updates=True)  # 2: before TrainingArguments are made
 
 tokenizer = AutoTokenizer.from_pretrained(args.model)
 tokens = torch.tensor(tokenizer(args.text.read_text(encoding="utf-8"), verbose=False).input_ids)

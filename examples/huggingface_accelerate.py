@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator  # 1
 
-accelerator = DecentralizedAccelerator(topology="matching")  # 2: instead of Accelerator
+accelerator = DecentralizedAccelerator(rescale_updates=True)  # 2: instead of Accelerator
 
 torch.manual_seed(0)
 angle = torch.rand(4000) * 6

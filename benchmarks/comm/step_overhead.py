@@ -8,7 +8,7 @@
 
 Short steps (2.1 million weights, AdamW, about 50 ms on one core), with `DecentralizedOptimizer` by MPI and by gloo:
 
-    SHORT="--compare --model mlp --batch-size 224 --algos script,ddp --num-iters 30 --budget 35"
+    SHORT="--compare --model mlp --batch-size 224 --algos script,script-rescaled,ddp --num-iters 30 --budget 35"
     mpirun -np 2 python benchmarks/comm/step_overhead.py $SHORT
     torchrun --standalone --nproc-per-node 2 benchmarks/comm/step_overhead.py $SHORT
 
@@ -20,9 +20,10 @@ the progress engine between nodes) slow down local steps too, which is reported 
 Horovod's thread cannot be stopped. --budget is for the whole measurement: warm-up and turns are shortened to fit into
 it, down to three turns of one exchange.
 
-script is DPSGD by `DecentralizedOptimizer`. dpsgd-gloo and ssgd-gloo are what learners do that torchrun has started:
-they exchange weights by torch.distributed, or average gradients by PyTorch's DistributedDataParallel. ddp is the
-latter without this library. decent-dp is another library (pip install decent-dp).
+script is DPSGD by `DecentralizedOptimizer`, and script-rescaled the same with rescale_updates=True. dpsgd-gloo and
+ssgd-gloo are what learners do that torchrun has started: they exchange weights by torch.distributed, or average
+gradients by PyTorch's DistributedDataParallel. ddp is the latter without this library. decent-dp is another library
+(pip install decent-dp).
 
 --topology applies to dpsgd and adpsgd, --compression, --local-steps and --mixing-delay to dpsgd. With local steps let a
 turn (--num-batches-per-iter) be a multiple of them. Progress is printed on standard error.
@@ -57,14 +58,14 @@ from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.terminal.command_line import count, count_from_zero
 
 COMPARED = ("dpsgd", "adpsgd", "ssgd")  # ssgd last, as Horovod's thread stays
-SCRIPT = "script"  # DPSGD by DecentralizedOptimizer
+SCRIPT, RESCALED = "script", "script-rescaled"  # DPSGD by DecentralizedOptimizer
 WITHOUT_MPI = {"dpsgd-gloo": "dpsgd", "ssgd-gloo": "ssgd"}
 PEER = "decent-dp"
 OTHERS = {"ddp": DDPSteps, PEER: PeerSteps}  # without this library
-ALGOS = (*COMPARED, SCRIPT, *WITHOUT_MPI, *OTHERS)
+ALGOS = (*COMPARED, SCRIPT, RESCALED, *WITHOUT_MPI, *OTHERS)
 NEEDED = {"ssgd": ("horovod", "Horovod"), PEER: ("decent_dp", PEER)}  # module, and name of what it is part of
 HEADER = ("algorithm", "step", "x local beside it", "quartiles", "x local alone", "local beside / alone", "exposed")
-DPSGD = ("dpsgd", "dpsgd-gloo", SCRIPT)
+DPSGD = ("dpsgd", "dpsgd-gloo", SCRIPT, RESCALED)
 COPIES = 8  # of the weights in memory with --compare: weights, gradients and momentum of two models, two published
 
 
@@ -178,8 +179,8 @@ def fitting(steps: int, warm_up: int, calls: int, local_steps: int) -> tuple[int
 
 def _steps_by(algo: str, args: argparse.Namespace, workload: Workload, learners: Learners) -> Steps:
     mixing = Mixing(args.compression, args.local_steps, mixing_delay=args.mixing_delay) if algo in DPSGD else Mixing()
-    if algo == SCRIPT:
-        return ScriptSteps(workload, args.topology, mixing)
+    if algo in (SCRIPT, RESCALED):
+        return ScriptSteps(workload, args.topology, mixing, rescale_updates=algo == RESCALED)
     if algo in (*OTHERS, *WITHOUT_MPI) and not distributed.is_initialized():
         if learners.size == 1:
             distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)

@@ -58,9 +58,11 @@ class ScriptSteps(Steps):
 
     optimizer: DecentralizedOptimizer
 
-    def __init__(self, workload: Workload, graph: str, mixing: Mixing) -> None:
+    def __init__(self, workload: Workload, graph: str, mixing: Mixing, rescale_updates: bool = False) -> None:
         super().__init__(workload)
-        self.optimizer = DecentralizedOptimizer(self.optimizer, self.model, graph, **asdict(mixing))
+        self.optimizer = DecentralizedOptimizer(
+            self.optimizer, self.model, graph, rescale_updates=rescale_updates, **asdict(mixing)
+        )
 
     def __call__(self) -> None:
         super().__call__()

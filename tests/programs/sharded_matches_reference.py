@@ -131,6 +131,21 @@ for name, kind, options in CASES:
     if rank == 0:
         print(f"{name} {kind} equal", flush=True)
 
+# All shards of a tensor get one factor, which is limited by the number of replicas and not by that of processes
+model = sharded(mesh["shard"])
+inner = OPTIMIZERS["adamw"]([p for p in model.parameters() if p.requires_grad])
+optimizer = dpsgd.DecentralizedOptimizer(inner, model, mesh=mesh["replicate"], rescale_updates=True)
+rates = []
+inner._init_group = lambda group, *rest: rates.append(group["lr"]) or type(inner)._init_group(inner, group, *rest)
+for step in range(6):
+    optimizer.zero_grad()
+    loss(model, step, rank).backward()
+    optimizer.step()
+factors = dpsgd.init().gather(optimizer.algorithm.rescaler.factors)
+assert all(own == factors[replica * shards] for own in factors[replica * shards : (replica + 1) * shards])
+assert max(rates) == 0.01 * max(factors[rank]) and 1 < max(map(max, factors)) < REPLICAS**0.5 + 1e-9
+optimizer.close()
+
 # Tensor parallelism inside replicas whose ranks descend; torch.distributed.checkpoint gets the first one's whole state
 reversed_mesh = dist.DeviceMesh("cpu", mesh.mesh.flip(0), mesh_dim_names=("replicate", "tp"))
 torch.manual_seed(0)
