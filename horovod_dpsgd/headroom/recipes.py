@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import shlex
 import shutil
+from argparse import ArgumentParser
 from collections.abc import Sequence
+from pathlib import Path
 
 from horovod_dpsgd import mixing
 from horovod_dpsgd.errors import UserError
@@ -29,10 +31,12 @@ NO_MIXING = [  # SSGD refuses other values
 OPTIONS = {"lr": ("--lr",), "batch": ("--lr", "RATE", "--batch-size"), "warmup": ("--warmup",)}  # to print, by --over
 FACTS = ("task", "model", "data", "learners", "global_batch", "lr", "chance_loss", "versions", "hosts", "git")
 PILOT = "pilot"
+RESCALE = "rescale_updates"
 
 
 class RecipeRuns(ShortRuns):
     has_recipe = True
+    _rescales = False  # whether DPSGD's runs add rescale_updates to the recipe
 
     def dry_run(self) -> list[str]:
         over, steps = self.inquiry.over, self.inquiry.steps or "STEPS"
@@ -45,6 +49,7 @@ class RecipeRuns(ShortRuns):
         self._claim()
         inquiry, pilot = self.inquiry, self._run(PILOT, self._pilot())
         base = Baseline(pilot)
+        self._rescales = base.config["optimizer"] != "sgd" and not base.config[RESCALE] and not self._has_chosen()
         self.steps = inquiry.steps or base.warmup + AFTER_WARMUP
         if self.steps <= base.warmup:
             raise UserError(f"--steps {self.steps}: the warm-up alone takes {base.warmup}")
@@ -54,6 +59,17 @@ class RecipeRuns(ShortRuns):
         self.seeds = [base.config["seed"] + number for number in range(inquiry.seeds)]
         self.facts = {key: pilot.result[key] for key in FACTS} | {"warmup": base.warmup}
 
+    def _has_chosen(self) -> bool:
+        """Return whether the arguments or their recipe set rescale_updates, or earlier runs were made without it."""
+        arguments, folder = self.inquiry.arguments, Path(self.inquiry.script).parent
+        parser = ArgumentParser(add_help=False, allow_abbrev=False)
+        parser.add_argument("--recipe", default="")
+        name = parser.parse_known_args(arguments)[0].recipe
+        files = (Path(name), folder / f"{name}.yaml", folder / "recipes" / f"{name}.yaml")
+        texts = [*arguments, *(file.read_text(errors="replace") for file in files if file.is_file())]
+        earlier = (file.read_text() for file in self.inquiry.output.glob(f"dpsgd-*/{CONFIG}"))
+        return any(RESCALE in text for text in texts) or any(f"{RESCALE}: true" not in text for text in earlier)
+
     def name(self, algo: str, rung: int, seed: int) -> str:
         return f"{algo}-{self.inquiry.over}{self.values[rung]:.10g}-seed{seed}"
 
@@ -62,12 +78,15 @@ class RecipeRuns(ShortRuns):
         return of_recipe(self._run(name, self.command(name, algo, self.ladder[rung].words, seed, self.steps)))
 
     def remarks(self) -> list[str]:
-        return ["The runs hold the peak rate. Stay one value inside a limit, or confirm it by a full run."]
+        remarks = ["The runs hold the peak rate. Stay one value inside a limit, or confirm it by a full run."]
+        if self._rescales:
+            remarks.append(f"The DPSGD runs used --set {RESCALE}=true. Add it to your full runs.")
+        return remarks
 
     def command(self, name: str, algo: str, words: Sequence[str], seed: int | str, steps: int | str) -> list[str]:
         """Return the command of a run that follows the recipe up to the peak rate, and then holds this rate."""
         recipe = ["--recipe", str(self.inquiry.output / PILOT / CONFIG), "--algo", algo]
-        recipe += NO_MIXING if algo == "ssgd" else []
+        recipe += NO_MIXING if algo == "ssgd" else [f"--set={RESCALE}=true"] * self._rescales
         return self._bare(name, *recipe, *words, "--seed", str(seed), "--max-steps", str(steps), *PEAK_HELD)
 
     def _pilot(self) -> list[str]:

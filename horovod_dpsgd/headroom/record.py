@@ -25,7 +25,7 @@ class Record:
 
     def __init__(self, wish: Wish) -> None:
         self._wish = wish
-        self.facts = {"joins": False}
+        self.facts = {"joins": False, "rescaled": False}
         self.losses: list[Tensor | None] = []  # reading a number would wait for the GPU in every step
         self.rates: list[float] = []  # the script's own
         self._ends: list[float] = []

@@ -88,7 +88,10 @@ class ScriptRuns(ShortRuns):
         if not self.is_speed_comparable:
             remarks.append("SSGD's gradients were sent after the backward pass: under DDP it would be faster.")
         if self._first.get("adopted"):
-            remarks.append(f"To train by DPSGD, your script needs this line (docs/ddp.md):\n  {LINE}")
+            line = LINE.replace(", rescale_updates=True", "") if self._first.get("refuses_rescaling") else LINE
+            remarks.append(f"To train by DPSGD, your script needs this line (docs/ddp.md):\n  {line}")
+        elif self._first.get("rescaled"):
+            remarks.append("The DPSGD runs used rescale_updates=True. Add it to your script's options for DPSGD.")
         return [*remarks, f"To be sure, compare full runs of both:\n  {ALGO}=ssgd {command}\n  {command}"]
 
     def _command(self, wish: Wish) -> list[str]:
@@ -103,10 +106,11 @@ class ScriptRuns(ShortRuns):
         """Return the learners' record, and the script's last line if it gave up."""
         inquiry, is_first = self.inquiry, (algo, rung, seed) == FIRST
         is_uneven = is_first or self._first["joins"]
+        rescales = is_first or self._first.get("rescaled", False)  # a search that is resumed stays as it began
         began = (inquiry.output / REQUEST).stat().st_mtime
         with undo.afterwards(inquiry.output), tempfile.TemporaryDirectory(dir=inquiry.output.absolute()) as folder:
             wish = Wish(inquiry.script, algo, self.steps, inquiry.factor**rung, seed, folder, is_uneven)
-            wish = replace(wish, search_began=began, begins_on_import=not inquiry.is_python())
+            wish = replace(wish, search_began=began, rescales=rescales, begins_on_import=not inquiry.is_python())
             variables = {ALGO: algo, WISH: str(wish)}  # the launcher's words may name them, as in `mpirun -x`
             status, log = self._start(self.name(algo, rung, seed), self._command(wish), **variables)
             reports = wish.reports()

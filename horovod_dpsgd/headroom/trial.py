@@ -7,6 +7,7 @@ model under DistributedDataParallel (DDP), after its first update: by then both 
 from __future__ import annotations
 
 import atexit
+import inspect
 import json
 import os
 import re
@@ -24,6 +25,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from horovod_dpsgd.algorithms.rescaling.optimizers import Rule, rules_of
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.headroom.adoption import Adopted, held_by, trained_by
 from horovod_dpsgd.headroom.patches import Call, Losses, around, before_saving, reorder_data
@@ -136,7 +138,12 @@ class Trial:
             self._passes.take()
             for adopted in self._adopted:  # the script has begun by DDP, and now changes over itself
                 adopted.close()
-        wrap(optimizer, *args, **named)
+        self._idle_since = None  # `rules_of` may take steps of its own
+        call = inspect.signature(wrap).bind(optimizer, *args, **named)
+        if self._wish.rescales and call.arguments.get("rescale_updates") is None:
+            call.arguments["rescale_updates"] = rescales = self._gains_by_rescaling(call.arguments["optimizer"])
+            self.record.facts["rescaled"] |= rescales
+        wrap(*call.args, **call.kwargs)
         self.record.learners = replace(connect().patient(), while_waiting=optimizer.algorithm.learners.while_waiting)
         if self.record.learners.size == 1:
             self._refuse("the launcher starts a single learner: there is nobody to average with")
@@ -145,6 +152,15 @@ class Trial:
         self._optimizers.append(weakref.ref(optimizer))
         # Steps in join() and steps with an overflow have no update, and so no hook
         around(optimizer.participant, "end_step", partial(self._end_step, self._optimizers[-1]))
+
+    def _gains_by_rescaling(self, optimizer: object) -> bool:
+        if self._wish.algo != "dpsgd" or not isinstance(optimizer, Optimizer):
+            return False
+        try:
+            return any(rule is not Rule.LINEAR for rule in rules_of(optimizer))
+        except ValueError:  # it chooses its own step size, and is tried as it is
+            self.record.facts["refuses_rescaling"] = True
+            return False
 
     def _refuse(self, reason: str) -> NoReturn:
         self._wish.report("refusal", reason)

@@ -10,7 +10,7 @@ from pathlib import Path
 from horovod_dpsgd.system.files import write_whole
 
 ALGO, WISH = "DPSGD_ALGO", "DPSGD_TRIAL"  # environment variables
-LINE = "optimizer = horovod_dpsgd.DecentralizedOptimizer(optimizer, model)"
+LINE = "optimizer = horovod_dpsgd.DecentralizedOptimizer(optimizer, model, rescale_updates=True)"
 ADD_LINE = f"Add `import horovod_dpsgd`, and `{LINE}` after the optimizer is made (docs/ddp.md)"
 NO_STEP = f"no optimizer has trained a model under DistributedDataParallel. {ADD_LINE}"
 
@@ -22,6 +22,7 @@ class Wish:
     steps: after which the script ends. scale: of all learning rates. seed: changes the order of the data, unless 0.
     folder: for the learners' reports. is_uneven: whether learners may call `join()` in these steps.
     search_began: a time; files that are older are the user's. begins_on_import: of the package, without `runner`.
+    rescales: whether to pass rescale_updates=True, unless the script has chosen or its optimizer does not support it.
     """
 
     script: str
@@ -33,6 +34,7 @@ class Wish:
     is_uneven: bool = True
     search_began: float = 0.0
     begins_on_import: bool = False
+    rescales: bool = True
 
     def __str__(self) -> str:
         return json.dumps(asdict(self))

@@ -2,7 +2,7 @@
 
     from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 
-    accelerator = DecentralizedAccelerator(topology="matching")
+    accelerator = DecentralizedAccelerator(rescale_updates=True)
     model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
     ...
     with accelerator.averaged():

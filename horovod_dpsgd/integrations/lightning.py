@@ -2,7 +2,7 @@
 
     from horovod_dpsgd.integrations.lightning import DecentralizedStrategy
 
-    trainer = Trainer(strategy=DecentralizedStrategy(topology="matching"))
+    trainer = Trainer(strategy=DecentralizedStrategy(rescale_updates=True))
 
 As always with Lightning, the data is divided among the learners, and learner 0 writes the files.
 """

@@ -31,6 +31,7 @@ class Script:
     def __init__(self) -> None:
         self.accelerator = DecentralizedAccelerator(
             topology="ring",
+            rescale_updates=True,
             gradient_accumulation_steps=2,
             dataloader_config=DataLoaderConfiguration(use_seedable_sampler=True),
         )
@@ -80,6 +81,7 @@ for seen in (first, second):
 assert not torch.equal(first, second), "each epoch has its own order"
 assert script.optimizer.optimizer.algorithm.topology.name == "ring"
 assert script.optimizer.optimizer.algorithm.step == 6, "12 batches for each learner, two batches a step"
+assert max(script.optimizer.optimizer.algorithm.rescaler.factors) > 1
 # Schedules are written for one process: at each step accelerate advances them once per process
 assert script.scheduler.get_last_lr() == pytest.approx([0.05 * (1 - 6 * learners.size / SAMPLES)])
 

@@ -109,7 +109,7 @@ class Watch(Callback):
 def fit(name: str, *callbacks: Callback, rate: float = 0.05, ckpt_path: Path | None = None) -> tuple[Trainer, Watch]:
     watch = Watch()
     trainer = Trainer(
-        strategy=DecentralizedStrategy(topology="ring"),
+        strategy=DecentralizedStrategy(topology="ring", rescale_updates=True),
         max_epochs=EPOCHS,
         accumulate_grad_batches=2,
         gradient_clip_val=1.0,
@@ -143,6 +143,7 @@ def check_training() -> Watch:
     checkpoints = ModelCheckpoint(monitor="loss", save_top_k=-1, save_last="link", filename="{epoch}")
     trainer, watch = fit("whole", checkpoints)
     assert trainer.global_step == EPOCHS * SAMPLES // (2 * 4 * 2), "two learners, batches of 4, two batches a step"
+    assert max(trainer.optimizers[0].algorithm.rescaler.factors) > 1
     everyone = torch.tensor(learners.gather(trainer.lightning_module.seen)).view(learners.size, EPOCHS, -1)
     assert [sorted(everyone[:, epoch].flatten().tolist()) for epoch in range(EPOCHS)] == [list(range(SAMPLES))] * EPOCHS
     assert not torch.equal(everyone[:, 0], everyone[:, 1]), "each epoch has its own order"

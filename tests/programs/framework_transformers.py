@@ -20,7 +20,7 @@ import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations.transformers import decentralized
 
 runpy.run_path("examples/huggingface_trainer.py", run_name="__main__")
-DecentralizedTrainer = decentralized(Trainer, topology="ring")
+DecentralizedTrainer = decentralized(Trainer, topology="ring", rescale_updates=True)
 FOLDER = Path(sys.argv[1])
 SAMPLES, EPOCHS = 48, 3
 STEPS = EPOCHS * SAMPLES // (2 * 4 * 2)  # two learners, batches of 4, two batches a step
@@ -57,6 +57,7 @@ class Watch(TrainerCallback):
 
     def on_step_end(self, args, state, control, model, optimizer, **kwargs) -> None:
         assert optimizer.optimizer.algorithm.topology.name == "ring"
+        self.factors = optimizer.optimizer.algorithm.rescaler.factors
         self.own[state.global_step] = problems.flat(model)
         self.mean[state.global_step] = learners.mean(problems.flat(model))
 
@@ -124,6 +125,7 @@ def check_training() -> tuple[Trainer, Watch]:
     trainer.train()
     assert trainer.state.global_step == trainer.state.max_steps == STEPS
     assert trainer.lr_scheduler.get_last_lr() == [0.0, 0.0]
+    assert max(watch.factors) > 1
 
     everyone = torch.tensor(learners.gather(trainer.model.seen)).view(learners.size, EPOCHS, -1)
     assert [sorted(everyone[:, epoch].flatten().tolist()) for epoch in range(EPOCHS)] == [list(range(SAMPLES))] * EPOCHS

@@ -31,7 +31,7 @@ torch.manual_seed(0)
 inputs = torch.randn(448, 8)
 data = TensorDataset(inputs, (inputs[:, 0] > 0).long())
 model = layers = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.Tanh(), torch.nn.Linear(32, 2))
-optimizers = [Nested(layers[0].parameters(), rate, momentum=0.9), torch.optim.SGD(layers[2].parameters(), rate)]
+optimizers = [Nested(layers[0].parameters(), rate, momentum=0.9), torch.optim.Adam(layers[2].parameters(), rate / 8)]
 scheduler = torch.optim.lr_scheduler.LinearLR(optimizers[0], start_factor=0.5, total_iters=4)
 if "RANK" in os.environ:
     dist.init_process_group("gloo")
@@ -47,7 +47,8 @@ for epoch in range(EPOCHS):
     with model.join() if way == "ddp-join" else nullcontext():
         for x, y in batches[:3] if way == "uneven" and rank == 1 else batches:
             if (way, step) in (("wrapped", 0), ("uneven", 0), ("late", 2)):
-                optimizers = [dpsgd.DecentralizedOptimizer(optimizer, model) for optimizer in optimizers]
+                chosen = {"late": {"rescale_updates": True}, "uneven": {"rescale_updates": False}}.get(way, {})
+                optimizers = [dpsgd.DecentralizedOptimizer(optimizer, model, **chosen) for optimizer in optimizers]
             if (way, step, rank) == ("fails", 4, 1):
                 raise KeyError("no such label")
             overflows = rank == 1 and step in (0, 5) and way != "uneven"
