@@ -37,7 +37,7 @@ class Networks:
         model = self._task.make_model()
         return torch.cat([model.get_parameter(name).detach().flatten() for name in self._shapes]).to(self._device)
 
-    def _named(self, weights: Tensor) -> dict[str, Tensor]:
+    def named(self, weights: Tensor) -> dict[str, Tensor]:
         """Return the parameters [..., *shape] in flat weights [..., numel]."""
         parts = weights.split([shape.numel() for shape in self._shapes.values()], dim=-1)
         pairs = zip(self._shapes.items(), parts, strict=True)
@@ -45,14 +45,14 @@ class Networks:
 
     def heldout(self, weights: Tensor) -> tuple[float, float]:
         """Return the held-out loss and error (per cent) of one network with the weights [numel]."""
-        self._single.load_state_dict(self._named(weights), strict=False)  # without buffers
+        self._single.load_state_dict(self.named(weights), strict=False)  # without buffers
         scores = [self._task.score(self._single, batch) for batch in self._heldout]
         samples = sum(score.samples for score in scores)
         return sum(score.loss for score in scores) / samples, 100 * sum(score.errors for score in scores) / samples
 
     def losses(self, weights: Tensor, batch: Batch) -> Tensor:
         """Return the mean training losses [S] of networks with weights [S, numel], on tensors [S, B, ...]."""
-        named = {f"model.{name}": parameter for name, parameter in self._named(weights).items()}
+        named = {f"model.{name}": parameter for name, parameter in self.named(weights).items()}
         # Fused attention kernels do not support stacked networks: the CPU's refuse them, and on an H200 blocks of 32
         # failed ("LSE is not correctly aligned")
         with sdpa_kernel(SDPBackend.MATH):

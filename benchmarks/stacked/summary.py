@@ -150,7 +150,8 @@ def figure(cells: Cells, over: str, levels: Sequence[tuple[str, float]] = ()) ->
 
 def _name(algo: str) -> str:
     """Return "SSGD*" for "ssgd-star"."""
-    return algo.upper().replace("-STAR", "*")
+    name, space, settings = algo.partition(" ")
+    return name.upper().replace("-STAR", "*") + space + settings
 
 
 def _draw(axes: Axes, cells: Cells, over: str) -> None:
@@ -159,7 +160,7 @@ def _draw(axes: Axes, cells: Cells, over: str) -> None:
         for varied, row in cells.items():
             if algo in row:
                 losses[float(dict(varied)[over])] += row[algo]
-        style = figures.STYLES.get(algo.partition(" ")[0], {"color": "black"})
+        style = figures.STYLES.get(algo, {"color": "black"})  # black also for one with settings, beside the plain one
         draw_runs(axes, losses, _name(algo), style)
         lost = [x for x, values in losses.items() for loss in values if math.isinf(loss)]
         if lost:  # an empty plot with this transform would distort the layout

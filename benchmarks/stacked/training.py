@@ -10,6 +10,7 @@ DPSGD         W <- T W + U(g)            T [n, n]: the step's mixing matrix
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -17,6 +18,7 @@ from tqdm import tqdm
 
 from benchmarks.stacked.networks import Networks
 from horovod_dpsgd import mixing, topology
+from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Task
 from horovod_dpsgd.training.from_recipe import make_optimizer, make_schedule, make_settings
@@ -31,7 +33,7 @@ CLIP_EPSILON = 1e-6  # torch.nn.utils.clip_grad_norm_'s
 FREE = {
     *mixing.DEFAULTS, "algo", "topology", "noise_std", "mix_moments", "mixing_strength_end", "optimizer", "nesterov",
     "lr", "base_lr", "momentum", "weight_decay", "betas", "clip_norm", "seed", "warmup", "warmup_epochs", "warmup_from",
-    "decay", "decay_epochs", "decay_gamma",
+    "decay", "decay_epochs", "decay_gamma", "rescale_updates",
 }  # fmt: skip
 
 
@@ -60,13 +62,19 @@ class StackedRun:
     the number of steps done. consensus: root mean square distance of the learners from their mean, after those steps.
     """
 
-    def __init__(self, recipe: Recipe, weights: Tensor, samples: int) -> None:
+    def __init__(self, recipe: Recipe, weights: Tensor, samples: int, networks: Networks) -> None:
         self.recipe = recipe
         self.weights = nn.Parameter(weights)  # shares its memory with the stack
         self.optimizer = make_optimizer(recipe, nn.ParameterList([self.weights]))
         self.schedule = make_schedule(recipe, samples)
         settings = make_settings(recipe, samples, len(weights), range(len(weights)))
         self.topology = settings.topology if recipe.algo == "dpsgd" else None
+        self._networks = networks
+        self._rescalers: list[tuple[nn.ParameterList, Rescaler]] = []
+        for row in weights if self.topology and recipe.rescale_updates else ():
+            tensors = nn.ParameterList(networks.named(row).values())  # views, whose optimizer never takes a step
+            n = len(weights) / recipe.local_steps
+            self._rescalers.append((tensors, Rescaler(make_optimizer(recipe, tensors), tensors, partial(float, n))))
         self.train_losses: list[float] = []
         self.heldout_losses: dict[int, float] = {}
         self.heldout_errors: dict[int, float] = {}
@@ -82,10 +90,26 @@ class StackedRun:
             self._mix(step)
         self.weights.grad = gradients
         self.optimizer.param_groups[0]["lr"] = self.schedule(step)
-        self.optimizer.step()
+        if self._rescalers:
+            self._rescaled_step(gradients)
+        else:
+            self.optimizer.step()
         self.weights.grad = None
         if self.recipe.mix_after_update:
             self._mix(step)
+
+    def _rescaled_step(self, gradients: Tensor) -> None:
+        """Take the optimizer's step, with each tensor's update multiplied by the factor that its learner chooses."""
+        for (tensors, rescaler), row in zip(self._rescalers, gradients, strict=True):
+            for tensor, gradient in zip(tensors, self._networks.named(row).values(), strict=True):
+                tensor.grad = gradient
+            rescaler.observe()
+        factors = torch.tensor([rescaler.factors for _, rescaler in self._rescalers]).to(gradients)
+        sizes = torch.tensor([tensor.numel() for tensor in self._rescalers[0][0]], device=gradients.device)
+        decay = self.recipe.weight_decay * (self.recipe.optimizer == "adamw")
+        decayed = self.weights * (1 - self.optimizer.param_groups[0]["lr"] * decay)
+        self.optimizer.step()
+        self.weights.copy_(decayed.lerp_(self.weights, factors.repeat_interleave(sizes, 1)))
 
     def _mix(self, step: int) -> None:
         if self.topology is None:
@@ -99,9 +123,9 @@ class StackedRun:
         torch.set_float32_matmul_precision(precision)
 
     @torch.no_grad()
-    def evaluate(self, done: int, networks: Networks) -> None:
+    def evaluate(self, done: int) -> None:
         mean = self.weights.mean(0)
-        self.heldout_losses[done], self.heldout_errors[done] = networks.heldout(mean)
+        self.heldout_losses[done], self.heldout_errors[done] = self._networks.heldout(mean)
         self.consensus[done] = float((self.weights - mean).square().sum(1).mean().sqrt())
 
 
@@ -110,7 +134,7 @@ def train(recipes: Sequence[Recipe], task: Task, learners: int) -> list[StackedR
     first = recipes[0]
     networks = Networks(task, first.device)
     weights = torch.stack([networks.initial(recipe.seed).repeat(learners, 1) for recipe in recipes])
-    runs = [StackedRun(recipe, rows, task.samples) for recipe, rows in zip(recipes, weights, strict=True)]
+    runs = [StackedRun(recipe, rows, task.samples, networks) for recipe, rows in zip(recipes, weights, strict=True)]
     noise = torch.tensor([recipe.noise_std for recipe in recipes], device=first.device).view(-1, 1, 1)
 
     def losses_and_gradients(batch: Batch) -> tuple[Tensor, Tensor]:
@@ -130,7 +154,7 @@ def train(recipes: Sequence[Recipe], task: Task, learners: int) -> list[StackedR
             run.train_losses.append(loss)
             run.update(step, of_run)
             if step + 1 == steps or (first.eval_every and (step + 1) % first.eval_every == 0):
-                run.evaluate(step + 1, networks)
+                run.evaluate(step + 1)
     return runs
 
 

@@ -74,7 +74,7 @@ class Rescaler:
             nonlocal split, is_observed
             if has_gradients and not is_observed:
                 is_observed = True
-                self._observe(optimizer.param_groups)
+                self.observe()
             if has_gradients and split is None:
                 split = SplitGroups(optimizer, self.factors, [rule is Rule.DECOUPLED for rule in self._rules])
 
@@ -97,7 +97,9 @@ class Rescaler:
         finally:
             end()
 
-    def _observe(self, groups: list[Group]) -> None:
+    def observe(self) -> None:
+        """Take this step's gradients into the estimate, and update `factors` if that is due. `applied` calls it."""
+        groups = self._optimizer.param_groups
         held = [(p, group, rule) for group, rule in zip(groups, self._rules, strict=True) for p in group["params"]]
         parameters = [p for p, _, _ in held]
         self._signal.observe(parameters, [_penalty(group, rule) for _, group, rule in held])
