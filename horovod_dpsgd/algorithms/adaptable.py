@@ -6,7 +6,6 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
-from weakref import WeakValueDictionary
 
 import torch
 from torch import nn
@@ -21,16 +20,23 @@ from horovod_dpsgd.pytorch import ddp
 
 
 class Adaptable(Algorithm):
-    """An algorithm that can follow what a script does to its optimizer (`script.changes` asks it to)."""
+    """An algorithm that can follow what a script does to its optimizer (`script.changes` asks it to).
+
+    update: lets the optimizer update the weights. A script's step replaces it, to pass arguments on.
+    aliases: the trained parameters that are not in `parameters`, because others there hold their memory.
+    """
+
+    aliases: Sequence[torch.Tensor] = ()
 
     def __init__(
         self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners, settings: Settings
     ) -> None:
         self.masters = Masters(optimizer)
+        self.update: Callable[[], Any] = lambda: optimizer.step()  # schedulers replace `step`
         super().__init__(optimizer, model, learners, settings)
         self._searched_from = 0  # the step from which master weights are looked for
-        # Parameters whose values were broadcast, by id
-        self._broadcast = WeakValueDictionary({id(p): p for p in self.named_weights().values()})
+        # Parameters whose values were broadcast, by id. Weak references would make torch.utils.swap_tensors fail
+        self._broadcast = {id(p): p for p in self.named_weights().values()}
 
     @abstractmethod
     def end_step(self, update: bool = True) -> None:
@@ -68,6 +74,7 @@ class Adaptable(Algorithm):
     def exchanged(self) -> Iterator[torch.Tensor]:
         """Yield the parameters that are exchanged, some of them by their master weights."""
         yield from self.parameters.parameters
+        yield from self.aliases
         yield from (p for p, _ in self.masters.of.values())
 
     def find_parameters(self, before: Iterable[torch.Tensor] = ()) -> FlatParameters:
@@ -105,12 +112,14 @@ class Adaptable(Algorithm):
         learner had these values already: if not, gradients that it took before are of other weights.
         """
         self._close_exchange()
-        self.parameters = self.find_parameters(self.parameters.parameters)  # frozen ones may still differ
+        self.parameters = self.find_parameters([*self.parameters.parameters, *self.aliases])  # frozen ones may differ
         self._broadcast.update({id(copy): copy for p, copy in self.masters.of.values() if id(p) in self._broadcast})
         created = {name: p for name, p in self.parameters.named().items() if id(p) not in self._broadcast}
         before = checksum(created.values())
         broadcast_parameters(created, self.learners)
         self._broadcast.update({id(p): p for p in created.values()})
+        alive = map(id, (*self.model.parameters(), *self.held_parameters(), *self.exchanged()))
+        self._broadcast = {key: self._broadcast[key] for key in alive if key in self._broadcast}
         self._searched_from = self.step
         self._open_exchange()
         return checksum(created.values()) == before

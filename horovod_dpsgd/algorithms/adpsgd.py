@@ -53,7 +53,7 @@ class ADPSGD(Decentralized):
         with self.exchange.mixed():  # x_j <- (x_j + x_k) / 2
             if update:
                 with self.rescaled():
-                    self.optimizer.step()  # x_j <- x_j - alpha grad L_j(w_j)
+                    self.update()  # x_j <- x_j - alpha grad L_j(w_j)
         self.exposed_seconds = self.exchange.exposed_seconds
         self.step += 1
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
@@ -15,10 +15,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
+from horovod_dpsgd.algorithms.aliases import find_aliases
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.gossip import Exchange, PairAveraging
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.topology import Topology
 
@@ -67,8 +69,42 @@ class Decentralized(Adaptable):
     def load_own_state(self, state: dict[str, Any]) -> None:
         self.rescaler.load_state_dict(state)
 
+    def find_parameters(self, before: Iterable[torch.Tensor] = ()) -> FlatParameters:
+        """As in `Adaptable`, but parameters that share their memory appear once."""
+        flat = super().find_parameters(before)
+        self._named, self.aliases = flat.named(), find_aliases(flat.named())
+        self._addresses = [p.data_ptr() for p in flat.parameters]
+        self._forms = [(p.shape, p.dtype) for p in flat.parameters]
+        aliases = set(map(id, self.aliases))
+        return FlatParameters(self.model, [p for p in flat.parameters if id(p) not in aliases]) if aliases else flat
+
+    def has_new_parameters(self) -> bool:
+        """As in `Adaptable`, but parameters that were cast, resized, tied or untied count as new too."""
+        addresses = [p.data_ptr() for p in self._named.values()]
+        if addresses != self._addresses:  # each of these changes gives a parameter other memory
+            if self._changed_forms() or set(map(id, find_aliases(self._named))) != set(map(id, self.aliases)):
+                return True
+            self._addresses = addresses
+        return super().has_new_parameters()
+
+    def _changed_forms(self) -> list[tuple[torch.Tensor, torch.Size, torch.dtype]]:
+        """Return the parameters that were cast or resized, with their old shapes and dtypes."""
+        pairs = zip(self._named.values(), self._forms, strict=True)
+        return [(p, *form) for p, form in pairs if (p.shape, p.dtype) != form]
+
     def _close_exchange(self) -> None:
-        self.exchange.close()
+        # Closing may publish once more, in the old layout. Nobody mixes that copy
+        resized = [(p, p.data, shape) for p, shape, _ in self._changed_forms() if p.shape != shape]
+        if resized and self.asynchronous:
+            self.learners.barrier("the end of the exchange")
+        for p, data, shape in resized:
+            p.data = data.new_zeros(shape)
+            self._broadcast.pop(id(p), None)  # new rows differ between learners, so all take rank 0's
+        try:
+            self.exchange.close()
+        finally:
+            for p, data, _ in resized:
+                p.data = data
 
     def _open_exchange(self) -> None:
         self.exchange = self.make_exchange()
@@ -109,7 +145,7 @@ class Decentralized(Adaptable):
         self.exchange.restart(self.step)
 
     def close(self) -> None:
-        self.exchange.close()
+        self._close_exchange()
         self.masters.write_back(updated=False)
 
     def catch_up(self) -> int:

@@ -44,6 +44,7 @@ class DPSGD(Decentralized):
         super().__init__(optimizer, model, learners, settings)
         self.moments = MixedMoments(optimizer, self._exchange_of) if settings.mix_moments else LocalMoments()
         self.outer = OuterUpdate(settings.outer) if settings.outer else None
+        self._loaded: list[torch.Tensor] = []
         self._restart_outer()
 
     def make_exchange(self) -> gossip.Exchange:
@@ -66,6 +67,14 @@ class DPSGD(Decentralized):
     def keep_restored_weights(self) -> bool:
         return self.exchange.keep_changed_weights()
 
+    def keep_loaded_weights(self, loaded: list[torch.Tensor], are_published: bool) -> None:
+        """Before a step that ends a round: keep weights that the script has loaded during the round.
+
+        are_published: whether a delayed exchange has the weights from before. Its average is then left out.
+        """
+        self._loaded = loaded
+        self.exchange._keeps_weights |= are_published and bool(self.topology.partners(self.step, self.learners.rank))
+
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         self.exchange.is_unchanged = False  # the update comes first, and is added to the average
         return closure
@@ -79,7 +88,8 @@ class DPSGD(Decentralized):
             self._mix()
             self._update(update)
         if self.outer and self.topology.exchange(self.step) is not None:
-            self.outer.step()
+            self.outer.step(self._loaded)
+        self._loaded = []
         self.step += 1
         if self.exchange.ahead:
             self.exchange.publish()
@@ -93,7 +103,7 @@ class DPSGD(Decentralized):
         if update:
             self.clip_gradients()
             with self.rescaled():
-                self.optimizer.step()
+                self.update()
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         return self.exchange.bytes_sent(step, between_nodes) + self.moments.bytes_sent(step, between_nodes)

@@ -10,6 +10,7 @@ eta = 1 and mu = 0 the outer optimizer changes nothing.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 import torch
@@ -17,6 +18,7 @@ from torch import Tensor
 
 from horovod_dpsgd.algorithms.base import Outer, copy_state
 from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.pytorch.state import own_names
 
 
 class OuterUpdate:
@@ -39,16 +41,25 @@ class OuterUpdate:
     def go_on_with(self, parameters: FlatParameters) -> None:
         """Go on with more parameters. The first round of the new ones begins with their current weights."""
         known, state = dict(zip(self._weights, self._starts, strict=True)), self._optimizer.state
+        known = {p: start for p, start in known.items() if (p.shape, p.dtype) == (start.shape, start.dtype)}
         self.restart(parameters)
         self._starts[:] = [known.get(p, start) for p, start in zip(self._weights, self._starts, strict=True)]
         self._optimizer.param_groups[0]["params"] = self._starts
-        self._optimizer.state = state
+        self._optimizer.state.update({start: state[start] for start in self._starts if start in state})
 
     @torch.no_grad()
-    def step(self) -> None:
-        """Apply the outer update at the end of a round, when the weights are mixed."""
+    def step(self, loaded: Collection[Tensor] = ()) -> None:
+        """Apply the outer update at the end of a round, when the weights are mixed.
+
+        loaded: weights that the script has replaced in this round. They start again from where they are.
+        """
+        replaced = set(map(id, loaded))
         for start, weights in zip(self._starts, self._weights, strict=True):
-            start.grad = start - weights
+            if id(weights) in replaced:
+                start.copy_(weights)
+                self._optimizer.state.pop(start, None)
+            else:
+                start.grad = (start - weights).masked_fill_(start == weights, 0)  # a weight of -inf has not moved
         self._optimizer.step()
         torch._foreach_copy_(list(self._weights), self._starts)
         self._optimizer.zero_grad()
@@ -63,7 +74,8 @@ class OuterUpdate:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`. Parameters that it lacks begin from their current weights."""
         saved = copy_state(state["optimizer"])
-        places = {name: place for place, name in enumerate(state.get("names", self._names))}
+        names = own_names(state.get("names", self._names), self._names).values()
+        places = {name: place for place, name in enumerate(names)}
         known = {index: places[name] for index, name in enumerate(self._names) if name in places}
         for index, place in known.items():
             self._starts[index].copy_(state["starts"][place])

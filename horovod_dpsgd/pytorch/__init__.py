@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
 
 import torch
 
 from horovod_dpsgd.errors import MachineError
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+def never_compiled(function: Function) -> Function:
+    """Like `torch.compiler.disable`, which would load the compiler as soon as this library is imported."""
+    return cast(Function, private(torch, "_disable_dynamo", "keep torch.compile out of step()")(function))
 
 
 def private(owner: object, name: str, purpose: str) -> Any:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import inspect
+import sys
+import threading
 import traceback
+from collections.abc import Iterable
 from contextlib import nullcontext
 from typing import Any
 
@@ -15,6 +19,29 @@ def is_called_by_dcp() -> bool:
     """Return whether `torch.distributed.checkpoint` (DCP) is among the callers. It has no hook that would say so."""
     modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(inspect.currentframe()))
     return any(str(module).startswith("torch.distributed.checkpoint.") for module in modules)
+
+
+def wait_for_staging() -> None:
+    """Return when DCP's `async_save` copies no tensors in the background any more.
+
+    Nothing lists the stagers that a script has made, so they are looked for among all objects, if a thread pool runs.
+    """
+    kind = getattr(sys.modules.get("torch.distributed.checkpoint.staging"), "DefaultStager", None)
+    if kind and any(thread.name.startswith("ThreadPoolExecutor") for thread in threading.enumerate()):
+        for thing in gc.get_referrers(kind, *kind.__subclasses__()):
+            if issubclass(type(thing), kind):
+                thing.synchronize_staging()
+
+
+def own_names(saved: Iterable[str], own: Iterable[str]) -> dict[str, str]:
+    """Map saved names of tensors to a model's own, which torch.compile and DistributedDataParallel add words to."""
+
+    def bare(name: str) -> tuple[str, ...]:
+        return tuple(word for word in name.split(".") if word not in ("_orig_mod", "module"))
+
+    known = set(own)
+    by_bare = {bare(name): name for name in known}
+    return {name: name if name in known else by_bare.get(bare(name), name) for name in saved}
 
 
 def by_number(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> dict[int, Tensor]:

@@ -7,12 +7,11 @@ Horovod, on rank 0 alone. So the learners agree on the state again when the firs
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
-from torch.utils.weak import WeakTensorKeyDictionary
 
 from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
@@ -22,13 +21,15 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum, running_statistics
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
+from horovod_dpsgd.script.contents import Contents, dtypes
 from horovod_dpsgd.script.mistakes import log
 
 DECENTRALIZED = "decentralized"  # the key of DPSGD's own state in a PyTorch state dict
 
 # The checksums of tensors when the optimizer of their model was closed. PyTorch's count of writes to a tensor misses
-# those of fused optimizers and to p.data
-_closed = WeakTensorKeyDictionary()
+# those of fused optimizers and to p.data. They are kept by module and id: a weak reference to a tensor would make
+# torch.utils.swap_tensors fail
+_closed: WeakKeyDictionary[nn.Module, dict[int, int]] = WeakKeyDictionary()
 
 
 def learnt(model: nn.Module) -> list[Tensor]:
@@ -44,7 +45,8 @@ def start_from_mean(model: nn.Module, learners: Learners) -> bool:
     Returns whether there was anything of this kind.
     """
     tensors = learnt(model)
-    unchanged = learners.gather([t in _closed and _closed.pop(t) == checksum([t]) for t in tensors])
+    closed = {key: value for module in model.modules() for key, value in _closed.pop(module, {}).items()}
+    unchanged = learners.gather([id(t) in closed and closed[id(t)] == checksum([t]) for t in tensors])
     if len(set(map(len, unchanged))) > 1:
         return False  # their models differ, which is an error later
     kept = [t for t, everywhere in zip(tensors, map(all, zip(*unchanged, strict=True)), strict=True) if everywhere]
@@ -61,10 +63,12 @@ def start_from_mean(model: nn.Module, learners: Learners) -> bool:
     return bool(kept)
 
 
-def note_closed(tensors: Iterable[Tensor]) -> None:
-    """Remember that the optimizer of these tensors' model was closed, for `start_from_mean`."""
-    for t in tensors:
-        _closed[t] = checksum([t])
+def note_closed(model: nn.Module) -> None:
+    """Remember that the optimizer of this model was closed, for `start_from_mean`."""
+    checksums = {id(t): checksum([t]) for t in learnt(model)}
+    for module in model.modules():
+        own = map(id, (*module.parameters(recurse=False), *module.buffers(recurse=False)))
+        _closed[module] = {key: checksums[key] for key in own if key in checksums}
 
 
 class Loaded(NamedTuple):
@@ -89,12 +93,14 @@ class Agreement:
     """The state dict of a `DecentralizedOptimizer`, and the agreement on the initial state.
 
     weights_may_differ: whether the training of the model has begun, maybe by another optimizer.
+    saves_frozen: whether the state dict holds all of the model, also a large frozen base.
     """
 
     def __init__(self, algorithm: Adaptable, weights_may_differ: bool) -> None:
         self.algorithm = algorithm
         self.weights_may_differ = weights_may_differ
-        self.is_reached = False
+        self.is_reached = self.saves_frozen = False
+        self._contents = Contents(algorithm)
         learners, topology = algorithm.learners, algorithm.topology
         mixing = f"{topology.name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
         self._loaded = Loaded(f"learner {learners.rank} of {learners.size}, topology {mixing}")
@@ -107,7 +113,7 @@ class Agreement:
     def state_dict(self) -> dict[str, Any]:
         """Return the optimizer's state dict, with this learner's weights and step under the key `DECENTRALIZED`."""
         algorithm = self.algorithm
-        state = {"step": algorithm.step, "saved_by": self._loaded.name, "model": algorithm.model.state_dict()}
+        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self._contents.save(self.saves_frozen)
         state["beside"] = self._beside_the_model()
         plain = algorithm.optimizer.state_dict()
         state["fingerprint"] = _fingerprint(plain)
@@ -129,12 +135,13 @@ class Agreement:
                 "the optimizer's state has changed since state_dict() made it. torch.distributed.checkpoint mixes the "
                 "states of learners, unless it is given the result of its own get_state_dict()"
             )
-        if own_state and _dtypes(own_state["model"]) == _dtypes(self.algorithm.model.state_dict()):
+        weights = self._contents.completed(own_state) if own_state else {}
+        if own_state and dtypes(weights) == dtypes(self.algorithm.model.state_dict()):
             load_unrounded(self.algorithm.optimizer, plain)
         else:
             self.algorithm.optimizer.load_state_dict(plain)
         if own_state.get("saved_by") == self._loaded.name:
-            self.algorithm.model.load_state_dict(own_state["model"])
+            self.algorithm.model.load_state_dict(weights)
             for p, saved in zip(self._beside_the_model(), own_state.get("beside", ()), strict=False):
                 p.copy_(saved)
         if own_state:
@@ -144,6 +151,12 @@ class Agreement:
         self.is_reached = False
 
     def reach(self) -> bool:
+        """Bring all learners to a common initial state, as `_reach` describes. Collective."""
+        keeps_weights = self._reach()
+        self._contents.begin()
+        return keeps_weights
+
+    def _reach(self) -> bool:
         """Bring all learners to a common initial state. Collective.
 
         If each learner has loaded its own state, all resume from these. If only rank 0 has loaded a state, or all have
@@ -188,10 +201,6 @@ def _fingerprint(state: dict[str, Any]) -> int:
     leaves: list[Any] = []
     map_state(leaves.append, state.get("state"))
     return sum(fingerprint(leaf) for leaf in leaves if _is_plain(leaf) and leaf.is_floating_point()) % 2**31
-
-
-def _dtypes(state: dict[str, Any]) -> list[torch.dtype]:
-    return [value.dtype for value in state.values() if isinstance(value, Tensor)]
 
 
 def _is_plain(leaf: object) -> bool:

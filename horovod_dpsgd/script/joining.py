@@ -7,6 +7,7 @@ all have taken as many steps as the learner with the most batches, with each opt
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from typing import NoReturn
 
 from horovod_dpsgd.job.learners import Learners
 
@@ -58,6 +59,12 @@ class Joining:
             yield most()
         self._has_joined, self._joined, self._heard = False, {}, {}
 
+    def refuse(self, reason: str) -> NoReturn:
+        """Raise ValueError here, and on the others as soon as they step or wait: all read this mailbox then."""
+        for rank in set(range(self.learners.group.size)) - {self.learners.group.rank}:
+            self._mailbox.send(reason, rank)
+        raise ValueError(reason)
+
     def close(self) -> None:
         self._mailbox.close()
 
@@ -65,6 +72,8 @@ class Joining:
         """Read all messages. A learner's second request waits: it is of its next epoch, which has no batches."""
         messages, self._early = [*self._early, *iter(self._mailbox.receive, None)], []
         for message in messages:
+            if isinstance(message[1], str):
+                raise ValueError(message[1])
             rank, (has_joined, steps) = message
             if rank in self._joined:
                 self._early.append(message)

@@ -11,7 +11,9 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.moving import moving_averages
-from horovod_dpsgd.script import changes, schedule_free
+from horovod_dpsgd.pytorch.state import wait_for_staging
+from horovod_dpsgd.script import changes, drift, schedule_free
+from horovod_dpsgd.script.mistakes import listed, log
 from horovod_dpsgd.script.participant import Participant
 
 Weights: TypeAlias = nn.Module | Tensor | Iterable["Weights"] | Mapping[str, "Weights"]
@@ -37,11 +39,26 @@ def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[No
             exchanged = {id(p) for other in together for p in other.algorithm.exchanged()}  # some may be frozen now
             trained = [p for p in model.parameters() if p.requires_grad or id(p) in exchanged]
             moving = moving_averages(model, modules, trained, learners)
-            weights = {id(t): t for t in (*trained, *algorithm.parameters.parameters, *tensors, *moving)}
+            held = (p for other in together for p in other.algorithm.parameters.parameters)  # also beside the model
+            weights = {id(t): t for t in (*trained, *held, *tensors, *moving)}
             floating = [t for t in weights.values() if t.is_floating_point()]
             until_done.enter_context(averaging.averaged(floating, [model, *modules], learners))
+            _name_unaveraged(participant)
         with learners.whereabouts.busy("averaged()", learners.stall_timeout):
             yield
+            wait_for_staging()  # or a part of the checkpoint would have the restored weights
+
+
+def _name_unaveraged(participant: Participant) -> None:
+    algorithm, named = participant.algorithm, participant.usage.named_unaveraged
+    names = [name for name in drift.unaveraged(algorithm.model, algorithm.learners) if name not in named]
+    if names and algorithm.learners.rank == 0:
+        named.update(names)
+        log.warning(
+            "averaged() does not average %s, which differ between learners: each rank keeps its own. If their mean is "
+            "meaningful, pass them to averaged()",
+            listed(names),
+        )
 
 
 def modules_and_tensors(things: Iterable[Weights]) -> tuple[list[nn.Module], list[Tensor]]:

@@ -18,6 +18,11 @@ ALIKE = 3  # updates after which weights must be equal: the first of Adam has on
 LASTING = 3  # steps for which learning rates must differ: schedulers of several learners may be a step apart
 
 
+def listed(names: list[str]) -> str:
+    """Return the first few names, for a message."""
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+
+
 def warn_about_unaveraged(model: nn.Module, exchanged: Iterable[Tensor]) -> None:
     """Warn in one line about parameters that have gradients, but that no optimizer exchanges."""
     held = {id(p): p for p in exchanged}
@@ -30,11 +35,10 @@ def warn_about_unaveraged(model: nn.Module, exchanged: Iterable[Tensor]) -> None
         if p.grad is not None and id(p) not in known and not (is_narrow(p) and p.shape in copied)
     ]
     if names:
-        more = f" and {len(names) - 3} more" if len(names) > 3 else ""
         log.warning(
-            "no DecentralizedOptimizer holds %s%s: these parameters are not averaged, and differ between learners",
-            ", ".join(names[:3]), more,
-        )  # fmt: skip
+            "no DecentralizedOptimizer holds %s: these parameters are not averaged, and differ between learners",
+            listed(names),
+        )
 
 
 class PartnerCheck:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -17,20 +18,20 @@ from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import ALGORITHMS, Settings, averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable, is_of_pytorch
 from horovod_dpsgd.algorithms.adpsgd import ADPSGD
+from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.gradients import AfterBackward
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job import connecting
-from horovod_dpsgd.job.groups.find import TORCHRUN
 from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
 from horovod_dpsgd.mixing import Mixing
-from horovod_dpsgd.pytorch import ddp, process_groups, scaler
+from horovod_dpsgd.pytorch import ddp, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import agreement, changes, mean, uneven
 from horovod_dpsgd.script.epochs import epochs
 from horovod_dpsgd.script.joining import Joining
 from horovod_dpsgd.script.mistakes import log
-from horovod_dpsgd.script.participant import Participant, attend, of_model, release_dropped
+from horovod_dpsgd.script.participant import Participant, attend, release_dropped, warn_of_start
 from horovod_dpsgd.script.refusals import LocalUpdates, check_arguments
 from horovod_dpsgd.script.wrapper import Wrapper
 
@@ -114,7 +115,7 @@ class DecentralizedOptimizer(Wrapper):
 
             learners, optimizer, module, refresh = sharded.replica(job, optimizer, module, mesh)
         with job.inside("DecentralizedOptimizer()"), learners.inside("DecentralizedOptimizer()"):
-            _warn_of_start(job, module)
+            warn_of_start(job, module)
             release_dropped(job)
             make = self._choose_algorithm(job, asynchronous)
             learners = replace(learners, while_waiting=partial(attend, job.group))
@@ -145,23 +146,28 @@ class DecentralizedOptimizer(Wrapper):
             log.warning("%s=ssgd is set: gradients are averaged, and no weights", ALGO)
         return partial(SSGD, way=AfterBackward)
 
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Take one step of DPSGD; return the result of `closure`, if given. Raises RuntimeError after `close`."""
-        if closure is not None:
-            return self._step_by(closure)
+    @never_compiled
+    def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
+        """Take one step of DPSGD; return the result of `closure`, if given. Raises RuntimeError after `close`.
+
+        Other arguments go to the wrapped optimizer's `step`. torch.compile leaves this method uncompiled.
+        """
+        if callable(closure):
+            return self._step_by(closure, *args, **kwargs)
+        args = args if closure is None and not args else (closure, *args)
         if not getattr(self, "state", None) and is_called_by_dcp():  # which only lets the optimizer make its state
             return self.optimizer.step()
         with self._inside("step()"):
             self.participant.make_up_for_skips()
             has_gradients = changes.follow(self.participant) & self._unscale()
             self.participant.begin_step()  # publish w_j(t), unless the forward pass has done it
-            with self._updates.checked():
-                self.algorithm.end_step(has_gradients)  # mix, update: sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))
+            with self._updates.checked():  # mix, update: sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))
+                self.participant.step_with(has_gradients, *args, **kwargs)
             self.participant.end_step(has_gradients)
         self.participant.note_gradients_used()
         return None
 
-    def _step_by(self, closure: Callable[[], Any]) -> Any:
+    def _step_by(self, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
         """Take a step whose gradients a closure computes.
 
         LBFGS, and optimizers that are not PyTorch's own, may call it several times, at different weights. Their change
@@ -173,24 +179,30 @@ class DecentralizedOptimizer(Wrapper):
                 changes.follow_parameters(self.participant)
             with torch.enable_grad():
                 loss = closure()
-            DecentralizedOptimizer.step(self)  # a scheduler or a subclass has seen this step already
+            DecentralizedOptimizer.step(self, None, *args, **kwargs)  # a scheduler or subclass has seen this step
             return loss
         with self._inside("step()"):
             changes.follow(self.participant)
             self.participant.begin_step()
         closure = self.algorithm.closure(partial(self._updates.unchecked, closure))
-        with self._updates.checked(), self.algorithm.rescaled(closure) as closure:
-            loss = self.optimizer.step(closure)
+        with (
+            self._updates.checked(),
+            self.participant.updating(average_follows=True),
+            self.algorithm.rescaled(closure) as closure,
+        ):
+            loss = self.optimizer.step(closure, *args, **kwargs)
         with self._inside("step()"):
             self.algorithm.end_step(update=False)
             self.participant.end_step(is_updated=False)
         self.participant.note_gradients_used()
         return loss
 
+    @never_compiled
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients. If the script has skipped `step()` for them, first average without an update."""
         self._finish_skipped_step()
-        super().zero_grad(set_to_none)
+        takes_argument = len(inspect.signature(self.optimizer.zero_grad).parameters) > 0  # Apex's do not
+        self.optimizer.zero_grad(set_to_none) if takes_argument else self.optimizer.zero_grad()
 
     def _finish_skipped_step(self) -> None:
         if not (self.participant.is_closed or self.participant.is_stepping):  # a closure may discard what it likes
@@ -279,7 +291,7 @@ class DecentralizedOptimizer(Wrapper):
             if not self.participant.job.has_ended:
                 self._finish_skipped_step()
             self.participant.leave()
-            agreement.note_closed(agreement.learnt(self.algorithm.model))
+            agreement.note_closed(self.algorithm.model)
             if not self.participant.of_model():
                 ddp.synchronize(self.participant.usage.outermost)
 
@@ -290,12 +302,14 @@ class DecentralizedOptimizer(Wrapper):
         state on every learner, and load on each its own.
 
         `torch.distributed.checkpoint` takes each tensor from another rank. So it gets learner 0's state on all of them,
-        and its call is collective.
+        and its call is collective, unless rank 0 alone makes it.
         """
         participant = self.participant
         participant.refresh()
         if is_called_by_dcp():
             with self.algorithm.learners.inside("get_state_dict()"):
+                if not participant.callers.are_all():
+                    return copy_state(self.optimizer.state_dict())
                 state = agreement.state_of(0, self.algorithm)
             participant.job.make_default()  # or each rank would write the same files
             participant.usage.warn("saved")
@@ -327,16 +341,6 @@ class DecentralizedOptimizer(Wrapper):
 
 def _nothing() -> None:
     """Stands for `Shards.refresh` where a learner has a whole model."""
-
-
-def _warn_of_start(job: Learners, model: nn.Module) -> None:
-    if job.size == 1 and TORCHRUN in os.environ:
-        log.warning("torchrun has started one process, which averages with nobody: give it --nproc-per-node")
-    if job.size > 1 and job.rank == 0 and any(other.usage.steps for other in of_model(model, job.group)):
-        log.warning(
-            "an open DecentralizedOptimizer has trained this model: all learners go on from learner 0's weights. "
-            "Call its close() before, to go on from their mean"
-        )
 
 
 def _topology(chosen: str | topology.Topology, learners: Learners, seed: int) -> topology.Topology:

@@ -6,10 +6,13 @@ all learners make their next optimizer, or at exit.
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
+from typing import Any
 
 from torch import nn
 
@@ -18,12 +21,17 @@ from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.gossip import PartnerExchange
 from horovod_dpsgd.job.groups import Group
+from horovod_dpsgd.job.groups.find import TORCHRUN
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
 from horovod_dpsgd.script.agreement import Agreement
+from horovod_dpsgd.script.callers import Callers
+from horovod_dpsgd.script.drift import Drift
 from horovod_dpsgd.script.joining import Joining
-from horovod_dpsgd.script.mistakes import PartnerCheck, warn_about_unaveraged
+from horovod_dpsgd.script.lasting import Lasting
+from horovod_dpsgd.script.loads import Loads
+from horovod_dpsgd.script.mistakes import PartnerCheck, log, warn_about_unaveraged
 from horovod_dpsgd.script.publishing import Timing
 from horovod_dpsgd.script.skipping import Skips
 from horovod_dpsgd.script.usage import Usage
@@ -60,10 +68,12 @@ class Participant:
         is_in_training = any(other.agreement.weights_may_differ for other in self.of_model())
         self.agreement: Agreement = Agreement(algorithm, is_in_training)
         self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
+        self.callers, self._drift = Callers(algorithm.learners), Drift(algorithm)
         self.check = PartnerCheck(algorithm.optimizer)
         self.is_published = self.is_stepping = self.is_closed = self.shares_parameters = False
         self.joined_at = 0
         self.usage.may_warn &= not self.of_model()  # one warning for a model is enough
+        self._drift.is_on &= not self.of_model()
         _open[job].append(self)
         self.note_new_exchange()
         at_orderly_exit(partial(_leave_at_exit, job))
@@ -126,17 +136,46 @@ class Participant:
         if isinstance(self.algorithm, DPSGD):
             self.algorithm.learners.whereabouts.steps += 1
         attend(self.job)
+        if self._loads:
+            self._loads.begin_step()
+        if self._lasting:
+            self._lasting.begin_step()
         self.publish()
+
+    def step_with(self, has_gradients: bool, *args: Any, **kwargs: Any) -> None:
+        """Average, and let the optimizer update with these arguments."""
+        algorithm = self.algorithm
+
+        def update() -> None:
+            with self.updating(algorithm.settings.mix_after_update):
+                algorithm.optimizer.step(*args, **kwargs)
+
+        if self._lasting and not algorithm.settings.mix_after_update:
+            self._lasting.before_average()
+        algorithm.update = update
+        algorithm.end_step(has_gradients)
+
+    @contextmanager
+    def updating(self, average_follows: bool) -> Iterator[None]:
+        """The block lets the optimizer update the weights."""
+        with self._lasting.update() if self._lasting else nullcontext():
+            yield
+        if self._lasting and average_follows:
+            self._lasting.before_average()
 
     def end_step(self, is_updated: bool) -> None:
         """Finish a step. Publish the new weights now if the next forward pass will not do it."""
         algorithm = self.algorithm
         algorithm.masters.write_back(is_updated)
+        if self._loads:
+            self._loads.end_step()
         if self.usage.steps == 0:
             exchanged = (p for other in _open[self.job] for p in other.algorithm.exchanged())
             warn_about_unaveraged(algorithm.model, exchanged)
             if self.usage.may_warn and isinstance(algorithm, Decentralized):
                 algorithm.suggest_rescaling()
+        if self._drift.is_due():
+            self._drift.measure(p for other in _open[self.job] for p in other.algorithm.exchanged())
         self.usage.steps += 1
         if algorithm.topology and algorithm.topology.exchange(algorithm.step - 1) is not None:
             self.check.note_rate()
@@ -147,6 +186,10 @@ class Participant:
     def note_new_exchange(self) -> None:
         """Call it when the algorithm has taken other parameters."""
         self.skips.note_new_parameters()
+        algorithm, settings = self.algorithm, self.algorithm.settings
+        self._lasting = Lasting(algorithm, self.joining.refuse) if isinstance(algorithm, Decentralized) else None
+        has_rounds = settings.outer or settings.mixing_delay
+        self._loads = Loads(algorithm) if has_rounds and isinstance(algorithm, DPSGD) else None
         self.is_published = False
         exchange = self.algorithm.exchange if isinstance(self.algorithm, DPSGD) else None
         if isinstance(exchange, PartnerExchange) and not exchange.compressed:
@@ -166,8 +209,8 @@ class Participant:
         with self.algorithm.learners.inside("close()"):
             if together and not self.job.has_ended:  # by hvd.shutdown() or dist.destroy_process_group()
                 self.algorithm.close()
-                self.joining.close()
-                self.timing.close()
+                for part in (self.joining, self.timing, self.callers, self._drift):
+                    part.close()
             elif isinstance(self.algorithm, DPSGD) and not self.job.uses_mpi:
                 self.algorithm.exchange.finish_messages()
 
@@ -180,6 +223,16 @@ def of_model(model: nn.Module, job: Group) -> list[Participant]:
         for other in _open[job]
         if other.algorithm.model is model or any(id(p) in ids for p in other.algorithm.model.parameters())
     ]
+
+
+def warn_of_start(job: Learners, model: nn.Module) -> None:
+    if job.size == 1 and TORCHRUN in os.environ:
+        log.warning("torchrun has started one process, which averages with nobody: give it --nproc-per-node")
+    if job.size > 1 and job.rank == 0 and any(other.usage.steps for other in of_model(model, job.group)):
+        log.warning(
+            "an open DecentralizedOptimizer has trained this model: all learners go on from learner 0's weights. "
+            "Call its close() before, to go on from their mean"
+        )
 
 
 def attend(job: Group) -> None:

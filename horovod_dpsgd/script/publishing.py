@@ -16,6 +16,7 @@ from torch import Tensor
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.moving import fingerprints
+from horovod_dpsgd.script.contents import is_plain
 
 HABIT = 20  # exchanges: a script that changes its weights twice within so many is expected to go on doing it
 NOTICE = 8  # steps between two checks for a learner's request to publish late
@@ -55,13 +56,17 @@ class Timing:
     def may_publish(self) -> bool:
         """At the early point: return whether to publish. During the trial remember the weights instead."""
         if self._is_on_trial:
-            self._before = fingerprints(self._algorithm.parameters.parameters)
+            self._before = self._fingerprints()
         return not (self._is_on_trial or self.is_late)
 
     def observe(self) -> bool | None:
         """When `step()` begins: return whether the weights have changed since the early point; None if unknown."""
         before, self._before = self._before, None
-        return None if before is None else not torch.equal(before, fingerprints(self._algorithm.parameters.parameters))
+        return None if before is None else not torch.equal(before, self._fingerprints())
+
+    def _fingerprints(self) -> Tensor:
+        plain = [p for p in self._algorithm.parameters.parameters if is_plain(p)]
+        return fingerprints(plain) if plain else torch.zeros(0, device="cpu")
 
     def decide(self, has_changed: bool | None) -> None:
         """Take the result of `observe` into account. Collective during the trial, if learners must agree."""

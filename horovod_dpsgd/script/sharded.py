@@ -120,8 +120,8 @@ class ShardOptimizer(torch.optim.Optimizer):
     def state(self) -> Any:  # type: ignore[override]
         return self._optimizer.state
 
-    def step(self, closure: Callable[[], float] | None = None) -> Any:
-        return self._optimizer.step(closure)
+    def step(self, closure: Callable[[], float] | None = None, *args: Any, **kwargs: Any) -> Any:
+        return self._optimizer.step(closure, *args, **kwargs)
 
     def state_dict(self) -> dict[str, Any]:
         state = self._optimizer.state_dict()

@@ -32,6 +32,7 @@ class Usage:
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
         self._has_trained = self._has_averaged = self._has_ended = False
         self.may_warn = algorithm.learners.rank == 0 and algorithm.learners.size > 1 and algorithm.topology is not None
+        self.named_unaveraged: set[str] = set()  # the tensors that `averaged()` has warned of
         self._handles: list[RemovableHandle] = []
         algorithm.take_ddp(ddp.found_in(model, algorithm.learners.size))
         self._add_hooks()

@@ -10,6 +10,9 @@ import torch
 
 log = logging.getLogger(__name__)
 
+# What the wrapper keeps for itself. A fused optimizer that saw GradScaler's attributes would unscale a second time
+OWN = {"optimizer", "algorithm", "participant", "has_overflowed", "grad_scale", "found_inf"}
+
 
 def _of_the_wrapped(name: str) -> property:
     """Return a property that is an attribute of the wrapped optimizer."""
@@ -27,9 +30,6 @@ class Wrapper(torch.optim.Optimizer):
         """Add parameters, which are exchanged from the next step on. All learners must call it."""
         self.optimizer.add_param_group(param_group)
 
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        self.optimizer.zero_grad(set_to_none)
-
     def __repr__(self) -> str:
         return f"DecentralizedOptimizer({self.optimizer!r}, topology={self.algorithm.topology!r})"
 
@@ -38,6 +38,18 @@ class Wrapper(torch.optim.Optimizer):
         if name == "optimizer" or name.startswith("__"):  # `optimizer` is not set yet in __init__, or in a copy
             raise AttributeError(name)
         return getattr(self.optimizer, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Set attributes on the wrapped optimizer, whose update reads them."""
+        super().__setattr__(name, value) if self._owns(name) else setattr(self.optimizer, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        super().__delattr__(name) if self._owns(name) else delattr(self.optimizer, name)
+
+    def _owns(self, name: str) -> bool:
+        if name in OWN or name in vars(self) or hasattr(type(self), name) or "optimizer" not in vars(self):
+            return True
+        return name.startswith("_") and (name == "_step_supports_amp_scaling" or name not in vars(self.optimizer))
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the wrapped optimizer in place of this one, whose exchange belongs to this process."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import tempfile
+import time
 from unittest import mock
 
 import problems
@@ -153,3 +154,45 @@ def check_a_distributed_checkpoint_has_the_state_of_one_learner() -> None:
     torch.testing.assert_close(resumed.state_dict()["state"], first, rtol=0, atol=0)
     optimizer.close()
     resumed.close()
+
+
+def check_rank_0_alone_may_get_the_state() -> None:
+    model = layers()
+    optimizer = dpsgd.DecentralizedOptimizer(torch.optim.Adam(model.parameters()), model)
+    train(model, optimizer, 0)
+    with optimizer.averaged(), mock.patch("horovod_dpsgd.script.callers.PATIENCE", 0.1):
+        if learners.rank == 0:
+            state = get_state_dict(model, optimizer)[1]["state"]
+            assert torch.equal(state["0.bias"]["exp_avg"], optimizer.state[model[0].bias]["exp_avg"])
+    train(model, optimizer, 1)
+    optimizer.close()
+
+
+def check_averaged_waits_for_a_checkpoint_that_is_being_staged() -> None:
+    staging = getattr(dcp, "staging", None)
+    if not hasattr(staging, "DefaultStager"):  # before PyTorch 2.9
+        return
+    model = layers()
+    optimizer = wrap(model)
+    train(model, optimizer, 0)
+    stager = staging.DefaultStager(staging.StagingOptions(False, False, True, False))
+    stage = stager._stage
+    stager._stage = lambda state: time.sleep(0.3) or stage(state)
+    with optimizer.averaged():
+        staged = stager.stage(model.state_dict())
+    assert are_equal_everywhere(staged.result()["0.weight"])
+    stager.close()
+    optimizer.close()
+
+
+def check_a_step_may_be_skipped_on_a_norm_that_the_script_computes() -> None:
+    model = DistributedDataParallel(layers())
+    optimizer = wrap(model, stall_timeout=20)
+    for step in range(6):
+        optimizer.zero_grad()
+        problems.loss(model, problems.batch(step, learners.rank)).backward()
+        if learners.rank == 0 or step not in (1, 3):
+            optimizer.step()
+        dist.barrier()
+    assert optimizer.steps_taken == 6
+    optimizer.close()

@@ -1,0 +1,111 @@
+"""Measure whether averages last, on a sample of each tensor: an optimizer or a script may overwrite them.
+
+An update that takes the average back proves nothing by itself, because a learner's own data also pulls it back. So in
+some trials the sample is given its average only after the update. A sound update then moves the weights as far as
+before, whereas one that rebuilds them from the optimizer's state ends where it would have ended anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import compress
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
+from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.algorithms.samples import Sample
+from horovod_dpsgd.script.mistakes import listed, log
+
+EVERY = {True: 16, False: 64}  # exchanges between two series of trials, by whether the weights are on a CPU
+# Whether each trial holds the average back. The order has no period, which a script's own could match
+HELD_BACK = [bool(int(digit)) for digit in "001011001101"]
+FEWEST = 3  # numbers of a tensor that the average must have moved: one or two may rest at a bound
+
+
+class Lasting:
+    """Runs a series of trials now and then, which ends as soon as no tensor is under suspicion: usually at once.
+
+    refuse: raises ValueError with a message, on all learners.
+    """
+
+    def __init__(self, algorithm: Decentralized, refuse: Callable[[str], None]) -> None:
+        self._algorithm, self._refuse = algorithm, refuse
+        self._sample = Sample(algorithm.parameters.parameters)
+        self._undone: Tensor | None = None  # what the sample would be if the script took the last average back
+        self._has_warned = False
+        self._end_series()
+
+    def _end_series(self) -> None:
+        self._trials = 0
+        self._unmixed: Tensor | None = None  # the sample before the last average
+        everything = torch.ones(len(self._sample.tensors), dtype=torch.bool, device="cpu")
+        self._by_optimizer = everything & (not is_of_pytorch(self._algorithm.optimizer))
+        self._by_script = everything & (not self._has_warned)
+
+    def begin_step(self) -> None:
+        """Finish the last trial: see what the script has done to the weights since."""
+        if self._undone is not None:
+            self._by_script &= self._is_back(self._sample.read() - self._undone)
+            self._undone = None
+            if self._trials == len(HELD_BACK):
+                self._report()
+            if self._trials == len(HELD_BACK) or not (self._by_optimizer | self._by_script).any():
+                self._end_series()
+
+    def before_average(self) -> None:
+        """Begin a trial, if one is due."""
+        algorithm = self._algorithm
+        exchange, every = algorithm.topology.exchange(algorithm.step), EVERY[algorithm.parameters.device.type == "cpu"]
+        if exchange is not None and (self._trials or exchange % every == every - 1):
+            has_partners = algorithm.topology.partners(algorithm.step, algorithm.learners.rank)
+            self._unmixed = self._sample.read() if has_partners else None
+
+    @contextmanager
+    def update(self) -> Iterator[None]:
+        """The block lets the optimizer update the weights."""
+        unmixed, self._unmixed = self._unmixed, None
+        if unmixed is None:
+            yield
+            return
+        self._shift = shift = self._sample.read() - unmixed
+        held_back = self._by_optimizer & HELD_BACK[self._trials]
+        self._move(held_back, -1)
+        yield
+        updated = self._sample.read()
+        if self._by_optimizer.any():
+            self._by_optimizer &= self._is_back(updated - unmixed)
+        self._move(held_back & ~self._by_optimizer, 1)  # a rebuilt tensor is where it would have been anyway
+        self._undone = (self._sample.read() if held_back.any() else updated) - shift
+        self._trials += 1
+
+    def _move(self, chosen: Tensor, sign: int) -> None:
+        """Add the last average to the samples of some tensors, or subtract it."""
+        pairs = zip(self._sample.views(), self._shift.split(self._sample.sizes), strict=True)
+        for view, shift in compress(pairs, chosen.tolist()):
+            view.add_(shift, alpha=sign)
+
+    def _is_back(self, rest: Tensor) -> Tensor:
+        """Return for each tensor whether `rest` is small beside the average's change of it."""
+        rest, shift = torch.stack([rest, self._shift]).cpu()
+        rests, shifts, moved = self._sample.norms(torch.stack([rest, shift, shift.sign()]))
+        return (rests < shifts / 2) & (moved.square().round() >= FEWEST)
+
+    def _report(self) -> None:
+        algorithm = self._algorithm
+        if names := list(compress(algorithm.parameters.names, self._by_optimizer.tolist())):
+            optimizer = getattr(algorithm.optimizer, "of_whole_tensors", algorithm.optimizer)
+            self._refuse(
+                f"{type(optimizer).__name__} erases every average of {listed(names)}: it computes the weights from its "
+                "own state, so learners would train independently. Use an optimizer that adds its update to the "
+                "current weights, such as AdamW, or set DPSGD_ALGO=ssgd"
+            )
+        if names := list(compress(algorithm.parameters.names, self._by_script.tolist())):
+            self._has_warned = True
+            log.warning(
+                "learner %d: every average of %s is undone between steps, so learners drift apart. The script probably "
+                "overwrites these weights from a copy of its own: give that copy to the optimizer instead",
+                algorithm.learners.rank, listed(names),
+            )  # fmt: skip

@@ -1,0 +1,109 @@
+"""The library notices averages that do not last and weights that drift apart, and is silent otherwise."""
+
+from __future__ import annotations
+
+import copy
+from functools import partial
+from unittest.mock import patch
+
+import problems
+import pytest
+import torch
+from ordinary.common import RATE, learners, train, warnings, wrap
+from torch import nn
+
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.script.joining import Joining
+
+
+class Descent(torch.optim.Optimizer):
+    """Gradient descent. is_lazy: on a copy of its own, which it writes over the weights."""
+
+    def __init__(self, parameters, is_lazy: bool) -> None:
+        super().__init__(parameters, {"lr": RATE})
+        self.is_lazy = is_lazy
+
+    def step(self, closure=None) -> None:
+        if closure:
+            closure()
+        for p in self.param_groups[0]["params"]:
+            start = self.state[p].setdefault("own", p.data.clone()) if self.is_lazy else p.data
+            p.data.copy_(start.sub_(RATE * p.grad))
+
+
+def pull_apart(model: nn.Module) -> None:
+    """Each learner has an optimum of its own, so that at the end every update takes the average back."""
+    model.zero_grad()
+    (model(torch.eye(4)) - learners.rank).square().sum().backward()
+
+
+def check_an_optimizer_that_erases_averages_is_refused() -> None:
+    for options, has_closure in (({}, False), ({"mix_after_update": True}, False), ({}, True)):
+        for is_lazy in (False, True):
+            model = nn.Linear(4, 2, bias=False)
+            with warnings() as lines, patch.object(Joining, "refuse") as refuse:
+                optimizer = dpsgd.DecentralizedOptimizer(Descent(model.parameters(), is_lazy), model, "ring", **options)
+                for _ in range(48):
+                    if not has_closure:
+                        pull_apart(model)
+                    optimizer.step(partial(pull_apart, model) if has_closure else None)
+            assert not lines, lines
+            if learners.rank == 0 or not is_lazy:
+                is_refused = "Descent erases every average of weight" in str(refuse.call_args)
+                assert is_refused == is_lazy, (options, has_closure, is_lazy)
+            optimizer.close()
+
+
+def check_a_refusal_reaches_all_learners() -> None:
+    joining = Joining(learners, list)
+    with pytest.raises(ValueError, match="the reason"):
+        joining.refuse("the reason") if learners.rank == 1 else learners.wait_for(joining.attend, str)
+    joining.close()
+
+
+def check_a_script_that_undoes_averages_is_named_once() -> None:
+    model = nn.Linear(4, 2)
+    optimizer = wrap(model, topology="ring")
+    own = model.weight.detach().clone()
+    with warnings() as lines:
+        for _ in range(64):
+            pull_apart(model)
+            optimizer.step()
+            model.weight.data.copy_(own.sub_(model.weight.grad, alpha=RATE))
+    assert learners.rank > 0 or ["every average of weight is undone" in line for line in lines] == [True]
+    optimizer.close()
+
+
+def check_frozen_weights_that_drift_are_named_but_no_moving_average() -> None:
+    """Large steps and weak mixing keep the learners far apart, which is no fault."""
+    for merges in (False, True):
+        model = nn.ModuleDict({"net": nn.Linear(6, 3).double(), "base": nn.Linear(5, 4).requires_grad_(False)})
+        model["teacher"] = copy.deepcopy(model["net"]).requires_grad_(False)
+        inner = torch.optim.Adam(model["net"].parameters(), lr=0.5)
+        optimizer = dpsgd.DecentralizedOptimizer(inner, model, local_steps=8, mixing_strength=0.1)
+        with warnings() as lines:
+            for step in range(256):
+                train(model["net"], optimizer, step)
+                model["teacher"].weight.data.lerp_(model["net"].weight.data, 0.01)
+                model["base"].weight.data.add_(merges * learners.rank * 1e-5 * step)
+                if step % 32 == 0:
+                    learners.barrier()
+        named = ["drift apart in base.weight:" in line for line in lines if "rescale_updates" not in line]
+        assert named == [True] * (merges and learners.rank == 0), lines
+        optimizer.close()
+
+
+def check_averaged_names_what_it_leaves_different() -> None:
+    model = problems.model()
+    model.last = nn.utils.parametrizations.spectral_norm(nn.Linear(5, 3).double())
+    for name in ("codebook", "constant", "cache"):
+        model.register_buffer(name, torch.zeros(7), persistent=name != "cache")
+    optimizer = wrap(model)
+    for step in range(3):
+        train(model, optimizer, step)
+    model.codebook += learners.rank
+    model.cache += learners.rank
+    for others, count in (([model.codebook], 0), ([], 1), ([], 0)):
+        with warnings() as lines, optimizer.averaged(*others):
+            assert ["average codebook, which" in line for line in lines] == [True] * count * (learners.rank == 0)
+    optimizer.close()
