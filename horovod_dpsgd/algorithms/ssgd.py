@@ -54,7 +54,7 @@ class SSGD(Adaptable):
     def end_step(self, update: bool = True) -> None:
         if not self._is_updated and self.gradients.average(update):  # g_a = mean_j grad L_j(w(t))
             self.clip_gradients()
-            self.optimizer.step()  # w(t+1) = w(t) - alpha g_a
+            self.update()  # w(t+1) = w(t) - alpha g_a
         self.exposed_seconds = self.gradients.exposed_seconds
         self._is_updated = False
         self.step += 1

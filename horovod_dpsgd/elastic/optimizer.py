@@ -23,6 +23,7 @@ from horovod_dpsgd.elastic.peer import Stage
 from horovod_dpsgd.elastic.state import pack
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch import never_compiled
 from horovod_dpsgd.script import changes, mean
 from horovod_dpsgd.script import optimizer as fixed
 from horovod_dpsgd.script.agreement import DECENTRALIZED
@@ -52,6 +53,7 @@ class DecentralizedOptimizer(fixed.DecentralizedOptimizer):
         self._network = self._membership.network
         self._network.stall_timeout = self.algorithm.learners.stall_timeout
         self._registered: list[Any] = []
+        self.participant.agreement.saves_frozen = True  # a new learner takes over the frozen weights too
         self._layout = _layout(self.algorithm)
         self.participant.usage.may_warn &= self._membership.place == 0
 
@@ -63,7 +65,8 @@ class DecentralizedOptimizer(fixed.DecentralizedOptimizer):
 
     # What scripts call
 
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+    @never_compiled
+    def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
         membership = self._membership
         if self._enter():
             self.zero_grad()  # they are gradients of other weights
@@ -76,7 +79,7 @@ class DecentralizedOptimizer(fixed.DecentralizedOptimizer):
             self._catch_up()
         membership.begin_step(self.algorithm.step)
         membership.hand_over(self._state)  # here, where the script has stepped its schedulers as often as this
-        return super().step(closure)
+        return super().step(closure, *args, **kwargs)
 
     @property
     def steps_taken(self) -> int:

@@ -34,8 +34,8 @@ class Lasting:
     def __init__(self, algorithm: Decentralized, refuse: Callable[[str], None]) -> None:
         self._algorithm, self._refuse = algorithm, refuse
         self._sample = Sample(algorithm.parameters.parameters)
-        self._undone: Tensor | None = None  # what the sample would be if the script took the last average back
-        self._has_warned = False
+        self._left: Tensor | None = None  # the sample as the last trial's step has left it
+        self._may_warn = algorithm.learners.rank == 0
         self._end_series()
 
     def _end_series(self) -> None:
@@ -43,13 +43,13 @@ class Lasting:
         self._unmixed: Tensor | None = None  # the sample before the last average
         everything = torch.ones(len(self._sample.tensors), dtype=torch.bool, device="cpu")
         self._by_optimizer = everything & (not is_of_pytorch(self._algorithm.optimizer))
-        self._by_script = everything & (not self._has_warned)
+        self._by_script = everything & self._may_warn
 
     def begin_step(self) -> None:
         """Finish the last trial: see what the script has done to the weights since."""
-        if self._undone is not None:
-            self._by_script &= self._is_back(self._sample.read() - self._undone)
-            self._undone = None
+        if self._left is not None:
+            self._by_script &= self._is_back(self._sample.read() - self._left + self._shift)
+            self._left = None
             if self._trials == len(HELD_BACK):
                 self._report()
             if self._trials == len(HELD_BACK) or not (self._by_optimizer | self._by_script).any():
@@ -59,7 +59,8 @@ class Lasting:
         """Begin a trial, if one is due."""
         algorithm = self._algorithm
         exchange, every = algorithm.topology.exchange(algorithm.step), EVERY[algorithm.parameters.device.type == "cpu"]
-        if exchange is not None and (self._trials or exchange % every == every - 1):
+        is_due = exchange is not None and (self._trials or exchange % every == every - 1)
+        if is_due and (self._by_optimizer | self._by_script).any():
             has_partners = algorithm.topology.partners(algorithm.step, algorithm.learners.rank)
             self._unmixed = self._sample.read() if has_partners else None
 
@@ -70,7 +71,7 @@ class Lasting:
         if unmixed is None:
             yield
             return
-        self._shift = shift = self._sample.read() - unmixed
+        self._shift = self._sample.read() - unmixed
         held_back = self._by_optimizer & HELD_BACK[self._trials]
         self._move(held_back, -1)
         yield
@@ -78,7 +79,7 @@ class Lasting:
         if self._by_optimizer.any():
             self._by_optimizer &= self._is_back(updated - unmixed)
         self._move(held_back & ~self._by_optimizer, 1)  # a rebuilt tensor is where it would have been anyway
-        self._undone = (self._sample.read() if held_back.any() else updated) - shift
+        self._left = self._sample.read() if held_back.any() else updated
         self._trials += 1
 
     def _move(self, chosen: Tensor, sign: int) -> None:
@@ -103,9 +104,9 @@ class Lasting:
                 "current weights, such as AdamW, or set DPSGD_ALGO=ssgd"
             )
         if names := list(compress(algorithm.parameters.names, self._by_script.tolist())):
-            self._has_warned = True
+            self._may_warn = False
             log.warning(
-                "learner %d: every average of %s is undone between steps, so learners drift apart. The script probably "
-                "overwrites these weights from a copy of its own: give that copy to the optimizer instead",
-                algorithm.learners.rank, listed(names),
-            )  # fmt: skip
+                "every average of %s is undone between steps, so learners drift apart. The script probably overwrites "
+                "these weights from a copy of its own: give that copy to the optimizer instead",
+                listed(names),
+            )

@@ -172,7 +172,7 @@ class Participant:
         if self.usage.steps == 0:
             exchanged = (p for other in _open[self.job] for p in other.algorithm.exchanged())
             warn_about_unaveraged(algorithm.model, exchanged)
-            if self.usage.may_warn and isinstance(algorithm, Decentralized):
+            if self.usage.may_warn and self.job.rank == 0 and isinstance(algorithm, Decentralized):
                 algorithm.suggest_rescaling()
         if self._drift.is_due():
             self._drift.measure(p for other in _open[self.job] for p in other.algorithm.exchanged())
