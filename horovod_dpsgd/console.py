@@ -5,7 +5,7 @@
     horovod-dpsgd report RUN... [options]       compare runs: a table, a figure or a page
     horovod-dpsgd export RUN FILE_OR_FOLDER     write the averaged model as a state dict, or for from_pretrained
     horovod-dpsgd headroom [options]            find the largest stable learning rate of SSGD and DPSGD
-    horovod-dpsgd doctor                        check what MPI can do here; under mpirun: between these hosts
+    horovod-dpsgd doctor                        under torchrun or mpirun: check that these hosts exchange weights
     horovod-dpsgd restart [options] -- COMMAND  start a job again when it fails
     horovod-dpsgd elastic [options] SCRIPT      train on while learners die and new ones join
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import math
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 ALIGNMENT = 64  # bytes: a cache line, and enough for every vector unit
+SMALLEST_SCRATCH = 2**20  # elements: more launches would save no memory to speak of
 
 # torch.equal compares one number at a time, which takes longer than the mixing of the same weights
 _memcmp = ctypes.CDLL(None).memcmp
@@ -88,9 +90,7 @@ class FlatParameters:
         return flat
 
     def equal(self, flat: Tensor) -> bool:
-        """Return whether `flat` [numel] holds the parameters, rounded to its dtype. On a GPU the host waits for it."""
-        if not flat.is_cpu:
-            return torch.equal(self.gather(out=flat.clone()), flat)
+        """Return whether `flat` [numel] holds the parameters, rounded to its dtype."""
         pairs = zip(self.parameters, self.views(flat), strict=True)
         return all(_equal(p.detach().to(flat), view) for p, view in pairs)
 
@@ -116,8 +116,8 @@ class FlatParameters:
 
 
 def _equal(p: Tensor, view: Tensor) -> bool:
-    """Compare a tensor in main memory with a view of a flat buffer, of the same shape and dtype."""
-    if type(p) is not Tensor or p.stride() != view.stride():
+    """Compare a tensor with a view of a flat buffer, of the same shape and dtype."""
+    if type(p) is not Tensor or not p.is_cpu or p.stride() != view.stride():
         return torch.equal(p, view)
     return bool(_memcmp(p.data_ptr(), view.data_ptr(), view.nbytes) == 0)
 
@@ -125,6 +125,17 @@ def _equal(p: Tensor, view: Tensor) -> bool:
 def _dense_strides(p: Tensor) -> tuple[int, ...]:
     """Return the strides of `p` if its memory has no gaps or overlaps, else those of a contiguous tensor."""
     return torch.empty_like(p, device="meta").stride()
+
+
+def scratch_elements(nbytes: int, dtype: torch.dtype) -> int:
+    """Return the size of a temporary buffer on a GPU: just over a fifth of the `nbytes` of weights."""
+    return max(SMALLEST_SCRATCH, nbytes // 5 // dtype.itemsize + ALIGNMENT)
+
+
+def difference(one: Tensor, other: Tensor) -> Tensor:
+    """Return one - other, with 0 and not NaN where both are the same infinity: masks before a softmax hold -inf."""
+    result = one - other
+    return result.masked_fill_(one == other, 0) if not result.is_cpu or math.isnan(result.sum()) else result
 
 
 def running_statistics(model: nn.Module) -> list[Tensor]:

@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+import simulated_gpu
 
 from horovod_dpsgd.system import cgroups, launching
 
@@ -94,16 +95,17 @@ def run(command: list[str], timeout: float, status: int | None, **kwargs: object
 
 
 @contextmanager
-def fork_server(python: str | Path, folder: Path) -> Iterator[str]:
+def fork_server(python: str | Path, folder: Path, variables: dict[str, str] | None = None) -> Iterator[str]:
     """Starts a server that has PyTorch loaded, and yields a program that replaces `python` (see preloaded.py).
 
     The program takes a script, -m or -c like `python`, and runs it in a process that the server forks.
     """
     path, script, program = folder / "socket", Path(__file__).with_name("preloaded.py"), folder / "python"
+    env = environment() | (variables or {})
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(path))
         listener.listen(64)
-        server = subprocess.Popen([python, script], stdin=listener, env=environment(), cwd=REPOSITORY)
+        server = subprocess.Popen([python, script], stdin=listener, env=env, cwd=REPOSITORY)
     # -S leaves out site-packages, which the program does not need
     program.write_text(f'#!/bin/sh\nexec {python} -S {script} {path} "$@"\n')
     program.chmod(0o755)
@@ -117,6 +119,8 @@ def fork_server(python: str | Path, folder: Path) -> Iterator[str]:
 session_resources = ExitStack()  # closed after all tests
 MPICH = Path(sys.prefix) / "mpich"  # a separate environment inside one that has Open MPI
 PYTHONS = {"TESTS_PYTHON": Path(sys.executable), "TESTS_MPICH": MPICH / "bin" / "python"}
+if simulated_gpu.why_not() is None:
+    PYTHONS["TESTS_SIMULATED_GPU"] = Path(sys.executable)
 
 
 def pytest_configure(config):
@@ -140,7 +144,8 @@ def python_with_pytorch(name: str = "TESTS_PYTHON") -> str:
     if name in os.environ:
         return os.environ[name]
     folder = session_resources.enter_context(tempfile.TemporaryDirectory(prefix="python-"))
-    return session_resources.enter_context(fork_server(PYTHONS[name], Path(folder)))
+    variables = simulated_gpu.environment() if name == "TESTS_SIMULATED_GPU" else None
+    return session_resources.enter_context(fork_server(PYTHONS[name], Path(folder), variables))
 
 
 @pytest.fixture

@@ -315,6 +315,19 @@ def test_one_host(mpirun, n: int) -> None:
 
 
 @pytest.mark.mpi
+def test_under_torchrun_weights_are_exchanged_and_compared(torchrun) -> None:
+    found = printed_findings(torchrun(2, *DOCTOR, "--model-size", "1MB").stdout)
+    assert found["exchange"] == ("ok", "by gloo: 6 steps equal eq. 2") and " 1 MB in " in found["bandwidth"][1]
+    spoilt = (
+        "import sys; from horovod_dpsgd.doctor import __main__ as command; from horovod_dpsgd.gossip import peers\n"
+        "peers.PeerExchange._weights_of = lambda self, partner: self._own\n"
+        "sys.exit(command.main())"
+    )
+    found = printed_findings(torchrun(2, "-c", spoilt, "--model-size", "1MB", status=1).stdout)
+    assert found["exchange"] == ("FAIL", "by gloo: the weights of learners [0, 1] differ from eq. 2")
+
+
+@pytest.mark.mpi
 def test_a_message_between_nodes_that_are_pretended(mpirun) -> None:
     """On one host MPI may copy a message out of the sender's memory, so that it needs no progress engine."""
     done = mpirun(2, *DOCTOR, "--pretend-nodes")

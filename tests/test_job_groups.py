@@ -38,3 +38,24 @@ def test_nccl_is_taken_if_gpus_differ_whatever_their_numbers(monkeypatch, other,
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(uuid="a"))
     group = SimpleNamespace(node=0, size=2, gather=lambda own, _: [unpacked(own), other])
     assert torch_distributed.can_use_nccl(group, torch.device("cuda", 0)) == expected
+
+
+def test_an_announcement_is_written_once_and_heard_by_all_others():
+    store = torch.distributed.HashStore()
+    first, *others = (torch_distributed.StoreMailbox(store, rank, 9) for rank in range(9))
+    keys = store.num_keys()
+    for news in ("waits", None):
+        first.announce(news, range(1, 9))
+    assert store.num_keys() == keys + 1, "the counter"
+    assert all(list(iter(other.receive, None)) == [(0, "waits"), (0, None)] for other in others)
+    assert first.receive() is None
+
+
+def test_gpus_are_told_apart_without_a_uuid(monkeypatch):
+    """PyTorch 2.4 has none."""
+    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace())
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3")
+    for other, expected in (("2", True), ("3", False)):
+        group = SimpleNamespace(node=0, size=2, gather=lambda own, _, other=other: [unpacked(own), (0, other)])
+        assert torch_distributed.can_use_nccl(group, torch.device("cuda", 0)) == expected

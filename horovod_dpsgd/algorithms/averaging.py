@@ -10,8 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.job.groups import Group, nccl
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import running_statistics
+from horovod_dpsgd.parameters import difference, running_statistics, scratch_elements
 from horovod_dpsgd.pytorch import ddp
 
 AT_ONCE = 2**24  # weights, converted to float64
@@ -70,10 +71,42 @@ def average_(tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype =
     if learners.size == 1 or not tensors:
         return
     wide = functools.reduce(torch.promote_types, (t.dtype for t in tensors), dtype)
-    device = tensors[0].device  # a moving average may be on the CPU, and the model on a GPU
-    mean = learners.mean(torch.cat([t.reshape(-1).to(device, wide) for t in tensors]))
+    what = f"a mean of {sum(t.numel() for t in tensors)} numbers in {len(tensors)} tensors"
+    if gpus := nccl.borrow(learners, what):
+        _average_on_gpus(tensors, learners, gpus, wide)
+        return
+    mean = learners.mean(torch.cat([t.reshape(-1).to("cpu", wide) for t in tensors]))
     for t, part in zip(tensors, mean.split([t.numel() for t in tensors]), strict=True):
         t.copy_(part.view(t.shape))
+
+
+def _average_on_gpus(tensors: Sequence[Tensor], learners: Learners, gpus: Group, dtype: torch.dtype) -> None:
+    """Average by NCCL, in buckets that are small next to the tensors."""
+    limit = scratch_elements(sum(t.nbytes for t in tensors), dtype)
+    buckets: list[list[Tensor]] = []
+    free = -1
+    for piece in (piece for t in tensors for piece in _pieces(t, limit)):
+        if piece.numel() > free:
+            buckets.append([])
+            free = limit
+        buckets[-1].append(piece)
+        free -= piece.numel()
+    scratch = torch.empty(limit, dtype=dtype, device=gpus.device)
+    for pieces in buckets:
+        sizes = [piece.numel() for piece in pieces]
+        total = scratch[: sum(sizes)]
+        views = [part.view(piece.shape) for part, piece in zip(total.split(sizes), pieces, strict=True)]
+        torch._foreach_copy_(views, pieces)
+        learners.wait_until(gpus.all_reduce(total), "a mean")
+        total.div_(learners.size)
+        torch._foreach_copy_(pieces, views)
+
+
+def _pieces(tensor: Tensor, limit: int) -> list[Tensor]:
+    """Cut a tensor of any strides into views of at most `limit` elements."""
+    if tensor.numel() <= limit:
+        return [tensor]
+    return [piece for half in tensor.squeeze(0).chunk(2) for piece in _pieces(half, limit)]
 
 
 def consensus_distance(algorithm: Algorithm) -> float:
@@ -82,5 +115,5 @@ def consensus_distance(algorithm: Algorithm) -> float:
     squares = 0.0
     for piece in algorithm.parameters.gather().split(AT_ONCE):
         piece = piece.double()
-        squares += float((piece - learners.mean(piece)).square().sum())
+        squares += float(difference(piece, learners.mean(piece)).square().sum())
     return learners.mean_of(squares) ** 0.5

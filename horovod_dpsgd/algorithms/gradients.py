@@ -11,6 +11,7 @@ from torch.distributed.algorithms.join import Join, Joinable
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.job.groups.nccl import duplicate_for
 from horovod_dpsgd.pytorch import ddp
 
 
@@ -67,7 +68,7 @@ class AfterBackward(Gradients):
 
     def __init__(self, algorithm: Algorithm) -> None:
         super().__init__(algorithm)
-        self._group = algorithm.learners.group.duplicate(algorithm.parameters.device)
+        self._group = duplicate_for(algorithm.learners.group, algorithm.parameters.device)
         self._ddp: list[Joinable] = []
         self._left_out = ddp.ignored(algorithm.model)  # ids of parameters
 

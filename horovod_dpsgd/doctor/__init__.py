@@ -1,1 +1,1 @@
-"""`python -m horovod_dpsgd.doctor`: check MPI on this machine or cluster, and print the flags to use."""
+"""`python -m horovod_dpsgd.doctor`: check that this machine or cluster can exchange weights."""

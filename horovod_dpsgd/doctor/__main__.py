@@ -1,7 +1,8 @@
-"""Check MPI on this machine or cluster, and print the flags to use. Start it like the training:
+"""Check that this machine or cluster can exchange weights. Under MPI, print the flags to use. Start it like training:
 
+    torchrun --nproc-per-node 8 -m horovod_dpsgd.doctor               the whole job, on GPUs if there are any
+    mpirun -np 16 -H host1:8,host2:8 python -m horovod_dpsgd.doctor   the same by MPI; horovodrun and srun likewise
     python -m horovod_dpsgd.doctor                                    this machine alone
-    mpirun -np 16 -H host1:8,host2:8 python -m horovod_dpsgd.doctor   the whole job; horovodrun and srun likewise
 
 It prints one line per check. Exit status: 0; 1 if training cannot work (FAIL); 2 for an invalid argument.
 """
@@ -12,7 +13,9 @@ import argparse
 import os
 import sys
 
+from horovod_dpsgd.doctor.exchange import check_exchange
 from horovod_dpsgd.doctor.findings import (
+    MESSAGE_BYTES,
     WORLD_WINDOW,
     Finding,
     cannot_make_world_window,
@@ -45,6 +48,7 @@ from horovod_dpsgd.system.processes import environment_rank
 from horovod_dpsgd.terminal.command_line import OneLineParser, bytes_of
 
 DEFAULT_MODEL = "507MB"  # VGG11, the largest of the paper's
+EXCHANGED = bytes_of("256MB")  # at most: enough to measure a bandwidth
 RDMA_DEVICES = ("/sys/class/infiniband", "/sys/class/cxi")
 
 
@@ -81,6 +85,20 @@ class Report:
             print(text, flush=True)
 
 
+def examine_without_mpi(learners: Learners, args: argparse.Namespace, report: Report) -> None:
+    """Run the checks for learners that torch.distributed connects, or for a single one. Collective."""
+    everyone = learners.gather(collect(learners, None))
+    report.add(judge_launch(everyone), judge_cores(everyone), judge_gpus(everyone), judge_versions(everyone))
+    report.add(Finding("skip", "MPI library", "not used: only mpirun, topology hierarchical and AD-PSGD need one"))
+    try_exchange(learners, args.model_size or EXCHANGED, report)
+
+
+def try_exchange(learners: Learners, nbytes: int, report: Report) -> None:
+    if not report.failed:
+        limit = TIME_LIMIT + 2 * learners.size  # NCCL connects one partner after the other
+        report.add(*attempt(learners, "exchange", lambda: check_exchange(learners, min(nbytes, EXCHANGED)), limit))
+
+
 def examine(learners: Learners, args: argparse.Namespace, report: Report) -> None:
     """Run all checks, and print the flags to use. Collective."""
     from mpi4py import MPI
@@ -108,6 +126,7 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
             report.add(Finding("skip", WORLD_WINDOW, "not tried: see the MPI library above"))
         elif not report.failed & {"window", "message"}:
             report.add(*attempt_world_window(learners))
+        try_exchange(learners, args.model_size or MESSAGE_BYTES, report)  # containers have little shared memory
     report.add(learners.broadcast(check_horovod() if learners.rank == 0 else None))
     env = [name for name in ("PATH", "PYTHONPATH") if name in environment]
     cores = max(1, int(cores_a_learner(everyone)))
@@ -140,9 +159,9 @@ def main() -> int:
         Report(environment_rank() == 0).add(Finding("FAIL", "learners", str(error)))
         return 1
     report = Report(learners.rank == 0)
-    examine(learners, args, report)
-    if report.failed & {"window", "message"} and learners.rank == 0:
-        abort("after a failed check MPI may not end in order")
+    (examine if learners.group.uses_mpi else examine_without_mpi)(learners, args, report)
+    if report.failed & {"window", "message", "exchange"} and learners.rank == 0:
+        abort("after a failed check the learners may not end in order")
     return 1 if report.failed else 0
 
 

@@ -33,6 +33,7 @@ from horovod_dpsgd.gossip.window import Window
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.shutdown import abort
 from horovod_dpsgd.job.waiting import wait_until
+from horovod_dpsgd.pytorch.devices import gpu_name
 from horovod_dpsgd.system import cgroups
 
 HEAD_START = 0.2  # seconds after which the sender of a message has certainly begun to compute
@@ -40,13 +41,14 @@ TIME_LIMIT = 60.0  # seconds for a check, without the time that it computes on p
 TAKEN = 10  # numbers that each learner takes from the counter
 
 
-def collect(learners: Learners, library: str) -> Facts:
-    """Return the facts of this learner. library: the result of MPI_Get_library_version."""
+def collect(learners: Learners, library: str | None) -> Facts:
+    """Return the facts of this learner. library: the result of MPI_Get_library_version, if MPI is used."""
     versions = {"horovod_dpsgd": __version__, "python": platform.python_version()}
     for package in ("torch", "mpi4py", "numpy", "horovod"):
         with suppress(metadata.PackageNotFoundError):
             versions[package] = metadata.version(package)
-    versions["MPI"] = " ".join(parse_library(library))
+    if library is not None:
+        versions["MPI"] = " ".join(parse_library(library))
     cores = frozenset(os.sched_getaffinity(0))
     node = learners.node_of[learners.rank]
     gpus = frozenset(map(gpu_name, range(torch.cuda.device_count())))
@@ -59,15 +61,6 @@ def collect(learners: Learners, library: str) -> Facts:
         versions,
         min(cgroups.cpu_quotas().values(), default=math.inf),
     )
-
-
-def gpu_name(n: int) -> str:
-    """Return a name of this learner's GPU number n that is the same for all learners of its host."""
-    properties = torch.cuda.get_device_properties(n)
-    if hasattr(properties, "uuid"):
-        return str(properties.uuid)
-    visible = [name.strip() for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")]  # PyTorch 2.4
-    return visible[n] if any(visible) else str(n)
 
 
 def attempt(

@@ -23,17 +23,13 @@ class ElasticExchange(PartnerExchange):
     learners: ElasticLearners
 
     def _allocate(self) -> None:
-        dtype = torch.bfloat16 if self.compressed else self.parameters.dtype
-        self._message = torch.zeros(self.parameters.numel, dtype=dtype, device="cpu")
+        self._message = torch.zeros(self.parameters.numel, dtype=self._dtype, device="cpu")
         self._network = self.learners.membership.network
         self._swap: Swap | None = None
         self._received: dict[int, Tensor] = {}
 
     def _buffer(self, step: int) -> Tensor:
         return self._message
-
-    def _copy_out(self) -> Tensor:
-        return super()._copy_out().to(self.parameters.device)
 
     def _start(self) -> None:
         self._row = dict(self.topology.row(self._due, self.learners.rank))

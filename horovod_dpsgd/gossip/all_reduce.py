@@ -14,6 +14,7 @@ from torch import Tensor
 from horovod_dpsgd.gossip.blocks import Block
 from horovod_dpsgd.gossip.engine import completion
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
+from horovod_dpsgd.job.groups.nccl import NcclGroup, duplicate_for
 
 
 class AllReduceExchange(Exchange):
@@ -23,10 +24,10 @@ class AllReduceExchange(Exchange):
 
     def _allocate(self) -> None:
         self._done: Callable[[], bool] = lambda: True
-        dtype = torch.promote_types(self.parameters.dtype, torch.float32)  # MPI cannot add 16-bit floats
+        self._dtype = torch.promote_types(self.parameters.dtype, torch.float32)  # MPI cannot add 16-bit floats
         # A group of its own: learners may start this and other collective calls in another order
-        self._group = self.learners.group.duplicate(self.parameters.device)
-        self._sent = torch.zeros(self.parameters.numel, dtype=dtype, device=self._group.device)
+        self._group = duplicate_for(self.learners.group, self.parameters.device)
+        self._sent = torch.zeros(self.parameters.numel, dtype=self._dtype, device=self._group.device)
         self._sum = torch.zeros_like(self._sent)
 
     def settle(self) -> None:
@@ -34,6 +35,9 @@ class AllReduceExchange(Exchange):
         self._wait_for_others()
 
     def finish_messages(self) -> None:
+        if isinstance(self._group, NcclGroup):
+            self._group.leave(self.learners.patient())
+            return
         with suppress(RuntimeError):  # a learner has ended before this one, so nobody needs the sum
             self._wait_for_others()
 
@@ -48,13 +52,6 @@ class AllReduceExchange(Exchange):
     def _free(self) -> None:
         self._group.free()
 
-    def _copy_out(self) -> Tensor:
-        if self.parameters.device == self._group.device:
-            return super()._copy_out()
-        weights = self.parameters.gather()
-        self._buffer(self._due).copy_(weights)
-        return weights
-
     def _start(self) -> None:
         done = self._group.all_reduce(self._sum, self._sent)
         self._done = self._engine.submit(completion(done)).done if self._engine else done
@@ -63,8 +60,12 @@ class AllReduceExchange(Exchange):
         self.learners.wait_for(self._done, lambda: f"{self._here()}: the all-reduce of the weights")
         self._total = self._sum.to(self.parameters.device)
 
-    def _arrived(self) -> list[Tensor]:
-        return [self._total]
+    def _arrived(self) -> list[tuple[Tensor, Tensor]]:
+        return [(self._own, self._total)]
+
+    def _terms(self) -> list[tuple[Tensor, float]]:
+        strength = self.topology.strength(self.step)
+        return [(self._total.div_(self.learners.size), strength), (self._own, 1 - strength)]
 
     def _mix_published(self, block: Block, published: list[Tensor]) -> None:
         strength, total = self.topology.strength(self.step), as_types_of(block.weights, block.of(self._total))

@@ -36,7 +36,7 @@ from horovod_dpsgd.gossip.exchange import looks_finite, mix_into
 from horovod_dpsgd.gossip.window import Window
 from horovod_dpsgd.job.groups.mpi import all_done, parts
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.parameters import FlatParameters, difference
 
 AVERAGES = 0  # the counter: how many averages have changed x_j; written under its lock
 REQUEST, ANSWER = 1, 2  # message tags; the engine's own messages use steps as tags, but none are sent here
@@ -102,18 +102,18 @@ class PairAveraging:
         near = partner if partner is not None and self.learners.shares_memory_with(partner) else None
         if self._on_gpu:  # finish the backward pass first, so that the locks are not held for it
             torch.cuda.current_stream(self.parameters.device).synchronize()
-        difference = self._take_answer()
+        answer = self._take_answer()
         start = time.perf_counter()
         with self._locked({self.learners.rank} | ({near} if near is not None else set())) as held:
-            if difference is not None:
+            if answer is not None:
                 self._count(self.learners.rank)
             if near is not None:
                 self._count(self.learners.rank, near)
             self.staleness[self.averages - self._averages_at_copy] += 1
             self._averages_at_copy = self.averages
             self._add_changes()
-            if difference is not None:
-                self.shared.sub_(difference)
+            if answer is not None:
+                self.shared.sub_(answer)
             if near is not None:
                 self._average_with(near)
                 self._unlock(near, held)
@@ -127,7 +127,7 @@ class PairAveraging:
     def _average_with(self, partner: int) -> None:
         """Set x_j and the partner's weights to their mean, unless one of the two may go back to good weights."""
         partner_weights = self.window.area(partner, 0)
-        if looks_finite(self.shared) and looks_finite(partner_weights):
+        if _can_average(self.shared, partner_weights):
             mix_into([self.shared], [[self.shared], [partner_weights]], [0.5, 0.5])
             partner_weights.copy_(self.shared)
 
@@ -135,15 +135,15 @@ class PairAveraging:
         """Finish all averages in progress; afterwards w_j = x_j on every learner. Collective."""
         if self._closed:
             return
-        difference = None
+        answer = None
         if self._pending is not None:
             self.learners.wait_for(self._pending.done, self._no_answer)
-            difference = self._take_answer()
-            assert difference is not None
+            answer = self._take_answer()
+            assert answer is not None
         with self._locked({self.learners.rank}):
-            if difference is not None:
+            if answer is not None:
                 self._count(self.learners.rank)
-                self.shared.sub_(difference)
+                self.shared.sub_(answer)
             self._add_changes()
         self.learners.barrier("the settling of averages")
         self.parameters.scatter(self.shared)
@@ -175,10 +175,11 @@ class PairAveraging:
         """Add to x_j, whose lock is held, the changes made to w_j since the end of the last step."""
         if self._last is None:
             return
-        if looks_finite(self._last):
-            self.shared.add_(self.parameters.gather().sub_(self._last).to(self.shared.device))
+        weights = self.parameters.gather()
+        if looks_finite(self._last, weights):
+            self.shared.add_(difference(weights, self._last).to(self.shared.device))
         else:  # a difference would not bring back weights that the script has restored
-            self.shared.copy_(self.parameters.gather())
+            self.shared.copy_(weights)
 
     def _count(self, *ranks: int) -> None:
         """Count an average that changes the weights of these learners. Their locks must be held."""
@@ -241,8 +242,10 @@ class PairAveraging:
             yield from self._own_lock()
             try:
                 self._count(self.learners.rank)
-                both_finite = looks_finite(self._request) and looks_finite(self.shared)
-                self._request.sub_(self.shared).mul_(0.5) if both_finite else self._request.zero_()
+                if _can_average(self._request, self.shared):
+                    self._request.sub_(self.shared).mul_(0.5).nan_to_num_(0, 0, 0)  # infinite weights stay as they are
+                else:
+                    self._request.zero_()
                 self.shared.add_(self._request)
             finally:
                 self.window.unlock(self.learners.rank)
@@ -262,3 +265,7 @@ class PairAveraging:
 
     def _here(self) -> str:
         return f"learner {self.learners.rank}, step {self.step}"
+
+
+def _can_average(one: Tensor, other: Tensor) -> bool:
+    return looks_finite(one, other) and looks_finite(other, one)

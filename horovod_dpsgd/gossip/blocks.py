@@ -73,13 +73,12 @@ class Block:
 class Blocks:
     """A model's parameters, cut into blocks of up to `size` elements.
 
-    size: by default it suits the number of threads that PyTorch has now; on a GPU there is one block.
+    size: by default it suits the number of threads that PyTorch has now.
     """
 
     def __init__(self, parameters: FlatParameters, size: int | None = None) -> None:
         self.parameters = parameters
-        on_cpu = parameters.device.type == "cpu"
-        self.size = size or (BLOCK_ELEMENTS * torch.get_num_threads() if on_cpu else parameters.numel)
+        self.size = size or BLOCK_ELEMENTS * torch.get_num_threads()
         self._memory: list[tuple[int, tuple[int, ...]]] = []  # addresses and strides of the parameters in `_blocks`
         self._blocks: list[Block] = []
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from horovod_dpsgd.gossip.all_reduce import AllReduceExchange
 from horovod_dpsgd.gossip.exchange import Exchange
+from horovod_dpsgd.gossip.nccl import NcclExchange
 from horovod_dpsgd.gossip.neighbours import NeighbourExchange
 from horovod_dpsgd.gossip.nodes import NodeExchange
 from horovod_dpsgd.gossip.peers import PeerExchange
+from horovod_dpsgd.job.groups.nccl import takes_nccl
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Complete, Hierarchical, Topology
@@ -52,7 +54,9 @@ def _kind(learners: Learners, parameters: FlatParameters, topology: Topology) ->
         learners.check_mpi("the topology hierarchical")
         return NodeExchange
     if not learners.group.uses_mpi:
-        return AllReduceExchange if everyone and learners.size > 2 else PeerExchange
+        if everyone and learners.size > 2:
+            return AllReduceExchange
+        return NcclExchange if takes_nccl(learners.group, parameters.device) else PeerExchange
     few = learners.size <= 2 or parameters.numel < DIVIDE_FROM
     if not everyone or (learners.nodes == 1 and few):
         return NeighbourExchange

@@ -16,6 +16,7 @@ With a delay d > 0 the copies that are mixed at step t are those of step t - d, 
 from __future__ import annotations
 
 import logging
+import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
@@ -25,8 +26,9 @@ from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import Block, Blocks
 from horovod_dpsgd.gossip.engine import ProgressEngine
+from horovod_dpsgd.gossip.on_gpu import GPUMixer
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.parameters import FlatParameters, difference
 from horovod_dpsgd.topology import Topology
 
 log = logging.getLogger(__name__)
@@ -68,7 +70,10 @@ class Exchange(ABC):
         self.ahead = ahead and not delay
         self.delay = delay
         self._blocks = Blocks(parameters)
+        self._dtype = torch.bfloat16 if compressed else parameters.dtype  # of the published weights
+        self._on_device: Tensor | None = None  # their copy on the GPU, if they are published in main memory
         self._allocate()
+        self._gpu = None if parameters.device.type == "cpu" else GPUMixer(parameters, self._dtype)
         needs_engine = learners.group.uses_mpi and (learners.nodes > 1 or self.by_messages)
         self._engine = ProgressEngine(learners) if needs_engine else None
         self.restart(0)
@@ -116,9 +121,10 @@ class Exchange(ABC):
         if self._copied_at != self.step:
             return False
         start = time.perf_counter()
-        self.is_unchanged = self.parameters.equal(self._own)
+        self.is_unchanged = self._equals_published()
         if not self.is_unchanged:
-            self._keeps_weights = not all(map(_is_near, self.parameters.parameters, self.parameters.views(self._own)))
+            are_near = map(_is_near, self.parameters.parameters, self.parameters.views(self._own))
+            self._keeps_weights = not (torch.stack([*are_near]).all() if self._gpu else all(are_near))
         self._publishing_seconds += time.perf_counter() - start
         return self._keeps_weights
 
@@ -131,21 +137,32 @@ class Exchange(ABC):
             self._wait_for_others()
             if not self._keeps_weights and self._others_are_finite():
                 is_exact = not (self.compressed or self.delay)
-                self.is_unchanged = is_exact and (self.is_unchanged or self.parameters.equal(self._own))
-                for block in self._blocks.now():
-                    self._mix_block(block)
+                self.is_unchanged = is_exact and (self.is_unchanged or self._equals_published())
+                self._mix_arrived()
             self._keeps_weights = False
         self.step += 1
         self.is_unchanged = False
         self._end()
         self.exposed_seconds = self._publishing_seconds + time.perf_counter() - start
 
+    def _equals_published(self) -> bool:
+        return (self._gpu or self.parameters).equal(self._own)
+
+    def _mix_arrived(self) -> None:
+        if self._gpu is None:
+            for block in self._blocks.now():
+                self._mix_block(block)
+        elif self.is_unchanged:
+            self._gpu.assign(self._terms())
+        else:
+            self._gpu.add(self._own, self._terms())
+
     def _others_are_finite(self) -> bool:
         """Return False, and warn once, if others' weights are not finite: they may go back to good ones.
 
         In the training loop nobody goes back. On a GPU the host would have to wait for the answer.
         """
-        if self.ahead or self.parameters.device.type != "cpu" or all(map(looks_finite, self._arrived())):
+        if self.ahead or self._gpu or all(looks_finite(theirs, own) for own, theirs in self._arrived()):
             return True
         if not self._has_warned:
             self._has_warned = True
@@ -160,9 +177,19 @@ class Exchange(ABC):
             self._mix_published(block, block.weights)
             return
         published = as_types_of(block.weights, block.of(self._own))
+        if not is_finite(self._own[block.start : block.stop]):
+            self._mix_around_infinities(block, published)
+            return
         change = torch._foreach_sub(block.weights, published)
         self._mix_published(block, published)
         torch._foreach_add_(block.weights, change)
+
+    def _mix_around_infinities(self, block: Block, published: list[Tensor]) -> None:
+        """Mix like `_mix_block`, but keep the weights whose published values are infinite: inf - inf is NaN."""
+        before = [weights.clone() for weights in block.weights]
+        self._mix_published(block, published)
+        for weights, old, own in zip(block.weights, before, published, strict=True):
+            torch.where(own.isinf(), old, weights + (old - own), out=weights)
 
     @abstractmethod
     def settle(self) -> None:
@@ -202,7 +229,13 @@ class Exchange(ABC):
 
     def _copy_out(self) -> Tensor:
         """Copy the weights to the buffer of the next exchange; return a copy on the parameters' device."""
-        return self.parameters.gather(out=self._buffer(self._due))
+        buffer = self._buffer(self._due)
+        if buffer.device == self.parameters.device:
+            return self.parameters.gather(out=buffer)
+        if self._on_device is None:
+            self._on_device = torch.zeros_like(buffer, device=self.parameters.device)
+        buffer.copy_(self.parameters.gather(out=self._on_device))
+        return self._on_device
 
     @abstractmethod
     def _start(self) -> None:
@@ -213,12 +246,16 @@ class Exchange(ABC):
         """Return when the others' weights are available that this step mixes."""
 
     @abstractmethod
-    def _arrived(self) -> Iterable[Tensor]:
-        """Return the flat tensors of weights that `_mix_published` reads."""
+    def _arrived(self) -> Iterable[tuple[Tensor, Tensor]]:
+        """Return the flat tensors that `_mix_published` reads, each after the same part of this learner's weights."""
 
     @abstractmethod
     def _mix_published(self, block: Block, published: list[Tensor]) -> None:
         """Write sum_k T[j,k] p_k into a block's weights. published: the block of p_j, or of the weights if equal."""
+
+    def _terms(self) -> list[tuple[Tensor, float]]:
+        """On a GPU: return the flat buffers to mix, `_own` among them, each with its share. Mixing overwrites them."""
+        raise NotImplementedError(f"{type(self).__name__} mixes weights on CPUs only")
 
     def _end(self) -> None:
         """Tell others that this learner has finished reading; `step` is already the next one."""
@@ -233,14 +270,26 @@ class Exchange(ABC):
         return f"learner {self.learners.rank}, step {self.step}"
 
 
-def looks_finite(flat: Tensor) -> bool:
-    """Return whether a sample of the numbers is finite. A gradient that is not finite spoils all weights, or nearly."""
-    return bool(flat[:: max(1, flat.numel() // SAMPLE)].isfinite().all())
+def looks_finite(flat: Tensor, reference: Tensor) -> bool:
+    """Return whether a sample of the numbers is finite. A gradient that is not finite spoils all weights, or nearly.
+
+    An infinity that `reference` has in the same place is meant, as in a mask, and counts as finite.
+    """
+    stride = max(1, flat.numel() // SAMPLE)
+    sample = flat[::stride]
+    return is_finite(sample) or bool((sample.isfinite() | (sample == reference[::stride].to(flat.device))).all())
 
 
-def _is_near(p: Tensor, published: Tensor) -> bool:
+def is_finite(tensor: Tensor) -> bool:
+    """Return whether all numbers are finite, and so is their sum. That is much faster than `isfinite`."""
+    return math.isfinite(tensor.sum())
+
+
+def _is_near(p: Tensor, published: Tensor) -> Tensor:
+    if not p.numel():
+        return published.new_ones((), dtype=torch.bool)
     weights = p.detach().to(published)
-    return not p.numel() or bool((weights - published).abs().max() <= ROUNDING * weights.abs().max())
+    return difference(weights, published).abs_().max() <= ROUNDING * weights.abs().nan_to_num_(0, 0).max()
 
 
 def as_types_of(weights: list[Tensor], pieces: list[Tensor]) -> list[Tensor]:
@@ -259,7 +308,10 @@ def mix_into(out: list[Tensor], terms: Sequence[list[Tensor]], coefficients: Seq
         return
     if len(terms) == 2 and coefficients[0] == coefficients[1] == 0.5 and out[0].is_cpu:
         for mixed, one, other in zip(out, *terms, strict=True):
-            torch.lerp(one, other, 0.5, out=mixed)  # one pass: two reads, one write
+            if is_finite(other):  # this brings it into the cache
+                torch.lerp(one, other, 0.5, out=mixed)  # one pass: two reads, one write
+            else:  # lerp subtracts, and inf - inf is NaN
+                torch.where(other.isinf(), one + other, torch.lerp(one, other, 0.5), out=mixed)
         return
     # At least 32 bits: bfloat16 would be rounded after each term
     wide = [torch.promote_types(mixed.dtype, torch.float32) for mixed in out]

@@ -50,10 +50,9 @@ class NeighbourExchange(PartnerExchange):
 
     def _allocate(self) -> None:
         learners, parameters = self.learners, self.parameters
-        dtype = torch.bfloat16 if self.compressed else parameters.dtype
-        self.window = Window(learners, lambda _: [parameters.numel] * 2, dtype)
+        self.window = Window(learners, lambda _: [parameters.numel] * 2, self._dtype)
         self._staging = staging(parameters.device)
-        self._flat = parameters.zeros().to(dtype) if not self._staging.at_once else None  # the copy on the GPU
+        self._flat = parameters.zeros().to(self._dtype) if not self._staging.at_once else None  # the copy on the GPU
         self._inboxes: list[Tensor] = []  # receive buffers, one for each partner on another node
         if learners.size > 1:
             self.window.touch()

@@ -107,8 +107,8 @@ class NodeExchange(Exchange):
         for k in self._locals:
             self.learners.wait_for(partial(self._has_mixed, k), partial(self._stalled_on_node, k))
 
-    def _arrived(self) -> list[Tensor]:
-        return [self.window.area(k, MEAN) for k in self._locals]
+    def _arrived(self) -> list[tuple[Tensor, Tensor]]:
+        return [(self._own[slice(*self._segments[k])], self.window.area(k, MEAN)) for k in self._locals]
 
     def _mix_published(self, block: Block, published: list[Tensor]) -> None:
         parts = []

@@ -39,17 +39,18 @@ class PartnerExchange(Exchange):
         """Return the size of the published weights, once for each partner."""
         partners = self.topology.partners(step, self.learners.rank)
         counted = self.learners.on_other_nodes(partners) if between_nodes else partners
-        return len(counted) * self.parameters.numel * self._itemsize
-
-    @property
-    def _itemsize(self) -> int:
-        return 2 if self.compressed else self.parameters.dtype.itemsize
+        return len(counted) * self.parameters.numel * self._dtype.itemsize
 
     def _exchanges_at(self, step: int) -> bool:
         return bool(self.topology.partners(step, self.learners.rank))
 
-    def _arrived(self) -> Iterable[Tensor]:
-        return self._partner_weights.values()
+    def _arrived(self) -> Iterable[tuple[Tensor, Tensor]]:
+        return ((self._own, weights) for weights in self._partner_weights.values())
+
+    def _terms(self) -> list[tuple[Tensor, float]]:
+        # Copies from main memory are freed after this step
+        buffers, self._partner_weights = self._partner_weights | {self.learners.rank: self._own}, {}
+        return [(buffers[k], self._row[k]) for k in sorted(buffers)]
 
     def _mix_published(self, block: Block, published: list[Tensor]) -> None:
         terms = {k: as_types_of(published, block.of(weights)) for k, weights in self._partner_weights.items()}

@@ -136,9 +136,7 @@ class Whereabouts:
     def _tell(self, news: Wait | str | None) -> None:
         """Tell the others where this learner waits, in words why it is busy, or by None that it waits no more."""
         with self._sending:
-            for other in range(len(self._hosts)):
-                if other != self.rank:
-                    self._mailbox.send(news, other)
+            self._mailbox.announce(news, (other for other in range(len(self._hosts)) if other != self.rank))
 
     def _listen(self) -> None:
         """Receive all messages. Of one learner's the last one counts."""

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import os
-import sys
-from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
 import torch
-from torch import distributed
+from torch import Tensor, distributed
 from torch.distributed import distributed_c10d
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
@@ -20,14 +18,39 @@ from horovod_dpsgd.pytorch import private
 PATIENCE = timedelta(days=14)
 
 
-def backend(store: distributed.Store, rank: int, size: int, device: torch.device) -> Any:
-    """Connect processes by gloo, or their GPUs by NCCL. Collective. `new_group` would need a default process group."""
+def backend(store: distributed.Store, rank: int, size: int, device: torch.device, peers: int = 0) -> Any:
+    """Connect processes by gloo, or their GPUs by NCCL. Collective. `new_group` would need a default process group.
+
+    peers: how many others this rank will send to, if known. NCCL divides its channels among them, or else among all.
+    """
     if device.type != "cuda":
         return private(distributed, "ProcessGroupGloo", "connect learners")(store, rank, size, PATIENCE)
     nccl = private(distributed, "ProcessGroupNCCL", "connect GPUs")
     options = nccl.Options()
     options._timeout = PATIENCE
+    if peers and hasattr(options.config, "max_p2p_peers"):
+        options.config.max_p2p_peers = peers
+    if nccl is getattr(distributed, "ProcessGroupNCCL2", None):  # from 2.16 on. It would take GPU rank % device_count
+        return nccl(store, rank, size, options, device)
     return nccl(store, rank, size, options)
+
+
+def swap(nccl: Any, message: Tensor, inboxes: dict[int, Tensor]) -> distributed.Work:
+    """Start to send `message` to the ranks in `inboxes` and to receive theirs, as `batch_isend_irecv` does.
+
+    Single sends and receives would take turns, and up to PyTorch 2.15 make a communicator for each pair of ranks.
+    """
+    private(nccl, "_start_coalescing", "send and receive between GPUs")()
+    for peer, inbox in inboxes.items():
+        nccl.send([message], peer, 0)
+        nccl.recv([inbox], peer, 0)
+    work: distributed.Work = nccl._end_coalescing()
+    return work
+
+
+def end(nccl: Any, how: str) -> None:
+    """End a communicator by its method "shutdown" or "abort". Older releases have `_shutdown` alone, which aborts."""
+    private(nccl, how if hasattr(nccl, how) else "_shutdown", "disconnect GPUs")()
 
 
 def default_store() -> distributed.Store:
@@ -37,35 +60,22 @@ def default_store() -> distributed.Store:
 def forget_addresses() -> None:
     """Remove this process's addresses in the script's groups from torchrun's store. All must have made these groups.
 
-    The store outlives the workers. After a restart, or in a second `init_process_group`, gloo would find the old
-    addresses there, and fail to connect (pytorch/pytorch#135712).
+    The store outlives the workers. After a restart, or in a second `init_process_group`, gloo and NCCL would find
+    the old addresses there, and fail to connect (pytorch/pytorch#135712).
     """
     if distributed.is_torchelastic_launched() and not os.environ.get("TORCH_GLOO_LAZY_INIT"):  # that reads them later
         for group, (_, store) in _of_script().items():
             for device in ("cpu", "cuda"):
                 store.delete_key(f"{device}//0/{group.rank()}")
+            if group.rank() == 0:  # NCCL has one address for a group. Its key has changed with PyTorch 2.16
+                store.delete_key("cuda//0")
+                store.delete_key("cuda//0/nccl_storekey_0")
 
 
 def _of_script() -> dict[distributed.ProcessGroup, tuple[str, distributed.Store]]:
     """Return the script's process groups that have a store, with the name of the backend and the store of each."""
     groups = dict(private(distributed_c10d, "_world", "find the script's process groups").pg_map)
     return {group: (name, store) for group, (name, store) in groups.items() if name not in ("mpi", "fake")}
-
-
-def on_missing_default(make: Callable[[], None]) -> None:
-    """Call `make` where PyTorch would raise "Default process group has not been initialized" in this process.
-
-    Whoever only asks whether there is a group, as torchmetrics does, still hears that there is none.
-    """
-    process = os.getpid()
-
-    def is_initialized() -> bool:
-        is_missing = distributed.group.WORLD is None and os.getpid() == process
-        if is_missing and sys._getframe(1).f_code.co_name in ("_get_default_group", "_get_default_store"):
-            make()
-        return distributed.group.WORLD is not None
-
-    distributed_c10d.is_initialized = is_initialized
 
 
 def collectives_so_far() -> int:

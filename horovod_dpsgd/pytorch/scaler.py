@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.pytorch import changed
+from horovod_dpsgd.pytorch.devices import Readback
 
 log = logging.getLogger(__name__)
 
@@ -23,14 +24,21 @@ def ask_for_every_step(optimizer: Any, wanted: bool = True) -> None:
     optimizer._step_supports_amp_scaling = wanted and _is_understood()
 
 
+def prefetch(optimizer: object) -> None:
+    """In `step`, before the host waits for the GPU for another reason: spare `unscale` a second wait."""
+    if isinstance(found_inf := vars(optimizer).get("found_inf"), Tensor):
+        vars(optimizer)["found_inf"] = Readback(found_inf)  # GradScaler deletes the attribute after the step
+
+
 def unscale(optimizer: object, parameters: Iterable[Tensor]) -> bool:
     """In `step`: undo GradScaler's scaling, if there is any. Returns whether the gradients are finite."""
-    if vars(optimizer).get("found_inf", False):
+    found_inf = vars(optimizer).get("found_inf", False)
+    if found_inf.result() if isinstance(found_inf, Readback) else found_inf:
         return False
     if (scale := vars(optimizer).get("grad_scale")) is not None:
-        for p in parameters:
-            if p.grad is not None:
-                p.grad.div_(scale.to(p.grad.device))
+        gradients = [p.grad for p in parameters if p.grad is not None]
+        for device in {gradient.device for gradient in gradients}:
+            torch._foreach_div_([gradient for gradient in gradients if gradient.device == device], scale.to(device))
     return True
 
 

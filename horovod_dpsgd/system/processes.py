@@ -61,6 +61,8 @@ def environment_rank() -> int:
 
 def environment_local_rank() -> int:
     """Return this process's rank on its host, from the launcher's environment."""
+    if "TORCHELASTIC_RUN_ID" in os.environ:  # srun or mpirun may have started torchrun, once for each host
+        return _environment_integer(("LOCAL_RANK",), 0)
     return _environment_integer(LOCAL_RANK_VARIABLES, environment_rank())
 
 

@@ -6,6 +6,7 @@ from functools import partial
 from unittest import mock
 
 import problems
+import pytest
 import torch
 
 from horovod_dpsgd import gossip, topology
@@ -64,6 +65,16 @@ EXCHANGES = {
 }
 
 
+def check_a_mask(learners: Learners) -> None:
+    """-inf stays -inf, and the weights next to it are mixed."""
+    for kind in ("chosen", "summed", "compressed"):
+        mask = torch.nn.ParameterList([torch.tensor([-torch.inf, learners.rank], device=problems.DEVICE)])
+        exchange = EXCHANGES[kind][0](learners, FlatParameters(mask), topology.create("complete", learners.size))
+        exchange.mix()
+        exchange.close()
+        assert mask[0].tolist() == [-torch.inf, pytest.approx((learners.size - 1) / 2, abs=0.02)], kind
+
+
 def check(learners: Learners) -> None:
     for kind, (make, tolerance, names) in EXCHANGES.items():
         if kind == "copied late" and problems.DEVICE != "cpu":
@@ -91,6 +102,7 @@ def check(learners: Learners) -> None:
             assert not exact or kind != "compressed" or learners.size == 1, "compression rounds"
             exchange.close()
             torch.testing.assert_close(problems.flat(net), expected, rtol=0, atol=tolerance)
+    check_a_mask(learners)
     if learners.rank == 0:
         print("kept")
 

@@ -6,7 +6,6 @@ import os
 import socket
 from typing import Any, NoReturn
 
-import torch
 from torch import Tensor
 
 from horovod_dpsgd.job.groups.group import Done, Group, Mailbox
@@ -37,7 +36,7 @@ class Alone(Group):
     def broadcast(self, tensor: Tensor, root: int) -> Done:
         return lambda: True
 
-    def duplicate(self, device: torch.device | None = None) -> Alone:
+    def duplicate(self) -> Alone:
         return self
 
     def mailbox(self) -> NoMail:

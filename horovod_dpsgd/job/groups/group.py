@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pickle
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NoReturn
 
 import torch
@@ -23,6 +23,11 @@ class Mailbox(ABC):
     @abstractmethod
     def send(self, thing: Any, rank: int) -> None:
         """Send any small picklable object; return at once."""
+
+    def announce(self, thing: Any, ranks: Iterable[int]) -> None:
+        """Send the same to all other learners, which are `ranks`. One that looks rarely may get only the last few."""
+        for rank in ranks:
+            self.send(thing, rank)
 
     @abstractmethod
     def receive(self) -> tuple[int, Any] | None:
@@ -61,11 +66,8 @@ class Group(ABC):
         """Overwrite `tensor` with the root's."""
 
     @abstractmethod
-    def duplicate(self, device: torch.device | None = None) -> Group:
-        """Return a group of the same learners whose operations may be started in another order. Collective.
-
-        device: where tensors are, if possible. The group's own `device` says where they have to be.
-        """
+    def duplicate(self) -> Group:
+        """Return a group of the same learners whose operations may be started in another order. Collective."""
 
     @abstractmethod
     def mailbox(self) -> Mailbox:

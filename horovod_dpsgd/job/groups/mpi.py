@@ -94,7 +94,7 @@ class MPIGroup(Group):
         pieces = parts(tensor.view(-1).view(torch.uint8))
         return partial(_complete, [self.world.Ibcast(piece, root) for piece in pieces], pieces)
 
-    def duplicate(self, device: torch.device | None = None) -> MPIGroup:
+    def duplicate(self) -> MPIGroup:
         duplicate = copy.copy(self)
         duplicate.world = self.world.Dup()
         return duplicate

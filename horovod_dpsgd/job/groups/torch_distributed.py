@@ -3,7 +3,7 @@
 Collective operations use a process group of gloo's, whatever the script's own uses. Small messages lie in the key-value
 store through which process groups are made.
 
-PyTorch's default process group is the script's: where there is one, libraries such as torchmetrics wait for all ranks.
+PyTorch's default process group is the script's. A script that makes none gets one when it needs it (`default_group`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ import pickle
 import socket
 import time
 import uuid
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -25,23 +26,46 @@ from torch import Tensor, distributed
 
 from horovod_dpsgd.job.groups.group import Done, Group, Mailbox, packed
 from horovod_dpsgd.job.waiting import UNEQUAL, wait_until
-from horovod_dpsgd.pytorch import process_groups
+from horovod_dpsgd.pytorch import default_group, process_groups
+from horovod_dpsgd.pytorch.devices import gpu_name
+from horovod_dpsgd.system import network
 
 log = logging.getLogger(__name__)
 
 ARRIVAL_SECONDS = 1800.0  # the time for all learners to arrive; PyTorch's own limit is the same
 LOOK_EVERY = 0.01  # seconds between looks into the store, which other learners ask too
 ENDING_SECONDS = 5.0  # in which a launcher ends all learners when one has failed
+KEPT = 4  # announcements of each learner
 ENDED = "ended"  # the store's key for who has ended last, and why
 
 
 class StoreMailbox(Mailbox):
-    """Messages in the store, numbered by receiver."""
+    """Messages in the store, numbered by receiver. Announcements are written once, under the sender's rank."""
 
-    def __init__(self, store: distributed.Store, rank: int) -> None:
+    def __init__(self, store: distributed.Store, rank: int, size: int) -> None:
         self._store, self._rank = store, rank
-        self._received = 0
+        self._received = self._heard = 0
         self._next_look = 0.0
+        self._announced: deque[tuple[int, Any]] = deque(maxlen=KEPT)  # with their numbers
+        self._last_of = dict.fromkeys(range(size), 0)  # the number of the last announcement received, by sender
+        self._news: deque[tuple[int, Any]] = deque()
+        store.set(f"from {rank}", pickle.dumps([]).hex())
+
+    def announce(self, thing: Any, ranks: Iterable[int]) -> None:
+        self._last_of[self._rank] += 1
+        self._announced.append((self._last_of[self._rank], thing))
+        self._store.set(f"from {self._rank}", pickle.dumps(self._announced).hex())
+        self._store.add("announcements", 1)
+
+    def _read_announcements(self) -> None:
+        heard, self._heard = self._heard, self._store.add("announcements", 0)
+        if heard == self._heard:
+            return
+        for rank, data in enumerate(self._store.multi_get([f"from {rank}" for rank in self._last_of])):
+            for number, thing in pickle.loads(bytes.fromhex(data.decode())):
+                if number > self._last_of[rank]:
+                    self._last_of[rank] = number
+                    self._news.append((rank, thing))
 
     def send(self, thing: Any, rank: int) -> None:
         number = self._store.add(f"{rank}", 1)
@@ -49,6 +73,10 @@ class StoreMailbox(Mailbox):
 
     def receive(self) -> tuple[int, Any] | None:
         key = f"{self._rank}/{self._received + 1}"
+        if not self._news and time.perf_counter() >= self._next_look:
+            self._read_announcements()
+        if self._news:
+            return self._news.popleft()
         if time.perf_counter() < self._next_look:
             return None
         if not self._store.check([key]):
@@ -68,6 +96,7 @@ class TorchGroup(Group):
 
     messages: gloo's connections, or NCCL's. notices: the part of the store that all groups of the job share.
     numbers: for the names of mailboxes and groups, and for tags. All members must take them in the same order.
+    on_gpus: the open groups of the same learners that NCCL connects. peers: see `process_groups.backend`.
     """
 
     def __init__(
@@ -77,11 +106,13 @@ class TorchGroup(Group):
         size: int,
         device: torch.device = Group.device,
         notices: distributed.Store | None = None,
+        peers: int = 0,
     ) -> None:
         self.rank, self.size, self.device = rank, size, device
-        self.messages = process_groups.backend(distributed.PrefixStore("addresses", store), rank, size, device)
+        self.messages = process_groups.backend(distributed.PrefixStore("addresses", store), rank, size, device, peers)
         self.numbers = count()
-        self._store, self._notices = store, notices or store
+        self.on_gpus: list[TorchGroup] = []
+        self._store, self.notices = store, notices or store
         self._default = distributed.group.WORLD
         self.name = f"torch.distributed {torch.__version__}"
         self.host = socket.gethostname()
@@ -114,30 +145,44 @@ class TorchGroup(Group):
         A launcher ends all learners if one has failed. So wait for that: then only the one that has failed says why.
         """
         time.sleep(ENDING_SECONDS)
-        if self._notices.check([ENDED]):
-            return RuntimeError(self._notices.get(ENDED).decode())
+        if self.notices.check([ENDED]):
+            return RuntimeError(self.notices.get(ENDED).decode())
         return RuntimeError(f"another learner has ended, or cannot be reached any more: {error}")
 
-    def duplicate(self, device: torch.device | None = None) -> TorchGroup:
-        if device is not None and device.type == "cuda" and can_use_nccl(self, device):
-            return self.among(range(self.size), device)
+    def duplicate(self) -> TorchGroup:
         return self.among(range(self.size))
 
-    def among(self, ranks: Sequence[int], device: torch.device = Group.device) -> TorchGroup:
+    def among(self, ranks: Sequence[int]) -> TorchGroup:
         """Return a group of this learner and some others, in this order. Collective: each names its own group."""
-        store = distributed.PrefixStore(f"group {next(self.numbers)} of {ranks[0]}", self._store)
-        return TorchGroup(store, ranks.index(self.rank), len(ranks), device, self._notices)
+        return TorchGroup(self.new_store(ranks[0]), ranks.index(self.rank), len(ranks), notices=self.notices)
+
+    def new_store(self, first: int) -> distributed.Store:
+        """Return an unused part of the store, for a new group whose lowest rank is `first`. Collective."""
+        return distributed.PrefixStore(f"group {next(self.numbers)} of {first}", self._store)
 
     def mailbox(self) -> StoreMailbox:
-        return StoreMailbox(distributed.PrefixStore(f"mailbox {next(self.numbers)}", self._store), self.rank)
+        return StoreMailbox(distributed.PrefixStore(f"mailbox {next(self.numbers)}", self._store), self.rank, self.size)
 
     def make_default(self) -> None:
         if not distributed.is_initialized():
-            has_nccl = torch.cuda.is_available() and distributed.is_nccl_available()
             made = self._store.add(f"default groups of {self.rank}", 1)
             store = distributed.PrefixStore(f"default group {made}", self._store)
-            backend = "cpu:gloo,cuda:nccl" if has_nccl else "gloo"
+            backend = "cpu:gloo,cuda:nccl" if self._have_own_gpus(store) else "gloo"
             distributed.init_process_group(backend, store=store, rank=self.rank, world_size=self.size)
+
+    def _have_own_gpus(self, store: distributed.Store) -> bool:
+        """Return whether each learner can take a GPU of its own, by its local rank. Waits for all of them.
+
+        It uses the store alone: a script may ask for the default group while others are in a call of this library.
+        """
+        gpus = torch.cuda.device_count() if distributed.is_nccl_available() and torch.cuda.is_available() else 0
+        gpu = gpu_name(int(os.environ.get("LOCAL_RANK", self.rank)) % gpus) if gpus else None
+        if gpu is None or store.add(f"users of {self.node} {gpu}", 1) > 1:
+            store.set("no NCCL", "")
+        store.add("arrived", 1)
+        line = f"learner {self.rank} uses PyTorch's default process group, and waits for all others to use it, too"
+        wait_until(lambda: store.add("arrived", 0) == self.size, lambda: line, ARRIVAL_SECONDS)
+        return not store.check(["no NCCL"])
 
     def free(self) -> None:
         del self.messages  # connections close with their last reference
@@ -151,7 +196,7 @@ class TorchGroup(Group):
 
     def _note_end(self, reason: str) -> None:
         with suppress(RuntimeError):  # where learner 0 has the store, and has ended before: nobody waits any more
-            self._notices.set(ENDED, reason)
+            self.notices.set(ENDED, reason)
 
     @property
     def has_ended(self) -> bool:
@@ -167,8 +212,9 @@ def can_use_nccl(group: Group, device: torch.device | None) -> bool:
 
     Numbers of GPUs do not tell: a launcher may show each process a single one.
     """
-    has_gpu = device is not None and distributed.is_nccl_available()
-    gpu = (group.node, str(torch.cuda.get_device_properties(device).uuid)) if has_gpu else None
+    gpu = None
+    if device is not None and distributed.is_nccl_available():
+        gpu = group.node, gpu_name(device.index)
     gpus = group.gather(packed(gpu), lambda done: wait_until(done, lambda: "the others name no GPUs", ARRIVAL_SECONDS))
     return None not in gpus and len(set(gpus)) == group.size
 
@@ -182,18 +228,18 @@ def everyone() -> TorchGroup:
         store, rank, size = process_groups.default_store(), distributed.get_rank(), distributed.get_world_size()
     else:
         store, rank, size = next(distributed.rendezvous("env://"))
-    group = TorchGroup(_meet(distributed.PrefixStore("horovod_dpsgd", store), rank, size), rank, size)
+    store = distributed.PrefixStore("horovod_dpsgd", store)
+    if address := network.address_towards(os.environ.get("MASTER_ADDR", "localhost")):
+        store.set("an address", address)
+    unused = _meet(store, rank, size)
+    # On the first host MASTER_ADDR may itself be a name of the loopback device
+    if address or store.check(["an address"]):
+        network.choose_interface_for_gloo(address or store.get("an address").decode())
+    group = TorchGroup(unused, rank, size)
     if not distributed.is_initialized():
-        process_groups.on_missing_default(partial(_make_missing_default, group))
+        default_group.promise(group.make_default, rank, size)
     process_groups.forget_addresses()
     return group
-
-
-def _make_missing_default(group: TorchGroup) -> None:
-    """Serve scripts that use the default process group without making it, as released versions allowed."""
-    if group.rank == 0:
-        log.warning("the script uses torch.distributed without init_process_group(): all ranks make the group now")
-    group.make_default()
 
 
 def _meet(store: distributed.Store, rank: int, size: int) -> distributed.Store:

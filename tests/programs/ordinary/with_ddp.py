@@ -23,8 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.errors import MachineError
 
-assert not dist.is_initialized(), "the default process group is the script's to make"
-assert dist.get_world_size() == learners.size, "but a script that uses it gets one"
+dist.barrier()  # a script that uses the default process group gets one
 
 
 class Subclass(DistributedDataParallel):

@@ -1,0 +1,78 @@
+"""Exchange weights as training does, on this learner's GPU if there is one, and compare the result with eq. 2."""
+
+from __future__ import annotations
+
+import statistics
+import time
+
+import torch
+from torch import Tensor, nn
+
+from horovod_dpsgd import gossip, topology
+from horovod_dpsgd.doctor.findings import Finding, human
+from horovod_dpsgd.gossip.nccl import NcclExchange
+from horovod_dpsgd.job.hardware import use_device
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.parameters import FlatParameters
+
+STEPS = 6
+TOLERANCE = 1e-5
+
+
+def check_exchange(learners: Learners, nbytes: int) -> list[Finding]:
+    """Mix `nbytes` of weights with random partners. Collective."""
+    if learners.size == 1:
+        return [Finding("skip", "exchange", "one learner has no partner: start the doctor by torchrun or mpirun")]
+    device = "cuda" if all(learners.gather(torch.cuda.is_available())) else "cpu"
+    use_device(learners, device)
+    # Weights differ by learner and by position, so that neither a wrong partner nor a shifted message goes unnoticed
+    pattern = torch.linspace(1, 2, max(1, nbytes // 4), device=device)
+    factors = torch.linspace(1, 2, learners.size, dtype=torch.float64)
+    parameters = FlatParameters(nn.ParameterList([pattern * float(factors[learners.rank])]))
+    graph = topology.create("matching", learners.size)
+    if device == "cuda":
+        torch.cuda.reset_peak_memory_stats()
+    before = torch.cuda.memory_allocated() if device == "cuda" else 0
+    exchange = gossip.create(learners, parameters, graph)
+    seconds = []
+    for step in range(STEPS):
+        seconds.append(_timed_step(exchange))
+        factors = torch.from_numpy(graph.matrix(step)) @ factors
+    peak = torch.cuda.max_memory_allocated() - before if device == "cuda" else None
+    exchange.close()
+    errors = learners.gather(_error(parameters.parameters[0], pattern * float(factors[learners.rank])))
+    if wrong := [rank for rank, error in enumerate(errors) if not error <= TOLERANCE]:
+        return [Finding("FAIL", "exchange", f"by {_way(exchange)}: the weights of learners {wrong} differ from eq. 2")]
+    slowest, size = max(learners.gather(statistics.median(seconds))), parameters.nbytes
+    is_slow_way = device == "cuda" and not isinstance(exchange, NcclExchange)
+    advice = ". NCCL needs torchrun, and a GPU for each learner" * is_slow_way
+    memory = f"{peak / size:.2f} times the weights, on the GPU" if peak else "about 2 times the weights, by design"
+    return [
+        Finding("warn" if is_slow_way else "ok", "exchange", f"by {_way(exchange)}: {STEPS} steps equal eq. 2{advice}"),
+        Finding("ok", "bandwidth", f"{human(size / slowest)}/s each way: {human(size)} in {1e3 * slowest:.3g} ms"),
+        Finding("ok", "extra memory", memory),
+    ]
+
+
+def _timed_step(exchange: gossip.Exchange) -> float:
+    """Return the seconds to copy, send, compare and mix the weights, with no computation to hide them."""
+    exchange.learners.barrier("the doctor's exchange")
+    start = time.perf_counter()
+    exchange.publish()
+    exchange.keep_changed_weights()
+    exchange.mix()
+    if exchange.parameters.device.type == "cuda":
+        torch.cuda.synchronize()
+    return time.perf_counter() - start
+
+
+def _error(weights: Tensor, expected: Tensor) -> float:
+    return float((weights.detach() - expected).abs().max())
+
+
+def _way(exchange: gossip.Exchange) -> str:
+    if isinstance(exchange, NcclExchange):
+        return "NCCL"
+    learners = exchange.learners
+    way = "gloo" if not learners.group.uses_mpi else "shared memory" + " and MPI" * (learners.nodes > 1)
+    return way + " through main memory" * (exchange.parameters.device.type == "cuda")

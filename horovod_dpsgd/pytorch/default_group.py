@@ -1,0 +1,68 @@
+"""PyTorch's default process group for scripts that do not call `init_process_group()`.
+
+Such a script sees a group, but it is made only when a call needs it: making one is collective, takes memory on a GPU,
+and rules out the script's own `init_process_group()`. Scripts may have imported PyTorch's functions by name, so these
+are not replaced. All of them read `group.WORLD`, and this module answers there, by who asks.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from types import FrameType, SimpleNamespace
+from typing import Any
+
+from torch import distributed
+
+from horovod_dpsgd.pytorch import private
+
+C10D = ("torch.distributed.distributed_c10d", "torch.distributed.c10d_logger")
+# These hear of a group only once it is made. They would wait for all ranks where one rank evaluates or saves
+UNTOLD = ("torchmetrics.", "torch.", "horovod_dpsgd.")
+TOLD = ("torch.nn.",)  # SyncBatchNorm
+
+_WORLD = vars(type(distributed.group)).get("WORLD")
+
+
+def promise(make: Callable[[], None], rank: int, size: int) -> None:
+    """Act as if there were a default group until the script makes or destroys one. make: makes it, collectively."""
+    read, write = (private(_WORLD, name, "offer a default process group") for name in ("fget", "fset"))
+    process, outline = os.getpid(), SimpleNamespace(rank=lambda: rank, size=lambda: size)
+    is_made = has_existed = False
+
+    def world(owner: type) -> Any:
+        nonlocal is_made, has_existed
+        group, frame = read(owner), sys._getframe(1)
+        if frame.f_code.co_name == "init_process_group" and frame.f_globals["__name__"] in C10D:
+            if is_made and group is not None:  # the script's own replaces it
+                distributed.destroy_process_group()
+            is_made = False
+            return read(owner)
+        has_existed |= group is not None
+        if has_existed:
+            return group
+        call, caller = _call_and_caller(frame)
+        is_untold = caller.startswith(UNTOLD) and not caller.startswith(TOLD)
+        if call == "init_process_group" or (call in ("is_initialized", "") and is_untold):
+            return None
+        if call in ("is_initialized", "get_rank", "get_world_size"):
+            return outline
+        if os.getpid() != process:  # a worker of a DataLoader
+            return None
+        if call == "destroy_process_group":  # it needs something to destroy
+            distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
+        else:
+            make()
+            is_made = True
+        return read(owner)
+
+    setattr(type(distributed.group), "WORLD", property(world, write))  # noqa: B010
+
+
+def _call_and_caller(frame: FrameType) -> tuple[str, str]:
+    """Return the function of torch.distributed that was called from outside ("" for none), and the calling module."""
+    call = ""
+    while (module := frame.f_globals.get("__name__", "")) in C10D and frame.f_back is not None:
+        call, frame = frame.f_code.co_name if module == C10D[0] else call, frame.f_back
+    return call, module

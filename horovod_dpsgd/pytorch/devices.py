@@ -1,0 +1,30 @@
+"""GPUs: which one a device is, and reading small results from one without waiting for it."""
+
+from __future__ import annotations
+
+import os
+
+import torch
+from torch import Tensor
+
+
+def gpu_name(index: int) -> str:
+    """Return a name of this process's GPU number `index` that is the same for all processes of its host."""
+    properties = torch.cuda.get_device_properties(index)
+    if hasattr(properties, "uuid"):
+        return str(properties.uuid)
+    visible = [name.strip() for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")]  # PyTorch 2.4
+    return visible[index] if any(visible) else str(index)
+
+
+class Readback:
+    """Starts to copy a tensor to main memory. If the host waits for the GPU before `result`, that call does not."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._copy = tensor.detach().to("cpu", non_blocking=tensor.is_cuda)
+        self._copied = torch.cuda.current_stream(tensor.device).record_event() if tensor.is_cuda else None
+
+    def result(self) -> Tensor:
+        if self._copied is not None and not self._copied.query():
+            self._copied.synchronize()
+        return self._copy

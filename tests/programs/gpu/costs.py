@@ -1,0 +1,74 @@
+"""What a step and `averaged()` cost on a simulated GPU beyond fused AdamW's, for the shapes of GPT-2.
+
+Rank 0 prints a line of JSON for each case. Memory is in multiples of the weights. Kernels compute nothing here.
+"""
+
+import json
+from unittest import mock
+
+import torch
+from simulated_gpu import count
+from torch import nn
+
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.job.learners import Learners
+
+WIDTH, WARM_UP, STEPS = 768, 4, 20
+MATRICES = [(WIDTH, 3 * WIDTH), (WIDTH, WIDTH), (WIDTH, 4 * WIDTH), (4 * WIDTH, WIDTH)]
+LAYER = [*MATRICES, *((columns,) for _, columns in MATRICES), *[(WIDTH,)] * 4]
+SHAPES = [(50257, WIDTH), (1024, WIDTH), *LAYER * 12, (WIDTH,), (WIDTH,)]
+COUNTERS = ("launches", "waits", "nccl_kernels")
+
+
+def per_step(optimizer: torch.optim.Optimizer, model: nn.Module, is_scaled: bool) -> dict[str, float]:
+    scaler = torch.amp.GradScaler(enabled=is_scaled)
+    scaler.scale(torch.ones((), device="cuda"))
+    for step in range(WARM_UP + STEPS):
+        if step == WARM_UP:
+            torch.cuda.reset_peak_memory_stats()
+            before = {name: count(name) for name in COUNTERS}
+        model()
+        scaler.step(optimizer)
+        scaler.update()
+    return {name: (count(name) - before[name]) / STEPS for name in COUNTERS}
+
+
+class Weights(nn.ParameterList):
+    __call__ = nn.Module.__call__
+
+    def forward(self) -> None:
+        """Hooks of the forward pass run, and no kernels."""
+
+
+def measure(dtype: torch.dtype = torch.float32, is_scaled: bool = False, **options: str) -> dict[str, float]:
+    model = Weights(torch.empty(shape, dtype=dtype, device="cuda") for shape in SHAPES)
+    for p in model:
+        p.grad = torch.empty_like(p)
+    plain = torch.optim.AdamW(model.parameters(), fused=True)
+    alone = per_step(plain, model, is_scaled)
+    base, size = torch.cuda.memory_allocated(), sum(p.nbytes for p in model)
+    communicators = count("communicators")
+    optimizer = dpsgd.DecentralizedOptimizer(plain, model, **options)
+    costs = {name: value - alone[name] for name, value in per_step(optimizer, model, is_scaled).items()}
+    costs["peak"] = (torch.cuda.max_memory_allocated() - base) / size
+    copied = count("bytes_to_host")
+    with optimizer.averaged():
+        costs["peak_averaged"] = (torch.cuda.max_memory_allocated() - base) / size
+    costs["to_host"] = (count("bytes_to_host") - copied) / size
+    costs["communicators"] = count("communicators") - communicators
+    optimizer.close()
+    return {name: round(value, 3) for name, value in costs.items()}
+
+
+CASES = {
+    "float32": {},
+    "GradScaler": {"is_scaled": True},
+    "bfloat16": {"dtype": torch.bfloat16},
+    "compressed": {"compression": "bfloat16"},
+}
+torch.cuda.set_device(dpsgd.local_rank())
+mock.patch.object(Learners, "broadcast_").start()  # gigabytes that nobody reads, once at the start
+for case, arguments in CASES.items():
+    costs = measure(**arguments)
+    if dpsgd.rank() == 0:
+        print(json.dumps({"case": case} | costs))

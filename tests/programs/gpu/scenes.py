@@ -1,0 +1,150 @@
+"""Scripts on GPUs, compared with eq. 2. Usage: torchrun ... scenes.py SCENE; each rank prints "ended" at its end."""
+
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from simulated_gpu import count
+from torch import nn
+
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd import parameters, topology
+
+RANK, SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+FOLDER = Path(os.environ["SIMULATED_FOLDER"])
+RATE, STEPS = 0.125, 4
+parameters.SMALLEST_SCRATCH = 16  # so that small models have several blocks
+
+
+class Product(nn.Module):
+    """The gradient of its output is its input, so eq. 2 has a closed form."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first, self.second = nn.Parameter(torch.ones(40, 30)), nn.Parameter(torch.ones(7))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return (self.first * x).sum() + (self.second * x[0, :7]).sum()
+
+
+def batch(step: int, rank: int) -> torch.Tensor:
+    return torch.randn(40, 30, generator=torch.Generator().manual_seed(100 * step + rank))
+
+
+def expected(name: str = "matching", size: int = SIZE, batch=batch) -> torch.Tensor:
+    """`first` of all learners after STEPS steps."""
+    graph, weights = topology.create(name, size), torch.ones(size, 40, 30, dtype=torch.float64)
+    for step in range(STEPS):
+        gradients = torch.stack([batch(step, rank) for rank in range(size)])
+        weights = torch.tensordot(torch.from_numpy(graph.matrix(step)), weights, 1) - RATE * gradients
+    return weights
+
+
+def wrap(model: nn.Module, **options) -> dpsgd.DecentralizedOptimizer:
+    return dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), RATE), model, **options)
+
+
+def train(model: nn.Module, optimizer: dpsgd.DecentralizedOptimizer, after_step=lambda step, loss: None) -> None:
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        loss = model(batch(step, RANK).to(next(model.parameters()).dtype).cuda())
+        loss.backward()
+        optimizer.step()
+        after_step(step, loss.detach())
+
+
+def check(weights: torch.Tensor, wanted: torch.Tensor, tolerance: float = 1e-5) -> None:
+    torch.testing.assert_close(weights.detach().cpu().double(), wanted, rtol=0, atol=tolerance)
+
+
+def check_with_mean(model: Product, optimizer, wanted: torch.Tensor, tolerance: float = 1e-5) -> None:
+    with optimizer.averaged():
+        check(model.first, wanted.mean(0), tolerance)
+    check(model.first, wanted[RANK], tolerance)
+
+
+def ddp() -> None:
+    """A script for DistributedDataParallel that synchronizes and sums its loss; then other ways of mixing."""
+    dist.init_process_group("nccl")
+    model = nn.parallel.DistributedDataParallel(Product().cuda())
+    communicators = count("communicators")
+    optimizer = wrap(model)
+    train(model, optimizer, lambda _, loss: (torch.cuda.synchronize(), dist.all_reduce(loss), loss.item()))
+    optimizer.join()
+    check_with_mean(model.module, optimizer, expected())
+    assert count("communicators") == communicators + 1
+    optimizer.close()
+    for name, dtype, compression, tolerance in [
+        ("ring", torch.float32, "none", 1e-5),
+        ("complete", torch.float32, "none", 1e-5),
+        ("matching", torch.bfloat16, "none", 0.03),
+        ("ring", torch.bfloat16, "none", 0.03),
+        ("ring", torch.float32, "bfloat16", 0.02),
+    ]:
+        model, peers = Product().to("cuda", dtype), count("peers")
+        model.second.data[0] = -torch.inf
+        optimizer = wrap(model, topology=name, compression=compression)
+        train(model, optimizer)
+        check_with_mean(model, optimizer, expected(name), tolerance)
+        assert model.second[0] == -torch.inf and model.second[1:].isfinite().all()
+        assert name != "ring" or count("peers") == peers + 2, "only the neighbours are connected"
+        optimizer.close()
+    dist.destroy_process_group()
+
+
+def sharded() -> None:
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = dist.init_device_mesh("cuda", (2, 2), mesh_dim_names=("replicate", "shard"))
+    model = fully_shard(Product().cuda(), mesh=mesh["shard"])
+    optimizer = wrap(model, mesh=mesh["replicate"])
+    train(model, optimizer)
+    wanted = expected(size=2, batch=lambda step, k: (batch(step, 2 * k) + batch(step, 2 * k + 1)) / 2)
+    check(model.first.full_tensor(), wanted[RANK // 2])
+    with optimizer.averaged():
+        check(model.first.full_tensor(), wanted.mean(0))
+    dist.destroy_process_group()  # and no close()
+
+
+def plain() -> None:
+    """No process group, and no close()."""
+    model = Product().cuda()
+    optimizer = wrap(model)
+    train(model, optimizer)
+    check_with_mean(model, optimizer, expected())
+
+
+def one_rank_has_sent() -> None:
+    """Rank 0 alone sends weights for a step that never comes."""
+    model = Product().cuda()
+    optimizer = wrap(model, mix_after_update=True)
+    train(model, optimizer)
+    if RANK == 0:
+        optimizer.algorithm.exchange.publish()
+    model.first.data.fill_(RANK)
+    with optimizer.averaged():
+        check(model.first, torch.full((40, 30), 0.5, dtype=torch.float64))
+
+
+def restart() -> None:
+    """The job fails once. Then the rank that makes NCCL's address comes last."""
+    is_restarted = (FOLDER / "failed").exists()
+    time.sleep(2 * (is_restarted and RANK == 0))
+    dist.init_process_group("nccl")
+    dist.all_reduce(torch.ones(1, device="cuda"))
+    plain()
+    if not is_restarted:
+        (FOLDER / "failed").touch()
+        dpsgd.init().barrier()
+        os._exit(1)
+    dist.destroy_process_group()
+
+
+if "--host-each" in sys.argv:  # each rank is alone on a host, and leaves all GPUs but the first unused
+    os.environ |= {"GROUP_RANK": str(RANK), "LOCAL_RANK": "0"}
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
+globals()[sys.argv[1]]()
+print("ended")

@@ -1,0 +1,242 @@
+// The part of CUDA's runtime and driver that PyTorch calls. Device memory is main memory, and kernels are only counted.
+#include <sys/mman.h>
+
+#include <atomic>
+#include <climits>
+#include <cstdlib>
+#include <cstring>
+#include <map>
+#include <mutex>
+
+#include "streams.h"
+
+struct CUevent_st {
+  Handle operation;
+};
+
+namespace {
+
+constexpr size_t DEVICE_MEMORY = 80ul << 30;
+
+thread_local int current_device = 0;
+auto& mutex = *new std::mutex;  // of the allocations, and of what events have recorded
+auto& allocations = *new std::map<void*, size_t>;
+
+Handle recorded(cudaEvent_t event) {
+  std::lock_guard lock(mutex);
+  return event->operation;
+}
+
+cudaError_t status_of(const Handle& operation) { return is_complete(operation) ? cudaSuccess : cudaErrorNotReady; }
+
+template <typename T, typename Value>
+cudaError_t answer(T* out, Value value) {
+  *out = value;
+  return cudaSuccess;
+}
+
+}  // namespace
+
+extern "C" {
+
+// For the tests
+
+std::atomic<long> simulated_launches;       // kernels, copies and memsets
+std::atomic<long> simulated_waits;          // calls in which the host waits for the GPU
+std::atomic<long> simulated_bytes_to_host;
+
+void simulated_drain(cudaStream_t stream) { wait_for(last_operation(stream)); }
+
+// Kernels
+
+static cudaError_t count_launch() {
+  ++simulated_launches;
+  return cudaSuccess;
+}
+
+void** __cudaRegisterFatBinary(void*) {
+  static void* binary;
+  return &binary;
+}
+void __cudaRegisterFatBinaryEnd() {}
+void __cudaUnregisterFatBinary() {}
+void __cudaRegisterFunction() {}
+void __cudaRegisterVar() {}
+unsigned __cudaPushCallConfiguration() { return 0; }
+cudaError_t __cudaPopCallConfiguration() { return cudaSuccess; }
+cudaError_t __cudaGetKernel(const void** kernel, const void* function) { return answer(kernel, function); }
+cudaError_t __cudaLaunchKernel() { return count_launch(); }
+cudaError_t cudaLaunchKernel(const void*, dim3, dim3, void**, size_t, cudaStream_t) { return count_launch(); }
+cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t*, const void*, void**) { return count_launch(); }
+cudaError_t cudaGetLastError() { return cudaSuccess; }
+cudaError_t cudaPeekAtLastError() { return cudaSuccess; }
+
+// Devices
+
+cudaError_t cudaGetDeviceCount(int* count) {
+  const char* wanted = getenv("SIMULATED_GPUS");
+  return answer(count, wanted ? atoi(wanted) : 4);
+}
+
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
+  cudaDeviceProp gpu{};
+  strcpy(gpu.name, "simulated GPU");
+  gpu.uuid.bytes[15] = device;
+  gpu.major = 9;
+  gpu.totalGlobalMem = DEVICE_MEMORY;
+  // PyTorch chooses the sizes of its launches by these. They are an H100's
+  gpu.multiProcessorCount = 132;
+  gpu.warpSize = 32;
+  gpu.sharedMemPerBlock = 48 << 10;
+  gpu.maxThreadsPerMultiProcessor = 2048;
+  gpu.maxThreadsPerBlock = gpu.maxThreadsDim[0] = gpu.maxThreadsDim[1] = 1024;
+  gpu.maxThreadsDim[2] = 64;
+  gpu.maxGridSize[0] = INT_MAX;
+  gpu.maxGridSize[1] = gpu.maxGridSize[2] = 65535;
+  return answer(properties, gpu);
+}
+
+cudaError_t cudaGetDevice(int* device) { return answer(device, current_device); }
+cudaError_t cudaSetDevice(int device) { return answer(&current_device, device); }
+cudaError_t cudaDriverGetVersion(int* version) { return answer(version, CUDART_VERSION); }
+cudaError_t cudaRuntimeGetVersion(int* version) { return answer(version, CUDART_VERSION); }
+cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr, int) { return answer(value, 0); }
+cudaError_t cudaDeviceCanAccessPeer(int* can_access, int, int) { return answer(can_access, 0); }
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
+
+// Memory
+
+cudaError_t cudaMalloc(void** memory, size_t size) {
+  *memory = mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  if (*memory == MAP_FAILED) return cudaErrorMemoryAllocation;
+  std::lock_guard lock(mutex);
+  return answer(&allocations[*memory], size);
+}
+
+cudaError_t cudaFree(void* memory) {
+  std::lock_guard lock(mutex);
+  if (auto allocation = allocations.extract(memory)) munmap(memory, allocation.mapped());
+  return cudaSuccess;
+}
+
+cudaError_t cudaHostAlloc(void** memory, size_t size, unsigned) { return cudaMalloc(memory, size); }
+cudaError_t cudaFreeHost(void* memory) { return cudaFree(memory); }
+cudaError_t cudaHostRegister(void*, size_t, unsigned) { return cudaSuccess; }
+cudaError_t cudaHostUnregister(void*) { return cudaSuccess; }
+cudaError_t cudaMemGetInfo(size_t* free, size_t* total) { return answer(free, *total = DEVICE_MEMORY); }
+cudaError_t cudaMemsetAsync(void*, int, size_t, cudaStream_t) { return count_launch(); }
+
+cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const void*) {
+  return answer(attributes, cudaPointerAttributes{});
+}
+
+cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind kind, cudaStream_t stream) {
+  if (kind == cudaMemcpyDeviceToHost) simulated_bytes_to_host += size;
+  enqueue(stream, [=] {
+    if (size <= LARGEST_COPY) memmove(to, from, size);
+    return true;
+  });
+  return count_launch();
+}
+
+// Streams
+
+cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) {
+  return answer(stream, reinterpret_cast<cudaStream_t>(new long));  // only its address is used
+}
+
+cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
+  *least = 0;
+  return answer(greatest, -3);
+}
+
+cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status) {
+  return answer(status, cudaStreamCaptureStatusNone);
+}
+
+cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus* status, unsigned long long*,
+                                     cudaGraph_t*, const cudaGraphNode_t**, const cudaGraphEdgeData**, size_t*) {
+  return cudaStreamIsCapturing(stream, status);
+}
+
+cudaError_t cudaStreamQuery(cudaStream_t stream) { return status_of(last_operation(stream)); }
+
+cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
+  enqueue(stream, [operation = recorded(event)] { return is_complete(operation); });
+  return cudaSuccess;
+}
+
+cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+  ++simulated_waits;
+  simulated_drain(stream);
+  return cudaSuccess;
+}
+
+cudaError_t cudaDeviceSynchronize() {
+  ++simulated_waits;
+  wait_for_all_streams();
+  return cudaSuccess;
+}
+
+// Events
+
+cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) { return answer(event, new CUevent_st); }
+cudaError_t cudaEventQuery(cudaEvent_t event) { return status_of(recorded(event)); }
+cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) { return answer(milliseconds, 0); }
+
+cudaError_t cudaEventDestroy(cudaEvent_t event) {
+  delete event;
+  return cudaSuccess;
+}
+
+cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  std::lock_guard lock(mutex);
+  return answer(&event->operation, last_operation(stream));
+}
+
+cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
+  return cudaEventRecord(event, stream);
+}
+
+cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  ++simulated_waits;
+  wait_for(recorded(event));
+  return cudaSuccess;
+}
+
+// The driver. PyTorch asks it for contexts, and links to its functions for kernels that are compiled at run time
+
+int cuDevicePrimaryCtxGetState(int device, unsigned* flags, int* is_active) {
+  *flags = 0;
+  return answer(is_active, device == current_device);
+}
+
+int cuCtxGetCurrent(void** context) { return answer(context, &allocations); }
+
+#define UNSUPPORTED(function) \
+  int function() { return cudaErrorNotSupported; }
+
+UNSUPPORTED(cuCtxSetCurrent)
+UNSUPPORTED(cuDeviceGet)
+UNSUPPORTED(cuDeviceGetAttribute)
+UNSUPPORTED(cuDevicePrimaryCtxRetain)
+UNSUPPORTED(cuFuncGetAttribute)
+UNSUPPORTED(cuFuncSetAttribute)
+UNSUPPORTED(cuFuncSetCacheConfig)
+UNSUPPORTED(cuGetErrorString)
+UNSUPPORTED(cuLaunchCooperativeKernel)
+UNSUPPORTED(cuLaunchKernel)
+UNSUPPORTED(cuLaunchKernelEx)
+UNSUPPORTED(cuLinkAddData_v2)
+UNSUPPORTED(cuLinkComplete)
+UNSUPPORTED(cuLinkCreate_v2)
+UNSUPPORTED(cuModuleGetFunction)
+UNSUPPORTED(cuModuleLoad)
+UNSUPPORTED(cuModuleLoadData)
+UNSUPPORTED(cuModuleLoadDataEx)
+UNSUPPORTED(cuModuleUnload)
+UNSUPPORTED(cuOccupancyMaxActiveBlocksPerMultiprocessor)
+UNSUPPORTED(cuPointerGetAttribute)
+UNSUPPORTED(cuTensorMapEncodeTiled)
+
+}  // extern "C"

@@ -1,0 +1,90 @@
+"""`python -m simulated_gpu.kernels SCRIPT ...` runs a script in which operators on simulated GPUs give real results.
+
+A simulated GPU's memory is main memory, so the CPU's operator can compute in it. Each operator first waits for what is
+queued on the current stream, as its kernel would. Other streams, such as NCCL's, run on meanwhile.
+"""
+
+import ctypes
+import runpy
+import sys
+from pathlib import Path
+
+import torch
+from torch import Tensor
+from torch._subclasses import FakeTensor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
+
+aten = torch.ops.aten
+CPU = torch.device("cpu")
+# These only manage memory, which PyTorch's CUDA code can do
+WITHOUT_KERNEL = {aten.empty, aten.empty_strided, aten.empty_like, aten.record_stream, aten.is_pinned}
+drain = ctypes.CDLL(None).simulated_drain
+drain.argtypes = [ctypes.c_void_p]
+
+
+def on_cpu(tensor: Tensor) -> Tensor:
+    """Returns a CPU tensor with the memory of a CUDA tensor."""
+    storage = tensor.untyped_storage()
+    memory = torch._C._construct_storage_from_data_pointer(storage.data_ptr(), CPU, storage.nbytes())
+    alias = torch.empty(0, dtype=tensor.dtype, device=CPU)
+    return alias.set_(memory, tensor.storage_offset(), tensor.shape, tensor.stride())
+
+
+def device_of_result(arguments: list, named: dict) -> torch.device:
+    gpus = (value.device for value in arguments if isinstance(value, Tensor) and value.is_cuda)
+    return named.get("device") or next(gpus, CPU)
+
+
+class ComputeOnCPU(TorchDispatchMode):
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        kwargs = kwargs or {}
+        if FakeTensor in types or torch._guards.active_fake_mode():  # DTensor works out shapes with these
+            return operator(*args, **kwargs)
+        if any(kind not in (Tensor, torch.nn.Parameter) for kind in types):
+            return NotImplemented  # a DTensor comes back with its local tensors
+        arguments = tree_leaves((args, kwargs))
+        device = device_of_result(arguments, kwargs)
+        uses_gpu = device.type == "cuda" or device_of_result(arguments, {}).type == "cuda"
+        is_view = operator.is_view or torch.Tag.inplace_view in operator.tags or operator is aten._unsafe_view.default
+        if not uses_gpu or is_view or "c10d" in operator.namespace or operator.overloadpacket in WITHOUT_KERNEL:
+            return operator(*args, **kwargs)
+        originals = {}
+
+        def argument(value):
+            if isinstance(value, torch.device):
+                return CPU if value.type == "cuda" else value
+            if not isinstance(value, Tensor):
+                return value
+            alias = on_cpu(value) if value.is_cuda else value
+            originals[id(alias)] = value
+            return alias
+
+        def result(value):
+            if id(value) in originals:
+                return originals[id(value)]
+            if device.type != "cuda":
+                return value
+            copy = torch.empty_like(value, device=device)
+            on_cpu(copy).copy_(value)
+            return copy
+
+        drain(torch.cuda.current_stream().cuda_stream)
+        args, kwargs = tree_map(argument, (args, kwargs))
+        return tree_map_only(Tensor, result, operator(*args, **kwargs))
+
+
+if __name__ == "__main__":
+    # Otherwise PyTorch chooses operators that exist for GPUs only
+    torch.backends.cudnn.enabled = False
+    torch.backends.cuda.enable_flash_sdp(False)
+    torch.backends.cuda.enable_mem_efficient_sdp(False)
+    torch.backends.cuda.enable_cudnn_sdp(False)
+    ComputeOnCPU().__enter__()  # for good: exit handlers compute, too
+    del sys.argv[0]
+    if sys.argv[0] == "-m":
+        del sys.argv[0]
+        names = runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    else:
+        sys.path.insert(0, str(Path(sys.argv[0]).resolve().parent))
+        names = runpy.run_path(sys.argv[0], run_name="__main__")
