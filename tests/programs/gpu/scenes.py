@@ -13,7 +13,8 @@ from torch import nn
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import parameters, topology
 
-RANK, SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+IS_ELASTIC = "DPSGD_MEET" in os.environ
+RANK, SIZE = (dpsgd.rank(), dpsgd.size()) if IS_ELASTIC else (int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
 FOLDER = Path(os.environ["SIMULATED_FOLDER"])
 RATE, STEPS = 0.125, 4
 parameters.SMALLEST_SCRATCH = 16  # so that small models have several blocks
@@ -127,6 +128,29 @@ def one_rank_has_sent() -> None:
     model.first.data.fill_(RANK)
     with optimizer.averaged():
         check(model.first, torch.full((40, 30), 0.5, dtype=torch.float64))
+
+
+def late() -> None:
+    """`torch.cuda.synchronize()` waits for no straggler, and no deadlock follows if one rank changes its weights."""
+    dist.init_process_group("nccl")
+    model = Product().cuda()
+    optimizer = wrap(model)
+    for step in range(30):
+        optimizer.zero_grad()
+        loss = model(batch(step, RANK).cuda())
+        loss.backward()
+        while RANK == 1 and step == 3 and not (FOLDER / "synchronized").exists():
+            time.sleep(0.01)
+        if RANK == 1 and step > 4:
+            model.second.data.clamp_(max=-step)
+        optimizer.step()
+        torch.cuda.synchronize()
+        if step == 3:
+            (FOLDER / "synchronized").touch()
+        dist.all_reduce(loss.detach())
+        loss.item()
+    assert optimizer.participant.publishes_late
+    dist.destroy_process_group()
 
 
 def restart() -> None:

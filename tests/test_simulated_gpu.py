@@ -1,0 +1,88 @@
+"""The code for GPUs and NCCL, run on the stand-in in simulated_gpu/."""
+
+import json
+import re
+
+import pytest
+import simulated_gpu
+from conftest import HUNG, PROGRAMS, REPOSITORY, python_with_pytorch, run
+
+pytestmark = [pytest.mark.mpi, pytest.mark.skipif(bool(simulated_gpu.why_not()), reason=simulated_gpu.why_not() or "")]
+
+COMPUTING = ("-m", "simulated_gpu.kernels")
+KERNELS = simulated_gpu.HERE / "kernels.py"
+SCENES = (*COMPUTING, PROGRAMS / "gpu" / "scenes.py")
+
+
+@pytest.fixture
+def loaded_python(tmp_path_factory, monkeypatch):
+    """Replaces conftest's, so that the fixtures `torchrun` and `mpirun` start learners with simulated GPUs."""
+    monkeypatch.setenv("SIMULATED_FOLDER", str(tmp_path_factory.mktemp("nccl")))
+    return python_with_pytorch("TESTS_SIMULATED_GPU")
+
+
+def check_ended_in_order(done, learners):
+    assert done.stdout.count("ended") == learners
+    assert "is aborted" not in done.stderr and "leak" not in done.stderr, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("learners", "scene"), [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late")]
+)
+def test_scripts_follow_the_equation(torchrun, learners, scene):
+    check_ended_in_order(torchrun(learners, *SCENES, *scene.split()), learners)
+
+
+def test_learners_that_share_a_gpu_follow_it_too(torchrun):
+    check_ended_in_order(torchrun(2, *SCENES, "plain", env={"SIMULATED_GPUS": "1"}), 2)
+
+
+def test_weights_that_nobody_receives_block_neither_the_mean_nor_the_exit(torchrun):
+    assert torchrun(2, *SCENES, "one_rank_has_sent").stdout.count("ended") == 2
+
+
+def test_a_restarted_job_does_not_find_the_old_address_of_nccl(torchrun):
+    assert torchrun(2, *SCENES, "restart", restarts=1).stdout.count("ended") == 2
+
+
+def test_what_a_step_costs(torchrun):
+    costs = {row["case"]: row for row in map(json.loads, torchrun(2, PROGRAMS / "gpu/costs.py").stdout.splitlines())}
+    for case, peak in {"float32": 2.25, "GradScaler": 2.25, "bfloat16": 2.25, "compressed": 1.25}.items():
+        cost = costs[case]
+        assert cost["communicators"] == cost["nccl_kernels"] == 1, cost
+        assert cost["launches"] <= 30 and cost["waits"] <= 1, cost
+        assert cost["peak"] <= peak and cost["peak_averaged"] <= peak + 1 and cost["to_host"] == 0, cost
+
+
+def test_weights_are_staged_through_main_memory_under_mpirun(mpirun):
+    options = ("--device", "cuda", "--nodes", "001")
+    assert "kept" in mpirun(3, *COMPUTING, PROGRAMS / "mixing_keeps_the_mean.py", *options).stdout
+
+
+def test_the_doctor_names_the_way_and_the_memory(torchrun):
+    printed = torchrun(2, *COMPUTING, "-m", "horovod_dpsgd.doctor", "--model-size", "15MB").stdout
+    assert "by NCCL: 6 steps equal eq. 2" in printed
+    assert 2 < float(re.search(r"([\d.]+) times the weights, on the GPU", printed)[1]) < 2.5
+
+
+@pytest.mark.parametrize("algo", ["dpsgd", "ssgd"])
+def test_the_training_program_gives_the_loss_of_cpus(torchrun, tmp_path, algo):
+    losses = []
+    for device in ("cpu", "cuda"):
+        options = ("--algo", algo, "--synthetic", "--max-steps", 4, "--device", device, "--output", tmp_path / device)
+        torchrun(2, *COMPUTING, REPOSITORY / "benchmarks/cv/train.py", *options)
+        losses.append(json.loads((tmp_path / device / "result.json").read_text())["heldout"]["loss"])
+    assert losses[1] == pytest.approx(losses[0], abs=1e-5)
+
+
+@pytest.mark.parametrize(("device", "gpus"), [("cuda", "2"), ("cpu", "1")])
+def test_frameworks_train_also_with_fewer_gpus_than_ranks(torchrun, tmp_path, device, gpus):
+    pytest.importorskip("accelerate")
+    pytest.importorskip("lightning")
+    done = torchrun(2, *COMPUTING, PROGRAMS / "gpu/frameworks.py", device, tmp_path, env={"SIMULATED_GPUS": gpus})
+    assert done.stdout.count("ended") == 2
+
+
+def test_an_elastic_job_follows_the_equation(loaded_python):
+    command = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners", "2", str(KERNELS), str(SCENES[-1]), "plain"]
+    assert run(command, HUNG, 0).stdout.count("ended") == 2
