@@ -82,7 +82,7 @@ def average_(tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype =
 
 def _average_on_gpus(tensors: Sequence[Tensor], learners: Learners, gpus: Group, dtype: torch.dtype) -> None:
     """Average by NCCL, in buckets that are small next to the tensors."""
-    limit = scratch_elements(sum(t.nbytes for t in tensors), dtype)
+    limit = scratch_elements(sum(t.nbytes for t in tensors) // 2, dtype)  # a saved copy is held, too
     buckets: list[list[Tensor]] = []
     free = -1
     for piece in (piece for t in tensors for piece in _pieces(t, limit)):

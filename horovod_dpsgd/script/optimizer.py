@@ -159,6 +159,7 @@ class DecentralizedOptimizer(Wrapper):
             return self.optimizer.step()
         with self._inside("step()"):
             self.participant.make_up_for_skips()
+            scaler.prefetch(self)
             has_gradients = changes.follow(self.participant) & self._unscale()
             self.participant.begin_step()  # publish w_j(t), unless the forward pass has done it
             with self._updates.checked():  # mix, update: sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))

@@ -44,6 +44,7 @@ extern "C" {
 std::atomic<long> simulated_launches;       // kernels, copies and memsets
 std::atomic<long> simulated_waits;          // calls in which the host waits for the GPU
 std::atomic<long> simulated_bytes_to_host;
+bool simulated_has_values;  // set by kernels.py
 
 void simulated_drain(cudaStream_t stream) { wait_for(last_operation(stream)); }
 
@@ -133,7 +134,10 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const vo
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind kind, cudaStream_t stream) {
   if (kind == cudaMemcpyDeviceToHost) simulated_bytes_to_host += size;
   enqueue(stream, [=] {
-    if (size <= LARGEST_COPY) memmove(to, from, size);
+    if (size > LARGEST_COPY) return true;
+    if (simulated_has_values) memmove(to, from, size);
+    // Without values the host reads zeros, and true for a single bool: nothing has changed, and nothing overflows
+    else if (kind == cudaMemcpyDeviceToHost) memset(to, size == 1, size);
     return true;
   });
   return count_launch();

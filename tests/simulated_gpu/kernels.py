@@ -80,6 +80,7 @@ if __name__ == "__main__":
     torch.backends.cuda.enable_flash_sdp(False)
     torch.backends.cuda.enable_mem_efficient_sdp(False)
     torch.backends.cuda.enable_cudnn_sdp(False)
+    ctypes.c_bool.in_dll(ctypes.CDLL(None), "simulated_has_values").value = True
     ComputeOnCPU().__enter__()  # for good: exit handlers compute, too
     del sys.argv[0]
     if sys.argv[0] == "-m":

@@ -48,7 +48,7 @@ def measure(dtype: torch.dtype = torch.float32, is_scaled: bool = False, **optio
     alone = per_step(plain, model, is_scaled)
     base, size = torch.cuda.memory_allocated(), sum(p.nbytes for p in model)
     communicators = count("communicators")
-    optimizer = dpsgd.DecentralizedOptimizer(plain, model, **options)
+    optimizer = dpsgd.DecentralizedOptimizer(plain, model, rescale_updates=False, **options)
     costs = {name: value - alone[name] for name, value in per_step(optimizer, model, is_scaled).items()}
     costs["peak"] = (torch.cuda.max_memory_allocated() - base) / size
     copied = count("bytes_to_host")
@@ -56,6 +56,7 @@ def measure(dtype: torch.dtype = torch.float32, is_scaled: bool = False, **optio
         costs["peak_averaged"] = (torch.cuda.max_memory_allocated() - base) / size
     costs["to_host"] = (count("bytes_to_host") - copied) / size
     costs["communicators"] = count("communicators") - communicators
+    assert not optimizer.participant.publishes_late, "that would spare the comparison of weights"
     optimizer.close()
     return {name: round(value, 3) for name, value in costs.items()}
 
