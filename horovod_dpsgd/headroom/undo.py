@@ -25,13 +25,15 @@ JOURNAL = "files-before-trial"  # in the output folder, next to the folder of a 
 PATH, ORIGINAL, REMOVE = "path", "original", "remove"  # the files of an entry
 ELSEWHERE = ("/dev/", "/proc/", "/sys/")
 WRITES = os.O_WRONLY | os.O_RDWR
+LARGE = 2**30  # bytes
 
 
 @contextmanager
 def afterwards(output: Path) -> Iterator[None]:
     """Make the folder of a journal, and undo its entries after the block. Raises UserError if one is left over."""
     folder = output / JOURNAL
-    if any(folder.glob(f"[!.]*/{ORIGINAL}")):  # not undone now: the user may have written newer files since
+    left = (file for file in folder.glob(f"[!.]*/{ORIGINAL}") if file.is_file() and file.stat().st_size)
+    if any(left):  # not undone now: the user may have written newer files since
         raise UserError(
             f"an earlier run was not undone. Each folder in {folder} has the `{PATH}` of a file that the run changed, "
             f"and its `{ORIGINAL}` if there was one. Copy back what you need, and delete {folder}"
@@ -91,7 +93,7 @@ class Journal:
         sys.addaudithook(self._audit)
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
-        if event == "os.truncate" or (event == "open" and args[2] & WRITES):
+        if event == "os.truncate" or (event == "open" and args[2] & WRITES and not _is_data_set(args[0], args[2])):
             self.before_writing(args[0])
         elif event in ("os.remove", "os.rmdir", "os.mkdir"):
             self._note(_resolved(args[0], args[-1]))
@@ -143,6 +145,12 @@ class Journal:
             return True
         existing = next(each for each in (path, *path.parents) if each.exists())
         return self._folder.exists() and existing.stat().st_dev == self._folder.stat().st_dev
+
+
+def _is_data_set(file: Any, flags: int) -> bool:
+    """numpy.memmap opens files with "r+" by default, also to read. Copies of large ones would fill the disk."""
+    is_in_place = not flags & (os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+    return is_in_place and os.path.isfile(file) and os.path.getsize(file) > LARGE
 
 
 def _resolved(name: Any, folder_fd: int) -> Path:
