@@ -36,6 +36,18 @@ MOVES = {
     ("horovod_dpsgd.headroom", "horovod_dpsgd.headroom"): "limits=search probe=recipes trials=scripts verdict=answer",
     ("horovod_dpsgd.report", "benchmarks.paper.landscape"): "landscape_figures=drawing landscapes=drawing",
     ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency outcome=result requests=signals",
+    ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape",
+    ("benchmarks.asr", "benchmarks.asr"): "tables=kaldi_tables",
+    ("benchmarks.comm", "benchmarks.comm"): "jobs=measurements tables=report",
+    ("benchmarks.comm", "benchmarks.timing"): "arguments=shared_options loops measure models output steps",
+    ("benchmarks.cv.models", "benchmarks.cv.models"): "blocks=layers",
+    ("benchmarks.experiments", "benchmarks.paper"): (
+        "asr cells cv dead_units experiment first_comparison landscapes launch measurement mixing nlp periods runtime "
+        "several slow_links tables"
+    ),
+    ("benchmarks.instruments", "benchmarks.paper.landscape"): "picture solutions spectra surfaces theorem_1",
+    ("benchmarks.runtime", "benchmarks.runtime"): "mixing=mixing_speed steps=step_times waiting=idling",
+    ("benchmarks.timing", "benchmarks.timing"): "arguments=shared_options",
 }
 NEW_NAMES = {
     f"{old}.{module.partition('=')[0]}": f"{new}.{module.rpartition('=')[2]}"
