@@ -51,7 +51,8 @@ def test_what_a_step_costs(torchrun):
         cost = costs[case]
         assert cost["communicators"] == cost["nccl_kernels"] == 1, cost
         assert cost["launches"] <= 30 and cost["waits"] <= 1, cost
-        assert cost["peak"] <= peak and cost["peak_averaged"] <= peak + 1 and cost["to_host"] == 0, cost
+        assert peak - 0.25 < cost["peak"] <= peak, cost
+        assert cost["peak_averaged"] <= peak + 1 and cost["to_host"] == 0, cost
 
 
 def test_weights_are_staged_through_main_memory_under_mpirun(mpirun):

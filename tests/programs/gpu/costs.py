@@ -3,6 +3,7 @@
 Rank 0 prints a line of JSON for each case. Memory is in multiples of the weights. Kernels compute nothing here.
 """
 
+import gc
 import json
 from unittest import mock
 
@@ -48,7 +49,10 @@ def measure(dtype: torch.dtype = torch.float32, is_scaled: bool = False, **optio
     alone = per_step(plain, model, is_scaled)
     base, size = torch.cuda.memory_allocated(), sum(p.nbytes for p in model)
     communicators = count("communicators")
+    state = {p: plain.state.pop(p) for p in model}  # or it would be broadcast
     optimizer = dpsgd.DecentralizedOptimizer(plain, model, rescale_updates=False, **options)
+    plain.state.update(state)
+    optimizer.participant.check._weights_checked = True  # as after the first update, which makes weights differ
     costs = {name: value - alone[name] for name, value in per_step(optimizer, model, is_scaled).items()}
     costs["peak"] = (torch.cuda.max_memory_allocated() - base) / size
     copied = count("bytes_to_host")
@@ -68,8 +72,11 @@ CASES = {
     "compressed": {"compression": "bfloat16"},
 }
 torch.cuda.set_device(dpsgd.local_rank())
-mock.patch.object(Learners, "broadcast_").start()  # gigabytes that nobody reads, once at the start
+# The first steps copy gigabytes to main memory to make and check an equal start. They are not measured
+mock.patch.object(Learners, "broadcast_").start()
+mock.patch("horovod_dpsgd.script.agreement.checksum", return_value=0).start()
 for case, arguments in CASES.items():
+    gc.collect()  # or the buffers of the last case would be freed during this one
     costs = measure(**arguments)
     if dpsgd.rank() == 0:
         print(json.dumps({"case": case} | costs))
