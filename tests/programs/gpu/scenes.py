@@ -49,7 +49,7 @@ def wrap(model: nn.Module, **options) -> dpsgd.DecentralizedOptimizer:
 
 
 def train(model: nn.Module, optimizer: dpsgd.DecentralizedOptimizer, after_step=lambda step, loss: None) -> None:
-    for step in range(STEPS):
+    for step in range(optimizer.steps_taken, STEPS):
         optimizer.zero_grad()
         loss = model(batch(step, RANK).to(next(model.parameters()).dtype).cuda())
         loss.backward()
