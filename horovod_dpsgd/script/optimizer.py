@@ -201,14 +201,9 @@ class DecentralizedOptimizer(Wrapper):
     @never_compiled
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients. If the script has skipped `step()` for them, first average without an update."""
-        self._finish_skipped_step()
+        self.participant.discard_gradients()
         takes_argument = len(inspect.signature(self.optimizer.zero_grad).parameters) > 0  # Apex's do not
         self.optimizer.zero_grad(set_to_none) if takes_argument else self.optimizer.zero_grad()
-
-    def _finish_skipped_step(self) -> None:
-        if not (self.participant.is_closed or self.participant.is_stepping):  # a closure may discard what it likes
-            self.participant.skips.note_discarded()
-            self.participant.make_up_for_skips()
 
     def _unscale(self) -> bool:
         """Under GradScaler a learner whose gradients have overflowed still averages, but leaves its update out."""
@@ -290,7 +285,7 @@ class DecentralizedOptimizer(Wrapper):
         """Leave the exchange; the model keeps this learner's weights. Called at exit, if not before. Collective."""
         if not self.participant.is_closed:
             if not self.participant.job.has_ended:
-                self._finish_skipped_step()
+                self.participant.discard_gradients()
             self.participant.leave()
             agreement.note_closed(self.algorithm.model)
             if not self.participant.of_model():
@@ -309,7 +304,7 @@ class DecentralizedOptimizer(Wrapper):
         participant.refresh()
         if is_called_by_dcp():
             with self.algorithm.learners.inside("get_state_dict()"):
-                if not participant.callers.are_all():
+                if not participant.callers.are_all(self.algorithm.step):
                     return copy_state(self.optimizer.state_dict())
                 state = agreement.state_of(0, self.algorithm)
             participant.job.make_default()  # or each rank would write the same files

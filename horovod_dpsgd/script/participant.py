@@ -102,8 +102,15 @@ class Participant:
 
     def _before_training_pass(self, is_through_ddp: bool) -> None:
         self.make_up_for_skips()
-        self.skips.is_through_ddp, self.timing.sees_forward = is_through_ddp, True
+        self.skips.is_through_ddp = is_through_ddp
+        self.timing.note_forward()
         self._publish_early()
+
+    def discard_gradients(self) -> None:
+        """Call it when no step will use the current gradients."""
+        if not (self.is_closed or self.is_stepping):
+            self.skips.note_discarded()
+            self.make_up_for_skips()
 
     def make_up_for_skips(self) -> None:
         """Average, without an update, once for each step that the script has skipped on this learner."""
@@ -268,6 +275,8 @@ def _leave_at_exit(job: Group) -> None:
             exchange = participant.algorithm.exchange
             exchange.learners = exchange.learners.patient()  # another learner may still evaluate or save
         try:
+            if job.uses_mpi and not job.has_ended:  # leaving needs equal steps, and the last may have been skipped
+                participant.discard_gradients()
             participant.leave(together=job.uses_mpi)
         except Exception as error:  # Python would only print it, and the job would hang in MPI_Finalize
             abort(f"{type(error).__name__} at exit: {error}")

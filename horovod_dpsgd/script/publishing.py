@@ -53,6 +53,10 @@ class Timing:
         self._is_on_trial = isinstance(self._algorithm, DPSGD) and not self._algorithm.settings.mix_after_update
         self._has_failed = False
 
+    def note_forward(self) -> None:
+        """Only the trial counts: a later pass may be that of a single rank, which plots the model."""
+        self.sees_forward |= self._is_on_trial
+
     def may_publish(self) -> bool:
         """At the early point: return whether to publish. During the trial remember the weights instead."""
         if self._is_on_trial:

@@ -221,6 +221,19 @@ def check_evaluating_changes_nothing_for_schedule_free_optimizers() -> None:
         torch.testing.assert_close(trained(*calls), expected, rtol=0, atol=1e-12)
 
 
+def check_eval_and_train_of_a_schedule_free_optimizer_cost_no_average() -> None:
+    model = problems.model()
+    optimizer = dpsgd.DecentralizedOptimizer(ScheduleFree(model.parameters()), model)
+    optimizer.train()
+    for step in range(3):
+        train(model, optimizer, step)
+        optimizer.eval()
+        optimizer.train()
+        problems.loss(model, problems.batch(step, learners.rank))
+        expect_from_averaging(model, [optimizer], mixed(optimizer, problems.flat(model)))
+    optimizer.close()
+
+
 def check_a_learner_whose_gradients_overflow_averages_only() -> None:
     model = problems.model()
     optimizer = wrap(model)
