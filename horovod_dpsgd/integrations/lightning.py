@@ -139,7 +139,7 @@ class DecentralizedStrategy(DDPStrategy):
     def on_train_start(self) -> None:
         self._begin()
         assert self.lightning_module is not None
-        trainer = self.lightning_module.trainer
+        trainer: Any = self.lightning_module.trainer  # its class does not declare `callbacks`
         vars(trainer.fit_loop)["on_run_end"] = functools.partial(self._end_with_mean, trainer.fit_loop)
         # Where WeightAveraging and StochasticWeightAveraging keep the weights that they copy into the module
         self.mean.followers = [m for each in trainer.callbacks if (m := vars(each).get("_average_model")) is not None]
