@@ -50,3 +50,9 @@ def test_torchrun_is_no_launcher_of_ours(command: list[str], status: int) -> Non
     )
     assert done.returncode == status
     assert "2 processes were started (WORLD_SIZE), but each finds itself alone" in done.stdout + done.stderr
+
+
+def test_under_srun_and_torchrun_the_local_rank_is_torchruns(monkeypatch):
+    for name, value in {"SLURM_LOCALID": "0", "TORCHELASTIC_RUN_ID": "job", "LOCAL_RANK": "3"}.items():
+        monkeypatch.setenv(name, value)
+    assert processes.environment_local_rank() == 3

@@ -17,7 +17,8 @@ from torch import distributed
 
 from horovod_dpsgd.pytorch import private
 
-C10D = ("torch.distributed.distributed_c10d", "torch.distributed.c10d_logger")
+C10D = "torch.distributed.distributed_c10d"
+DECORATOR = ("torch.distributed.c10d_logger", "wrapper")  # around most of its functions
 # These hear of a group only once it is made. They would wait for all ranks where one rank evaluates or saves
 UNTOLD = ("torchmetrics.", "torch.", "horovod_dpsgd.")
 TOLD = ("torch.nn.",)  # SyncBatchNorm
@@ -34,7 +35,7 @@ def promise(make: Callable[[], None], rank: int, size: int) -> None:
     def world(owner: type) -> Any:
         nonlocal is_made, has_existed
         group, frame = read(owner), sys._getframe(1)
-        if frame.f_code.co_name == "init_process_group" and frame.f_globals["__name__"] in C10D:
+        if frame.f_code.co_name == "init_process_group" and frame.f_globals["__name__"] == C10D:
             if is_made and group is not None:  # the script's own replaces it
                 distributed.destroy_process_group()
             is_made = False
@@ -63,6 +64,8 @@ def promise(make: Callable[[], None], rank: int, size: int) -> None:
 def _call_and_caller(frame: FrameType) -> tuple[str, str]:
     """Return the function of torch.distributed that was called from outside ("" for none), and the calling module."""
     call = ""
-    while (module := frame.f_globals.get("__name__", "")) in C10D and frame.f_back is not None:
-        call, frame = frame.f_code.co_name if module == C10D[0] else call, frame.f_back
-    return call, module
+    while True:
+        module, function = frame.f_globals.get("__name__", ""), frame.f_code.co_name
+        if frame.f_back is None or (module != C10D and (module, function) != DECORATOR):
+            return call, module
+        call, frame = function if module == C10D else call, frame.f_back

@@ -2,6 +2,7 @@
 
 import sys
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed import init_process_group, is_initialized
@@ -14,6 +15,8 @@ assert is_initialized()
 assert not eval("dist.is_initialized()", metrics), "it would wait for all ranks"
 if rank == 0:
     assert (dist.get_rank(), dist.get_world_size()) == (0, 2)
+    with pytest.raises((AssertionError, ValueError), match="world_size"):  # PyTorch logs the error, and asks for the group to do so
+        init_process_group("gloo", store=dist.HashStore())
 if "sum" in case:
     total = torch.tensor(rank + 1.0)
     dist.all_reduce(total)
@@ -24,4 +27,4 @@ if "own" in case:
     dist.barrier()
 dist.destroy_process_group()
 assert not is_initialized()
-print("mean", dpsgd.init().mean_of(rank))
+print(f"mean {dpsgd.init().mean_of(rank)}")

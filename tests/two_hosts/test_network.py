@@ -12,7 +12,7 @@ import socket
 assert socket.gethostname() in ("host1", "host2"), "only an emulated host may be renamed"
 socket.sethostname("localhost")
 import horovod_dpsgd as dpsgd
-print("mean", dpsgd.init().mean_of(dpsgd.rank()))
+print(f"mean {dpsgd.init().mean_of(dpsgd.rank())}")
 """
 
 
