@@ -56,6 +56,7 @@ class NcclGroup(TorchGroup):
         """Like `free`, but learners may have sent weights for a step that never comes. Collective."""
         if self.is_paired(learners, "the end of the exchange"):
             learners.wait_until(self._last, "the end of the exchange")
+            learners.barrier("the end of the exchange")  # in older releases of PyTorch a shutdown aborts
             self.free()
         else:
             self._end("abort")
