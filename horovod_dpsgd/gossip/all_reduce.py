@@ -36,7 +36,7 @@ class AllReduceExchange(Exchange):
 
     def finish_messages(self) -> None:
         if isinstance(self._group, NcclGroup):
-            self._group.leave(self.learners.patient())
+            self._group.close(self.learners.patient())
             return
         with suppress(RuntimeError):  # a learner has ended before this one, so nobody needs the sum
             self._wait_for_others()

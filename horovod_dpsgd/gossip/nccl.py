@@ -45,7 +45,7 @@ class NcclExchange(PeerExchange):
         return {peer for step in range(graph.period) for peer in graph.partners(step, rank)}
 
     def finish_messages(self) -> None:
-        self._gpus.leave(self.learners.patient())
+        self._gpus.close(self.learners.patient())
         super().finish_messages()
 
     def _buffer(self, step: int) -> Tensor:
@@ -67,4 +67,4 @@ class NcclExchange(PeerExchange):
 
     def _free(self) -> None:
         super()._free()
-        self._gpus.leave(self.learners)
+        self._gpus.close(self.learners)

@@ -30,7 +30,7 @@ def backend(store: distributed.Store, rank: int, size: int, device: torch.device
     options._timeout = PATIENCE
     if peers and hasattr(options.config, "max_p2p_peers"):
         options.config.max_p2p_peers = peers
-    if nccl is getattr(distributed, "ProcessGroupNCCL2", None):  # from 2.16 on. It would take GPU rank % device_count
+    if nccl is vars(distributed).get("ProcessGroupNCCL2", False):  # 2.16 on. By itself it takes GPU rank % device_count
         return nccl(store, rank, size, options, device)
     return nccl(store, rank, size, options)
 

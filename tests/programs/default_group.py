@@ -15,7 +15,8 @@ assert is_initialized()
 assert not eval("dist.is_initialized()", metrics), "it would wait for all ranks"
 if rank == 0:
     assert (dist.get_rank(), dist.get_world_size()) == (0, 2)
-    with pytest.raises((AssertionError, ValueError), match="world_size"):  # PyTorch logs the error, and asks for the group to do so
+    # PyTorch asks for the group to log this error
+    with pytest.raises((AssertionError, ValueError), match="world_size"):
         init_process_group("gloo", store=dist.HashStore())
 if "sum" in case:
     total = torch.tensor(rank + 1.0)

@@ -52,7 +52,7 @@ class NcclGroup(TorchGroup):
         everyone = learners.gather(self._started, what)
         return all(everyone[k][j] == count for j, started in enumerate(everyone) for k, count in started.items())
 
-    def leave(self, learners: Learners) -> None:
+    def close(self, learners: Learners) -> None:
         """Like `free`, but learners may have sent weights for a step that never comes. Collective."""
         if self.is_paired(learners, "the end of the exchange"):
             learners.wait_until(self._last, "the end of the exchange")
