@@ -185,6 +185,7 @@ def test_the_mean_of_a_checkpoint_is_that_of_weights_and_moments(tmp_path):
         moments = {0: {"step": torch.tensor(9.0), "exp_avg": torch.tensor([number, -number])}}
         model = {
             "w": torch.tensor([number]),
+            "mask": torch.tensor([-torch.inf, number]),
             "seen": torch.tensor(9),
             "half": torch.tensor([number], dtype=torch.float16),
         }
@@ -200,6 +201,7 @@ def test_the_mean_of_a_checkpoint_is_that_of_weights_and_moments(tmp_path):
     assert mean.keys() == {"algorithm", "seconds"}
     assert mean["algorithm"]["model"]["w"].item() == pytest.approx(5.0)
     assert torch.equal(checkpoint.mean_model(manifest)["w"], mean["algorithm"]["model"]["w"])
+    assert mean["algorithm"]["model"]["mask"].tolist() == [-torch.inf, pytest.approx(5.0)]
     assert mean["algorithm"]["model"]["half"].dtype == torch.float16
     assert (mean["algorithm"]["model"]["seen"].item(), mean["algorithm"]["step"]) == (9, 9)
     torch.testing.assert_close(mean["algorithm"]["optimizer"]["state"][0]["exp_avg"], torch.tensor([5.0, -5.0]))

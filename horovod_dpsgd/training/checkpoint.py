@@ -201,7 +201,9 @@ def _means(
             if isinstance(value, torch.Tensor) and value.is_floating_point():
                 counts[keys] += 1
                 if counts[keys] > 1:
-                    value = torch.lerp(means[keys].double(), value.double(), 1 / counts[keys]).to(value.dtype)
+                    mean, new = means[keys].double(), value.double()
+                    # lerp subtracts, which would turn a mask's -inf into NaN
+                    value = torch.where(mean == new, new, mean.lerp(new, 1 / counts[keys])).to(value.dtype)
             elif keys in means:
                 continue
             means[keys] = value
