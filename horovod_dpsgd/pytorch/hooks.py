@@ -49,7 +49,8 @@ class _Hook:
         self._call = call
 
     def __call__(self, module: nn.Module, *arguments: Any) -> None:
-        if not torch.compiler.is_compiling():
+        is_tracing = hasattr(torch.jit, "is_tracing") and torch.jit.is_tracing()  # the graph would record the call
+        if not (torch.compiler.is_compiling() or is_tracing):
             self._call(*arguments)
 
 
