@@ -7,6 +7,7 @@ import sys
 import zipfile
 from importlib import import_module
 
+import torch
 from conftest import REPOSITORY, environment
 
 
@@ -38,6 +39,8 @@ def test_public_names_are_there():
 def test_modules_that_have_moved_keep_their_released_names():
     for line in (REPOSITORY / "tests" / "released_modules.txt").read_text().splitlines()[2:]:
         module, *names = line.split()
+        if module == "horovod_dpsgd.sharded" and torch.__version__ < "2.6":  # it needs FSDP2
+            continue
         try:
             found = import_module(module)
         except ModuleNotFoundError as error:  # CI also runs this without the extras

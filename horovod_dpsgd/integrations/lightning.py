@@ -87,7 +87,7 @@ class DecentralizedStrategy(DDPStrategy):
     Every process that the launcher starts is a learner. The Trainer's `devices` and `num_nodes` do not change that.
     """
 
-    def __new__(cls, *_args: Any, **_kwargs: Any) -> DecentralizedStrategy:
+    def __new__(cls, *_args: Any, **options: Any) -> DecentralizedStrategy:
         return object.__new__(_with_base(cls, _package().strategies.DDPStrategy))
 
     def __init__(self, **options: Any) -> None:
