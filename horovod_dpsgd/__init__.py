@@ -48,7 +48,7 @@ def init() -> Learners:
     if place is not None:
         return cast("Learners", place)
     if processes.is_elastic():
-        from horovod_dpsgd.elastic import learners
+        from horovod_dpsgd.job.elastic import learners
 
         return learners.connect()
     from horovod_dpsgd.job.connecting import connect

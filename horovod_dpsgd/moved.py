@@ -28,6 +28,7 @@ MOVES = {
         "hessian lanczos landscape=planes objective planes smoothing stability"
     ),
     ("horovod_dpsgd.doctor", "horovod_dpsgd.doctor"): "judgement=findings",
+    ("horovod_dpsgd.elastic", "horovod_dpsgd.job.elastic"): "learners link membership network options peer state swap",
     ("horovod_dpsgd.gossip", "horovod_dpsgd.gossip"): (
         "base=exchange pairs=asynchronous progress=engine room=shared_memory slots=exchange"
     ),

@@ -23,8 +23,8 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from horovod_dpsgd.elastic import options
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic import options
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.system.processes import end_with_parent
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, count, count_from_zero

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.elastic.learners import ElasticLearners, connect
-from horovod_dpsgd.elastic.swap import WEIGHTS, Swap
 from horovod_dpsgd.gossip import Exchange, PartnerExchange
 from horovod_dpsgd.gossip.choice import check_fit
+from horovod_dpsgd.job.elastic.learners import ElasticLearners, connect
+from horovod_dpsgd.job.elastic.swap import WEIGHTS, Swap
 from horovod_dpsgd.parameters import FlatParameters
 
 

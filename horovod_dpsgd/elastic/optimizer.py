@@ -18,10 +18,10 @@ from typing import Any, NoReturn
 import torch
 
 from horovod_dpsgd.elastic.exchange import ElasticDPSGD
-from horovod_dpsgd.elastic.learners import OwnStart, connect, refuse
-from horovod_dpsgd.elastic.peer import Stage
-from horovod_dpsgd.elastic.state import pack
 from horovod_dpsgd.errors import ModelError
+from horovod_dpsgd.job.elastic.learners import OwnStart, connect, refuse
+from horovod_dpsgd.job.elastic.peer import Stage
+from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import never_compiled
 from horovod_dpsgd.script import changes, mean

@@ -18,7 +18,7 @@ from pathlib import Path
 import torch
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.elastic.link import PREFIX, PROTOCOL, Link
+from horovod_dpsgd.job.elastic.link import PREFIX, PROTOCOL, Link
 
 folder, keywords = Path(sys.argv[1]), json.loads(sys.argv[2])
 place = dpsgd.rank()

@@ -14,9 +14,9 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.elastic.link import Message
-from horovod_dpsgd.elastic.network import Network
-from horovod_dpsgd.elastic.peer import Peer, Stage
+from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.network import Network
+from horovod_dpsgd.job.elastic.peer import Peer, Stage
 
 log = logging.getLogger(__name__)
 

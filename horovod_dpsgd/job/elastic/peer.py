@@ -7,8 +7,8 @@ from enum import IntEnum
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
-from horovod_dpsgd.elastic.link import Link, Message
-from horovod_dpsgd.elastic.options import Address
+from horovod_dpsgd.job.elastic.link import Link, Message
+from horovod_dpsgd.job.elastic.options import Address
 
 
 class Stage(IntEnum):

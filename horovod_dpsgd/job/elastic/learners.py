@@ -11,11 +11,11 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.elastic.membership import Membership
-from horovod_dpsgd.elastic.network import Network
-from horovod_dpsgd.elastic.options import Options
-from horovod_dpsgd.elastic.swap import MEAN, Swap
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic.membership import Membership
+from horovod_dpsgd.job.elastic.network import Network
+from horovod_dpsgd.job.elastic.options import Options
+from horovod_dpsgd.job.elastic.swap import MEAN, Swap
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.whereabouts import Whereabouts

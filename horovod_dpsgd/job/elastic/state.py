@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.elastic.link import Message
+from horovod_dpsgd.job.elastic.link import Message
 
 SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
 MAPPINGS: dict[str, Any] = {"counter": Counter, "dict": dict}  # MultiStepLR has a Counter

@@ -13,12 +13,12 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from horovod_dpsgd.elastic.link import Message
-from horovod_dpsgd.elastic.network import HEARTBEAT, Network
-from horovod_dpsgd.elastic.peer import Peer, Stage, Status
-from horovod_dpsgd.elastic.state import pack, unpack
-from horovod_dpsgd.elastic.swap import MEAN, WEIGHTS, advance
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
+from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
+from horovod_dpsgd.job.elastic.state import pack, unpack
+from horovod_dpsgd.job.elastic.swap import MEAN, WEIGHTS, advance
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
 
 log = logging.getLogger(__name__)

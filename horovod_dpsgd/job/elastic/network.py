@@ -20,9 +20,9 @@ from typing import Any
 
 from torch import Tensor
 
-from horovod_dpsgd.elastic.link import Link, Message, new_bytes, not_inherited
-from horovod_dpsgd.elastic.options import Address, Options
-from horovod_dpsgd.elastic.peer import Peer, Stage, Status
+from horovod_dpsgd.job.elastic.link import Link, Message, new_bytes, not_inherited
+from horovod_dpsgd.job.elastic.options import Address, Options
+from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
 from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
 
 log = logging.getLogger(__name__)

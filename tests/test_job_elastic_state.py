@@ -4,8 +4,8 @@ from collections import Counter
 import pytest
 import torch
 
-from horovod_dpsgd.elastic.link import Message
-from horovod_dpsgd.elastic.state import pack, unpack
+from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.state import pack, unpack
 
 
 def sent(state):

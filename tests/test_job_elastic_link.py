@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from horovod_dpsgd.elastic.link import PREFIX, PROTOCOL, Link, new_bytes
+from horovod_dpsgd.job.elastic.link import PREFIX, PROTOCOL, Link, new_bytes
 
 
 @pytest.fixture
