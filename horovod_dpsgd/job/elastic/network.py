@@ -38,6 +38,8 @@ class Network:
     answers: for each door, the learners that it has listed last, or why it has not answered.
     has_reunited: whether a link to a learner that trains was made while this one trained.
     has_seen_end: whether the last learner to stop training came to the end of its script.
+    handlers: by the first word of a tag, a function that gets such messages instead of the peer's inbox. It runs on the
+        network's thread with `changed` held, so it may post an answer but must not wait.
     spare: payloads that were used. Receiving into new memory would cost a page fault for every page.
     stall_timeout: seconds for which this learner may keep others waiting (0: for ever).
     """
@@ -49,6 +51,7 @@ class Network:
         self.peers: dict[Address, Peer] = {}
         self.answers: dict[Address, set[Address] | str] = {}
         self.has_reunited = self.has_seen_end = False
+        self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
         self.stall_timeout = 0.0
         self._last_active = time.monotonic()
@@ -218,8 +221,11 @@ class Network:
 
     def _take(self, peer: Peer, message: Message) -> None:
         with self.changed:
-            if "tag" in message.header:
-                peer.inbox[tuple(message.header["tag"])] = message
+            tag = tuple(message.header.get("tag", ()))
+            if tag and tag[0] in self.handlers:
+                self.handlers[tag[0]](peer, message)
+            elif tag:
+                peer.inbox[tag] = message
             else:
                 trained, peer.status = peer.trains, Status(*message.header["status"])
                 self.has_seen_end |= trained and peer.status.stage == Stage.ENDED

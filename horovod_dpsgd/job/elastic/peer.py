@@ -25,6 +25,7 @@ class Status(NamedTuple):
     born: when it started. Of two learners that want one place the older has it.
     sent: for each kind of swap, the last turn for which it has sent all that it ever will (see `swap`).
     waited: the seconds for which it has been waiting for others.
+    checkpoint: the last one that it knows of, as {"step": ..., "path": ..., "time": seconds since the epoch}.
     """
 
     born: int
@@ -33,6 +34,7 @@ class Status(NamedTuple):
     stage: int = Stage.STARTING
     step: int = 0
     waited: float = 0.0
+    checkpoint: dict[str, Any] | None = None
 
 
 class Peer:
