@@ -17,10 +17,11 @@ from __future__ import annotations
 
 import argparse
 import shlex
+import shutil
 import signal
+import subprocess
 import sys
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
@@ -36,6 +37,7 @@ from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up, s
 
 SEEDS = 5  # unless --seeds says otherwise
 WITHOUT_DATA_DIR = ("mnist", "mnist-deep", "wikitext103")  # recipes whose data are fetched
+SOFTWARE = {"python": "Python", "torch": "PyTorch", "horovod": "Horovod", "mpi_library": "communication by"}
 
 
 def main() -> None:
@@ -145,18 +147,26 @@ def _provenance(runs: Sequence[Run]) -> str:
     if not runs:
         return command
     data = sorted({run.result["data"] for run in runs})
-    commits = sorted({str(run.result["git"]) for run in runs})
-    made_with = Counter(_versions(run) for run in runs)
-    versions = [
-        f"Versions{f' ({number} of {len(runs)} runs)' if len(made_with) > 1 else ''}: {words}."
-        for words, number in made_with.most_common()
-    ]
-    return "\n".join([command, f"Data: {'; '.join(data)}. Code: {', '.join(commits)}.", *versions])
+    commits = sorted({commit for run in runs for commit in str(run.result["git"]).split(" then ")})
+    versions = [f"{name} {_either(run.result['versions'].get(key) for run in runs)}" for key, name in SOFTWARE.items()]
+    machines = _either(run.result.get("machine") for run in runs)
+    return (
+        f"{command}\nData: {'; '.join(data)}. Commits: {', '.join(map(_commit, commits))}.\n"
+        f"{', '.join(versions)}. Machine: {machines}."
+    )
 
 
-def _versions(run: Run) -> str:
-    words = ", ".join(f"{name} {version}" for name, version in run.result["versions"].items())
-    return f"{words}; {run.result['machine']}" if "machine" in run.result else words  # older results do not say
+def _either(values: Iterable[str | None]) -> str:
+    return " or ".join(sorted({value or "not recorded" for value in values}))
+
+
+def _commit(revision: str) -> str:
+    """Return a commit, and say so if checking it out would not give the code that ran."""
+    commit = revision.removesuffix("-dirty")
+    command = ["git", "-C", str(REPOSITORY), "merge-base", "--is-ancestor", commit, "HEAD"]
+    if shutil.which("git") and subprocess.run(command, capture_output=True, check=False).returncode:
+        return f"{revision} (not in this history)"
+    return commit if commit == revision else f"{commit} with uncommitted changes"
 
 
 if __name__ == "__main__":

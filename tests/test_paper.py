@@ -175,7 +175,7 @@ def outcomes(tmp_path):
 
 def test_the_table_shows_medians_ranges_and_collapses(outcomes):
     rows = [cells_of(line) for line in tables.results_table(outcomes, tables.ACCURACY).splitlines()]
-    assert rows[0] == ["network", "batch", "rate", "alpha", "SSGD", "DPSGD"]
+    assert rows[0] == ["network", "batch", "lr scale", "lr", "SSGD", "DPSGD"]
     by_rate = {row[2]: row[3:] for row in rows[2:] if row[0] == cv.PLAIN.label}
     assert by_rate["32x"] == ["0.4", "10.00 (10.00 - 10.00), 2 of 2 collapsed", "59.50 (59.00 - 60.00)"]
     assert by_rate["16x"] == ["0.2", "34.50 (10.00 - 59.00), 1 of 2 collapsed", "59.50 (59.00 - 60.00)"]
@@ -297,9 +297,22 @@ def test_reproduce_writes_the_table_and_the_csv_of_runs_that_were_kept(tmp_path,
     words += ["--runs", str(tmp_path / "runs"), "--results", str(tmp_path)]
     monkeypatch.setattr(sys, "argv", ["reproduce.py", *words])
     reproduce.main()
-    assert "| VGG11, narrow    | 1024  | 32x  | 0.4   | 60.00 | 60.00 |" in (tmp_path / "table-3.md").read_text()
+    assert "| VGG11, narrow    | 1024  | 32x      | 0.4  | 60.00 | 60.00 |" in (tmp_path / "table-3.md").read_text()
     lines = list(csv.DictReader((tmp_path / "table-3.csv").open()))
     assert len([line for line in lines if line["source"] != "paper" and line["seed"] == "0"]) == len(cells)
+
+
+def test_a_report_says_which_commits_would_not_give_the_code_that_ran(tmp_path, monkeypatch):
+    git = ["git", "-C", str(tmp_path), "-c", "user.name=test", "-c", "user.email=test"]
+    subprocess.run([*git, "init", "-q"], check=True)
+    subprocess.run([*git, "commit", "-q", "--allow-empty", "-m", "first"], check=True)
+    head = subprocess.check_output([*git, "rev-parse", "HEAD"], text=True).strip()
+    monkeypatch.setattr(reproduce, "REPOSITORY", tmp_path)
+    loaded = [write_run(tmp_path, EXPERIMENTS["table-3"].cpu[0], seed, 40.0) for seed in (0, 1)]
+    loaded[0].result["git"] = f"{head} then {head}-dirty"  # a run that was resumed
+    loaded[1].result["git"] = "000000000000"
+    commits = f"Commits: 000000000000 (not in this history), {head}, {head} with uncommitted changes."
+    assert commits in reproduce._provenance(loaded)
 
 
 def test_a_report_can_be_made_of_what_has_been_run_so_far(tmp_path, monkeypatch, capsys):

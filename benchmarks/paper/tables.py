@@ -62,7 +62,7 @@ def _loss(run: Run) -> float:
 ACCURACY = Measure(
     "held-out accuracy %",
     _accuracy,
-    "Held-out accuracy at w_a, %, median (range):",
+    "Held-out accuracy of the averaged model, %, median (range):",
     more_is_better=True,
     learnt=lambda run: _accuracy(run) - _guessing(run),
     caption="accuracy",
@@ -71,7 +71,7 @@ ACCURACY = Measure(
 LOSS = Measure(
     "held-out loss",
     _loss,
-    "Held-out loss at w_a, median (range):",
+    "Held-out loss of the averaged model, median (range):",
     more_is_better=False,
     learnt=lambda run: run.result["chance_loss"] - _loss(run),
     caption="held-out loss",
@@ -87,13 +87,13 @@ def results_table(outcomes: Outcomes, measure: Measure) -> str:
         lr = next((f"{run.result['lr']:g}" for runs in by_method.values() for run in runs), "-")
         line = [net.label, *(entry for _, entry in row), lr]
         lines.append(line + [measure.cell(by_method.get(method, [])) for method in outcomes.methods])
-    headings = [heading for heading, _ in next(iter(outcomes.runs)).row]
-    return table.markdown(["network", *headings, "alpha", *(method.label for method in outcomes.methods)], lines)
+    headings = [heading.replace("rate", "lr scale") for heading, _ in next(iter(outcomes.runs)).row]
+    return table.markdown(["network", *headings, "lr", *(method.label for method in outcomes.methods)], lines)
 
 
 LIMITS = (
-    "The last {rung} at which, and {easier}, no run collapsed, nor came less than half as far from guessing as the "
-    "network's best run:"
+    "{limit} up to which no run fails. A run fails if it collapses, or improves on guessing by less than half as much "
+    "as the network's best run:"
 )
 
 
@@ -168,7 +168,7 @@ def ladder(measure: Measure, over: str, outcomes: Outcomes, limits: bool = True)
     is_rate = over != "warm-up"
     yield from (measure.heading, results_table(outcomes, measure))
     if limits:
-        yield LIMITS.format(rung=over, easier="below which" if is_rate else "at all longer ones")
+        yield LIMITS.format(limit="The largest learning rate" if is_rate else "The shortest warm-up")
         yield limits_table(outcomes, measure, harder_upwards=is_rate)
     xlabel = "peak learning rate, in base rates" if is_rate else "warm-up, steps"
     yield outcomes.shown(figure(outcomes, measure, xlabel), f"{measure.caption} over {over}")
