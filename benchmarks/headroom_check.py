@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.mpi import mpirun
 from benchmarks.paper.launch import REPOSITORY, Job, Place, run_all
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import answer
@@ -25,7 +26,6 @@ from horovod_dpsgd.headroom.recipes import RecipeRuns
 from horovod_dpsgd.headroom.search import Boundary, Search
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import Run
-from horovod_dpsgd.system.launching import mpirun
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up
 
 HEADER = ["recipe", "lr", "algorithm", "probe", "full runs stable", "held-out error %", ""]

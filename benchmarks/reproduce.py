@@ -26,13 +26,13 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks import mpi
 from benchmarks.paper import launch
 from benchmarks.paper.catalogue import EXPERIMENTS, listing
 from benchmarks.paper.experiment import Experiment
 from benchmarks.paper.launch import REPOSITORY
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report.runs import Run
-from horovod_dpsgd.system import launching
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up, split_arguments
 
 SEEDS = 5  # unless --seeds says otherwise
@@ -105,7 +105,7 @@ def _place(folder: str, arguments: argparse.Namespace) -> launch.Place:
 def _launcher(words: str | None) -> tuple[str, ...]:
     """Raises UserError for quotes without an end."""
     if words is None:
-        return tuple(launching.mpirun("{np}"))
+        return tuple(mpi.mpirun("{np}"))
     try:
         return tuple(shlex.split(words))
     except ValueError as error:

@@ -34,7 +34,9 @@ MOVES = {
     ),
     ("horovod_dpsgd.gossip", "horovod_dpsgd.script"): "joining",
     ("horovod_dpsgd.groups", "horovod_dpsgd.job.groups"): "alone find group mpi torch_distributed",
-    ("horovod_dpsgd.headroom", "horovod_dpsgd.headroom"): "limits=search probe=recipes trials=scripts verdict=answer",
+    ("horovod_dpsgd.headroom", "horovod_dpsgd.headroom"): (
+        "limits=search probe=recipes trials=scripts verdict=answer wish=spec"
+    ),
     ("horovod_dpsgd.report", "benchmarks.paper.landscape"): "landscape_figures=drawing landscapes=drawing",
     ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency outcome=result requests=signals",
     ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape",

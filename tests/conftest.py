@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import simulated_gpu
 
+from benchmarks import mpi
 from horovod_dpsgd.system import cgroups, launching
 
 # PyTorch reads this when it is loaded. More threads would not help, as the tensors are small and the cores are busy.
@@ -186,7 +187,7 @@ def mpirun(loaded_python: str) -> Job:
     ):  # fmt: skip
         python = sys.executable if afresh else loaded_python
         words = [str(word) for word in (script, *arguments)]
-        return run([*launching.mpirun(n), python, *words], timeout, status, **kwargs)
+        return run([*mpi.mpirun(n), python, *words], timeout, status, **kwargs)
 
     return job
 

@@ -70,7 +70,7 @@ def test_the_loudest_band_of_a_tone_is_that_of_its_pitch():
     assert set(found.argmax(1)) == {band}
 
 
-@pytest.mark.parametrize("rate", features.RATES)
+@pytest.mark.parametrize("rate", [16_000, 8_000])
 def test_a_second_has_98_frames_at_either_rate(rate):
     assert features.log_mel(noise(1, rate=rate), rate).shape == (98, 40)
 

@@ -17,12 +17,12 @@ from conftest import HUNG, REPOSITORY, python_with_pytorch, run
 
 from benchmarks.comm import exchange, measurements, methods, report, step_overhead
 from benchmarks.comm import run as run_all
+from benchmarks.mpi import mpirun_on
 from benchmarks.nlp import speed
 from benchmarks.timing import loops, measure, output, shared_options
 from benchmarks.two_hosts.netns import why_not
 from horovod_dpsgd import gossip
 from horovod_dpsgd.job import connecting
-from horovod_dpsgd.system.launching import mpirun_on
 
 COMM = REPOSITORY / "benchmarks" / "comm"
 

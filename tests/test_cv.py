@@ -27,13 +27,13 @@ from torch import nn
 from torchvision.transforms import v2
 
 import benchmarks.cv
+from benchmarks import mpi
 from benchmarks.cache import cache_folder
 from benchmarks.cv import class_folders, datasets, image_task, in_memory
 from benchmarks.cv.image_task import ImageTask
 from benchmarks.cv.images import BatchRequest, first_of_each_class
 from benchmarks.cv.on_disk import OnDiskImages, Prepared
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.system import launching
 from horovod_dpsgd.training import Recipe, recipe_file
 from horovod_dpsgd.training.evaluation import evaluate_own
 from horovod_dpsgd.training.task import Part, Sampler
@@ -818,7 +818,7 @@ def test_signals_to_the_job_spare_the_workers(folder, tmp_path):
     keys |= {"data_options": {"image_size": 32, "workers": 1}, "max_steps": 100_000, "checkpoint_every": 0}
     recipe_file.write_text(json.dumps(keys | {"log_every": 5, "data_dir": str(folder), "slow_learner": "1:5"}))
     train = REPOSITORY / "benchmarks/cv/train.py"
-    words = [*launching.mpirun(2), sys.executable, str(train), "--recipe", str(recipe_file)]
+    words = [*mpi.mpirun(2), sys.executable, str(train), "--recipe", str(recipe_file)]
     job = subprocess.Popen(
         [*words, "--output", str(tmp_path / "run")], env=environment(), text=True,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT,

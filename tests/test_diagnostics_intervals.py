@@ -9,6 +9,7 @@ import pytest
 import torch
 from known_landscapes import one_thread  # noqa: F401
 
+from benchmarks.paper.landscape.objective import mean_and_error
 from horovod_dpsgd.diagnostics import intervals
 from horovod_dpsgd.diagnostics.dynamics import noise
 
@@ -48,7 +49,7 @@ def test_of_a_mean_the_jackknife_is_the_usual_interval():
     values = [3.0, 5.0, 4.0, 8.0]
     without = [[(sum(values) - value) / 3] for value in values]
     [(middle, low, high)] = intervals.jackknife([5.0], without)
-    average, error = intervals.mean_and_error(values)
+    average, error = mean_and_error(values)
     assert middle == pytest.approx(average)
     assert (high - low) / 2 == pytest.approx(intervals.student_t(3) * error)
 

@@ -12,12 +12,12 @@ import pytest
 import torch
 from conftest import HUNG, REPOSITORY, mpi_library
 
+from benchmarks.mpi import is_mpich
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 from horovod_dpsgd.doctor import __main__ as command
 from horovod_dpsgd.doctor import findings, probes
 from horovod_dpsgd.doctor.findings import Facts
 from horovod_dpsgd.gossip import shared_memory
-from horovod_dpsgd.system.launching import is_mpich
 from horovod_dpsgd.terminal.command_line import bytes_of
 
 OPEN_MPI_5 = "Open MPI v5.0.11, package: Open MPI user@localhost Distribution, ident: 5.0.11, repo rev: v5.0.11rc1\0"

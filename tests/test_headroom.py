@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks import headroom_check
+from benchmarks.mpi import mpirun
 from benchmarks.paper.launch import Loaded
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import __main__ as command
@@ -24,10 +25,9 @@ from horovod_dpsgd.headroom.ladder import MAKERS, Baseline, Rung, ladder
 from horovod_dpsgd.headroom.recipes import FACTS, RecipeRuns
 from horovod_dpsgd.headroom.scripts import FIRST, ScriptRuns, is_warming_up
 from horovod_dpsgd.headroom.search import Boundary, Search, find_boundary, helps
-from horovod_dpsgd.headroom.wish import LINE, Wish
+from horovod_dpsgd.headroom.spec import LINE, TrialSpec
 from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.system import launching
-from horovod_dpsgd.system.launching import mpirun
 from horovod_dpsgd.training import cli, recipe_file
 from horovod_dpsgd.training.from_recipe import make_schedule
 
@@ -301,12 +301,12 @@ class Script:
         self.seconds = {"ssgd": 2 * seconds, "dpsgd": seconds}
         self.runs = []
 
-    def __call__(self, _command, log, wishes):
-        algo, wish = wishes["DPSGD_ALGO"], Wish(**json.loads(wishes["DPSGD_TRIAL"]))
-        self.runs.append((algo, wish.scale, wish.seed, wish.steps))
-        fails = wish.scale > self.limits[algo]
-        steps = min(wish.steps, self.length, 10 if fails else 1000)
-        losses = [2 * math.exp(-0.02 * wish.scale * max(0, step - self.warmup)) for step in range(steps)]
+    def __call__(self, _command, log, variables):
+        algo, spec = variables["DPSGD_ALGO"], TrialSpec(**json.loads(variables["DPSGD_TRIAL"]))
+        self.runs.append((algo, spec.scale, spec.seed, spec.steps))
+        fails = spec.scale > self.limits[algo]
+        steps = min(spec.steps, self.length, 10 if fails else 1000)
+        losses = [2 * math.exp(-0.02 * spec.scale * max(0, step - self.warmup)) for step in range(steps)]
         known = {
             "learners": 2,
             "overlapped": True,
@@ -314,11 +314,11 @@ class Script:
             "losses": losses,
             "rates": [0.1] * steps,
         }
-        if steps == wish.steps:
-            wish.report("record", json.dumps(known | {"step_seconds": self.seconds[algo]}))
+        if steps == spec.steps:
+            spec.report("record", json.dumps(known | {"step_seconds": self.seconds[algo]}))
         else:
             known["losses"] += [None] * fails
-            wish.report("record-1", json.dumps(known))
+            spec.report("record-1", json.dumps(known))
         banner = "E1 torch/distributed/elastic/multiprocessing/api.py:9] failed\n===\n"
         log.write_text(f"Epoch 0\nLoss is nan, stopping training\n\n{banner}")
         return int(fails)

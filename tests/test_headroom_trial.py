@@ -6,7 +6,7 @@ import re
 import pytest
 from conftest import HUNG, PROGRAMS, run
 
-from horovod_dpsgd.headroom.wish import LINE, Wish
+from horovod_dpsgd.headroom.spec import LINE, TrialSpec
 
 SCRIPT, RUNNER = PROGRAMS / "tried_script.py", "horovod_dpsgd.headroom.runner"
 
@@ -30,10 +30,10 @@ def tried(torchrun, tmp_path):
     """tried(algo, scale, arguments...): the job and the reports of a trial of 12 steps."""
 
     def job(algo, scale, *arguments, status=0):
-        wish = Wish(str(SCRIPT), algo, 12, scale, 0, str(tmp_path))
-        done = torchrun(2, "-m", RUNNER, *arguments, f"DPSGD_TRIAL={wish}", status=status)
+        spec = TrialSpec(str(SCRIPT), algo, 12, scale, 0, str(tmp_path))
+        done = torchrun(2, "-m", RUNNER, *arguments, f"DPSGD_TRIAL={spec}", status=status)
         assert "reached the end" not in done.stdout
-        return done, wish.reports()
+        return done, spec.reports()
 
     return job
 
@@ -70,9 +70,9 @@ def test_a_script_without_ddp_is_not_trained_to_its_end(loaded_python, tmp_path)
     (tmp_path / "beside.py").write_text("from horovod_dpsgd.headroom import trial; trial.PATIENCE = 0.01")
     (tmp_path / "train.py").write_text("import beside, torch\nwhile True: torch.ones(1, requires_grad=True).backward()")
     (tmp_path / "reports").mkdir()
-    wish = Wish(str(tmp_path / "train.py"), "dpsgd", 12, 1, 0, str(tmp_path / "reports"))
-    run([loaded_python, "-m", RUNNER, f"DPSGD_TRIAL={wish}"], HUNG, status=1)
-    assert LINE in wish.reports()["refusal"]
+    spec = TrialSpec(str(tmp_path / "train.py"), "dpsgd", 12, 1, 0, str(tmp_path / "reports"))
+    run([loaded_python, "-m", RUNNER, f"DPSGD_TRIAL={spec}"], HUNG, status=1)
+    assert LINE in spec.reports()["refusal"]
 
 
 def test_a_script_that_wraps_its_optimizer_may_first_train_something_else(loaded_python, tmp_path):
@@ -81,14 +81,14 @@ def test_a_script_that_wraps_its_optimizer_may_first_train_something_else(loaded
         "import later, torch\nfrom horovod_dpsgd.headroom import trial\ntrial.PATIENCE = -1\n"
         "torch.ones(1, requires_grad=True).backward()\nprint('still running')"
     )
-    wish = Wish(str(tmp_path / "train.py"), "dpsgd", 12, 1, 0, str(tmp_path / "reports"))
-    assert "still running" in run([loaded_python, "-m", RUNNER, f"DPSGD_TRIAL={wish}"], HUNG, status=0).stdout
+    spec = TrialSpec(str(tmp_path / "train.py"), "dpsgd", 12, 1, 0, str(tmp_path / "reports"))
+    assert "still running" in run([loaded_python, "-m", RUNNER, f"DPSGD_TRIAL={spec}"], HUNG, status=0).stdout
 
 
 def test_a_file_that_headroom_could_not_restore_is_not_changed(loaded_python, tmp_path):
     """As on a host that does not see the output folder."""
     (model := tmp_path / "model.pt").write_text("trained")
     (tmp_path / "train.py").write_text(f"import torch\ntorch.save(0, {str(model)!r})")
-    wish = Wish(str(tmp_path / "train.py"), "dpsgd", 12, 1, 0, str(tmp_path / "reports"), search_began=2.0**40)
-    done = run([loaded_python, "-m", RUNNER, f"DPSGD_TRIAL={wish}"], HUNG, status=1)
+    spec = TrialSpec(str(tmp_path / "train.py"), "dpsgd", 12, 1, 0, str(tmp_path / "reports"), search_began=2.0**40)
+    done = run([loaded_python, "-m", RUNNER, f"DPSGD_TRIAL={spec}"], HUNG, status=1)
     assert f"the script would change {model}" in done.stderr and model.read_text() == "trained"

@@ -20,6 +20,7 @@ from benchmarks import landscape, lora, model_costs, reproduce
 from benchmarks.asr import speech_task
 from benchmarks.cv import image_task, models
 from benchmarks.cv.datasets import DATA_SETS
+from benchmarks.mpi import mpirun
 from benchmarks.nlp import encoder_task, language_task
 from benchmarks.nlp import models as language_models
 from benchmarks.options import parse
@@ -28,7 +29,6 @@ from benchmarks.paper.cells import SSGD
 from benchmarks.paper.experiment import Outcomes
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import runs
-from horovod_dpsgd.system.launching import mpirun
 from horovod_dpsgd.training import cli, recipe_file
 
 SCALES = ("cpu", "paper")

@@ -15,8 +15,7 @@ from torch.nn import functional as F
 
 from benchmarks.paper.landscape import hessian
 from benchmarks.paper.landscape.lanczos import lanczos
-from benchmarks.paper.landscape.objective import Objective
-from horovod_dpsgd.diagnostics.intervals import mean_and_error
+from benchmarks.paper.landscape.objective import Objective, mean_and_error
 
 EIGENVALUES = [9.0, 4.0, 3.0, 1.0, 0.5, 0.0, -2.0]
 

@@ -10,7 +10,7 @@ import pytest
 from conftest import environment
 from finished_runs import ASKED, job, write_asked, write_run
 
-from benchmarks.paper import launch, measurement, points
+from benchmarks.paper import keeping, launch, measurement, points
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import __main__ as report_command
 from horovod_dpsgd.report import archive, runs
@@ -111,7 +111,7 @@ def test_a_new_archive_is_begun_where_one_is_named(tmp_path):
 
 def test_a_run_that_was_made_anew_replaces_the_one_that_was_kept(packed, tmp_path):
     (tmp_path / "file").write_text("another")
-    archive.put(tmp_path / "kept", {"ssgd/result.json": tmp_path / "file"})
+    keeping.put(tmp_path / "kept", {"ssgd/result.json": tmp_path / "file"})
     assert len(names_in(tmp_path / "kept.zip")) == 4
     assert archive.read(tmp_path / "kept/ssgd/result.json") == b"another"
 
@@ -120,9 +120,9 @@ def add(tmp_path, before, *names):
     """Start a process that puts a file into the archive under each of these names."""
     code = (
         "import os, signal, sys; from pathlib import Path; from horovod_dpsgd import files\n"
-        "from horovod_dpsgd.report import archive\n"
+        "from benchmarks.paper import keeping\n"
         f"{before}\n"
-        "for name in sys.argv[1:]: archive.put(Path('kept'), {f'{name}/result.json': Path('file')})"
+        "for name in sys.argv[1:]: keeping.put(Path('kept'), {f'{name}/result.json': Path('file')})"
     )
     return subprocess.Popen([sys.executable, "-c", code, *names], cwd=tmp_path, env=environment())
 
@@ -178,7 +178,7 @@ def test_pictures_are_read_from_an_archive(tmp_path):
     for file in ("run/result.json", "here-contour-seed0/contour.jsonl"):
         (tmp_path / "made" / file).parent.mkdir(parents=True)
         (tmp_path / "made" / file).write_text('{"setup": {"samples": 7}}\n')
-        archive.put(tmp_path / "keep.zip", {file: tmp_path / "made" / file})
+        keeping.put(tmp_path / "keep.zip", {file: tmp_path / "made" / file})
     place = launch.Place(tmp_path / "runs", ("mpirun",), keep=tmp_path / "keep")
     found = picture.found(place)
     assert found == tmp_path / "keep/here-contour-seed0"

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from conftest import HUNG, REPOSITORY, environment
 
+from benchmarks import mpi
 from horovod_dpsgd import restart
-from horovod_dpsgd.system import launching
 
 RESTART = [sys.executable, "-m", "horovod_dpsgd.restart", "--pause", "0"]
 COUNT_STARTS = "echo start >>{log}; n=$(wc -l <{log}); "  # sets n to the number of starts
@@ -154,7 +154,7 @@ def test_a_training_job_whose_learner_is_killed_ends_as_if_nothing_had_happened(
     options = ["--algo", "dpsgd", "--topology", "matching", "--synthetic", "--batch-size", "300", "--max-steps", "30"]
     options += ["--checkpoint-every", "10", "--keep", "0"]
     mpirun(3, train, *options, "--output", tmp_path / "whole")
-    launch = [*launching.mpirun(3), loaded_python, str(faulty), *options]
+    launch = [*mpi.mpirun(3), loaded_python, str(faulty), *options]
     command = [*RESTART, "--done", str(tmp_path / "parts/result.json"), "--", *launch]
     command += ["--output", str(tmp_path / "parts"), "--resume", "auto"]
     done = subprocess.run(

@@ -16,9 +16,9 @@ import pytest
 import torch
 from conftest import HUNG, PROGRAMS, REPOSITORY, environment, mpi_library
 
+from benchmarks import mpi
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.export import save
-from horovod_dpsgd.system import launching
 from horovod_dpsgd.training import checkpoint
 from horovod_dpsgd.training.checkpoint import CheckpointError, Manifest
 
@@ -416,7 +416,7 @@ def test_signals_save_and_end_a_run_that_goes_on_as_if_nothing_had_been(loaded_p
     if "Open MPI" not in mpi_library() and "open-mpi" not in mpi_library():
         pytest.skip(f"{mpi_library()}: mpirun dies of SIGUSR2")
     run = ["--algo", algo, *map(str, SHORT), "--checkpoint-every", "0", "--slow-learner", "1:20"]
-    launcher = ["horovodrun", "-np", "2", "-H", "localhost:2"] if algo == "ssgd" else launching.mpirun(2)
+    launcher = ["horovodrun", "-np", "2", "-H", "localhost:2"] if algo == "ssgd" else mpi.mpirun(2)
     python = sys.executable if algo == "dpsgd" else loaded_python
     job = start([*launcher, python], *run, "--max-steps", "100000", "--output", tmp_path / "parts")
     if algo == "dpsgd":  # its learners import PyTorch now
@@ -434,7 +434,7 @@ def test_signals_save_and_end_a_run_that_goes_on_as_if_nothing_had_been(loaded_p
     assert json.loads((tmp_path / "parts/interrupted.json").read_text()) == {"step": step, "by": "SIGUSR2"}
     assert not (tmp_path / "parts/result.json").exists()
     assert checkpoint.newest(tmp_path / "parts/checkpoints", pytest.fail).step == step
-    launcher = [*launching.mpirun(2), loaded_python]
+    launcher = [*mpi.mpirun(2), loaded_python]
     ended = start(launcher, *run, "--max-steps", str(step + 6), "--output", tmp_path / "parts", "--resume")
     out, err = ended.communicate(timeout=HUNG)
     assert ended.returncode == 0, out + err

@@ -17,7 +17,6 @@ from benchmarks.asr.commands import WHOLE, Excerpt
 from horovod_dpsgd.errors import DataError
 
 MELS = 40
-RATES = (16_000, 8_000)  # samples a second
 BLOCK = 2**20  # samples in a read
 HEADER = 4096  # bytes; the samples of a WAV begin within them
 LOUDEST = 100  # floats beyond it have the range of 16-bit samples, as SciPy may write them, not -1 to 1

@@ -7,9 +7,9 @@ import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from benchmarks.mpi import mpirun, mpirun_on
 from benchmarks.timing.output import REPOSITORY, Lines
 from benchmarks.two_hosts import netns
-from horovod_dpsgd.system.launching import mpirun, mpirun_on
 
 EXCHANGE, STEP = "exchange.py", "step_overhead.py"
 PEER = "decent-dp"

@@ -30,6 +30,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from benchmarks import mpi
 from benchmarks.cv.mnist import find_mnist, load_mnist
 from benchmarks.elastic import learner
 from benchmarks.elastic.report import report
@@ -106,7 +107,7 @@ def job(method: str, model: str, size: int, seed: int, scratch: Path) -> Iterato
 
 def _launcher(method: str, size: int) -> list[str]:
     if method == "mpirun":
-        return [*launching.mpirun(size), sys.executable]
+        return [*mpi.mpirun(size), sys.executable]
     if method in ("elastic", "torchft"):  # torchft, too, needs something that starts single processes again
         return [sys.executable, "-m", "horovod_dpsgd.elastic", f"--learners={size}"]
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]

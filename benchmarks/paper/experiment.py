@@ -12,6 +12,7 @@ from matplotlib.figure import Figure
 from benchmarks.paper import published
 from benchmarks.paper.cells import Cell, Method, Net
 from benchmarks.paper.launch import Job, Loaded, without_seed
+from benchmarks.timing.output import csv_text
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run
 
@@ -99,7 +100,19 @@ class Experiment:
         """Return the numbers behind the report: a line for each run, and for each known number of the paper."""
         cells = {cell.name: cell for cell in self.cells(scale)}
         ours = [
-            {"source": run.folder.name, **self.about(cells[without_seed(run)], run), **table.of_run(run)}
+            {"source": run.folder.name, **self.about(cells[without_seed(run)], run), **_results(run)}
             for run in runs
         ]
-        return table.csv_text([*ours, *({"source": "paper", **line} for line in published.numbers(self.name))])
+        return csv_text([*ours, *({"source": "paper", **line} for line in published.numbers(self.name))])
+
+
+def _results(run: Run) -> dict[str, object]:
+    """Return a run's results as a line of a CSV; None for what does not apply or is not finite."""
+    keys = ("algo", "topology", "optimizer", "learners", "global_batch", "lr", "seed")
+    heldout = {f"heldout_{key}": run.result["heldout"].get(key) for key in ("loss", "error_percent")}
+    outcome = (
+        "diverged", "diverged_at_step", "steps", "epochs", "consensus_distance", "step_seconds_median",
+        "exposed_communication_seconds_median", "samples_per_second", "bytes_sent_per_step", "git",
+    )  # fmt: skip
+    of_result = run.result.get
+    return {key: of_result(key) for key in keys} | heldout | {key: of_result(key) for key in outcome}

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.paper import keeping
 from benchmarks.paper.points import Points
 from benchmarks.two_hosts import netns
 from horovod_dpsgd.errors import UserError
@@ -244,4 +245,4 @@ def _keep(jobs: Iterable[Job], place: Place, anew: bool = False) -> None:
         return
     missing = [job for job in jobs if anew or not archive.has(place.keep / job.name / job.files[-1])]
     names = [f"{job.name}/{file}" for job in missing for file in job.files]  # of each, the last says that all are there
-    archive.put(place.keep, {name: place.folder / name for name in names})
+    keeping.put(place.keep, {name: place.folder / name for name in names})

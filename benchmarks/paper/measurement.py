@@ -59,8 +59,7 @@ class Measurement(Job):
         return kept if archive.has(kept / self.points) else None
 
     def load(self, folder: Path, place: Place) -> Points:
-        with archive.on_disk(folder / self.files[-1]) as file:
-            return points.load(file)
+        return points.load(folder / self.points)
 
 
 def _is_kept(run: Job, place: Place) -> bool:

@@ -15,6 +15,7 @@ from typing import Any
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.report import archive
 from horovod_dpsgd.system.files import json_numbers, write_whole
 
 Point = dict[str, Any]  # a point's coordinates and the values measured there: numbers, strings and lists of numbers
@@ -33,8 +34,8 @@ class Points:
 
 
 def load(path: Path) -> Points:
-    """Read such a file. Numbers that were not finite are NaN. Raises UserError for another or a damaged file."""
-    lines = list(_lines(path))
+    """Read such a file, also from an archive. Non-finite numbers are NaN. Raises UserError for any other file."""
+    lines = list(_lines(path, archive.text(path) if archive.has(path) else ""))
     if not lines or "setup" not in lines[0]:
         raise UserError(f"{path} holds no points")
     return Points(path.stem, lines[0]["setup"], [line["point"] | _numbers(line["measured"]) for line in lines[1:]])
@@ -98,28 +99,26 @@ def _merge(path: Path, setup: Point, points: Sequence[Point]) -> dict[str, Point
 
 def _read(path: Path, setup: Point) -> dict[str, Point]:
     """Return the measured values by point. Raises UserError if they were measured with another setup."""
-    lines = list(_lines(path))
+    lines = list(_lines(path, path.read_text() if path.exists() else ""))
     if lines and "setup" in lines[0] and lines[0]["setup"] != json.loads(json.dumps(setup)):
         before = lines[0]["setup"]
         changed = ", ".join(f"{key} {before.get(key)!r}" for key in setup if before.get(key) != setup[key])
         raise UserError(f"{path} was measured with {changed or 'other settings'}: give another --output, or remove it")
     for part in sorted(path.parent.glob(f"{path.name}.part-*")) if path.exists() else []:
-        lines += _lines(part)
+        lines += _lines(part, part.read_text())
     return {_key(line["point"]): line["measured"] for line in lines if "point" in line}
 
 
-def _lines(path: Path) -> Iterator[dict[str, Any]]:
-    """Yield the complete lines of a file, if it exists. An incomplete last line is left out."""
-    if path.exists():
-        for line in path.read_text().splitlines(keepends=True):
-            if line.endswith("\n"):
-                try:
-                    entry = json.loads(line)
-                except ValueError as error:
-                    raise UserError(f"{path} is damaged ({error}): give another --output, or remove it") from error
-                if not isinstance(entry, dict):
-                    raise UserError(f"{path} holds no points: give another --output, or remove it")
-                yield entry
+def _lines(path: Path, text: str) -> Iterator[dict[str, Any]]:
+    """Yield the complete lines of a file's text. An incomplete last line is left out."""
+    for line in text.split("\n")[:-1]:
+        try:
+            entry = json.loads(line)
+        except ValueError as error:
+            raise UserError(f"{path} is damaged ({error}): give another --output, or remove it") from error
+        if not isinstance(entry, dict):
+            raise UserError(f"{path} holds no points: give another --output, or remove it")
+        yield entry
 
 
 def _write(path: Path, setup: Point, points: Sequence[Point], done: dict[str, Point]) -> None:

@@ -25,10 +25,10 @@ from benchmarks.runtime.fit import Fitted
 from benchmarks.runtime.predict import Question
 from benchmarks.runtime.step_times import OTHER_WAYS, WAYS
 from benchmarks.timing import shared_options
-from benchmarks.timing.output import Lines
+from benchmarks.timing.output import Lines, csv_text
 from benchmarks.timing.shared_options import bits_per_second
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.report import figures, table
+from horovod_dpsgd.report import figures
 from horovod_dpsgd.terminal.command_line import RaisingParser, amount, count, give_up
 from horovod_dpsgd.topology import TOPOLOGIES
 
@@ -98,7 +98,7 @@ def _as_csv(compared: list[validate.Compared]) -> str:
         line |= {key: _digits(getattr(case, key), ".5g") for key in ("measured", "fitted", "held_out")}
         errors = zip(("error_fitted", "error_held_out"), case.errors, strict=True)
         lines.append(line | {key: _digits(error, ".4f") for key, error in errors})
-    return table.csv_text(lines)
+    return csv_text(lines)
 
 
 def _digits(value: float | None, form: str) -> str:

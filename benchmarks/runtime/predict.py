@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from benchmarks.runtime.costs import Cost
 from benchmarks.runtime.fit import Fitted
 from benchmarks.runtime.step_times import WAYS, Cluster, Way, averages_done, step_seconds
-from benchmarks.timing.output import duration, size_name
+from benchmarks.timing.output import csv_text, duration, size_name
 from horovod_dpsgd.report import table
 
 FRACTIONS = ("step_seconds", "efficiency", "averages")
@@ -72,7 +72,7 @@ def _step(prediction: Prediction) -> str:
 def as_csv(predictions: Sequence[Prediction]) -> str:
     """Return CSV with a header; seconds, efficiency and averages have six digits."""
     rows = map(asdict, predictions)
-    return table.csv_text([row | {key: f"{row[key]:.6g}" for key in FRACTIONS} for row in rows])
+    return csv_text([row | {key: f"{row[key]:.6g}" for key in FRACTIONS} for row in rows])
 
 
 def numbers(fitted: Fitted) -> str:

@@ -6,12 +6,14 @@ The first line of the file describes the run: command, machine, versions.
 from __future__ import annotations
 
 import argparse
+import csv
+import io
 import json
 import os
 import shlex
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -178,3 +180,13 @@ def size_name(nbytes: int) -> str:
         if nbytes >= size:
             return f"{nbytes / size:g} {unit}"
     return f"{nbytes} B"
+
+
+def csv_text(lines: Sequence[Mapping[str, object]]) -> str:
+    """Return lines as CSV. They may have different columns: a cell that a line lacks is empty."""
+    columns = list(dict.fromkeys(column for line in lines for column in line))
+    text = io.StringIO()
+    writer = csv.DictWriter(text, columns, lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(lines)
+    return text.getvalue()

@@ -25,7 +25,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
-from horovod_dpsgd.system.launching import mpirun_on
+from benchmarks.mpi import mpirun_on
 
 _HERE = Path(__file__).resolve().parent
 _PROGRAMS = ("setpriv", "unshare", "nsenter", "taskset", "ip", "hostname")

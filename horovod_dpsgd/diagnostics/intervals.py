@@ -107,12 +107,6 @@ def jackknife(whole: Sequence[float], without: Sequence[Sequence[float]]) -> lis
     ]
 
 
-def mean_and_error(values: Sequence[float]) -> tuple[float, float]:
-    """Return the mean of independent values and its standard error: NaN for one value, and if any is not finite."""
-    has_error = len(values) > 1 and all(map(math.isfinite, values))  # else statistics.stdev raises an exception
-    return statistics.fmean(values), statistics.stdev(values) / math.sqrt(len(values)) if has_error else math.nan
-
-
 def student_t(freedom: int, confidence: float = CONFIDENCE) -> float:
     """Return the quantile of Student's t for a two-sided interval: its half-width in standard errors.
 

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from horovod_dpsgd.headroom.patches import Call
-from horovod_dpsgd.headroom.wish import ADD_LINE
+from horovod_dpsgd.headroom.spec import ADD_LINE
 from horovod_dpsgd.pytorch import private, scaler
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 

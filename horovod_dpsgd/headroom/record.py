@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from horovod_dpsgd.headroom.wish import Wish
+from horovod_dpsgd.headroom.spec import TrialSpec
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import json_numbers
 
@@ -23,8 +23,8 @@ PAUSE = 10.0  # times the median: so long a step has an evaluation or a checkpoi
 class Record:
     learners: Learners  # from the beginning of the trial on
 
-    def __init__(self, wish: Wish) -> None:
-        self._wish = wish
+    def __init__(self, spec: TrialSpec) -> None:
+        self._spec = spec
         self.facts = {"joins": False, "rescaled": False}
         self.losses: list[Tensor | None] = []  # reading a number would wait for the GPU in every step
         self.rates: list[float] = []  # the script's own
@@ -32,7 +32,7 @@ class Record:
 
     @property
     def is_complete(self) -> bool:
-        return len(self.losses) >= self._wish.steps
+        return len(self.losses) >= self._spec.steps
 
     def add(self, loss: Tensor | None, **facts: bool) -> None:
         self.losses.append(loss)
@@ -52,17 +52,17 @@ class Record:
                 "joins": any(each["joins"] for each in everyone),
                 "step_seconds": _mean(each["step_seconds"] for each in everyone),
             }
-            self._wish.report("record", json.dumps(json_numbers(record)))
+            self._spec.report("record", json.dumps(json_numbers(record)))
             self.learners.barrier()  # a launcher may end all learners as soon as one has left
         sys.exit(0)
 
     def report_own(self) -> None:
         """Report this learner's part of a run that has ended too early."""
         if self._ends and not self.is_complete:
-            self._wish.report(f"record-{self.learners.rank}", json.dumps(json_numbers(self._own())))
+            self._spec.report(f"record-{self.learners.rank}", json.dumps(json_numbers(self._own())))
 
     def _own(self) -> dict[str, Any]:
-        losses = [None if loss is None else float(loss) for loss in self.losses[: self._wish.steps]]
+        losses = [None if loss is None else float(loss) for loss in self.losses[: self._spec.steps]]
         return {**self.facts, "learners": self.learners.size, "losses": losses, "rates": self.rates}
 
 

@@ -1,7 +1,7 @@
-"""What learners start in the place of a script: `python -m horovod_dpsgd.headroom.runner ARGUMENTS DPSGD_TRIAL=WISH`.
+"""What learners start in the place of a script: `python -m horovod_dpsgd.headroom.runner ARGUMENTS DPSGD_TRIAL=SPEC`.
 
 The script runs in this module's namespace. So multiprocessing and Lightning, which start further learners by importing
-the main module again, make trials of those too. They find the wish in the environment.
+the main module again, make trials of those too. They find the spec in the environment.
 """
 
 if __name__ in ("__main__", "__mp_main__"):

@@ -15,7 +15,7 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import undo
 from horovod_dpsgd.headroom.jobs import REQUEST, ShortRuns, fail, last_lines, say
 from horovod_dpsgd.headroom.judgement import Outcome, of_script
-from horovod_dpsgd.headroom.wish import ALGO, LINE, NO_STEP, WISH, Wish
+from horovod_dpsgd.headroom.spec import ALGO, LINE, NO_STEP, TRIAL, TrialSpec
 from horovod_dpsgd.system.files import sha256, write_json
 
 FIRST = ("dpsgd", 0, 0)  # this run shows whether learners have unequal numbers of batches, which DDP must know
@@ -32,10 +32,10 @@ class ScriptRuns(ShortRuns):
     _first: dict[str, Any]  # the record of the run FIRST
 
     def dry_run(self) -> list[str]:
-        wish = Wish(self.inquiry.script, "dpsgd", self.inquiry.steps or STEPS, 1.0, 0, "FOLDER")
-        wish = replace(wish, begins_on_import=not self.inquiry.is_python())
-        variables = f"{ALGO}={wish.algo} {WISH}={shlex.quote(str(wish))} " if wish.begins_on_import else ""
-        command = variables + shlex.join(self._command(wish))
+        spec = TrialSpec(self.inquiry.script, "dpsgd", self.inquiry.steps or STEPS, 1.0, 0, "FOLDER")
+        spec = replace(spec, begins_on_import=not self.inquiry.is_python())
+        variables = f"{ALGO}={spec.algo} {TRIAL}={shlex.quote(str(spec))} " if spec.begins_on_import else ""
+        command = variables + shlex.join(self._command(spec))
         return [command, "# then the same for each algo, scale and seed that the search needs"]
 
     def prepare(self) -> None:
@@ -94,13 +94,13 @@ class ScriptRuns(ShortRuns):
             remarks.append("The DPSGD runs used rescale_updates=True. Add it to your script's options for DPSGD.")
         return [*remarks, f"To be sure, compare full runs of both:\n  {ALGO}=ssgd {command}\n  {command}"]
 
-    def _command(self, wish: Wish) -> list[str]:
-        """The wish is an argument, since not every launcher passes the environment to other hosts."""
-        if wish.begins_on_import:
+    def _command(self, spec: TrialSpec) -> list[str]:
+        """The spec is an argument, since not every launcher passes the environment to other hosts."""
+        if spec.begins_on_import:
             return self.inquiry.words()
         python = self.inquiry.python()
         module = "--module" if any(Path(word).name == "deepspeed" for word in python) else "-m"
-        return [*python, module, f"{__package__}.runner", *self.inquiry.arguments, f"{WISH}={wish}"]
+        return [*python, module, f"{__package__}.runner", *self.inquiry.arguments, f"{TRIAL}={spec}"]
 
     def _run(self, algo: str, rung: int, seed: int) -> tuple[dict[str, Any], str | None]:
         """Return the learners' record, and the script's last line if it gave up."""
@@ -109,11 +109,11 @@ class ScriptRuns(ShortRuns):
         rescales = is_first or self._first.get("rescaled", False)  # a search that is resumed stays as it began
         began = (inquiry.output / REQUEST).stat().st_mtime
         with undo.afterwards(inquiry.output), tempfile.TemporaryDirectory(dir=inquiry.output.absolute()) as folder:
-            wish = Wish(inquiry.script, algo, self.steps, inquiry.factor**rung, seed, folder, is_uneven)
-            wish = replace(wish, search_began=began, rescales=rescales, begins_on_import=not inquiry.is_python())
-            variables = {ALGO: algo, WISH: str(wish)}  # the launcher's words may name them, as in `mpirun -x`
-            status, log = self._start(self.name(algo, rung, seed), self._command(wish), **variables)
-            reports = wish.reports()
+            spec = TrialSpec(inquiry.script, algo, self.steps, inquiry.factor**rung, seed, folder, is_uneven)
+            spec = replace(spec, search_began=began, rescales=rescales, begins_on_import=not inquiry.is_python())
+            variables = {ALGO: algo, TRIAL: str(spec)}  # the launcher's words may name them, as in `mpirun -x`
+            status, log = self._start(self.name(algo, rung, seed), self._command(spec), **variables)
+            reports = spec.reports()
         if "refusal" in reports:
             raise UserError(reports["refusal"])
         traceback = reports.pop("traceback", None)

@@ -30,8 +30,8 @@ from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.headroom.adoption import Adopted, held_by, trained_by
 from horovod_dpsgd.headroom.patches import Call, Losses, around, before_saving, reorder_data
 from horovod_dpsgd.headroom.record import Record
+from horovod_dpsgd.headroom.spec import ADD_LINE, ALGO, NO_STEP, TRIAL, TrialSpec
 from horovod_dpsgd.headroom.undo import Journal
-from horovod_dpsgd.headroom.wish import ADD_LINE, ALGO, NO_STEP, WISH, Wish
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import uneven
@@ -46,13 +46,13 @@ class CannotBeTried(BaseException):
 
 
 def run(namespace: dict[str, Any]) -> None:
-    """Run the script of the wish as a trial. namespace: of the main module."""
-    if sys.argv[-1].startswith(f"{WISH}="):
-        os.environ[WISH] = sys.argv.pop().partition("=")[2]
-    wish = Wish(**json.loads(os.environ[WISH]))
-    script = Path(wish.script).absolute()
-    os.environ.update({ALGO: wish.algo, WISH: str(replace(wish, script=str(script)))})
-    sys.argv[0], sys.path[0] = wish.script, str(script.resolve().parent)
+    """Run the script of the spec as a trial. namespace: of the main module."""
+    if sys.argv[-1].startswith(f"{TRIAL}="):
+        os.environ[TRIAL] = sys.argv.pop().partition("=")[2]
+    spec = TrialSpec(**json.loads(os.environ[TRIAL]))
+    script = Path(spec.script).absolute()
+    os.environ.update({ALGO: spec.algo, TRIAL: str(replace(spec, script=str(script)))})
+    sys.argv[0], sys.path[0] = spec.script, str(script.resolve().parent)
     namespace.update(__file__=str(script), __package__=None, __doc__=None)
     trial = begin()
     try:
@@ -61,7 +61,7 @@ def run(namespace: dict[str, Any]) -> None:
         # The first learner that ends has the cause. An empty report keeps the others' lost connections from hiding it
         of_script = error.__traceback__ and error.__traceback__.tb_next
         lines = [] if isinstance(error, SystemExit) else traceback.format_exception(type(error), error, of_script)
-        wish.report("traceback", "".join(lines).rstrip())
+        spec.report("traceback", "".join(lines).rstrip())
         trial.record.report_own()  # the job may be ended before exit handlers run
         raise
 
@@ -69,7 +69,7 @@ def run(namespace: dict[str, Any]) -> None:
 @cache
 def begin() -> Trial:
     """Return this process's trial. One that a shell script has started calls this when it imports the package."""
-    return Trial(Wish(**json.loads(os.environ[WISH])))
+    return Trial(TrialSpec(**json.loads(os.environ[TRIAL])))
 
 
 @cache
@@ -84,8 +84,8 @@ def _may_wrap_later() -> bool:
 class Trial:
     """Watches this process from now on."""
 
-    def __init__(self, wish: Wish) -> None:
-        self._wish, self._passes, self.record = wish, Losses(), Record(wish)
+    def __init__(self, spec: TrialSpec) -> None:
+        self._spec, self._passes, self.record = spec, Losses(), Record(spec)
         self._models: weakref.WeakKeyDictionary[DistributedDataParallel, None] = weakref.WeakKeyDictionary()  # in order
         self._adopted: list[Adopted] = []  # keeps them alive: learners collect garbage at different times
         self._optimizers: list[weakref.ref[DecentralizedOptimizer]] = []
@@ -93,7 +93,7 @@ class Trial:
         self._idle_since: float | None = None
         self._depth = 0  # of nested updates: an optimizer may call its base class, or another optimizer
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
-        self._journal = Journal(wish, self._refuse)
+        self._journal = Journal(spec, self._refuse)
         before_saving(self._journal.before_writing)
         register_optimizer_step_pre_hook(self._before_update)
         register_optimizer_step_post_hook(self._after_update)
@@ -103,8 +103,8 @@ class Trial:
         around(torch.amp.GradScaler, "update", self._update_scaler)
         around(torch.autograd, "backward", self._backward)
         # Being ready for join() costs DDP two all-reduces in each step
-        around(SSGD, "take_ddp", lambda take, ssgd, models: take(ssgd, models, wish.is_uneven and not self._may_adopt))
-        reorder_data(wish.seed)
+        around(SSGD, "take_ddp", lambda take, ssgd, models: take(ssgd, models, spec.is_uneven and not self._may_adopt))
+        reorder_data(spec.seed)
         atexit.register(self.record.report_own)
 
     def _open(self) -> list[DecentralizedOptimizer]:
@@ -140,21 +140,21 @@ class Trial:
                 adopted.close()
         self._idle_since = None  # `rules_of` may take steps of its own
         call = inspect.signature(wrap).bind(optimizer, *args, **named)
-        if self._wish.rescales and call.arguments.get("rescale_updates") is None:
+        if self._spec.rescales and call.arguments.get("rescale_updates") is None:
             call.arguments["rescale_updates"] = rescales = self._gains_by_rescaling(call.arguments["optimizer"])
             self.record.facts["rescaled"] |= rescales
         wrap(*call.args, **call.kwargs)
         self.record.learners = replace(connect().patient(), while_waiting=optimizer.algorithm.learners.while_waiting)
         if self.record.learners.size == 1:
             self._refuse("the launcher starts a single learner: there is nobody to average with")
-        if self._wish.seed and not self._optimizers:
-            torch.manual_seed(torch.initial_seed() + self._wish.seed)
+        if self._spec.seed and not self._optimizers:
+            torch.manual_seed(torch.initial_seed() + self._spec.seed)
         self._optimizers.append(weakref.ref(optimizer))
         # Steps in join() and steps with an overflow have no update, and so no hook
         around(optimizer.participant, "end_step", partial(self._end_step, self._optimizers[-1]))
 
     def _gains_by_rescaling(self, optimizer: object) -> bool:
-        if self._wish.algo != "dpsgd" or not isinstance(optimizer, Optimizer):
+        if self._spec.algo != "dpsgd" or not isinstance(optimizer, Optimizer):
             return False
         try:
             return any(rule is not Rule.LINEAR for rule in rules_of(optimizer))
@@ -163,7 +163,7 @@ class Trial:
             return False
 
     def _refuse(self, reason: str) -> NoReturn:
-        self._wish.report("refusal", reason)
+        self._spec.report("refusal", reason)
         raise CannotBeTried(reason)
 
     # Updates have the rates that are tried. Schedulers see their own
@@ -190,7 +190,7 @@ class Trial:
         if wrapper is next(iter(self._open()), None):
             self.record.rates.append(max(float(group.get("lr") or 0) for group in (wrapper or optimizer).param_groups))
         for group, rate in self._own_rates:
-            group["lr"] = rate * self._wish.scale
+            group["lr"] = rate * self._spec.scale
 
     def _after_update(self, optimizer: Optimizer, *_: object) -> None:
         is_outermost, self._depth = self._depth == 1, max(0, self._depth - 1)

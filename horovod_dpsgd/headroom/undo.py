@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.headroom.wish import Wish
+from horovod_dpsgd.headroom.spec import TrialSpec
 
 JOURNAL = "files-before-trial"  # in the output folder, next to the folder of a trial's reports
 PATH, ORIGINAL, REMOVE = "path", "original", "remove"  # the files of an entry
@@ -85,10 +85,10 @@ class Journal:
     removes_new: whether new files are removed again. Those from before training are downloads and caches, and stay.
     """
 
-    def __init__(self, wish: Wish, refuse: Callable[[str], NoReturn]) -> None:
-        self._wish, self._refuse = wish, refuse
-        self._folder = Path(os.path.realpath(wish.folder)).with_name(JOURNAL)
-        self._ignored = (*ELSEWHERE, f"{self._folder}/", f"{os.path.realpath(wish.folder)}/")
+    def __init__(self, spec: TrialSpec, refuse: Callable[[str], NoReturn]) -> None:
+        self._spec, self._refuse = spec, refuse
+        self._folder = Path(os.path.realpath(spec.folder)).with_name(JOURNAL)
+        self._ignored = (*ELSEWHERE, f"{self._folder}/", f"{os.path.realpath(spec.folder)}/")
         self.removes_new = False
         sys.addaudithook(self._audit)
 
@@ -118,7 +118,7 @@ class Journal:
         if entry.exists():
             return
         if not self._is_seen_by_headroom(path):
-            if path.is_file() and path.stat().st_size and path.stat().st_mtime < self._wish.search_began:
+            if path.is_file() and path.stat().st_size and path.stat().st_mtime < self._spec.search_began:
                 self._refuse(f"the script would change {path} on {socket.gethostname()}: give it an empty folder")
             return
         draft = self._folder / f".{os.urandom(16).hex()}"  # not by tempfile, which may be the caller, and hold its lock

@@ -1,27 +1,17 @@
 """Packed folders of runs: where there is DIR.zip, DIR/NAME/result.json may be a file in it.
 
-`zip -r DIR.zip DIR` packs such a folder, and `unzip DIR.zip` unpacks it. Runs are read from either, and kept in either.
-A tar.xz would be half as large. But every system opens a zip, one run is read without the others, and git stores little
-for a run that is added, since the bytes of the others stay as they are.
+`zip -r DIR.zip DIR` packs such a folder, and `unzip DIR.zip` unpacks it. Runs are read from either.
 """
 
 from __future__ import annotations
 
-import fcntl
-import io
-import os
-import shutil
 import zipfile
 import zlib
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system import text_files
-from horovod_dpsgd.system.files import write_whole
 
 SUFFIX = ".zip"
 
@@ -76,18 +66,6 @@ def text(path: Path) -> str:
     return text_files.read(path) if path.is_file() else "".join(text_files.decoded(path, [read(path)]))
 
 
-@contextmanager
-def on_disk(path: Path) -> Iterator[Path]:
-    """Give the path of a file on disk: its own, or that of a temporary copy if it is in an archive."""
-    if path.is_file():
-        yield path
-        return
-    with TemporaryDirectory() as folder:
-        copy = Path(folder) / path.name
-        copy.write_bytes(read(path))
-        yield copy
-
-
 def folders(place: Path, file: str) -> list[Path]:
     """Return the folders in an archive that hold a file of this name.
 
@@ -95,49 +73,28 @@ def folders(place: Path, file: str) -> list[Path]:
     that as it is where there is no folder DIR.
     """
     for folder in (place, *place.parents):
-        archive = _opened(_archive_of(folder))
+        archive = opened(path_of(folder))
         if archive is not None:
             paths = [(folder / name).parent for name in archive.names if Path(name).name == file]
             return [path for path in paths if place in (path, *path.parents) or path.match(str(place))]
     return []
 
 
-def put(folder: Path, files: Mapping[str, Path]) -> None:
-    """Copy files into a folder, or into the archive that stands for it. files: by their path in the folder.
-
-    An archive is replaced as a whole, so that an interruption leaves the old one. What is on disk beside an archive
-    is read first, and so is replaced there. Raises UserError if the archive is damaged or cannot be locked.
-    """
-    path, packed = _archive_of(folder), {}
-    for name, source in files.items():
-        target = folder / name
-        if (path.is_file() or path == folder) and not target.parent.is_dir():
-            packed[name] = source.read_bytes()
-        else:
-            target.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(source, target)
-    if packed:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with _locked(path):
-            before = _opened(path)
-            contents = {name: before.read(name) for name in before.names} if before else {}
-            write_whole(path, _zipped(path.stem, contents | packed))
-
-
-def _archive_of(folder: Path) -> Path:
+def path_of(folder: Path) -> Path:
+    """Return where the archive of a folder would be."""
     return folder if folder.suffix == SUFFIX else folder.parent / f"{folder.name}{SUFFIX}"
 
 
 def _find(path: Path) -> tuple[Archive, str] | None:
     """The archive that holds a file, and the file's name there."""
     for folder in path.parents:
-        archive, name = _opened(_archive_of(folder)), path.relative_to(folder).as_posix()
+        archive, name = opened(path_of(folder)), path.relative_to(folder).as_posix()
         if archive is not None and name in archive.names:
             return archive, name
     return None
 
 
-def _opened(path: Path) -> Archive | None:
+def opened(path: Path) -> Archive | None:
     """The archive, if there is one; an empty file is one that is about to be written."""
     if not path.is_file():
         return None
@@ -148,28 +105,3 @@ def _opened(path: Path) -> Archive | None:
 @lru_cache(maxsize=8)
 def _opened_once(path: Path, _inode: int, _changed: int) -> Archive:
     return Archive(path)
-
-
-def _zipped(folder: str, files: Mapping[str, bytes]) -> bytes:
-    """A zip file of a folder. The same files make the same bytes, in whatever order they were added."""
-    buffer = io.BytesIO()
-    with zipfile.ZipFile(buffer, "w") as packed:
-        for name, data in sorted(files.items()):
-            entry = zipfile.ZipInfo(f"{folder}/{name}")
-            entry.external_attr = 0o644 << 16  # else unzip makes files that nobody may read
-            packed.writestr(entry, data, zipfile.ZIP_DEFLATED, compresslevel=9)
-    return buffer.getvalue()
-
-
-@contextmanager
-def _locked(path: Path) -> Iterator[None]:
-    """Wait until no other process adds to the archive. Each replaces the file: the lock must be on the newest."""
-    while True:
-        with path.open("ab") as file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX)
-            except OSError as error:  # a file system without locks
-                raise UserError(f"{path} cannot be locked ({error.strerror}): unpack it there") from error
-            if path.exists() and os.path.samestat(os.fstat(file.fileno()), path.stat()):
-                yield
-                return

@@ -13,7 +13,6 @@ import matplotlib as mpl
 import numpy as np
 from matplotlib.colors import to_hex, to_rgb
 from matplotlib.font_manager import FontProperties
-from matplotlib.transforms import ScaledTranslation
 
 from horovod_dpsgd.report.compared import Comparison, Setting
 from horovod_dpsgd.report.runs import Run
@@ -232,26 +231,14 @@ def _scale_by_decades(*grid: Axes) -> None:
 
 def legend_above(figure: Figure, grid: Iterable[Axes], title: str = "") -> None:
     """Put one legend for all axes above them: inside it would cover curves. A name must have the same style in all."""
-    lines = _named_lines(grid)
+    lines = named_lines(grid)
     if lines:
-        columns = _columns(lines, figure.get_figwidth())
+        columns = legend_columns(lines, figure.get_figwidth())
         legend = figure.legend(lines.values(), lines.keys(), loc="outside upper center", ncols=columns, frameon=False)
         legend.set_title(title, FontProperties(size="small"))
 
 
-def legend_below(axes: Axes) -> None:
-    """Put a legend for these axes alone under the name of the x axis."""
-    lines = _named_lines([axes])
-    if lines:
-        below = axes.transAxes + ScaledTranslation(0, -0.5, axes.figure.dpi_scale_trans)  # inches
-        columns = _columns(lines, axes.bbox.width / axes.figure.dpi)
-        axes.legend(
-            lines.values(), lines.keys(), loc="upper center", bbox_to_anchor=(0.5, 0), bbox_transform=below,
-            ncols=columns, frameon=False, fontsize="small",
-        )  # fmt: skip
-
-
-def _named_lines(grid: Iterable[Axes]) -> dict[str, Any]:
+def named_lines(grid: Iterable[Axes]) -> dict[str, Any]:
     """Return the first curve of each name."""
     lines: dict[str, Any] = {}
     for axes in grid:
@@ -260,7 +247,7 @@ def _named_lines(grid: Iterable[Axes]) -> dict[str, Any]:
     return lines
 
 
-def _columns(names: Collection[str], width: float) -> int:
+def legend_columns(names: Collection[str], width: float) -> int:
     """Return how many columns a legend with these names can have. width: inches."""
     return max(1, min(len(names), int(width / (0.6 + 0.085 * max(map(len, names))))))
 

@@ -1,9 +1,7 @@
-"""Runs as a Markdown table, with median and range over the seeds, and one by one as CSV."""
+"""Runs as a Markdown table, with median and range over the seeds."""
 
 from __future__ import annotations
 
-import csv
-import io
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Literal
 
@@ -33,28 +31,6 @@ def step_milliseconds(group: Sequence[Run]) -> str:
     """Return the median time of a step, as a cell for `extra`. It is only comparable on an otherwise idle machine."""
     times = (1e3 * run.step_seconds for run in group)
     return median_and_range(list(filter(np.isfinite, times)), 1)
-
-
-def of_run(run: Run) -> dict[str, object]:
-    """Return a run's results as a line of a CSV; None for what does not apply or is not finite."""
-    keys = ("algo", "topology", "optimizer", "learners", "global_batch", "lr", "seed")
-    heldout = {f"heldout_{key}": run.result["heldout"].get(key) for key in ("loss", "error_percent")}
-    outcome = (
-        "diverged", "diverged_at_step", "steps", "epochs", "consensus_distance", "step_seconds_median",
-        "exposed_communication_seconds_median", "samples_per_second", "bytes_sent_per_step", "git",
-    )  # fmt: skip
-    of_result = run.result.get
-    return {key: of_result(key) for key in keys} | heldout | {key: of_result(key) for key in outcome}
-
-
-def csv_text(lines: Sequence[Mapping[str, object]]) -> str:
-    """Return lines as CSV. They may have different columns: a cell that a line lacks is empty."""
-    columns = list(dict.fromkeys(column for line in lines for column in line))
-    text = io.StringIO()
-    writer = csv.DictWriter(text, columns, lineterminator="\n")
-    writer.writeheader()
-    writer.writerows(lines)
-    return text.getvalue()
 
 
 def markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

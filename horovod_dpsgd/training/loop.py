@@ -3,7 +3,7 @@
 batch -> algorithm.begin_step() -> forward, backward -> algorithm.end_step() -> log
 
 There are two ways to take batches: all learners in step, or each at its own pace. Either way every part of every global
-batch is trained on once, and from time to time all learners meet to log, evaluate and save.
+batch is trained on once, and from time to time all learners synchronize to log, evaluate and save.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from horovod_dpsgd.training.run_log import RunLog, SilentRunLog, git_revision
 from horovod_dpsgd.training.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.training.task import Batch, Part, Sampler, Task, split, to_device
 
-MEETING_SECONDS = 30.0  # the longest that learners who do not keep step train without hearing of each other
+SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between two synchronizations
 
 
 class Trainer:
@@ -44,8 +44,8 @@ class Trainer:
     resume_from: the checkpoint to go on from. from_mean: start all learners from the mean of those of the checkpoint,
     of which there may be another number. requests: what signals ask, if somebody listens for them.
 
-    step: how many steps all learners had done when they last met. interrupted: the signal that asked the run to end, or
-    "".
+    step: how many steps all learners had done when they last synchronized.
+    interrupted: the signal that asked the run to end, or "".
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class Trainer:
         """Every learner takes its own part of every global batch."""
         batches = self._batches(Part(step, self.learners.rank) for step in range(self.step, self.total_steps))
         rounds = Rounds(self.learners, self._requests)
-        meeting = self._next_meeting(self.total_steps)
+        sync_at = self._next_sync(self.total_steps)
         while not self._ended:
             start = time.perf_counter()
             part, batch = next(batches)
@@ -126,31 +126,31 @@ class Trainer:
             done = part.step + 1
             with self.measured.waiting():
                 request = rounds.asked(done)
-            if request or done == meeting:  # before the next batch is drawn, so that it is not drawn twice
-                self._meet(done, request)
-                meeting = self._next_meeting(self.total_steps)
+            if request or done == sync_at:  # before the next batch is drawn, so that it is not drawn twice
+                self._synchronize(done, request)
+                sync_at = self._next_sync(self.total_steps)
         rounds.close()
 
     def _train_at_own_pace(self, counter: SharedCounter) -> None:
         """Every learner takes the next part of a global batch that nobody has taken: a slow one takes fewer."""
-        learners, pace = self.learners, Pace(MEETING_SECONDS)
+        learners, pace = self.learners, Pace(SYNC_SECONDS)
 
         def parts() -> Iterator[Part]:
             while (part := Part(*divmod(counter.take(), learners.size))).step < self.total_steps:
                 yield part
 
         batches = self._batches(parts())
-        meeting = self._next_meeting(self.step + pace.steps)
+        sync_at = self._next_sync(self.step + pace.steps)
         while not self._ended:
             start = time.perf_counter()
             part, batch = next(batches, (Part(self.total_steps, 0), None))
-            while part.step >= meeting and not self._ended:  # the others are there, or on their way
+            while part.step >= sync_at and not self._ended:  # the others are there, or on their way
                 with self.measured.waiting():
-                    message = self._requests.take(), pace.microseconds(meeting - self.step)
+                    message = self._requests.take(), pace.microseconds(sync_at - self.step)
                     request, slowest = map(max, zip(*learners.gather(message), strict=True))
                 pace.adapt(slowest)
-                self._meet(meeting, request)
-                meeting = self._next_meeting(self.step + pace.steps)
+                self._synchronize(sync_at, request)
+                sync_at = self._next_sync(self.step + pace.steps)
                 start = time.perf_counter()
             if batch is not None and not self._ended:
                 self._train_step(part.step, batch, start)
@@ -159,8 +159,8 @@ class Trainer:
     def _ended(self) -> bool:
         return self.step >= self.total_steps or self.divergence.diverged or bool(self.interrupted)
 
-    def _next_meeting(self, latest: int) -> int:
-        """The step before which all learners meet next: to log, evaluate or save, but not after `latest`."""
+    def _next_sync(self, latest: int) -> int:
+        """The step before which all learners next synchronize: to log, evaluate or save, but not after `latest`."""
         recipe = self.recipe
         intervals = [every for every in (recipe.log_every, recipe.eval_every, recipe.checkpoint_every) if every]
         return min(self.total_steps, latest, *(self.step - self.step % every + every for every in intervals))
@@ -224,9 +224,9 @@ class Trainer:
         if late > 0:
             time.sleep(late * computing.seconds)
 
-    # Meetings
+    # Synchronization points
 
-    def _meet(self, step: int, request: Asked) -> None:
+    def _synchronize(self, step: int, request: Asked) -> None:
         """All learners have done their parts of the steps before `step`: log, evaluate, save, as is due or asked."""
         self.step = step
         with self.measured.waiting():

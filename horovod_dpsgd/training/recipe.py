@@ -22,8 +22,6 @@ from horovod_dpsgd.topology import TOPOLOGIES
 from horovod_dpsgd.training import recipe_yaml
 
 LENGTHS = {"epochs", "max_steps"}
-RATES = {"lr", "lr_scale"}
-WARMUPS = {"warmup", "warmup_epochs"}
 WATCHING = {
     "log_every", "eval_every", "eval_own", "checkpoint_every", "checkpoint_minutes", "checkpoint_at_end", "keep",
     "diagnostics", "diagnostics_every", "diagnostics_samples", "diagnostics_hessian",

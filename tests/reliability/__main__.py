@@ -19,10 +19,11 @@ import tempfile
 import time
 from pathlib import Path
 
+from benchmarks.mpi import mpirun
 from benchmarks.paper.launch import REPOSITORY
 from horovod_dpsgd.report import table
 from horovod_dpsgd.system import machine
-from horovod_dpsgd.system.launching import environment, mpirun
+from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.terminal.command_line import OneLineParser
 from horovod_dpsgd.training.run_log import git_revision, versions
 from reliability import faults

@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from benchmarks.mpi import mpirun
 from benchmarks.paper.launch import REPOSITORY
-from horovod_dpsgd.system.launching import environment, mpirun
+from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.training import checkpoint
 
 PROGRAM = REPOSITORY / "tests/reliability/faulty_train.py"

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from conftest import HUNG, REPOSITORY
 
+from benchmarks.mpi import is_mpich
 from benchmarks.two_hosts.netns import run_on_host1, why_not
-from horovod_dpsgd.system.launching import is_mpich
 
 WHO_IS_WHERE = str(Path(__file__).with_name("who_is_where.py"))
 FOUR_LEARNERS = [f"learner {rank} of 4 on host{1 + rank // 2} with 2 there, sum 6, {sys.prefix}" for rank in range(4)]

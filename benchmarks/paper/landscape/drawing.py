@@ -12,6 +12,7 @@ import numpy as np
 from matplotlib.ticker import LogFormatterSciNotation, LogLocator
 
 from benchmarks.paper.landscape import hessian
+from benchmarks.paper.plots import legend_below
 from horovod_dpsgd.report import figures
 from horovod_dpsgd.report.figures import plain, plt
 
@@ -88,7 +89,7 @@ def eigenvalues(top: Mapping[str, Sequence[float]], names: Names) -> Figure:
         axes.plot(range(1, len(values) + 1), values, marker="o", label=plain(label), **_style(algo))
     axes.set(xlabel="rank", ylabel="eigenvalue of the Hessian", yscale="log")
     axes.set_xticks(range(1, max(map(len, top.values()), default=0) + 1))
-    figures.legend_below(axes)
+    legend_below(axes)
     return figure
 
 
@@ -108,7 +109,7 @@ def densities(probes: Mapping[str, Sequence[tuple[np.ndarray, np.ndarray]]], nam
             peak = max(peak, density.max())
             axes.plot(at, density, label=plain(label), **_style(algo))
     axes.set(xlabel="eigenvalue of the Hessian", ylabel="density", yscale="log", ylim=(LEAST_DENSITY, 5 * peak))
-    figures.legend_below(axes)
+    legend_below(axes)
     return figure
 
 
@@ -133,8 +134,8 @@ def smoothing(runs: Mapping[str, Sequence[Point]], names: Names) -> Figure:
     right.set(xlabel="step", ylabel=r"$\sigma$ of one weight", title="(b) spread of the learners")
     if any(p["sigma"] > 0 for points in runs.values() for p in points):
         right.set_yscale("log")
-    figures.legend_below(left)
-    figures.legend_below(right)
+    legend_below(left)
+    legend_below(right)
     return figure
 
 

@@ -65,7 +65,7 @@ def extreme_eigenvalues(
 def trace_probe(apply: Product, signs: Tensor) -> float:
     """Return v . H v for a vector v of random signs. Its expectation is the trace (Hutchinson 1990).
 
-    `intervals.mean_and_error` of several such values estimates the trace and its standard error.
+    `objective.mean_and_error` of several such values estimates the trace and its standard error.
     """
     return float(signs @ apply(signs).to(signs.dtype))
 

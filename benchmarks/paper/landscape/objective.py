@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import statistics
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -97,3 +99,9 @@ class Objective:
     def _vector(self, draw: Callable[[Tensor], Tensor]) -> Tensor:
         parts = [draw(p).to(p.device, p.dtype) for p in self.parameters.parameters]
         return self.parameters.gather(parts).double()
+
+
+def mean_and_error(values: Sequence[float]) -> tuple[float, float]:
+    """Return the mean of independent values and its standard error: NaN for one value, and if any is not finite."""
+    has_error = len(values) > 1 and all(map(math.isfinite, values))  # else statistics.stdev raises an exception
+    return statistics.fmean(values), statistics.stdev(values) / math.sqrt(len(values)) if has_error else math.nan

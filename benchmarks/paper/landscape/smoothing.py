@@ -20,8 +20,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from benchmarks.paper.landscape.objective import Objective
-from horovod_dpsgd.diagnostics.intervals import mean_and_error
+from benchmarks.paper.landscape.objective import Objective, mean_and_error
 from horovod_dpsgd.job.seeds import generator
 
 

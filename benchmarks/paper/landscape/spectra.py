@@ -12,12 +12,12 @@ from matplotlib.figure import Figure
 from torch import Tensor
 
 from benchmarks.paper.landscape import drawing, hessian
+from benchmarks.paper.landscape.objective import mean_and_error
 from benchmarks.paper.landscape.picture import OfEachRun, Picture, number
 from benchmarks.paper.landscape.solutions import Run
 from benchmarks.paper.landscape.stability import largest_stable_rate
 from benchmarks.paper.points import Point
 from horovod_dpsgd import topology
-from horovod_dpsgd.diagnostics.intervals import mean_and_error
 from horovod_dpsgd.job.seeds import generator
 from horovod_dpsgd.report.table import markdown
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 from horovod_dpsgd.system.files import write_whole
 
-ALGO, WISH = "DPSGD_ALGO", "DPSGD_TRIAL"  # environment variables
+ALGO, TRIAL = "DPSGD_ALGO", "DPSGD_TRIAL"  # environment variables
 LINE = "optimizer = horovod_dpsgd.DecentralizedOptimizer(optimizer, model, rescale_updates=True)"
 ADD_LINE = f"Add `import horovod_dpsgd`, and `{LINE}` after the optimizer is made (docs/ddp.md)"
 NO_STEP = f"no optimizer has trained a model under DistributedDataParallel. {ADD_LINE}"
 
 
 @dataclass(frozen=True)
-class Wish:
+class TrialSpec:
     """The run that `headroom` wants.
 
     steps: after which the script ends. scale: of all learning rates. seed: changes the order of the data, unless 0.
