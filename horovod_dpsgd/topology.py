@@ -170,7 +170,6 @@ class Complete(Topology):
     """Everyone averages with everyone: w_s = w_a, as in the paper's MNIST experiment (Section 2.2)."""
 
     name = "complete"
-    summed = True
 
     def row(self, step: int, rank: int) -> dict[int, float]:
         return dict.fromkeys(range(self.size), 1 / self.size)

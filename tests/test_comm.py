@@ -74,11 +74,6 @@ WRONG = [
     (exchange, "--turns 0", "argument --turns: '0' is not a whole number of 1 or more"),
     (exchange, "--budget nan", "argument --budget: 'nan' is not a number of 0 or more"),
     (exchange, "--topology torus", "argument --topology: invalid choice: 'torus' (choose from "),
-    (
-        exchange,
-        "--topology complete --compression bfloat16",
-        "--compression bfloat16: topology complete exchanges no compressed weights",
-    ),
     (step_overhead, "--model nonsense", "argument --model: unknown model 'nonsense': gpt-small, mlp, or one of torch"),
     (
         step_overhead,

@@ -5,7 +5,7 @@ Used for the topology `complete` on several nodes or with GPUs.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import torch
@@ -15,6 +15,7 @@ from horovod_dpsgd.gossip.blocks import Block
 from horovod_dpsgd.gossip.engine import completion
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
 from horovod_dpsgd.job.groups.nccl import NcclGroup, duplicate_for
+from horovod_dpsgd.parameters import difference
 
 
 class AllReduceExchange(Exchange):
@@ -53,8 +54,11 @@ class AllReduceExchange(Exchange):
         self._group.free()
 
     def _start(self) -> None:
-        done = self._group.all_reduce(self._sum, self._sent)
+        done = self._reduce()
         self._done = self._engine.submit(completion(done)).done if self._engine else done
+
+    def _reduce(self) -> Callable[[], bool]:
+        return self._group.all_reduce(self._sum, self._sent)
 
     def _wait_for_others(self) -> None:
         self.learners.wait_for(self._done, lambda: f"{self._here()}: the all-reduce of the weights")
@@ -70,3 +74,33 @@ class AllReduceExchange(Exchange):
     def _mix_published(self, block: Block, published: list[Tensor]) -> None:
         strength, total = self.topology.strength(self.step), as_types_of(block.weights, block.of(self._total))
         mix_into(block.weights, [total, published], [strength / self.learners.size, 1 - strength])
+
+
+class CompressedAllReduceExchange(AllReduceExchange):
+    """The same with messages in bfloat16, through main memory.
+
+    A sum that is rounded to bfloat16 would lose small updates. So each learner collects one slice of all weights,
+    averages it in float32, and sends each of the others its distance from that mean. Only this distance is rounded.
+    """
+
+    def _allocate(self) -> None:
+        self._done = lambda: True
+        self._group, size, numel = self.learners.group.duplicate(), self.learners.size, self.parameters.numel
+        self._slices = torch.zeros(size, -(-numel // size), dtype=self._dtype, device="cpu")
+        self._sent = self._slices.view(-1)[:numel]
+        self._sum = torch.zeros_like(self._sent, dtype=torch.promote_types(self.parameters.dtype, torch.float32))
+
+    def _reduce(self) -> Callable[[], bool]:
+        rounds = self._rounds()
+        next(rounds)
+        return lambda: next(rounds, True)
+
+    def _rounds(self) -> Iterator[bool]:
+        """Yield False for as long as messages are on their way."""
+        came = torch.empty_like(self._slices)
+        done = self._group.all_to_all(came, self._slices)
+        yield False
+        yield from iter(done, True)
+        distances = difference(came.mean(0, dtype=self._sum.dtype), came).to(self._dtype)
+        yield from iter(self._group.all_to_all(came, distances), True)
+        self._sum.copy_(self._sent).add_(came.view(-1)[: len(self._sent)]).mul_(self.learners.size)

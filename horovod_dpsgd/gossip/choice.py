@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from horovod_dpsgd.gossip.all_reduce import AllReduceExchange
+from horovod_dpsgd.gossip.all_reduce import AllReduceExchange, CompressedAllReduceExchange
 from horovod_dpsgd.gossip.exchange import Exchange
 from horovod_dpsgd.gossip.nccl import NcclExchange
 from horovod_dpsgd.gossip.neighbours import NeighbourExchange
@@ -37,7 +37,9 @@ def create(
     with a topology that sums weights on the way, and for a delay that is not below the topology's local steps.
     """
     check_fit(topology, compressed, delay)
-    return _kind(learners, parameters, topology)(learners, parameters, topology, compressed, ahead, delay)
+    is_all = isinstance(topology.graph, Complete) and learners.size > 2
+    kind = CompressedAllReduceExchange if compressed and is_all else _kind(learners, parameters, topology)
+    return kind(learners, parameters, topology, compressed, ahead, delay)
 
 
 def check_fit(topology: Topology, compressed: bool, delay: int) -> None:

@@ -67,12 +67,28 @@ EXCHANGES = {
 
 def check_a_mask(learners: Learners) -> None:
     """-inf stays -inf, and the weights next to it are mixed."""
-    for kind in ("chosen", "summed", "compressed"):
+    makers = {kind: EXCHANGES[kind][0] for kind in ("chosen", "summed", "compressed")}
+    for kind, make in (makers | {"compressed mean": partial(gossip.create, compressed=True)}).items():
         mask = torch.nn.ParameterList([torch.tensor([-torch.inf, learners.rank], device=problems.DEVICE)])
-        exchange = EXCHANGES[kind][0](learners, FlatParameters(mask), topology.create("complete", learners.size))
+        exchange = make(learners, FlatParameters(mask), topology.create("complete", learners.size))
         exchange.mix()
         exchange.close()
         assert mask[0].tolist() == [-torch.inf, pytest.approx((learners.size - 1) / 2, abs=0.02)], kind
+
+
+def check_the_compressed_mean(learners: Learners) -> None:
+    """Learners that differ by less than bfloat16 resolves keep their mean, and those far apart come together."""
+    for distance in (1e-4, 1.0):
+        start = torch.linspace(1, 2, 101, device=problems.DEVICE) + distance * learners.rank
+        weights = torch.nn.ParameterList([start.clone()])
+        graph = topology.create("complete", learners.size)
+        exchange = gossip.create(learners, FlatParameters(weights), graph, compressed=True)
+        for _ in range(3):
+            exchange.mix()
+        exchange.close()
+        mean = learners.mean(start)
+        torch.testing.assert_close(learners.mean(weights[0].detach()), mean, rtol=0, atol=min(0.02, distance))
+        torch.testing.assert_close(weights[0].detach(), mean, rtol=0, atol=0.05)
 
 
 def check(learners: Learners) -> None:
@@ -103,6 +119,7 @@ def check(learners: Learners) -> None:
             exchange.close()
             torch.testing.assert_close(problems.flat(net), expected, rtol=0, atol=tolerance)
     check_a_mask(learners)
+    check_the_compressed_mean(learners)
     if learners.rank == 0:
         print("kept")
 

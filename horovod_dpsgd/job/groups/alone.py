@@ -36,6 +36,9 @@ class Alone(Group):
     def broadcast(self, tensor: Tensor, root: int) -> Done:
         return lambda: True
 
+    def all_to_all(self, out: Tensor, own: Tensor) -> Done:
+        return self.all_reduce(out, own)
+
     def duplicate(self) -> Alone:
         return self
 

@@ -1,4 +1,4 @@
-"""The interface to the other learners: two collective operations, and small messages from one learner to another.
+"""The interface to the other learners: three collective operations, and small messages from one learner to another.
 
 `Learners` builds all others on these. Operations return at once, with a function that tests whether this learner's part
 is done. It has to be called until it returns True, since some libraries make progress only when they are asked.
@@ -64,6 +64,10 @@ class Group(ABC):
     @abstractmethod
     def broadcast(self, tensor: Tensor, root: int) -> Done:
         """Overwrite `tensor` with the root's."""
+
+    @abstractmethod
+    def all_to_all(self, out: Tensor, own: Tensor) -> Done:
+        """Send row k of `own` [size, ...] to learner k, and receive its row for this learner in row k of `out`."""
 
     @abstractmethod
     def duplicate(self) -> Group:

@@ -94,6 +94,10 @@ class MPIGroup(Group):
         pieces = parts(tensor.view(-1).view(torch.uint8))
         return partial(_complete, [self.world.Ibcast(piece, root) for piece in pieces], pieces)
 
+    def all_to_all(self, out: Tensor, own: Tensor) -> Done:
+        buffers = [tensor.view(torch.int16).numpy() for tensor in (own, out)]
+        return partial(_complete, [self.world.Ialltoall(*buffers)], buffers)
+
     def duplicate(self) -> MPIGroup:
         duplicate = copy.copy(self)
         duplicate.world = self.world.Dup()

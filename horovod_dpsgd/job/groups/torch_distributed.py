@@ -129,6 +129,10 @@ class TorchGroup(Group):
         as_bytes = tensor.view(-1).view(torch.uint8)  # gloo knows only some types
         return partial(self.completed, self.messages.broadcast(as_bytes, root))
 
+    def all_to_all(self, out: Tensor, own: Tensor) -> Done:
+        work = self.messages.alltoall_base(out.view(torch.uint8), own.view(torch.uint8), [], [])
+        return partial(self.completed, work)
+
     def completed(self, work: distributed.Work) -> bool:
         """Return whether an operation is complete. Raises RuntimeError if a learner that takes part in it has ended."""
         if not work.is_completed():
