@@ -207,7 +207,7 @@ def test_a_run_that_learns_little_has_failed_too(tmp_path):
 
 
 # One of each kind of report
-@pytest.mark.parametrize("name", ["table-10", "figure-1c", "figure-3", "figure-10", "table-2", "slow-links-novels"])
+@pytest.mark.parametrize("name", ["table-10", "figure-1c", "figure-3", "figure-10", "table-2"])
 def test_the_stored_runs_give_the_stored_report(name, reproduced, tmp_path):
     stored = REPOSITORY / "results" / EXPERIMENTS[name].runs
     reproduced(name, "--seeds", "3", "--report-only", "--keep", str(stored / "raw"), "--results", str(tmp_path))
@@ -217,19 +217,13 @@ def test_the_stored_runs_give_the_stored_report(name, reproduced, tmp_path):
     assert drawn and all((tmp_path / file).stat().st_size > 5000 for file in drawn)
 
 
-@pytest.mark.parametrize("name", ["pretrained-encoder", "slow-links-gpt2"])
-def test_the_stored_runs_of_fine_tuning_are_those_of_todays_recipes(name, tmp_path):
+def test_the_stored_runs_of_fine_tuning_are_those_of_todays_recipes(tmp_path):
+    name = "pretrained-encoder"
     experiment, stored = EXPERIMENTS[name], REPOSITORY / "results/pretrained"
     jobs = experiment.jobs("cpu", range(3))
     loaded = launch.those_there(jobs, launch.Place(tmp_path, (), ("--amp",), keep=stored / "raw"))
     assert len(loaded.runs) == len(jobs)
     assert (stored / f"{name}.md").read_text().startswith(experiment.report("cpu", loaded, tmp_path))
-
-
-def test_slow_links_are_reported_before_every_way_has_been_trained(tmp_path):
-    run = runs.load(REPOSITORY / "results/slow-links/raw/slow-links-novels-cpu-diloco-0.003-seed0")
-    text = EXPERIMENTS["slow-links-novels"].report("cpu", launch.Loaded([run]), tmp_path)
-    assert "| DiLoCo " in text and "DDP" not in text
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from functools import partial
 from benchmarks.paper import tables
 from benchmarks.paper.cells import BOTH, SSGD, Cell, Net, settings
 from benchmarks.paper.experiment import Experiment
-from benchmarks.paper.slow_links import DDP, DILOCO, EVERY_STEP, EVERY_TENTH, Goal
+from benchmarks.paper.slow_links import Goal
 from benchmarks.paper.tables import ACCURACY, LOSS
 
 LEARNERS = 4
@@ -38,9 +38,7 @@ def _by_rate(net: Net, usual: float, usual_for_lora: float) -> list[Cell]:
 
 
 LADDER = partial(tables.ladder, limits=False)
-SLOW = Goal(_lora(GPT2, *ONLY_THE_RESULT, "--max-steps", "60"), ("0.004", "0.002"), {DDP.label: "0.002"},
-            loss=4.4, every=5, ways=(DDP, DILOCO, EVERY_STEP, EVERY_TENTH), hosts=(4,),
-            links=("100mbit", "20mbit"))  # fmt: skip
+SLOW = Goal(_lora(GPT2, "--max-steps", "60"), ("0.004", "0.002"), {"DDP": "0.002"})
 EXPERIMENTS = [
     Experiment("pretrained-gpt2", "pretrained", "40 min", "fine-tuning: distilgpt2 on novels",
                partial(LADDER, LOSS, "rate"), _by_rate(GPT2, 5e-5, 5e-4)),

@@ -12,6 +12,7 @@ from benchmarks.paper import pretrained
 from benchmarks.paper.cells import SSGD, Cell, Net, dpsgd
 from benchmarks.paper.experiment import Experiment, Scale
 from benchmarks.paper.launch import Job
+from benchmarks.paper.pretrained import LADDER, LEARNERS, ONLY_THE_RESULT
 from benchmarks.paper.tables import ACCURACY, LOSS, Measure
 
 RESCALED = dpsgd("DPSGD, rescaled", "rescale_updates=true", style="ssgd-star")
@@ -23,13 +24,11 @@ def _cell_by_cell(cells: Sequence[Cell], _scale: Scale, seeds: Sequence[int]) ->
 
 
 def _experiment(name: str, net: Net, usual: float, measure: Measure) -> Experiment:
-    options = {factor: ("--lr", f"{factor * usual:g}", *pretrained.ONLY_THE_RESULT) for factor in (1, 16)}
     cells = [
-        Cell(net, method, pretrained.LEARNERS, (("rate", f"{factor}x"),), arguments)
-        for factor, arguments in options.items()
-        for method in (RESCALED, SSGD)
+        Cell(net, method, LEARNERS, (("rate", f"{factor}x"),), ("--lr", f"{factor * usual:g}", *ONLY_THE_RESULT))
+        for method, factor in ((RESCALED, 1), (SSGD, 1), (RESCALED, 16))
     ]
-    report = partial(pretrained.LADDER, measure, "rate")
+    report = partial(LADDER, measure, "rate")
     return Experiment(name, "rescaling", "30 min", f"rescale_updates: {net.label}", report, cells, plan=_cell_by_cell)
 
 
