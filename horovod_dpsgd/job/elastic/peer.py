@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Sequence
 from enum import IntEnum
 from queue import SimpleQueue
 from typing import Any, NamedTuple
@@ -26,6 +27,8 @@ class Status(NamedTuple):
     sent: for each kind of swap, the last turn for which it has sent all that it ever will (see `swap`).
     waited: the seconds for which it has been waiting for others.
     checkpoint: the last one that it knows of, as {"step": ..., "path": ..., "time": seconds since the epoch}.
+    batches: in an asynchronous job, how many were trained at each place.
+    compute: the median seconds of its steps, without waiting.
     """
 
     born: int
@@ -35,6 +38,8 @@ class Status(NamedTuple):
     step: int = 0
     waited: float = 0.0
     checkpoint: dict[str, Any] | None = None
+    batches: Sequence[int] = ()
+    compute: float = 0.0
 
 
 class Peer:
