@@ -63,7 +63,7 @@ def test_under_horovodrun(loaded_python, tmp_path, name):
 
 @pytest.mark.parametrize("algo", ["dpsgd", "adpsgd"])
 def test_sixteen_learners_on_few_cores_neither_stall_nor_grow(mpirun, tmp_path, algo, soak):
-    """A short form of the run of twenty minutes in results/reliability/soak.md."""
+    """A short form of `python -m benchmarks.reliability --only soak`."""
     options = ["--minutes", 2 if soak else 0.05, "--delay", 0.01, "--algo", algo]
     mpirun(16, SOAK, *options, "--output", tmp_path / "soak.json")
     soaked = json.loads((tmp_path / "soak.json").read_text())

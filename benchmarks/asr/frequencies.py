@@ -1,6 +1,6 @@
 """Count how often each tied state occurs: a table, and a plot of frequency over rank (Zipf's law is a straight line).
 
-    python benchmarks/asr/frequencies.py PREPARED --output results/asr/frequencies
+    python benchmarks/asr/frequencies.py PREPARED --output frequencies
 
 The paper explains the difficulty of its speech tasks by the many classes of very different frequencies (Section 4.2).
 """

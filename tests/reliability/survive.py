@@ -6,7 +6,7 @@
 Learners share a window on a node, and take part in reductions. The last learner kills itself. The others shrink the
 communicator, create a new window on it, go on with that, and end by MPI_Finalize, or with --exit without it. The
 program prints "survived" if they went on; the exit status says whether they also ended well. The library does not use
-ULFM: results/reliability/survivors.md has the reasons.
+ULFM: results/reliability.md has the reasons.
 """
 
 from __future__ import annotations
