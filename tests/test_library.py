@@ -6,9 +6,12 @@ import subprocess
 import sys
 import zipfile
 from importlib import import_module
+from pathlib import Path
 
 import torch
 from conftest import REPOSITORY, environment
+
+from horovod_dpsgd import __version__
 
 
 def python(code: str) -> subprocess.CompletedProcess[str]:
@@ -51,16 +54,26 @@ def test_modules_that_have_moved_keep_their_released_names():
         assert found.__name__ != module, "the module itself, and not a second copy"
 
 
+def build(kind: str, source: Path) -> None:
+    code = f"from setuptools import build_meta; build_meta.build_{kind}('..')"
+    subprocess.run([sys.executable, "-c", code], cwd=source, capture_output=True, check=True)
+
+
 def test_a_wheel_has_all_files_and_leaves_pytorch_and_python_as_they_are(tmp_path):
     source = tmp_path / "source"
     shutil.copytree(REPOSITORY, source, ignore=shutil.ignore_patterns(".*", "__pycache__", "results", "runs", "data"))
-    code = "from setuptools import build_meta; build_meta.build_wheel('..')"
-    subprocess.run([sys.executable, "-c", code], cwd=source, capture_output=True, check=True)
+    readme = "![Loss](results/a.png) [A\n`page`](docs/b.md#c) [PyTorch](https://pytorch.org) `d[0](e)`\n"
+    (source / "README.md").write_text(readme)
+    build("sdist", source)
+    shutil.unpack_archive(next(tmp_path.glob("*.tar.gz")), tmp_path)
+    build("wheel", tmp_path / f"horovod_dpsgd-{__version__}")  # from the sdist, as pip does: it must have all files
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         names = set(wheel.namelist())
         metadata = wheel.read(next(name for name in names if name.endswith("METADATA"))).decode()
     files = {str(file.relative_to(source)) for file in (source / "horovod_dpsgd").rglob("*.*")}
     assert files | {"horovod_dpsgd/py.typed", "horovod_dpsgd/programs/benchmarks/cv/recipes/mnist.yaml"} <= names
     assert all(name.startswith("horovod_dpsgd") for name in names)
+    assert "horovod_dpsgd/programs/benchmarks/paper/landscape/hessian.py" in names, "an old name leads there"
+    assert metadata.endswith("*Figure in `results/a.png`: Loss* A\n`page` [PyTorch](https://pytorch.org) `d[0](e)`\n")
     limits = re.findall(r"^Requires-(?:Python: |Dist: torch).*", metadata, re.MULTILINE)
     assert len(limits) == 4 and not any("<" in limit or "==" in limit.split(";")[0] for limit in limits)

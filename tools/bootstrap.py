@@ -30,6 +30,7 @@ VENV = ROOT / ".venv"
 STAMPS, LOGS = VENV / "steps", VENV / "logs"
 PYTHON = VENV / "bin" / "python"
 MPICH = VENV / "mpich"
+WHEELS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "horovod_dpsgd" / "wheels"
 
 HOROVOD = "0.28.1"
 PATCH = ROOT / "patches" / f"horovod-{HOROVOD}.patch"
@@ -61,13 +62,14 @@ def main() -> int:
     parser.add_argument("--for-tests", action="store_true", help="also install MPICH, in an environment of its own")
     args = parser.parse_args()
     mpi = args.mpi or installed_mpi()
+    editable = ("--no-deps", "--no-build-isolation", "-e", ROOT)
     steps: list[tuple[str, Callable[[], str], Callable[[], object]]] = [
         # name, function that returns the versions used (a change repeats the step), function that does the step
-        ("venv", python_name, make_venv),
+        ("venv", lambda: f"Python {platform.python_version()}", make_venv),
         ("packages", lambda: digest((ROOT / "requirements.txt").read_bytes()), install_packages),
         ("mpi", lambda: mpi_name(mpi), lambda: install_mpi(mpi)),
         ("horovod", lambda: horovod_name(mpi), lambda: install_horovod(mpi)),
-        ("project", project_name, install_project),
+        ("project", project_name, lambda: pip("install", *editable, log="project")),
     ]
     if args.for_tests and mpi != "mpich":
         steps.append(("mpich", lambda: f"{MPI_WHEELS['mpich']} {MPI4PY}", install_mpich_beside))
@@ -155,20 +157,20 @@ def install_mpi(mpi: str) -> None:
 
 
 def install_horovod(mpi: str) -> None:
-    place = cache_root() / horovod_name(mpi)
-    if not place.exists():
-        build_horovod(mpi, place)
-    pip("install", "--no-deps", "--force-reinstall", *place.glob("*.whl"), log="horovod")
+    cached = WHEELS / horovod_name(mpi)
+    if not cached.exists():
+        build_horovod(mpi, cached)
+    pip("install", "--no-deps", "--force-reinstall", *cached.glob("*.whl"), log="horovod")
     # check that it loads, and compile once the modules that every learner imports
     run([PYTHON, "-c", "import horovod.torch, torch._dynamo"], "horovod")
 
 
-def build_horovod(mpi: str, place: Path) -> None:
+def build_horovod(mpi: str, cached: Path) -> None:
     """Build in a temporary folder and rename the result into the cache, so that an entry is always complete."""
     print("          building it, two to four minutes", flush=True)
-    place.parent.mkdir(parents=True, exist_ok=True)
+    cached.parent.mkdir(parents=True, exist_ok=True)
     scratch = tempfile.TemporaryDirectory
-    with scratch(prefix="horovod-", dir=VENV) as build, scratch(dir=place.parent) as made:
+    with scratch(prefix="horovod-", dir=VENV) as build, scratch(dir=cached.parent) as made:
         sdist_only = ("--no-deps", "--no-build-isolation", "--no-binary", "horovod")
         pip("download", *sdist_only, "-d", build, f"horovod=={HOROVOD}", log="horovod")
         shutil.unpack_archive(str(next(Path(build).glob("horovod-*.tar.gz"))), build)
@@ -177,8 +179,8 @@ def build_horovod(mpi: str, place: Path) -> None:
         wheel = ("wheel", "--no-deps", "--no-build-isolation", "-v", "-w", made, source)
         pip(*wheel, log="horovod", env=build_environment(mpi))
         os.chmod(made, 0o755)
-        if not place.exists():  # else another clone has built the same wheel meanwhile
-            os.rename(made, place)
+        if not cached.exists():  # else another clone has built the same wheel meanwhile
+            os.rename(made, cached)
 
 
 def apply_patch(source: Path) -> None:
@@ -207,10 +209,6 @@ def build_environment(mpi: str) -> dict[str, str]:
     return env
 
 
-def install_project() -> None:
-    pip("install", "--no-deps", "--no-build-isolation", "-e", ROOT, log="project")
-
-
 def install_mpich_beside() -> None:
     """Create an environment with MPICH and mpi4py, and the other packages of .venv, to test DPSGD with both MPIs."""
     run([PYTHON, "-m", "venv", "--clear", MPICH], "mpich")
@@ -220,10 +218,6 @@ def install_mpich_beside() -> None:
 
 
 # --- versions used by the steps -----------------------------------------------------------------------------------
-
-
-def python_name() -> str:
-    return f"Python {platform.python_version()}"
 
 
 def installed_mpi() -> str:
@@ -254,10 +248,6 @@ def horovod_name(mpi: str) -> str:
 
 def project_name() -> str:
     return digest(b"".join((ROOT / file).read_bytes() for file in ("setup.py", "setup.cfg", "pyproject.toml")))
-
-
-def cache_root() -> Path:
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "horovod_dpsgd" / "wheels"
 
 
 def digest(content: bytes) -> str:
