@@ -1,0 +1,80 @@
+# Build it with `make docs`, which first links the repository's files into build/pages.
+site_name: horovod_dpsgd
+site_description: Decentralized parallel SGD for PyTorch, for slow links, stragglers and fault tolerance
+docs_dir: build/pages
+site_dir: build/site
+use_directory_urls: false  # so that build/site/index.html also opens without a server
+exclude_docs: __pycache__/
+
+nav:
+  - Overview: README.md
+  - Your own script:
+      - From DDP to DPSGD: docs/ddp.md
+      - Using DecentralizedOptimizer: docs/library.md
+      - Adam and the learning rate: docs/rescaling.md
+      - Trainer, accelerate, Lightning: docs/frameworks.md
+      - Sharded models: docs/sharded.md
+      - Examples: examples/README.md
+      - API reference: docs/reference.md
+  - Choosing:
+      - Algorithms and topologies: docs/choosing.md
+      - Would DPSGD help?: docs/headroom.md
+      - Results: results/README.md
+  - Clusters and faults:
+      - MPI and GPUs: docs/cluster.md
+      - Elastic jobs: docs/elastic.md
+  - Training commands:
+      - Recipes, data and runs: docs/training.md
+      - Recipe keys: docs/recipe-keys.md
+      - Fine-tuning: docs/fine-tuning.md
+  - Project:
+      - How it works: docs/how-it-works.md
+      - Contributing: CONTRIBUTING.md
+      - Changelog: CHANGELOG.md
+
+# Pages outside docs/ are reached by links
+not_in_nav: |
+  /benchmarks/
+  /hostfiles/
+  /patches/
+  /results/
+  /tests/
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false  # the site loads nothing from other hosts
+  features: [content.code.copy, navigation.sections, navigation.footer, search.highlight]
+
+markdown_extensions:
+  - admonition
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # the same anchors as on GitHub
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            allow_inspection: false  # read the source without importing it
+            docstring_section_style: list
+            filters: ["!^_"]
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            line_length: 88
+            show_bases: false
+            show_root_heading: true
+            show_root_full_path: false
+            show_signature_annotations: true
+            show_source: false
