@@ -4,7 +4,7 @@
     DPSGD_ALGO=ssgd torchrun --nproc-per-node 2 examples/ddp_training.py runs/ssgd
     torchrun --nproc-per-node 2 examples/ddp_training.py runs/ddp --plain        # without this library
 
-Started again, it goes on after the last epoch that it has saved. The lines for DPSGD are marked.
+Started again, it resumes after the last epoch that it has saved. The lines for DPSGD are marked.
 """
 
 import argparse
@@ -26,6 +26,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("folder", type=Path, help="for the checkpoint; all ranks must see it")
 parser.add_argument("--plain", action="store_true", help="train by DistributedDataParallel alone")
 parser.add_argument("--stop-after", type=int, default=EPOCHS, metavar="EPOCHS", help="to try resuming")
+parser.add_argument("--seed", type=int, default=0)
 args = parser.parse_args()
 
 device = "cuda" if torch.cuda.is_available() else "cpu"
@@ -33,7 +34,7 @@ if device == "cuda":
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl" if device == "cuda" else "gloo")
 
-torch.manual_seed(0)
+torch.manual_seed(args.seed)
 points = torch.randn(3000, 2, device=device)
 labels = (points.prod(1) > 0).long()
 data = TensorDataset(points[:2000], labels[:2000])
@@ -71,8 +72,10 @@ for epoch in range(epochs_done, args.stop_after):
     with nullcontext() if args.plain else optimizer.averaged():  # DPSGD: every rank enters
         if dist.get_rank() == 0:
             with torch.no_grad():
-                accuracy = (network(points[2000:]).argmax(1) == labels[2000:]).float().mean()
-            print(f"epoch {epoch + 1}: accuracy {100 * accuracy:.1f} %", flush=True)
+                scores = network(points[2000:])
+            loss = nn.functional.cross_entropy(scores, labels[2000:])
+            accuracy = (scores.argmax(1) == labels[2000:]).float().mean()
+            print(f"epoch {epoch + 1}: held-out loss {loss:.4f}, accuracy {100 * accuracy:.1f} %", flush=True)
             state = {name: part.state_dict() for name, part in parts.items()}
             torch.save(state | {"epochs_done": epoch + 1}, args.folder / "unfinished.pt")
             os.replace(args.folder / "unfinished.pt", checkpoint)  # a failure leaves the last one whole

@@ -53,6 +53,8 @@ def test_what_a_step_costs(torchrun):
         assert cost["launches"] <= 30 and cost["waits"] <= 1, cost
         assert peak - 0.25 < cost["peak"] <= peak, cost
         assert cost["peak_averaged"] <= peak + 1 and cost["to_host"] == 0, cost
+    more = {name: costs["rescaled"][name] - costs["float32"][name] for name in ("launches", "waits")}
+    assert more["launches"] <= 10 and more["waits"] <= 0.101, more
 
 
 def test_weights_are_staged_through_main_memory_under_mpirun(mpirun):

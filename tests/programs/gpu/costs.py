@@ -50,7 +50,7 @@ def measure(dtype: torch.dtype = torch.float32, is_scaled: bool = False, **optio
     base, size = torch.cuda.memory_allocated(), sum(p.nbytes for p in model)
     communicators = count("communicators")
     state = {p: plain.state.pop(p) for p in model}  # or it would be broadcast
-    optimizer = dpsgd.DecentralizedOptimizer(plain, model, rescale_updates=False, **options)
+    optimizer = dpsgd.DecentralizedOptimizer(plain, model, **{"rescale_updates": False} | options)
     plain.state.update(state)
     optimizer.participant.check._weights_checked = True  # as after the first update, which makes weights differ
     costs = {name: value - alone[name] for name, value in per_step(optimizer, model, is_scaled).items()}
@@ -70,6 +70,7 @@ CASES = {
     "GradScaler": {"is_scaled": True},
     "bfloat16": {"dtype": torch.bfloat16},
     "compressed": {"compression": "bfloat16"},
+    "rescaled": {"rescale_updates": True},
 }
 torch.cuda.set_device(dpsgd.local_rank())
 # The first steps copy gigabytes to main memory to make and check an equal start. They are not measured
