@@ -26,11 +26,7 @@ if TYPE_CHECKING:
 __version__ = "0.2.0"
 __all__ = ["DecentralizedOptimizer", "Topology", "init", "local_rank", "local_size", "rank", "size"]
 sys.meta_path.insert(0, moved.OldNames())
-
-
-def __getattr__(name: str) -> object:
-    optimizer = "elastic.optimizer" if processes.is_elastic() else "script.optimizer"
-    return lazily.importer(__name__, {"DecentralizedOptimizer": optimizer, "Topology": "topology"})(name)
+__getattr__ = lazily.importer(__name__, {"DecentralizedOptimizer": "script.optimizer", "Topology": "topology"})
 
 
 def __dir__() -> list[str]:
@@ -38,22 +34,18 @@ def __dir__() -> list[str]:
 
 
 def init() -> Learners:
-    """Connect this job's learners, if they are not connected, and return them, the same object every time. Collective.
+    """Connect the learners (ranks) of this job, and return them. Later calls return the same object. Collective.
 
-    They are connected by MPI or by torch.distributed, as the job was started (`groups.find`). In a worker process that
-    a learner has started, as a DataLoader does, nothing is connected, and what is returned has that learner's `rank`,
-    `size`, `local_rank` and `local_size` only.
+    The launcher decides whether MPI, `torch.distributed` or the links of an elastic job connect them. In a worker
+    process of a learner, such as a `DataLoader`'s, nothing is connected, and the result has only that learner's `rank`,
+    `size`, `local_rank` and `local_size`.
     """
     place = processes.learner_above()
     if place is not None:
         return cast("Learners", place)
-    if processes.is_elastic():
-        from horovod_dpsgd.job.elastic import learners
+    from horovod_dpsgd.job.connecting import connect_any
 
-        return learners.connect()
-    from horovod_dpsgd.job.connecting import connect
-
-    return connect()
+    return connect_any()
 
 
 def rank() -> int:

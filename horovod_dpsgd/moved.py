@@ -17,7 +17,7 @@ MOVES = {
     ("horovod_dpsgd", "horovod_dpsgd.job.groups"): "openmpi",
     ("horovod_dpsgd", "horovod_dpsgd.pytorch"): "ddp forward_hook=hooks",
     ("horovod_dpsgd", "horovod_dpsgd.script"): (
-        "agreement mistakes optimizer schedule_free sharded starting=agreement wrapper"
+        "agreement=state_sync mistakes=warnings optimizer schedule_free sharded starting=state_sync wrapper"
     ),
     ("horovod_dpsgd", "horovod_dpsgd.system"): "cgroups files launching limits=cgroups machine processes text_files",
     ("horovod_dpsgd", "horovod_dpsgd.terminal"): "command_line installed progress",
@@ -28,17 +28,25 @@ MOVES = {
         "hessian lanczos landscape=planes objective planes smoothing stability"
     ),
     ("horovod_dpsgd.doctor", "horovod_dpsgd.doctor"): "judgement=findings",
+    ("horovod_dpsgd.elastic", "horovod_dpsgd.gossip"): "exchange=elastic",
+    ("horovod_dpsgd.elastic", "horovod_dpsgd.script"): "optimizer",
     ("horovod_dpsgd.elastic", "horovod_dpsgd.job.elastic"): "learners link membership network options peer state swap",
     ("horovod_dpsgd.gossip", "horovod_dpsgd.gossip"): (
         "base=exchange pairs=asynchronous progress=engine room=shared_memory slots=exchange"
     ),
-    ("horovod_dpsgd.gossip", "horovod_dpsgd.script"): "joining",
+    ("horovod_dpsgd.gossip", "horovod_dpsgd.script"): "joining=uneven_inputs",
     ("horovod_dpsgd.groups", "horovod_dpsgd.job.groups"): "alone find group mpi torch_distributed",
     ("horovod_dpsgd.headroom", "horovod_dpsgd.headroom"): (
         "limits=search probe=recipes trials=scripts verdict=answer wish=spec"
     ),
     ("horovod_dpsgd.report", "benchmarks.paper.landscape"): "landscape_figures=drawing landscapes=drawing",
-    ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency outcome=result requests=signals",
+    ("horovod_dpsgd.script", "horovod_dpsgd.script"): (
+        "agreement=state_sync callers=dcp_callers changes=participant contents=frozen_weights joining=uneven_inputs "
+        "lasting=erased_averages loads=loaded_weights mistakes=warnings refusals=validation skipping=skipped_steps "
+        "uneven=participant usage=model_hooks"
+    ),
+    ("horovod_dpsgd.training", "horovod_dpsgd.job"): "requests=signals signals",
+    ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency outcome=result",
     ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape",
     ("benchmarks.asr", "benchmarks.asr"): "tables=kaldi_tables",
     ("benchmarks.comm", "benchmarks.comm"): "jobs=measurements tables=report",

@@ -20,7 +20,7 @@ from horovod_dpsgd.pytorch import ddp
 
 
 class Adaptable(Algorithm):
-    """An algorithm that can follow what a script does to its optimizer (`script.changes` asks it to).
+    """An algorithm that can follow what a script does to its optimizer (`script.participant` asks it to).
 
     update: lets the optimizer update the weights. A script's step replaces it, to pass arguments on.
     aliases: the trained parameters that are not in `parameters`, because others there hold their memory.
@@ -99,7 +99,7 @@ class Adaptable(Algorithm):
     def take_masters(self) -> bool:
         """Exchange master copies that the optimizer has made. Collective. Returns whether all learners have some."""
         trained = [p for p in self.held_parameters() if p.requires_grad]
-        has_new = all(self.learners.gather(len(self.masters.find(trained)) > len(self.masters.of)))
+        has_new = all(self.learners.permanent.gather(len(self.masters.find(trained)) > len(self.masters.of)))
         if has_new:
             self.masters.update(trained)  # now: closing an asynchronous exchange changes the weights
             self.take_new_parameters()

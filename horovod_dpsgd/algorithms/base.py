@@ -244,6 +244,7 @@ def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -
     for name, t in tensors.items():
         if not _is_writable(t):
             raise ModelError(f"{name} is sparse, or expanded from fewer numbers: register a dense copy of it")
+    learners = learners.permanent  # the others of an elastic job get their weights when they join
     layout = " ".join(f"{name}{tuple(t.shape)}{t.dtype}{t.requires_grad}" for name, t in tensors.items())
     frozen = {name: checksum([t]) for name, t in tensors.items() if not t.requires_grad}
     layouts, checksums = zip(*learners.gather((hashlib.sha256(layout.encode()).hexdigest(), frozen)), strict=True)

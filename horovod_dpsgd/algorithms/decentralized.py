@@ -53,7 +53,7 @@ class Decentralized(Adaptable):
 
     def count_learners(self) -> int:
         """Return the number of learners that are training."""
-        return self.learners.size
+        return self.learners.count_training()
 
     def suggest_rescaling(self) -> None:
         """Log a hint if the script has not chosen whether to rescale updates, and would gain by it."""
@@ -168,7 +168,7 @@ def check_agreement(topology: Topology, learners: Learners) -> None:
         matrix = topology.matrix(step)
         digest.update(matrix.tobytes())
         is_valid = is_valid and np.allclose(matrix, matrix.T) and np.allclose(matrix.sum(axis=1), 1)
-    if len(set(learners.gather(digest.hexdigest()))) > 1:
+    if len(set(learners.permanent.gather(digest.hexdigest()))) > 1:
         raise ValueError("the learners' topologies differ: all must be made with the same name and seed")
     if not is_valid:
         raise ValueError(f"the matrices of topology {topology.name} are not symmetric and doubly stochastic")

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from horovod_dpsgd.gossip.all_reduce import AllReduceExchange, CompressedAllReduceExchange
+from horovod_dpsgd.gossip.elastic import ElasticExchange
 from horovod_dpsgd.gossip.exchange import Exchange
 from horovod_dpsgd.gossip.nccl import NcclExchange
 from horovod_dpsgd.gossip.neighbours import NeighbourExchange
 from horovod_dpsgd.gossip.nodes import NodeExchange
 from horovod_dpsgd.gossip.peers import PeerExchange
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.groups.nccl import takes_nccl
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
@@ -55,6 +57,8 @@ def _kind(learners: Learners, parameters: FlatParameters, topology: Topology) ->
     if isinstance(graph, Hierarchical):
         learners.check_mpi("the topology hierarchical")
         return NodeExchange
+    if isinstance(learners, ElasticLearners):
+        return ElasticExchange
     if not learners.group.uses_mpi:
         if everyone and learners.size > 2:
             return AllReduceExchange

@@ -34,7 +34,6 @@ from horovod_dpsgd.headroom.spec import ADD_LINE, ALGO, NO_STEP, TRIAL, TrialSpe
 from horovod_dpsgd.headroom.undo import Journal
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
-from horovod_dpsgd.script import uneven
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
 PATIENCE = 20.0  # seconds for which a script without DecentralizedOptimizer may train without DDP
@@ -226,7 +225,7 @@ class Trial:
             is_overlapped = not isinstance(optimizer.algorithm, SSGD) or optimizer.algorithm.is_overlapped
             self.record.add(self._passes.take(), overlapped=is_overlapped, adopted=self._may_adopt)
             if self.record.is_complete and _joins_by_ddp(optimizer):
-                uneven.join(optimizer.participant)  # others may be without batches, and in it already
+                optimizer.participant.join()  # others may be without batches, and in it already
             self.record.end_if_complete()
 
     def _join(self, join: Call, optimizer: DecentralizedOptimizer) -> None:

@@ -31,7 +31,7 @@ from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
 from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
-from horovod_dpsgd.script.refusals import check_arguments
+from horovod_dpsgd.script.validation import check_arguments
 
 OPTIONS = inspect.signature(DecentralizedOptimizer).parameters.keys() - {"optimizer", "model"}
 DIVIDE_THE_MODEL = (DistributedType.DEEPSPEED, DistributedType.FSDP, DistributedType.MEGATRON_LM)

@@ -11,9 +11,9 @@ from horovod_dpsgd.algorithms.averaging import average_, averaged, restored
 from horovod_dpsgd.integrations import hook_changes
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.script import schedule_free
-from horovod_dpsgd.script.agreement import start_from_mean
 from horovod_dpsgd.script.mean import Weights, modules_and_tensors
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
+from horovod_dpsgd.script.state_sync import start_from_mean
 
 
 class Mean:

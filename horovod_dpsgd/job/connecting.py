@@ -7,6 +7,7 @@ import os
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import hardware, shutdown
+from horovod_dpsgd.job.elastic import learners as elastic
 from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.job.groups.find import TORCHRUN, find
 from horovod_dpsgd.job.groups.group import packed
@@ -17,8 +18,13 @@ from horovod_dpsgd.job.whereabouts import Whereabouts
 from horovod_dpsgd.system import processes
 
 
+def connect_any() -> Learners:
+    """Return the learners of this job, whether it is elastic or a fixed group."""
+    return elastic.connect() if processes.is_elastic() else connect()
+
+
 def connect() -> Learners:
-    """Connect the learners of this job, if they are not connected; return them, the same object every time.
+    """Connect the learners of a fixed group, unless they are connected. Returns the same object every time.
 
     From then on an exception on one of several learners ends the whole job. Raises MachineError if several processes
     were started but nothing connects them, and in a worker process that a learner has started.

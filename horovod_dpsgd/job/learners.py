@@ -67,6 +67,15 @@ class Learners(Placement):
         if not self.group.uses_mpi:
             raise MachineError(f"{what} needs MPI, and these learners are connected by {self.group.name}: use mpirun")
 
+    @property
+    def permanent(self) -> Learners:
+        """The learners that cannot leave, for calls that need an answer from each. In an elastic job: this one."""
+        return self
+
+    def count_training(self) -> int:
+        """Return the number of learners that are training now."""
+        return self.size
+
     def patient(self) -> Learners:
         """Return the same learners without a stall timeout, for work of any duration, such as reading files.
 

@@ -1,6 +1,6 @@
 """Measure whether learners drift apart in weights that no optimizer exchanges, such as a base that adapters merge into.
 
-Exchanged weights stay together as long as their averages last (`lasting`), however far apart a large learning rate or
+Exchanged weights stay together as long as their averages last, however far apart a large learning rate or
 weak mixing keeps them. So their distance is never judged. It serves as the yardstick for a moving average of them.
 
 Now and then learner 1 sends learner 0 a sample of some unexchanged weights that have changed. Neither waits.
@@ -19,8 +19,8 @@ from horovod_dpsgd.algorithms.moving import fingerprint
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import running_statistics
 from horovod_dpsgd.pytorch import ddp
-from horovod_dpsgd.script.contents import is_plain
-from horovod_dpsgd.script.mistakes import listed, log
+from horovod_dpsgd.script.frozen_weights import is_plain
+from horovod_dpsgd.script.warnings import listed, log
 
 EVERY, LATER = 32, 256  # steps between two samples: at first, and from step LATER on
 SENT = 4  # tensors in a message, so that MPI delivers it without the sender's help

@@ -12,9 +12,9 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.moving import moving_averages
 from horovod_dpsgd.pytorch.state import wait_for_staging
-from horovod_dpsgd.script import changes, drift, schedule_free
-from horovod_dpsgd.script.mistakes import listed, log
+from horovod_dpsgd.script import drift, schedule_free
 from horovod_dpsgd.script.participant import Participant
+from horovod_dpsgd.script.warnings import listed, log
 
 Weights: TypeAlias = nn.Module | Tensor | Iterable["Weights"] | Mapping[str, "Weights"]
 
@@ -31,14 +31,14 @@ def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[No
         until_done.callback(participant.refresh)
         with learners.inside("averaged()"):
             if not participant.is_closed:
-                changes.agree(participant)
+                participant.agree()
                 algorithm.settle()
             for other in together:
                 until_done.enter_context(schedule_free.evaluating(other.algorithm.optimizer))
                 until_done.enter_context(other.usage.averaging())
             exchanged = {id(p) for other in together for p in other.algorithm.exchanged()}  # some may be frozen now
             trained = [p for p in model.parameters() if p.requires_grad or id(p) in exchanged]
-            moving = moving_averages(model, modules, trained, learners)
+            moving = moving_averages(model, modules, trained, learners.permanent)
             held = (p for other in together for p in other.algorithm.parameters.parameters)  # also beside the model
             weights = {id(t): t for t in (*trained, *held, *tensors, *moving)}
             floating = [t for t in weights.values() if t.is_floating_point()]
@@ -51,7 +51,7 @@ def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[No
 
 def _name_unaveraged(participant: Participant) -> None:
     algorithm, named = participant.algorithm, participant.usage.named_unaveraged
-    names = [name for name in drift.unaveraged(algorithm.model, algorithm.learners) if name not in named]
+    names = [name for name in drift.unaveraged(algorithm.model, algorithm.learners.permanent) if name not in named]
     if names and algorithm.learners.rank == 0:
         named.update(names)
         log.warning(

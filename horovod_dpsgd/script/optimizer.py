@@ -23,16 +23,17 @@ from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.gradients import AfterBackward
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job import connecting
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
 from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.pytorch import ddp, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
-from horovod_dpsgd.script import agreement, changes, mean, uneven
+from horovod_dpsgd.script import elastic_run, lifetime, mean, state_sync
 from horovod_dpsgd.script.epochs import epochs
-from horovod_dpsgd.script.joining import Joining
-from horovod_dpsgd.script.mistakes import log
-from horovod_dpsgd.script.participant import Participant, attend, release_dropped, warn_of_start
-from horovod_dpsgd.script.refusals import LocalUpdates, check_arguments
+from horovod_dpsgd.script.participant import Participant, attend
+from horovod_dpsgd.script.run import Run
+from horovod_dpsgd.script.validation import LocalUpdates, check_arguments
+from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.script.wrapper import Wrapper
 
 if TYPE_CHECKING:
@@ -104,7 +105,9 @@ class DecentralizedOptimizer(Wrapper):
             raise ValueError("asynchronous takes topology and local_steps, and none of the other ways of mixing")
         if rescale_updates not in (None, True, False):
             raise ValueError(f"rescale_updates must be True or False, not {rescale_updates!r}")
-        job = learners = replace(self._connect(), stall_timeout=stall_timeout)
+        job = learners = replace(connecting.connect_any(), stall_timeout=stall_timeout)
+        if is_elastic := isinstance(job, ElasticLearners):
+            elastic_run.check_options(topology, asynchronous, mesh is not None, os.environ.get(ALGO))
         check_arguments(optimizer, model, is_sharded=mesh is not None)
         super().__init__(optimizer)
         scaler.ask_for_every_step(self)
@@ -115,36 +118,22 @@ class DecentralizedOptimizer(Wrapper):
 
             learners, optimizer, module, refresh = sharded.replica(job, optimizer, module, mesh)
         with job.inside("DecentralizedOptimizer()"), learners.inside("DecentralizedOptimizer()"):
-            warn_of_start(job, module)
-            release_dropped(job)
-            make = self._choose_algorithm(job, asynchronous)
+            lifetime.before_new_optimizer(job, module)
+            make = _choose_algorithm(job.permanent, asynchronous)
             learners = replace(learners, while_waiting=partial(attend, job.group))
-            was_trained = agreement.start_from_mean(module, learners)
+            was_trained = state_sync.start_from_mean(module, learners.permanent)
             graph = _topology(topology, learners, seed)
             settings = Settings.of(graph, mixing, ahead=False, rescale_updates=rescale_updates)
             self.algorithm = make(optimizer, module, learners, settings)
             if not was_trained:
-                agreement.broadcast_state(self.algorithm)
-            self.participant = Participant(self, self.algorithm, model, job.group, refresh, changes.follow)
+                state_sync.broadcast_state(self.algorithm)
+            self.participant = Participant(self.algorithm, model, job.group, refresh)
+        self._run = (elastic_run.ElasticRun if is_elastic else Run)(self.participant)
+        lifetime.close_at_exit(job.group)
         process_groups.forget_addresses()  # of groups that the script has made since the learners were connected
         may_send = mesh is not None or learners.size == 1 or isinstance(self.algorithm, SSGD)
         self._updates = LocalUpdates(optimizer, is_trusted=may_send or is_of_pytorch(optimizer))
         self.has_overflowed = False  # in the last step, under GradScaler
-
-    def _connect(self) -> Learners:
-        """This and `_choose_algorithm` are what `elastic.optimizer` replaces in the constructor."""
-        return connecting.connect()
-
-    def _choose_algorithm(self, job: Learners, asynchronous: bool) -> Callable[..., Adaptable]:
-        """Return the algorithm that learner 0's environment asks for, or else the script's. Collective."""
-        name = job.broadcast(os.environ.get(ALGO))
-        if name not in (None, "", "ssgd", "dpsgd"):
-            raise ValueError(f"{ALGO} is {name!r}: ssgd averages gradients, dpsgd does what the script says")
-        if name != "ssgd":
-            return ADPSGD if asynchronous else DPSGD
-        if job.rank == 0:  # the word may be left over from another run
-            log.warning("%s=ssgd is set: gradients are averaged, and no weights", ALGO)
-        return partial(SSGD, way=AfterBackward)
 
     @never_compiled
     def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
@@ -160,7 +149,7 @@ class DecentralizedOptimizer(Wrapper):
         with self._inside("step()"):
             self.participant.make_up_for_skips()
             scaler.prefetch(self)
-            has_gradients = changes.follow(self.participant) & self._unscale()
+            has_gradients = self.participant.follow() & self._unscale()
             self.participant.begin_step()  # publish w_j(t), unless the forward pass has done it
             with self._updates.checked():  # mix, update: sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))
                 self.participant.step_with(has_gradients, *args, **kwargs)
@@ -177,13 +166,13 @@ class DecentralizedOptimizer(Wrapper):
         if is_of_pytorch(self.optimizer) and type(self.optimizer) is not torch.optim.LBFGS:
             with self._inside("step()"):
                 self.participant.refresh()
-                changes.follow_parameters(self.participant)
+                self.participant.follow_parameters()
             with torch.enable_grad():
                 loss = closure()
             DecentralizedOptimizer.step(self, None, *args, **kwargs)  # a scheduler or subclass has seen this step
             return loss
         with self._inside("step()"):
-            changes.follow(self.participant)
+            self.participant.follow()
             self.participant.begin_step()
         closure = self.algorithm.closure(partial(self._updates.unchecked, closure))
         with (
@@ -217,11 +206,7 @@ class DecentralizedOptimizer(Wrapper):
         hidden behind the backward pass, and not left to `step()`. The call does nothing for 20 exchanges after the
         script has changed weights that were published already.
         """
-        participant = self.participant
-        is_ready = participant.agreement.is_reached and not (participant.is_closed or participant.shares_parameters)
-        # A script that calls it before its change would lose every average
-        if is_ready and not participant.timing.has_changed_lately():
-            participant.publish()
+        self.participant.publish_if_safe()
 
     def join(self) -> None:
         """Keep averaging with the learners that still have batches; return when none has any left. Collective.
@@ -229,17 +214,23 @@ class DecentralizedOptimizer(Wrapper):
         Call it after the last batch of an epoch, like `hvd.join()`, if learners have unequal numbers of batches. The
         other optimizers of the model go on averaging, too.
         """
+        self._run.require_fixed_group("join()", "count the job's steps, by optimizer.steps_taken or optimizer.epochs()")
         with self._inside("join()"):
-            uneven.join(self.participant)
+            self.participant.join()
 
-    @property
-    def _joining(self) -> Joining:
-        return self.participant.joining
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add parameters, which are exchanged from the next step on. All learners must call it.
+
+        Args:
+            param_group: As for `torch.optim.Optimizer.add_param_group`.
+        """
+        self._run.require_fixed_group("add_param_group()", "give the optimizer all parameters before it is wrapped")
+        self.optimizer.add_param_group(param_group)
 
     @property
     def steps_taken(self) -> int:
         """The steps of the job so far, with those before a checkpoint that this learner has loaded."""
-        return self.participant.agreement.step
+        return self._run.step
 
     def epochs(self, count: int, loader: Any, steps: int | None = None) -> Iterator[tuple[int, Iterator[Any]]]:
         """Yield (epoch, batches) for what is left of `count` epochs after `steps_taken`.
@@ -252,7 +243,7 @@ class DecentralizedOptimizer(Wrapper):
     @property
     def is_first(self) -> bool:
         """Whether this learner is the one to print and save: rank 0, or in an elastic job the lowest that trains."""
-        return self.participant.job.rank == 0
+        return self._run.is_first
 
     def register_state(self, *things: Any) -> None:
         """Name what a new learner of an elastic job takes over, too: a scheduler, a GradScaler, a moving average.
@@ -260,8 +251,7 @@ class DecentralizedOptimizer(Wrapper):
         A fixed group has no new learners. Raises TypeError for a thing without `state_dict` and `load_state_dict`.
         """
         for thing in things:
-            if not (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
-                raise TypeError(f"a {type(thing).__name__} has no state_dict() and load_state_dict() to hand over by")
+            self._run.register(thing)
 
     def averaged(self, *others: mean.Weights) -> AbstractContextManager[None]:
         """Inside the block the model holds the mean of all learners' weights and BatchNorm statistics. Collective.
@@ -270,7 +260,7 @@ class DecentralizedOptimizer(Wrapper):
         them. Changes that the block makes to weights and buffers are undone. The others wait without a time limit for a
         learner that is inside.
         """
-        return mean.averaged(self.participant, others)
+        return self._run.averaged(*others)
 
     def consensus_distance(self) -> float:
         """Return how far the learners' weights are from their mean: sqrt(mean_j |w_j - w_a|^2). Collective.
@@ -287,7 +277,7 @@ class DecentralizedOptimizer(Wrapper):
             if not self.participant.job.has_ended:
                 self.participant.discard_gradients()
             self.participant.leave()
-            agreement.note_closed(self.algorithm.model)
+            state_sync.note_closed(self.algorithm.model)
             if not self.participant.of_model():
                 ddp.synchronize(self.participant.usage.outermost)
 
@@ -306,14 +296,11 @@ class DecentralizedOptimizer(Wrapper):
             with self.algorithm.learners.inside("get_state_dict()"):
                 if not participant.callers.are_all(self.algorithm.step):
                     return copy_state(self.optimizer.state_dict())
-                state = agreement.state_of(0, self.algorithm)
+                state = state_sync.state_of(0, self.algorithm)
             participant.job.make_default()  # or each rank would write the same files
             participant.usage.warn("saved")
             return getattr(self.algorithm.optimizer, "as_sharded", dict)(state)
-        participant.usage.checkpoint_at = participant.usage.steps
-        state = participant.agreement.state_dict()
-        state[agreement.DECENTRALIZED]["changes"] = [participant.publishes_late, participant.timing.changed_at]
-        return state
+        return self._run.optimizer_state()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state saved by this class or by a plain optimizer. Raises RuntimeError after `close`.
@@ -321,18 +308,26 @@ class DecentralizedOptimizer(Wrapper):
         If every learner loads its own state, all resume exactly. If all load the same one, or rank 0 alone loads one
         before the first step, all resume from rank 0's. Any other combination raises ValueError at the next step.
         """
-        participant = self.participant
         with self._inside("load_state_dict()"):
-            participant.refresh()
-            participant.agreement.load_state_dict(state_dict)
-        if "changes" in (own := state_dict.get(agreement.DECENTRALIZED, {})):
-            participant.publishes_late, participant.timing.changed_at = own["changes"]
+            self._run.load_optimizer(state_dict)
 
     def _inside(self, call: str) -> AbstractContextManager[None]:
         """Name a call for stall messages. Raises RuntimeError after `close`."""
         if self.participant.is_closed:
             raise RuntimeError("the optimizer is closed")
         return self.algorithm.learners.inside(call)
+
+
+def _choose_algorithm(job: Learners, asynchronous: bool) -> Callable[..., Adaptable]:
+    """Return the algorithm that learner 0's environment asks for, or else the script's. Collective."""
+    name = job.broadcast(os.environ.get(ALGO))
+    if name not in (None, "", "ssgd", "dpsgd"):
+        raise ValueError(f"{ALGO} is {name!r}: ssgd averages gradients, dpsgd does what the script says")
+    if name != "ssgd":
+        return ADPSGD if asynchronous else DPSGD
+    if job.rank == 0:  # the word may be left over from another run
+        log.warning("%s=ssgd is set: gradients are averaged, and no weights", ALGO)
+    return partial(SSGD, way=AfterBackward)
 
 
 def _nothing() -> None:

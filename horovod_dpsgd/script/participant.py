@@ -1,67 +1,59 @@
-"""An optimizer's part in the exchange, and the list of those that are open.
-
-Leaving is collective, so a participant outlives a `DecentralizedOptimizer` that the script has dropped. It leaves when
-all learners make their next optimizer, or at exit.
-"""
+"""One optimizer's part in the exchange: when it publishes and mixes, and how it follows what the script does."""
 
 from __future__ import annotations
 
-import os
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
+import torch
 from torch import nn
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.gossip import PartnerExchange
 from horovod_dpsgd.job.groups import Group
-from horovod_dpsgd.job.groups.find import TORCHRUN
-from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.job.shutdown import abort
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
-from horovod_dpsgd.script.agreement import Agreement
-from horovod_dpsgd.script.callers import Callers
+from horovod_dpsgd.script.dcp_callers import Callers
 from horovod_dpsgd.script.drift import Drift
-from horovod_dpsgd.script.joining import Joining
-from horovod_dpsgd.script.lasting import Lasting
-from horovod_dpsgd.script.loads import Loads
-from horovod_dpsgd.script.mistakes import PartnerCheck, log, warn_about_unaveraged
+from horovod_dpsgd.script.erased_averages import Lasting
+from horovod_dpsgd.script.loaded_weights import Loads
+from horovod_dpsgd.script.model_hooks import Usage
 from horovod_dpsgd.script.publishing import Timing
-from horovod_dpsgd.script.skipping import Skips
-from horovod_dpsgd.script.usage import Usage
+from horovod_dpsgd.script.skipped_steps import Skips
+from horovod_dpsgd.script.state_sync import Agreement, catch_up
+from horovod_dpsgd.script.uneven_inputs import Joining
+from horovod_dpsgd.script.warnings import PartnerCheck, warn_about_unaveraged
 from horovod_dpsgd.system import interrupts
-from horovod_dpsgd.system.processes import at_orderly_exit
 
-_open: defaultdict[Group, list[Participant]] = defaultdict(list)  # by job, in the same order on all learners
+open_in: defaultdict[Group, list[Participant]] = defaultdict(list)  # by job, in the same order on all learners
+
+
+class StepHooks(Protocol):
+    """Called in every step, also in one that only averages. `run.Run` describes them."""
+
+    def prepare_step(self) -> bool: ...
+    def begin_step(self) -> None: ...
+    def end_step(self) -> None: ...
 
 
 class Participant:
-    """What `owner`, a `DecentralizedOptimizer`, shares with other learners and optimizers. Making one is collective.
+    """What a `DecentralizedOptimizer` shares with other learners and optimizers. Creating one is collective.
 
     job: all processes. refresh: call it before and after the weights of a sharded model are used.
+    run: returns the optimizer's hooks, or None once the script has dropped the optimizer (see `lifetime`).
     is_published: whether the algorithm has begun its current step. is_stepping: whether the script has, too.
-    follow: brings the exchange up to date with the script before a step (`changes.follow`).
     shares_parameters: whether another optimizer mixes some of them too, which would outdate an early copy.
-    joined_at: the step of the last join.
     """
 
-    def __init__(
-        self,
-        owner: object,
-        algorithm: Adaptable,
-        model: nn.Module,
-        job: Group,
-        refresh: Callable[[], None],
-        follow: Callable[[Participant], object],
-    ) -> None:
-        self.owner = weakref.ref(owner)
-        self.algorithm, self.job, self.refresh, self._follow = algorithm, job, refresh, follow
+    def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, refresh: Callable[[], None]) -> None:
+        self.algorithm, self.job, self.refresh = algorithm, job, refresh
+        self.run: Callable[[], StepHooks | None] = lambda: None
         self.usage = Usage(algorithm, model, self._before_training_pass)
         self.timing = Timing(algorithm)
         self.skips = Skips(algorithm.held_parameters if isinstance(algorithm, DPSGD) else tuple)
@@ -71,12 +63,14 @@ class Participant:
         self.callers, self._drift = Callers(algorithm.learners), Drift(algorithm)
         self.check = PartnerCheck(algorithm.optimizer)
         self.is_published = self.is_stepping = self.is_closed = self.shares_parameters = False
-        self.joined_at = 0
+        self._joined_at = 0  # the step of the last join
         self.usage.may_warn &= not self.of_model()  # one warning for a model is enough
         self._drift.is_on &= not self.of_model()
-        _open[job].append(self)
+        open_in[job].append(self)
         self.note_new_exchange()
-        at_orderly_exit(partial(_leave_at_exit, job))
+
+    def attach(self, hooks: StepHooks) -> None:
+        self.run = weakref.ref(hooks)
 
     @property
     def publishes_late(self) -> bool:
@@ -94,6 +88,12 @@ class Participant:
                 self.is_published = True
                 self.algorithm.begin_step()
 
+    def publish_if_safe(self) -> None:
+        """Publish at the script's request. One that asks before it changes its weights would lose every average."""
+        is_ready = self.agreement.is_reached and not (self.is_closed or self.shares_parameters)
+        if is_ready and not self.timing.has_changed_lately():
+            self.publish()
+
     def _publish_early(self) -> None:
         may_publish = not (self.is_published or self.shares_parameters) and self.timing.may_publish()
         if may_publish and self.agreement.is_reached and not self.algorithm.has_new_parameters():
@@ -105,6 +105,101 @@ class Participant:
         self.skips.is_through_ddp = is_through_ddp
         self.timing.note_forward()
         self._publish_early()
+
+    # Following the script: between steps it may have loaded a state, added parameters, or changed the weights
+
+    def follow(self) -> bool:
+        """Bring the exchange up to date. Collective. Returns False if the gradients are those of replaced weights."""
+        self.refresh()
+        has_changed = self.timing.observe()  # before the weights may be replaced
+        keeps_weights = self.follow_parameters()
+        self._follow_weights(has_changed)
+        return keeps_weights
+
+    def follow_parameters(self) -> bool:
+        """Do the part of `follow` that may give this learner other weights."""
+        keeps_weights = run.prepare_step() if (run := self.run()) else self.agree()
+        self.is_stepping = True  # learners without batches hear of it, and take part in what follows
+        return self._take_new_parameters() and keeps_weights
+
+    def agree(self) -> bool:
+        """Agree on the state to start from, if that is due. Returns whether this learner has kept its weights.
+
+        All optimizers of the model do it at once, because a learner without batches does not know whose step is next.
+        """
+        if self.agreement.is_reached:
+            return True
+        keeps_weights = all([other._agree_alone() for other in self.of_model() if not other.agreement.is_reached])
+        if not keeps_weights and isinstance(self.algorithm, Decentralized):
+            self.algorithm.model.zero_grad()  # the other optimizers must not use these gradients either
+        return keeps_weights
+
+    def _agree_alone(self) -> bool:
+        # The first call may be in an evaluation under inference mode. Tensors made there cannot be trained
+        with torch.inference_mode(False):
+            keeps_weights = self._take_new_parameters()  # a loaded state may concern them, too
+            keeps_weights = self.agreement.reach() and keeps_weights
+            if self.algorithm.masters.of:  # a loaded state may have replaced the copies
+                self.algorithm.take_new_parameters()
+        self.note_new_exchange()
+        self.timing.begin_trial()
+        self._joined_at = self.algorithm.step
+        for other in self.of_model():
+            other.agreement.weights_may_differ = True
+        return keeps_weights
+
+    def _take_new_parameters(self) -> bool:
+        if not self.algorithm.has_new_parameters():
+            return True
+        keeps_weights = self.algorithm.take_new_parameters()
+        self.note_new_exchange()
+        return keeps_weights
+
+    def _follow_weights(self, has_changed: bool | None) -> None:
+        """Exchange new master copies, and handle weights that have changed since they were published.
+
+        A single change costs one average. After repeated ones (clipping, masks, decay by hand) the weights are
+        published later, with the change in them. Adding each change to the average would be unstable: where a script
+        overwrites a weight, differences between learners are multiplied by T - I in each step, on a ring by up to -4/3.
+        """
+        if self.algorithm.may_have_made_masters() and self.algorithm.take_masters():
+            self.note_new_exchange()
+        self.timing.decide(has_changed)
+        if self.algorithm.keep_restored_weights():
+            self.timing.note_change()
+
+    # Steps without an update
+
+    def join(self) -> None:
+        """Take the others' steps, with all optimizers of the model, until no learner has batches left. Collective."""
+        self.refresh()
+        self.make_up_for_skips()
+        self.agree()
+        algorithm, together = self.algorithm, self.of_model()
+        if isinstance(algorithm, SSGD) and algorithm.gradients.uneven:
+            algorithm.gradients.uneven.__exit__(None, None, None)  # DDP gives all the weights of the last to join
+            for other in together:
+                catch_up(other.algorithm)
+            return
+        for most in self.joining.join():
+            behind = [(other, goal) for other, goal in zip(together, most, strict=True) if other.algorithm.step < goal]
+            min(behind, key=lambda pair: pair[0]._share_of(pair[1]))[0]._step_in_join(together)
+        for other in together:
+            other._joined_at = other.algorithm.step
+
+    def _share_of(self, goal: int) -> tuple[float, int]:
+        """Return how far this optimizer is, relative to its steps: one may take five for each of another."""
+        taken = self.algorithm.step - self._joined_at
+        return (taken + 1) / (goal - self._joined_at), taken
+
+    def _step_in_join(self, together: list[Participant]) -> None:
+        if self.algorithm.step == self._joined_at:  # it had no batches: the others do this in step()
+            self._take_new_parameters()
+        self._follow_weights(self.timing.observe())
+        for other in together:  # another learner may wait for them in another order
+            if other.agreement.is_reached and not other.shares_parameters:
+                other.publish()
+        self.average_only()
 
     def discard_gradients(self) -> None:
         """Call it when no step will use the current gradients."""
@@ -121,13 +216,13 @@ class Participant:
             self.skips.owed -= 1
             # Scripts may call zero_grad() between the next forward pass and its backward pass
             with self.algorithm.learners.inside("step()"), hidden_from_autograd(self.algorithm.exchanged()):
-                self._follow(self)
+                self.follow()
                 self.average_only()
 
     def note_gradients_used(self) -> None:
         """Call it when the script has taken a step."""
         self.skips.note_step()
-        for other in _open[self.job]:
+        for other in open_in[self.job]:
             if other is not self:
                 other.skips.note_other_step()
 
@@ -137,12 +232,16 @@ class Participant:
         self.algorithm.end_step(update=False)
         self.end_step(is_updated=False)
 
+    # A step
+
     def begin_step(self) -> None:
         """Tell learners without batches of this step, and publish the weights if that is still to be done."""
         self.is_stepping = True
         if isinstance(self.algorithm, DPSGD):
             self.algorithm.learners.whereabouts.steps += 1
         attend(self.job)
+        if run := self.run():
+            run.begin_step()
         if self._loads:
             self._loads.begin_step()
         if self._lasting:
@@ -177,13 +276,15 @@ class Participant:
         if self._loads:
             self._loads.end_step()
         if self.usage.steps == 0:
-            exchanged = (p for other in _open[self.job] for p in other.algorithm.exchanged())
+            exchanged = (p for other in open_in[self.job] for p in other.algorithm.exchanged())
             warn_about_unaveraged(algorithm.model, exchanged)
             if self.usage.may_warn and self.job.rank == 0 and isinstance(algorithm, Decentralized):
                 algorithm.suggest_rescaling()
         if self._drift.is_due():
-            self._drift.measure(p for other in _open[self.job] for p in other.algorithm.exchanged())
+            self._drift.measure(p for other in open_in[self.job] for p in other.algorithm.exchanged())
         self.usage.steps += 1
+        if run := self.run():
+            run.end_step()
         if algorithm.topology and algorithm.topology.exchange(algorithm.step - 1) is not None:
             self.check.note_rate()
         self.is_stepping = self.is_published = False
@@ -209,7 +310,7 @@ class Participant:
     def leave(self, together: bool = True) -> None:
         """Leave the exchange. Collective, unless not `together`: that is for the end of a process without MPI."""
         self.is_closed = True
-        _open[self.job].remove(self)
+        open_in[self.job].remove(self)
         _note_shared_parameters(self.job)
         self.usage.end()
         self.skips.close()
@@ -227,35 +328,16 @@ def of_model(model: nn.Module, job: Group) -> list[Participant]:
     ids = {id(p) for p in model.parameters()}
     return [
         other
-        for other in _open[job]
+        for other in open_in[job]
         if other.algorithm.model is model or any(id(p) in ids for p in other.algorithm.model.parameters())
     ]
-
-
-def warn_of_start(job: Learners, model: nn.Module) -> None:
-    if job.size == 1 and TORCHRUN in os.environ:
-        log.warning("torchrun has started one process, which averages with nobody: give it --nproc-per-node")
-    if job.size > 1 and job.rank == 0 and any(other.usage.steps for other in of_model(model, job.group)):
-        log.warning(
-            "an open DecentralizedOptimizer has trained this model: all learners go on from learner 0's weights. "
-            "Call its close() before, to go on from their mean"
-        )
 
 
 def attend(job: Group) -> None:
     """Answer learners without batches, of which each waits for news in the mailbox of one optimizer."""
     interrupts.deliver()
-    for participant in _open[job]:
+    for participant in open_in[job]:
         participant.joining.attend()
-
-
-def release_dropped(learners: Learners) -> None:
-    """Let the participants leave whose optimizers no learner has any more. Collective."""
-    participants = list(_open[learners.group])
-    everyone = learners.gather([participant.owner() is None for participant in participants])
-    for participant, *dropped in zip(participants, *everyone, strict=True):
-        if all(dropped):
-            participant.leave()
 
 
 def _steps_begun(model: nn.Module, job: Group) -> list[int]:
@@ -263,20 +345,6 @@ def _steps_begun(model: nn.Module, job: Group) -> list[int]:
 
 
 def _note_shared_parameters(job: Group) -> None:
-    ids = {participant: {id(p) for p in participant.algorithm.exchanged()} for participant in _open[job]}
+    ids = {participant: {id(p) for p in participant.algorithm.exchanged()} for participant in open_in[job]}
     for participant, own in ids.items():
         participant.shares_parameters = any(own & others for others in ids.values() if others is not own)
-
-
-def _leave_at_exit(job: Group) -> None:
-    for participant in _open[job][::-1]:
-        participant.usage.warn_at_exit()
-        if job.uses_mpi and isinstance(participant.algorithm, Decentralized):
-            exchange = participant.algorithm.exchange
-            exchange.learners = exchange.learners.patient()  # another learner may still evaluate or save
-        try:
-            if job.uses_mpi and not job.has_ended:  # leaving needs equal steps, and the last may have been skipped
-                participant.discard_gradients()
-            participant.leave(together=job.uses_mpi)
-        except Exception as error:  # Python would only print it, and the job would hang in MPI_Finalize
-            abort(f"{type(error).__name__} at exit: {error}")

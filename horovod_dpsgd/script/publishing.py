@@ -10,13 +10,15 @@ The first steps are a trial. They publish in `step()`, and only check whether th
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.moving import fingerprints
-from horovod_dpsgd.script.contents import is_plain
+from horovod_dpsgd.script.frozen_weights import is_plain
 
 HABIT = 20  # exchanges: a script that changes its weights twice within so many is expected to go on doing it
 NOTICE = 8  # steps between two checks for a learner's request to publish late
@@ -104,6 +106,12 @@ class Timing:
         if self.changed_at is None or topology is None:
             return False
         return self._algorithm.step <= self.changed_at + HABIT * topology.local_steps
+
+    def state(self) -> list[Any]:
+        return [self.is_late, self.changed_at]
+
+    def load_state(self, state: list[Any]) -> None:
+        self.is_late, self.changed_at = state
 
     def close(self) -> None:
         if self._mailbox:

@@ -26,10 +26,6 @@ class Wrapper(torch.optim.Optimizer):
         # The base class's __init__ is not called: it would make parameter groups and a state of its own
         self.optimizer = optimizer
 
-    def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Add parameters, which are exchanged from the next step on. All learners must call it."""
-        self.optimizer.add_param_group(param_group)
-
     def __repr__(self) -> str:
         return f"DecentralizedOptimizer({self.optimizer!r}, topology={self.algorithm.topology!r})"
 

@@ -23,6 +23,7 @@ from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import refuse
+from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.command_line import give_up
 from horovod_dpsgd.terminal.progress import bar, say
@@ -32,7 +33,6 @@ from horovod_dpsgd.training.consistency import check_consistency
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.recipe import Recipe, check_resumable
 from horovod_dpsgd.training.run_log import CONFIG, RESULT
-from horovod_dpsgd.training.signals import Requests
 from horovod_dpsgd.training.task import Task
 
 TaskFactory = Callable[[Recipe, bool], Task]  # from a recipe; may it fetch data that is not there?

@@ -23,6 +23,7 @@ from horovod_dpsgd import algorithms
 from horovod_dpsgd.gossip.counter import SharedCounter
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
+from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.training import checkpoint, instruments
 from horovod_dpsgd.training.delays import Stopwatch, delay
 from horovod_dpsgd.training.divergence import DivergenceWatch
@@ -32,7 +33,6 @@ from horovod_dpsgd.training.measured import Measured
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.result import result_of, staleness
 from horovod_dpsgd.training.run_log import RunLog, SilentRunLog, git_revision
-from horovod_dpsgd.training.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.training.task import Batch, Part, Sampler, Task, split, to_device
 
 SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between two synchronizations

@@ -9,8 +9,8 @@ import time
 
 import problems
 
-from horovod_dpsgd.training import signals
-from horovod_dpsgd.training.signals import Asked, Requests, Rounds
+from horovod_dpsgd.job import signals
+from horovod_dpsgd.job.signals import Asked, Requests, Rounds
 
 signals.ROUND_SECONDS = 0.2
 learners = problems.start()

@@ -6,7 +6,7 @@ import functools
 import logging
 import os
 from dataclasses import dataclass, field
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import torch
 from torch import Tensor
@@ -42,6 +42,13 @@ class ElasticLearners(Learners):
     def local_size(self) -> int:
         return int(os.environ.get("LOCAL_WORLD_SIZE", processes.environment_local_size()))
 
+    @property
+    def permanent(self) -> Learners:
+        return Learners(0, (0,), (self.group.host,), self.group, self.whereabouts)
+
+    def count_training(self) -> int:
+        return 1 + len(self.membership.network.training())
+
     def mean(self, tensor: Tensor) -> Tensor:
         """Return the mean over the learners that train, and make the same call after the same step.
 
@@ -69,28 +76,6 @@ class ElasticLearners(Learners):
 
     def check_mpi(self, what: str) -> NoReturn:
         refuse("MPI")
-
-
-@dataclass(frozen=True)
-class OwnStart(ElasticLearners):
-    """The learners as the code for fixed groups sees them when it agrees on a state to start from.
-
-    That code gives all learners the state of rank 0. Here every learner is rank 0 and hears only itself, so it keeps
-    the state that it has loaded or taken over. It also takes any learner's checkpoint for its own.
-    """
-
-    @property
-    def rank(self) -> int:
-        return 0
-
-    def gather(self, thing: Any, what: str = "a gathering") -> list[Any]:
-        return [thing]
-
-    def broadcast(self, thing: Any, root: int = 0) -> Any:
-        return thing
-
-    def broadcast_(self, tensor: Tensor, root: int = 0) -> None:
-        """The root's tensor stays as it is."""
 
 
 @functools.cache

@@ -75,7 +75,7 @@ CASES = {
 torch.cuda.set_device(dpsgd.local_rank())
 # The first steps copy gigabytes to main memory to make and check an equal start. They are not measured
 mock.patch.object(Learners, "broadcast_").start()
-mock.patch("horovod_dpsgd.script.agreement.checksum", return_value=0).start()
+mock.patch("horovod_dpsgd.script.state_sync.checksum", return_value=0).start()
 for case, arguments in CASES.items():
     gc.collect()  # or the buffers of the last case would be freed during this one
     costs = measure(**arguments)

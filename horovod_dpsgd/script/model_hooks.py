@@ -12,7 +12,7 @@ from torch.utils.hooks import RemovableHandle
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.pytorch import ddp, hooks
-from horovod_dpsgd.script.mistakes import log
+from horovod_dpsgd.script.warnings import log
 
 APART = 3  # steps between two evaluations, at least. Passes in every step are part of training: a teacher's, an actor's
 
@@ -47,6 +47,9 @@ class Usage:
         finally:
             if had_hooks and not self._has_ended:
                 self._add_hooks()
+
+    def note_checkpoint(self) -> None:
+        self.checkpoint_at = self.steps
 
     def end(self) -> None:
         self._has_ended = True

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from conftest import PROGRAMS
 
-from horovod_dpsgd.training.signals import SIGNALS, Asked, Requests
+from horovod_dpsgd.job.signals import SIGNALS, Asked, Requests
 
 
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda number: number.name)

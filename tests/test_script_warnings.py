@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from horovod_dpsgd.script.mistakes import PartnerCheck
+from horovod_dpsgd.script.warnings import PartnerCheck
 
 
 @pytest.fixture

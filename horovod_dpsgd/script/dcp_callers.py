@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.script.mistakes import log
+from horovod_dpsgd.script.warnings import log
 
 PATIENCE = 9.0  # seconds for which rank 0 waits for the first of the others: less than until a warning of a stall
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.samples import Sample
-from horovod_dpsgd.script.mistakes import listed, log
+from horovod_dpsgd.script.warnings import listed, log
 
 EVERY = {True: 16, False: 64}  # exchanges between two series of trials, by whether the weights are on a CPU
 # Whether each trial holds the average back. The order has no period, which a script's own could match

@@ -21,8 +21,8 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum, running_statistics
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
-from horovod_dpsgd.script.contents import Contents, dtypes
-from horovod_dpsgd.script.mistakes import log
+from horovod_dpsgd.script.frozen_weights import Contents, dtypes
+from horovod_dpsgd.script.warnings import log
 
 DECENTRALIZED = "decentralized"  # the key of DPSGD's own state in a PyTorch state dict
 
@@ -93,17 +93,17 @@ class Agreement:
     """The state dict of a `DecentralizedOptimizer`, and the agreement on the initial state.
 
     weights_may_differ: whether the training of the model has begun, maybe by another optimizer.
-    saves_frozen: whether the state dict holds all of the model, also a large frozen base.
     """
 
     def __init__(self, algorithm: Adaptable, weights_may_differ: bool) -> None:
         self.algorithm = algorithm
         self.weights_may_differ = weights_may_differ
-        self.is_reached = self.saves_frozen = False
+        self.is_reached = False
         self._contents = Contents(algorithm)
         learners, topology = algorithm.learners, algorithm.topology
         mixing = f"{topology.name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
-        self._loaded = Loaded(f"learner {learners.rank} of {learners.size}, topology {mixing}")
+        self._is_elastic = learners.permanent is not learners  # there any learner resumes from the state of any other
+        self._loaded = Loaded(f"learner {learners.permanent.rank} of {learners.size}, topology {mixing}")
 
     @property
     def step(self) -> int:
@@ -113,7 +113,7 @@ class Agreement:
     def state_dict(self) -> dict[str, Any]:
         """Return the optimizer's state dict, with this learner's weights and step under the key `DECENTRALIZED`."""
         algorithm = self.algorithm
-        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self._contents.save(self.saves_frozen)
+        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self._contents.save(whole=self._is_elastic)
         state["beside"] = self._beside_the_model()
         plain = algorithm.optimizer.state_dict()
         state["fingerprint"] = _fingerprint(plain)
@@ -129,6 +129,8 @@ class Agreement:
         if "saved_by" in state and "optimizer" in state:  # format 1: the optimizer's state has a key
             state = state["optimizer"] | {DECENTRALIZED: state}
         own_state = state.get(DECENTRALIZED, {})
+        if own_state and self._is_elastic:
+            own_state = own_state | {"saved_by": self._loaded.name}
         plain = copy_state({k: v for k, v in state.items() if k != DECENTRALIZED})
         if "fingerprint" in own_state and own_state["fingerprint"] != _fingerprint(plain):
             log.warning(
@@ -168,7 +170,7 @@ class Agreement:
         algorithm = self.algorithm
         weights = checksum(algorithm.named_weights().values())
         loaded = self._loaded._replace(weights=weights, weights_may_differ=self.weights_may_differ)
-        everyone: list[Loaded] = algorithm.learners.gather(loaded)
+        everyone: list[Loaded] = algorithm.learners.permanent.gather(loaded)
         self.is_reached, self.weights_may_differ, self._loaded = True, True, Loaded(self._loaded.name)
         first = everyone[0]
         if all(peer.saved_by == peer.name for peer in everyone):
@@ -220,7 +222,7 @@ def state_of(root: int, algorithm: Adaptable) -> dict[str, Any]:
 
     The state of parameters that DistributedDataParallel ignores is this learner's own.
     """
-    learners, own = algorithm.learners, algorithm.optimizer.state_dict()
+    learners, own = algorithm.learners.permanent, algorithm.optimizer.state_dict()
     tensors: deque[Tensor] = deque()
 
     def take_out(leaf: Any) -> Any:
@@ -252,5 +254,14 @@ def broadcast_state(algorithm: Adaptable, root: int = 0, with_rates: bool = True
     leaves: list[Any] = []
     map_state(leaves.append, [state, own])
     # The usual case are new optimizers with equal hyper-parameters, which need not be touched
-    if algorithm.learners.rank != root and (any(isinstance(leaf, Tensor) for leaf in leaves) or state != own):
+    is_root = algorithm.learners.permanent.rank == root
+    if not is_root and (any(isinstance(leaf, Tensor) for leaf in leaves) or state != own):
         load_unrounded(algorithm.optimizer, state if with_rates else own | {"state": state["state"]})
+
+
+def catch_up(algorithm: Adaptable) -> None:
+    """Take the step and the optimizer's state of a learner that had the most batches. Collective."""
+    steps = algorithm.learners.gather(algorithm.step)
+    if min(steps) < max(steps):
+        broadcast_state(algorithm, steps.index(max(steps)), with_rates=False)
+        algorithm.go_on(max(steps))

@@ -9,7 +9,7 @@ from torch import Tensor
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.moving import WORDS, fingerprint
 from horovod_dpsgd.pytorch.state import own_names
-from horovod_dpsgd.script.mistakes import listed, log
+from horovod_dpsgd.script.warnings import listed, log
 
 LARGE = 4096  # numbers: fewer are not worth leaving out
 
