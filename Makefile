@@ -81,7 +81,8 @@ $(TOOLS)/installed: tools/requirements.txt
 
 docs: $(TOOLS)/installed
 	rm -rf build/pages && mkdir -p build/pages && ln -sr $(SITE) build/pages
-	$(IN_TOOLS) mkdocs build --strict
+	$(IN_TOOLS) NO_MKDOCS_2_WARNING=1 mkdocs build --strict
+	@echo "To read it: python -m http.server --bind 127.0.0.1 --directory build/site"
 
 # `build` makes the wheel from the sdist, so it fails if the sdist lacks a file
 dist: $(TOOLS)/installed

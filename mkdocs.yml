@@ -3,7 +3,7 @@ site_name: horovod_dpsgd
 site_description: Decentralized parallel SGD for PyTorch, for slow links, stragglers and fault tolerance
 docs_dir: build/pages
 site_dir: build/site
-use_directory_urls: false  # so that build/site/index.html also opens without a server
+use_directory_urls: false  # so that build/site/index.html also opens without a server, though search needs one
 exclude_docs: __pycache__/
 
 nav:
@@ -50,6 +50,8 @@ theme:
   name: material
   font: false  # the site loads nothing from other hosts
   features: [content.code.copy, navigation.sections, navigation.footer, search.highlight]
+
+extra_css: [docs/site.css]
 
 markdown_extensions:
   - admonition
