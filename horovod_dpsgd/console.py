@@ -8,6 +8,7 @@
     horovod-dpsgd doctor                        under torchrun or mpirun: check that these hosts exchange weights
     horovod-dpsgd restart [options] -- COMMAND  start a job again when it fails
     horovod-dpsgd elastic [options] SCRIPT      train on while learners die and new ones join
+    horovod-dpsgd status --meet HOST:PORT       show the learners of a running elastic job
 
 Each has --help. --version prints the version.
 """
@@ -23,7 +24,8 @@ from horovod_dpsgd import __version__
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.command_line import give_up
 
-MODULES = ("report", "export", "headroom", "doctor", "restart", "elastic")
+MODULES = {name: name for name in ("report", "export", "headroom", "doctor", "restart", "elastic")}
+MODULES["status"] = "job.elastic.status"
 SCRIPTS = {"train": ("cv", "asr", "nlp"), "prepare": ("asr", "nlp")}
 PACKAGE = Path(__file__).resolve().parent
 HOMES = (PACKAGE / "programs", PACKAGE.parent)  # of benchmarks/: in an installed package (setup.py), and in a clone
@@ -44,7 +46,7 @@ def program(words: list[str]) -> list[str]:
     """Return Python's arguments for a command line; end this process with a line where there is no such program."""
     name, *rest = words
     if name in MODULES:
-        return ["-m", f"horovod_dpsgd.{name}", *rest]
+        return ["-m", f"horovod_dpsgd.{MODULES[name]}", *rest]
     if name not in SCRIPTS:
         _give_up(f"unknown command {name!r}; known: {', '.join([*SCRIPTS, *MODULES])}")
     if not rest or rest[0] not in SCRIPTS[name]:

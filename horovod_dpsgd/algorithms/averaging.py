@@ -75,7 +75,7 @@ def average_(tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype =
     if gpus := nccl.borrow(learners, what):
         _average_on_gpus(tensors, learners, gpus, wide)
         return
-    mean = learners.mean(torch.cat([t.reshape(-1).to("cpu", wide) for t in tensors]))
+    mean = learners.flat_mean(tensors, wide)
     for t, part in zip(tensors, mean.split([t.numel() for t in tensors]), strict=True):
         t.copy_(part.view(t.shape))
 

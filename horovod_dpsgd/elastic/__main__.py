@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import os
 import random
+import secrets
 import signal
 import socket
 import subprocess
@@ -23,7 +24,7 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.elastic import options
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.system.processes import end_with_parent
@@ -109,6 +110,9 @@ def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, 
     variables = {
         "DPSGD_MEET": ",".join(map(str, args.meet)),
         "DPSGD_LISTEN": args.listen,
+        "DPSGD_ADVERTISE": args.advertise or "",
+        "DPSGD_PORTS": f"{args.ports[0]}-{args.ports[-1]}" if args.ports else "",
+        "DPSGD_SECRET": args.secret,
         "DPSGD_JOB": args.job,
         "DPSGD_PLACES": args.places,
         "DPSGD_PLACE": index if args.places == args.learners else "",
@@ -136,7 +140,10 @@ def _arguments() -> argparse.Namespace:
     add("--learners", type=count, required=True, metavar="N", help="on this host")
     add("--places", type=count, metavar="N", help="the most learners on all hosts together; needed with --meet")
     add("--meet", type=options.addresses, metavar="HOST:PORT,...", help="hosts of the job; the same words on all")
-    add("--listen", metavar="ADDRESS", help="of this host (default: the one from which it reaches --meet)")
+    add("--secret-file", type=Path, metavar="FILE", help="only learners that know it may join (default: DPSGD_SECRET)")
+    add("--listen", type=options.host, metavar="ADDRESS", help="of this host (default: from which it reaches --meet)")
+    add("--advertise", type=options.host, metavar="HOST", help="at which others reach this host (default: --listen)")
+    add("--ports", type=options.ports, metavar="FIRST-LAST", help="one for each learner of this host (default: any)")
     add("--job", default="", metavar="NAME", help="learners of another name are not let in (default: that of --meet)")
     add("--min-learners", type=count, metavar="N", help="that it takes to begin the job (default: --learners)")
     add("--silence", type=options.silence, default=options.SILENCE, metavar="SECONDS",
@@ -150,18 +157,20 @@ def _arguments() -> argparse.Namespace:
     args.places = args.places or args.learners
     if (most := max(args.learners, args.min_learners or 0)) > args.places:
         p.error(f"{most} learners do not fit into {args.places} places")
-    if not args.meet and (args.listen or args.places > args.learners):
-        p.error("--listen, and more --places than --learners, are for several hosts, which need --meet")
+    if not args.meet and (args.listen or args.advertise or args.places > args.learners):
+        p.error("--listen, --advertise and more --places than --learners are for several hosts, which need --meet")
     if not args.script.exists():
         p.error(f"there is no script {args.script}")
     try:
+        args.secret = options.read_secret(args.secret_file)
         if not args.meet:
-            args.meet, args.job = [free_address()], uuid.uuid4().hex
-        args.listen = options.own_address(args.meet, args.listen)
-    except MachineError as error:
+            args.meet, args.job, args.secret = [free_address()], uuid.uuid4().hex, args.secret or secrets.token_hex()
+        args.listen = options.own_address(args.meet, args.listen, args.advertise)
+        options.check_ports(args.ports or options.ANY_PORT, args.meet, args.learners)
+    except UserError as error:
         p.error(str(error))
     if args.places > args.learners:  # on Debian a host's own name stands for 127.0.1.1
-        reach = ", which other hosts cannot reach" if args.listen.startswith("127.") else ""
+        reach = ", which other hosts cannot reach" if args.listen.startswith(("127.", "::1")) else ""
         print(f"{PROGRAM}: learners listen at {args.listen}{reach}", file=sys.stderr, flush=True)
     return args
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -167,6 +167,10 @@ class Learners(Placement):
                 return self.sum(tensor.double()).div_(self.size)
             wide = torch.promote_types(tensor.dtype, torch.float32)  # in 16 bits the sum could overflow
             return self.sum(tensor.to(wide)).div_(self.size).to(tensor.dtype)
+
+    def flat_mean(self, tensors: Sequence[torch.Tensor], dtype: torch.dtype) -> torch.Tensor:
+        """Return the mean over learners of all elements of `tensors`, as one vector of `dtype` in main memory."""
+        return self.mean(torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors]))
 
     def mean_of(self, number: float) -> float:
         with self.inside("mean_of()"):

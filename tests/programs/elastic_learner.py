@@ -43,7 +43,7 @@ def send(link, message, whole=Link.send):
         header, size = json.dumps(message.header).encode(), len(message.payload)
         half = PREFIX.pack(PROTOCOL, len(header), size) + header + b"\x7e" * (size // 2)
         fault(message.header["tag"][0], lambda: link._socket.sendall(half))
-    whole(link, message)
+    return whole(link, message)
 
 
 def write(name, save):

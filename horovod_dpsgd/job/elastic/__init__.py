@@ -1,11 +1,17 @@
 """Jobs whose learners come and go (docs/elastic.md). Each module builds on those before it:
 
-    options      what a learner is told by its environment
-    link         messages over one TCP connection
-    peer         another learner: what it says of itself, and the messages to and from it
-    network      a link to every learner that lives
-    swap         send a tensor to some learners, and get theirs unless they die
-    state        a state dict as a message
-    membership   take a place; begin a job, or take over the state of one that runs
-    learners     the interface of a fixed group
+options      what a learner is told by its environment
+background   the event loop, and the workers for large transfers
+connection   bytes over TCP
+handshake    prove the secret, and exchange greetings
+status       the command that asks a job who is there; it and the modules above need no PyTorch
+link         messages over a connection
+peer         another learner: what it says of itself, and the messages to and from it
+mesh         find the other learners, and admit them
+network      heartbeats, messages and waiting
+swap         send a tensor to some learners, and get theirs unless they die
+mean         the mean of all that train, also if some die in it
+state        a state dict as a message
+membership   take a place; begin a job, or take over the state of one that runs
+learners     the interface of a fixed group
 """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NoReturn
 
@@ -12,10 +13,10 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic.mean import mean
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.options import Options
-from horovod_dpsgd.job.elastic.swap import MEAN, Swap
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.whereabouts import Whereabouts
@@ -50,26 +51,14 @@ class ElasticLearners(Learners):
         return 1 + len(self.membership.network.training())
 
     def mean(self, tensor: Tensor) -> Tensor:
-        """Return the mean over the learners that train, and make the same call after the same step.
-
-        Every pair swaps its tensors, so a death leaves nothing to repeat. The dead learner then counts for those that
-        it has reached. In each round a learner has one partner, which bounds the memory.
-        """
-        network = self.membership.network
-        place, (step, calls, _) = self.membership.place, network.status.sent.get(MEAN, [-1, 0, 0])
-        own = tensor.detach().cpu().contiguous().view(-1)
-        total, places = own.to(torch.float64, copy=True), [place]
-        for round_ in range(self.size):
-            other = (round_ - place) % self.size
-            swap = Swap(network, MEAN, [step, calls + 1, round_], own, [other])
-            if came := swap.wait():
-                total += came[other]
-                places.append(other)
-            elif swap.partners:
-                log.warning("learner %d, step %d: learner %d has no part in this mean", place, step, other)
-        self.membership.note_present(places)
+        """Return the mean over the learners that train, and make the same call after the same step."""
         dtype = tensor.dtype if tensor.is_floating_point() else torch.float64
-        return total.div_(len(places)).view(tensor.shape).to(tensor.device, dtype)
+        return self.flat_mean([tensor.detach()], dtype).view(tensor.shape).to(tensor.device)
+
+    def flat_mean(self, tensors: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
+        result = mean(self.membership.network, lambda: torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors]))
+        self.membership.note_present(result.places)
+        return result.tensor
 
     def _meet(self, what: str, number: int = 0) -> NoReturn:
         refuse(what, "there are mean(), mean_of() and optimizer.averaged()")
@@ -86,6 +75,12 @@ def connect() -> ElasticLearners:
     if processes.size_by_pytorch() > 1:
         refuse("a process group of several learners", "start each learner by itself")
     options = Options.from_environment()
+    if not options.secret and os.environ.get("LOCAL_RANK", "0") == "0":
+        log.warning(
+            "this job has no secret, so whoever reaches %s can read and change its weights: use --secret-file or "
+            "DPSGD_SECRET",
+            options.meet[0],
+        )
     membership = Membership(Network(options))
     processes.at_orderly_exit(membership.network.leave)
     group, nodes = Alone(), tuple(range(options.places))  # no two learners share memory

@@ -72,7 +72,7 @@ class Membership:
         network = self.network
         listed = {address for answer in network.answers.values() if isinstance(answer, set) for address in answer}
         if missing := listed - {network.address, *network.peers}:
-            return f"no connection with the learner at {min(missing)}: a firewall must pass TCP both ways, on all ports"
+            return f"no connection with the learner at {min(missing)}: a firewall must pass TCP both ways (see --ports)"
         answers = {door: network.answers.get(door, "no answer") for door in self.options.meet}
         if network.training() and listed:
             return None

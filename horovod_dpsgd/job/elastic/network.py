@@ -1,26 +1,23 @@
-"""Keep a link to every learner that lives. No learner and no server is needed for the others to go on.
-
-Each learner listens at a port of its own. On each host one of them also listens at the job's known port: that is the
-host's *door*, which another learner opens when this one dies. While a place is empty, learners call at the doors. Every
-connection begins with a greeting that lists the learners that the sender is linked to, and those are called next. So
-newcomers find the job, and so the parts of a job find each other after a network partition.
-"""
+"""A learner's links to all others: their heartbeats and messages, and waiting for these."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
-import socket
-import threading
+import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor
 
-from horovod_dpsgd.job.elastic.link import Link, Message, new_bytes, not_inherited
+from horovod_dpsgd.job.elastic import background
+from horovod_dpsgd.job.elastic.handshake import BROKEN
+from horovod_dpsgd.job.elastic.link import Message, new_bytes
+from horovod_dpsgd.job.elastic.mesh import Mesh
 from horovod_dpsgd.job.elastic.options import Address, Options
 from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
 from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
@@ -28,14 +25,13 @@ from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
 log = logging.getLogger(__name__)
 
 HEARTBEAT = 0.5  # seconds
-BROKEN = (OSError, ValueError, TypeError, KeyError)  # the last three: by a message that no learner has written
+CALLERS = 8  # learners that call at the doors in one heartbeat, on average: in a large job not all need to
+LONG_EMPTY = 60.0  # seconds after which empty places are reported
 
 
-class Network:
-    """This learner's links. Threads keep them up until the process ends.
+class Network(Mesh):
+    """This learner's links. The network's thread keeps them up until `leave` or `close`.
 
-    changed: guards all attributes, and is notified when a message has come or gone, or a link.
-    answers: for each door, the learners that it has listed last, or why it has not answered.
     has_reunited: whether a link to a learner that trains was made while this one trained.
     has_seen_end: whether the last learner to stop training came to the end of its script.
     handlers: by the first word of a tag, a function that gets such messages instead of the peer's inbox. It runs on the
@@ -45,25 +41,17 @@ class Network:
     """
 
     def __init__(self, options: Options) -> None:
-        self.options = options
-        self.changed = threading.Condition()
-        self.status = Status(time.time_ns(), {})
-        self.peers: dict[Address, Peer] = {}
-        self.answers: dict[Address, set[Address] | str] = {}
+        super().__init__(options)
         self.has_reunited = self.has_seen_end = False
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
         self.stall_timeout = 0.0
         self._last_active = time.monotonic()
-        self._job = f"{options.job} with {options.places} places"
-        self._calling: set[Address] = set()
+        self._last_full = time.monotonic()
+        self._late: Callable[[], Iterable[Peer]] = tuple
+        self._steps: deque[tuple[float, int]] = deque(maxlen=20)  # the latest, and when the heartbeat saw them
         self._doors_of_lost: dict[int | None, Address] = {}  # by place, so that they do not pile up
-        self._door = Address(options.listen, options.meet[0].port)
-        self._doors = {self._door, *options.meet}
-        listener = socket.create_server((options.listen, 0))
-        self.address = Address(*listener.getsockname())
-        _in_thread(self._accept, listener)
-        _in_thread(self._beat)
+        background.loop().call_soon_threadsafe(self._start)
 
     def training(self) -> dict[int, Peer]:
         """Return the other learners that train, by place. Of two at one place the older counts."""
@@ -83,10 +71,26 @@ class Network:
             self.note(**changes)
             self._tell(*self.peers.values())
 
-    def wait_for(self, done: Callable[[], object], describe: Callable[[], str], timeout: float = 0) -> None:
-        """Sleep until `done()`. Warn with `describe()` after 10 s, 20 s, ...; raise StallError after `timeout`."""
+    def release(self, peer: Peer, tag: tuple[Any, ...]) -> None:
+        """If `peer` has sent for a turn that this learner has passed without it, end its wait before the heartbeat."""
+        passed = self.status.sent.get(tag[0])
+        if passed and list(tag[1:]) <= passed and peer.last_posted.get(tag[0]) != tag:
+            self._tell(peer)
+
+    def wait_for(
+        self,
+        done: Callable[[], object],
+        describe: Callable[[], str],
+        timeout: float = 0,
+        late: Callable[[], Iterable[Peer]] = tuple,
+    ) -> None:
+        """Sleep until `done()`. Warn with `describe()` after 10 s, 20 s, ...; raise StallError after `timeout`.
+
+        late: returns the learners that are waited for, which `horovod-dpsgd status` shows.
+        """
         start, next_warning = time.monotonic(), FIRST_WARNING
         with self.changed:
+            self._late = late
             while not done():
                 waited = time.monotonic() - start
                 if 0 < timeout <= waited:
@@ -96,6 +100,7 @@ class Network:
                     next_warning *= 2
                 self.note(waited=waited)
                 self.changed.wait(HEARTBEAT)
+            self._late = tuple
             self.note(waited=0.0)
 
     @contextmanager
@@ -111,25 +116,91 @@ class Network:
         """Say that the script has ended. Return when the others have hung up, and so have read all that was sent."""
         self.announce(stage=Stage.ENDED)
         self.wait_for(lambda: not self.peers, lambda: f"learner {self.status.place} sends its last messages")
+        self.close()
+
+    def close(self) -> None:
+        """Stop listening and break all links. To learners that are still linked this is a death."""
+        background.loop().call_soon_threadsafe(self._stop)
 
     def _tell(self, *peers: Peer) -> None:
         for peer in peers:
             peer.post(Message({"status": self.status}))
 
-    # What the threads do
+    # What the network's thread does
 
-    def _beat(self) -> None:
-        while self.status.stage != Stage.ENDED:
-            with suppress(OSError):  # the door is open already
-                _in_thread(self._accept, socket.create_server(self._door))
+    def _start(self) -> None:
+        self._services += [background.start(self._accept(self._listener)), background.start(self._beat())]
+
+    def _stop(self) -> None:
+        for service in self._services:
+            service.cancel()
+        with self.changed:
+            self.note(stage=Stage.ENDED)
+            for peer in self.peers.values():
+                peer.link.interrupt()
+
+    async def _beat(self) -> None:
+        while True:
             with self.changed:
+                self._note_progress()
                 self._tell(*self.peers.values())
+                self._drop_silent()
                 self._end_if_hung()
-                there = {self.status.place, *self.training()}
-                if self.status.stage != Stage.TRAINING or len(there) < self.options.places:
-                    lost = {door for place, door in self._doors_of_lost.items() if place not in there}
-                    self._call_all(self._doors | lost)
-            time.sleep(HEARTBEAT)
+                if self.status.stage != Stage.ENDED:
+                    self._open_door()
+                    self._look_for_others()
+            await asyncio.sleep(HEARTBEAT)
+
+    def _note_progress(self) -> None:
+        now, step, steps = time.monotonic(), self.status.step, self._steps
+        if self.status.stage != Stage.TRAINING:  # its step is about to jump
+            steps.clear()
+        elif not steps or steps[-1][1] != step:
+            steps.append((now, step))
+        speed = float(f"{(step - steps[0][1]) / (now - steps[0][0]):.3g}") if len(steps) > 1 else None
+        self.status = self.status._replace(speed=speed, waits_for=[peer.status.place for peer in self._late()])
+
+    def _drop_silent(self) -> None:
+        for peer in self.peers.values():
+            # Counted, and not read from a clock, which also runs while this process is stopped
+            if peer.link.silent >= self.options.silence:
+                peer.link.interrupt(f"silent for {peer.link.silent:g} s")
+            peer.link.silent += HEARTBEAT
+
+    def _look_for_others(self) -> None:
+        there, trains = {self.status.place, *self.training()}, self.status.stage == Stage.TRAINING
+        empty = [place for place in range(self.options.places) if place not in there]
+        if not empty:
+            self._last_full = time.monotonic()
+            self._unanswered.clear()
+        if (empty or not trains) and secrets.randbelow(len(self.peers) + 1) < CALLERS:
+            self._call_all(self._doors | {door for place, door in self._doors_of_lost.items() if place not in there})
+        if trains and self.status.place == min(there):  # one speaks for all
+            waited = time.monotonic() - self._last_full
+            for door in self._unanswered if waited > FIRST_WARNING else ():
+                self._warn_once(
+                    ("unanswered", door),
+                    f"{door} of --meet has never answered ({self.answers.get(door, 'no answer')}), and places {empty} "
+                    "are empty. If learners run there, they train as a separate job",
+                )
+            if waited > LONG_EMPTY:
+                message = f"places {empty} stay empty. A DistributedSampler gives their share of the data to nobody"
+                self._warn_once(self._last_full, message)
+
+    def _report(self) -> dict[str, Any]:
+        statuses = {self.address: self.status} | {peer.address: peer.status for peer in self.peers.values()}
+        learners = [
+            {"place": status.place, "host": status.host, "address": str(address), "step": status.step}
+            | {"stage": Stage(status.stage).name.lower(), "steps_per_second": status.speed}
+            | {"waits_for": status.waits_for, "waited_seconds": round(status.waited, 1)}
+            for address, status in sorted(statuses.items(), key=lambda item: (item[1].place is None, item[1].place))
+        ]
+        saved = [status.checkpoint for status in statuses.values() if status.checkpoint]
+        return {
+            "learners": learners,
+            "empty_places": sorted(set(range(self.options.places)) - {status.place for status in statuses.values()}),
+            "checkpoint": max(saved, key=lambda checkpoint: checkpoint["time"], default=None),
+        }
 
     def _end_if_hung(self) -> None:
         """End this process if its script hangs. Its heartbeats would keep the others waiting for ever."""
@@ -139,62 +210,7 @@ class Network:
             log.error("learner %d ends: others have waited %.0f s for it (stall_timeout)", self.status.place, waited)
             os._exit(1)
 
-    def _accept(self, listener: socket.socket) -> None:
-        not_inherited(listener)
-        while True:
-            try:
-                _in_thread(self._answer, listener.accept()[0])
-            except OSError as error:
-                log.warning("the learner at %s cannot accept a connection: %s", self.address, error)
-                time.sleep(HEARTBEAT)
-
-    def _answer(self, connection: socket.socket) -> None:
-        with connection, suppress(*BROKEN):  # it is for the caller to report
-            self._greet(Link(connection, self.options.silence), called=None)
-
-    def _call_all(self, addresses: set[Address]) -> None:
-        for address in addresses - {self.address, *self.peers, *self._calling}:
-            self._calling.add(address)
-            _in_thread(self._call, address)
-
-    def _call(self, address: Address) -> None:
-        try:
-            with socket.create_connection(address, self.options.silence) as connection:
-                self._greet(Link(connection, self.options.silence), called=address)
-        except BROKEN as error:
-            self._note_answer(address, str(error))
-        finally:
-            with self.changed:
-                self._calling.remove(address)
-
-    def _note_answer(self, called: Address | None, answer: set[Address] | str) -> None:
-        with self.changed:
-            if called in self._doors:
-                self.answers[called] = answer
-                self.changed.notify_all()
-
-    def _greet(self, link: Link, called: Address | None) -> None:
-        """Exchange greetings, and keep the link if it is the pair's. called: whom this side has called, if it has."""
-        with self.changed:
-            own = {"job": self._job, "called": called, "status": self.status, "learners": [self.address, *self.peers]}
-        link.send(Message(own))
-        greeting = link.receive().header
-        if greeting["job"] != self._job:
-            raise ConnectionError(f"the job there is {greeting['job']}, and this one is {self._job}")
-        other, *listed = (Address(*address) for address in greeting["learners"])
-        status = Status(*greeting["status"])
-        self._note_answer(called, {other, *listed})
-        if Stage.ENDED in (self.status.stage, status.stage):
-            return
-        # Both may call at once. The pair keeps the call of the lower address to the higher; any other asks for that one
-        is_lower = self.address < other
-        is_kept = called == other if is_lower else greeting["called"] == list(self.address)
-        with self.changed:
-            self._call_all({*listed, other} if is_lower else {*listed})
-        if is_kept:
-            self._keep(Peer(other, link, status, self.changed))
-
-    def _keep(self, peer: Peer) -> None:
+    async def _keep(self, peer: Peer) -> None:
         """Receive a learner's messages until it ends or is lost."""
         with self.changed:
             if peer.address in self.peers:  # the other side has found that link broken
@@ -205,12 +221,12 @@ class Network:
             self.changed.notify_all()
         try:
             while peer.status.stage != Stage.ENDED:
-                self._take(peer, peer.link.receive(self._allocate))
+                self._take(peer, await peer.link.receive(self._allocate))
         except BROKEN as error:
             if peer.trains and self.status.stage == Stage.TRAINING:
                 log.warning("learner %d, step %d: %s is lost: %s", self.status.place, self.status.step, peer, error)
         finally:
-            peer.close()
+            await peer.close()
             with self.changed:
                 self.has_seen_end &= not peer.trains
                 peer.is_lost = True
@@ -225,9 +241,10 @@ class Network:
             if tag and tag[0] in self.handlers:
                 self.handlers[tag[0]](peer, message)
             elif tag:
+                self.release(peer, tag)
                 peer.inbox[tag] = message
             else:
-                trained, peer.status = peer.trains, Status(*message.header["status"])
+                trained, peer.status = peer.trains, Status.parse(message.header["status"])
                 self.has_seen_end |= trained and peer.status.stage == Stage.ENDED
                 if peer.trains and not trained:
                     self._tell(peer)  # which turns it need not wait for
@@ -236,7 +253,3 @@ class Network:
     def _allocate(self, size: int) -> Tensor:
         with self.changed:
             return self.spare.pop() if self.spare and len(self.spare[-1]) == size else new_bytes(size)
-
-
-def _in_thread(work: Callable[..., None], *arguments: object) -> None:
-    threading.Thread(target=work, args=arguments, name=f"horovod_dpsgd{work.__name__}", daemon=True).start()

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
+import re
 import socket
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,6 +16,8 @@ from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.terminal.command_line import count, count_from_zero, number
 
 SILENCE = 10.0  # seconds
+ANY_PORT = range(1)  # port 0: the system chooses one
+ALL_INTERFACES = ("0.0.0.0", "::")
 
 
 class Address(NamedTuple):
@@ -21,7 +25,11 @@ class Address(NamedTuple):
     port: int
 
     def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def family_of(ip_address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in ip_address else socket.AF_INET
 
 
 @dataclass(frozen=True)
@@ -34,6 +42,8 @@ class Options:
     min_learners: how many it takes to begin a job. One is enough to go on with it.
     silence: seconds without a byte from a learner, after which it counts as dead.
     done: a file that exists once the job has ended, so that a latecomer does not begin it again.
+    advertise: the name or address at which others reach this learner, if not `listen`. ports: it listens on one.
+    secret: what learners prove to each other; empty if anybody may join. It may come from DPSGD_SECRET_FILE.
     """
 
     meet: Sequence[Address]
@@ -44,6 +54,9 @@ class Options:
     min_learners: int
     silence: float
     done: Path | None
+    advertise: str | None = None
+    ports: range = ANY_PORT
+    secret: str = field(default="", repr=False)
 
     @classmethod
     def from_environment(cls) -> Options:
@@ -56,8 +69,21 @@ class Options:
             raise UserError(f"DPSGD_PLACE is {place}, but the places are 0 to {places - 1}")
         if least > places:
             raise UserError(f"DPSGD_MIN_LEARNERS is {least}, but there are only {places} places")
-        listen, job = own_address(meet, _read("LISTEN", str)), _read("JOB", str, ",".join(map(str, sorted(meet))))
-        return cls(meet, listen, job, places, place, least, _read("SILENCE", silence, SILENCE), _read("DONE", Path))
+        advertise, own_ports = _read("ADVERTISE", host), _read("PORTS", ports, ANY_PORT)
+        check_ports(own_ports, meet, 1)
+        return cls(
+            meet=meet,
+            listen=own_address(meet, _read("LISTEN", host), advertise),
+            job=_read("JOB", str, ",".join(map(str, sorted(meet)))),
+            places=places,
+            place=place,
+            min_learners=least,
+            silence=_read("SILENCE", silence, SILENCE),
+            done=_read("DONE", Path),
+            advertise=advertise,
+            ports=own_ports,
+            secret=read_secret(),
+        )
 
 
 def _read(name: str, parse: Callable[[str], Any], default: Any = None) -> Any:
@@ -69,13 +95,55 @@ def _read(name: str, parse: Callable[[str], Any], default: Any = None) -> Any:
 
 
 def addresses(text: str) -> list[Address]:
-    """Parse HOST:PORT,HOST:PORT. Raises argparse.ArgumentTypeError for anything else, and if the ports differ."""
-    parts = [word.strip().partition(":") for word in text.split(",")]
-    if not all(host and port.isdecimal() and 0 < int(port) < 2**16 for host, _, port in parts):
-        raise argparse.ArgumentTypeError(f"{text!r} is not HOST:PORT, or several with commas between them")
-    if len({int(port) for _, _, port in parts}) > 1:
+    """Parse HOST:PORT,[IPV6]:PORT. Raises argparse.ArgumentTypeError for anything else, and if the ports differ."""
+    found = []
+    for word in text.split(","):
+        match = re.fullmatch(r"([^\s:\[\]]+|\[[^\s\[\]]+\]):(\d+)", word.strip())
+        if not match or not 0 < int(match[2]) < 2**16:
+            raise argparse.ArgumentTypeError(f"{text!r} is not HOST:PORT or [IPV6]:PORT, or several with commas")
+        found.append(Address(match[1].strip("[]"), int(match[2])))
+    if len({address.port for address in found}) > 1:
         raise argparse.ArgumentTypeError(f"{text!r} has several ports: use the same on all hosts")
-    return [Address(host, int(port)) for host, _, port in parts]
+    return found
+
+
+def host(text: str) -> str:
+    """Parse a name or an IP address. Raises argparse.ArgumentTypeError if it has a port."""
+    if text.count(":") == 1 or "]:" in text:
+        raise argparse.ArgumentTypeError(f"{text!r} has a port: give only a name or an IP address")
+    return text.strip("[]")
+
+
+def ports(text: str) -> range:
+    """Parse FIRST-LAST, or one port. Raises argparse.ArgumentTypeError for anything else."""
+    match = re.fullmatch(r"(\d+)(?:-(\d+))?", text)
+    if not match or not 0 < (first := int(match[1])) <= (last := int(match[2] or first)) < 2**16:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a range of ports such as 29401-29408")
+    return range(first, last + 1)
+
+
+def check_ports(own: range, meet: Sequence[Address], learners: int) -> None:
+    """Raise UserError unless there is a port for each learner."""
+    if own != ANY_PORT and len(own) - (meet[0].port in own) < learners:
+        raise UserError(f"ports {own[0]}-{own[-1]} are too few: each learner needs one besides {meet[0].port}")
+
+
+def read_secret(file: Path | None = None) -> str:
+    """Return the secret in `file`, DPSGD_SECRET or DPSGD_SECRET_FILE; "" if there is none.
+
+    Raises UserError for a file that is empty or unreadable, which must not leave the job open.
+    """
+    if file is None and (secret := os.environ.get("DPSGD_SECRET", "").strip()):
+        return secret
+    if (file := file or _read("SECRET_FILE", Path)) is None:
+        return ""
+    try:
+        secret = os.fsdecode(file.read_bytes()).strip()
+    except OSError as error:
+        raise UserError(f"cannot read the secret in {file}: {error.strerror}") from None
+    if not secret:
+        raise UserError(f"{file} is empty: write a secret into it, as by `openssl rand -hex 32`")
+    return secret
 
 
 def silence(text: str) -> float:
@@ -83,23 +151,24 @@ def silence(text: str) -> float:
     return number(text, float, 2)
 
 
-def own_address(meet: Sequence[Address], wanted: str | None) -> str:
+def own_address(meet: Sequence[Address], wanted: str | None, advertise: str | None = None) -> str:
     """Return the IP address to listen at: that of `wanted`, or else the one from which this host reaches `meet`.
 
-    Raises MachineError if there is none.
+    Raises MachineError if there is none. A name with addresses of both kinds stands for its IPv4 address.
     """
-    for address in meet:
-        with socket.socket(type=socket.SOCK_DGRAM) as probe:
-            try:
+    reason = ""
+    for address, family in itertools.product(meet, (socket.AF_INET, socket.AF_INET6)):
+        try:
+            with socket.socket(family, socket.SOCK_DGRAM) as probe:
                 if wanted:
                     probe.bind((wanted, 0))
                 else:
                     probe.connect(address)  # sends nothing: the kernel only chooses a route
-            except (OSError, UnicodeError) as error:
-                reason = str(error)
-                continue
-            own: str = probe.getsockname()[0]
-        if own != "0.0.0.0":
+                own: str = probe.getsockname()[0]
+        except (OSError, UnicodeError) as error:
+            reason = str(error) if family == family_of(wanted or address.host) else reason
+            continue
+        if own not in ALL_INTERFACES or advertise:
             return own
-        reason = "others need one address of this host to connect to"
+        reason = "others need one address of this host to connect to: give it by --listen or --advertise"
     raise MachineError(f"cannot listen at {wanted}: {reason}" if wanted else f"cannot reach {meet[-1]}: {reason}")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Sequence
 from enum import IntEnum
-from queue import SimpleQueue
 from typing import Any, NamedTuple
 
+from horovod_dpsgd.job.elastic import background
+from horovod_dpsgd.job.elastic.handshake import BROKEN
 from horovod_dpsgd.job.elastic.link import Link, Message
 from horovod_dpsgd.job.elastic.options import Address
 
@@ -26,6 +28,7 @@ class Status(NamedTuple):
     born: when it started. Of two learners that want one place the older has it.
     sent: for each kind of swap, the last turn for which it has sent all that it ever will (see `swap`).
     waited: the seconds for which it has been waiting for others.
+    waits_for: the places of those learners. speed: its recent steps per second.
     checkpoint: the last one that it knows of, as {"step": ..., "path": ..., "time": seconds since the epoch}.
     batches: in an asynchronous job, how many were trained at each place.
     compute: the median seconds of its steps, without waiting.
@@ -40,23 +43,38 @@ class Status(NamedTuple):
     checkpoint: dict[str, Any] | None = None
     batches: Sequence[int] = ()
     compute: float = 0.0
+    host: str = ""
+    waits_for: Sequence[int] = ()
+    speed: float | None = None
+
+    @classmethod
+    def parse(cls, fields: Any) -> Status:
+        """Raises TypeError or ValueError for a status that would make this learner fail later, in another thread."""
+        status = cls(*fields)
+        sent = {kind: list(turn) for kind, turn in status.sent.items()}
+        turns = [number for turn in sent.values() for number in turn]
+        place = 0 if status.place is None else status.place
+        if not all(type(number) is int for number in (status.born, status.step, place, *turns)):
+            raise ValueError("a status is malformed")
+        return status._replace(sent=sent, stage=Stage(status.stage), waited=float(status.waited))
 
 
 class Peer:
     """A learner that this one has a link to. After a broken link the same learner is a new `Peer`.
 
     inbox: the messages that have come, by their tags. It and `status` are guarded by `changed`.
+    last_posted: by the first word of a tag, the last such tag that was posted.
     """
 
     def __init__(self, address: Address, link: Link, status: Status, changed: threading.Condition) -> None:
         self.address, self.link, self.status = address, link, status
         self.inbox: dict[tuple[Any, ...], Message] = {}
+        self.last_posted: dict[Any, tuple[Any, ...]] = {}
         self.is_lost = False
         self._changed = changed
         self._posted = self._sent = 0
-        self._outbox: SimpleQueue[Message | None] = SimpleQueue()
-        self._sender = threading.Thread(target=self._send_all, name="horovod_dpsgd-send", daemon=True)
-        self._sender.start()
+        self._outbox: asyncio.Queue[Message | None] = asyncio.Queue()
+        self._sender = background.start(self._send_all())
 
     def __str__(self) -> str:
         return f"learner {self.status.place} at {self.address}"
@@ -68,7 +86,9 @@ class Peer:
     def post(self, message: Message) -> int:
         """Send a message in the background, after those before it. Returns its number, for `has_sent`."""
         with self._changed:
-            self._outbox.put(message)
+            if tag := message.header.get("tag"):
+                self.last_posted[tag[0]] = tuple(tag)
+            background.loop().call_soon_threadsafe(self._outbox.put_nowait, message)
             self._posted += 1
             return self._posted
 
@@ -76,18 +96,19 @@ class Peer:
         """Return whether the payload of a message may be overwritten."""
         return self._sent >= number or self.is_lost
 
-    def close(self) -> None:
+    async def close(self) -> None:
         self.link.interrupt()
-        self._outbox.put(None)
-        self._sender.join()
+        self._outbox.put_nowait(None)
+        await self._sender
 
-    def _send_all(self) -> None:
-        while (message := self._outbox.get()) is not None:
+    async def _send_all(self) -> None:
+        while (message := await self._outbox.get()) is not None:
             try:
-                self.link.send(message)
-            except OSError:
-                self.link.interrupt()  # the thread that receives reports the loss
+                await self.link.send(message)
+            except BROKEN as error:
+                self.link.interrupt(None if isinstance(error, OSError) else repr(error))  # the receiver reports it
                 return
+            del message  # its payload may be a whole model
             with self._changed:
                 self._sent += 1
                 self._changed.notify_all()

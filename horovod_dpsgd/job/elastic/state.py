@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from typing import Any
 
@@ -9,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.job.elastic.handshake import BROKEN
 from horovod_dpsgd.job.elastic.link import Message
 
 SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
@@ -41,23 +43,31 @@ def _outline(value: Any, parts: list[Tensor]) -> Any:
 
 
 def unpack(message: Message) -> Any:
-    """Return the state that `pack` was given, with its tensors in main memory."""
-    tensors: list[Tensor] = []
-    state = _value(message.header, tensors)
-    for tensor, part in zip(tensors, message.payload.split([t.nbytes for t in tensors]), strict=True):
-        tensor.view(-1).view(torch.uint8).copy_(part)
+    """Return the state that `pack` was given, with its tensors in main memory.
+
+    Raises ValueError for a message that `pack` has not made. Its tensors never take more memory than its payload.
+    """
+    rest = message.payload
+
+    def value_of(outline: Any) -> Any:
+        nonlocal rest
+        if not isinstance(outline, list):
+            return outline
+        name, content = outline
+        if name == "dtype":
+            return DTYPES[content]
+        if name == "tensor":
+            dtype, shape = DTYPES[content[0]], torch.Size(content[1])
+            size = math.prod(shape) * dtype.itemsize
+            part, rest = rest.split([size, len(rest) - size])
+            return part.clone().view(dtype).view(shape)
+        items = map(value_of, content)
+        return MAPPINGS[name](dict(items)) if name in MAPPINGS else SEQUENCES[name](items)
+
+    try:
+        state = value_of(message.header)
+    except BROKEN as error:
+        raise ValueError(f"a learner has sent a malformed state: {error!r:.200}") from error
+    if len(rest):
+        raise ValueError(f"a learner has sent a state with {len(rest)} bytes too many")
     return state
-
-
-def _value(outline: Any, tensors: list[Tensor]) -> Any:
-    """Return the value of an outline, and append its tensors, which are still to be filled, to `tensors`."""
-    if not isinstance(outline, list):
-        return outline
-    name, content = outline
-    if name == "dtype":
-        return DTYPES[content]
-    if name == "tensor":
-        tensors.append(torch.empty(content[1], dtype=DTYPES[content[0]], device="cpu"))
-        return tensors[-1]
-    items = (_value(item, tensors) for item in content)
-    return MAPPINGS[name](dict(items)) if name in MAPPINGS else SEQUENCES[name](items)

@@ -9,7 +9,7 @@ is never given up. A tensor is used only if one was sent in return, so that mixi
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import torch
 from torch import Tensor
@@ -20,44 +20,61 @@ from horovod_dpsgd.job.elastic.peer import Peer, Stage
 
 log = logging.getLogger(__name__)
 
-WEIGHTS, MEAN = "weights", "mean"  # the kinds of swaps. Their turns are [step] and [step, call, round]
+WEIGHTS, MEAN = "weights", "mean"  # the kinds of swaps. Their turns are [step] and [step, call, attempt, round]
 
 
-class Swap:
-    """Starts to send `tensor` [n], in main memory, to those of `places` that train. It must not change until `wait`."""
+class Round:
+    """Starts to send each of `messages` to the learner at that place, if it trains."""
 
-    def __init__(self, network: Network, kind: str, turn: list[int], tensor: Tensor, places: Iterable[int]) -> None:
+    def __init__(self, network: Network, kind: str, turn: list[int], messages: Mapping[int, Message]) -> None:
         self._network, self._kind, self._turn, self._tag = network, kind, turn, (kind, *turn)
-        self._tensor = tensor
-        message = Message({"tag": self._tag}, tensor.view(torch.uint8))
         with network.changed:
             takes_part = network.status.stage == Stage.TRAINING and turn > network.status.sent[kind]
             there = network.training() if takes_part else {}
-            self.partners = {place: there[place] for place in places if place in there}
-            self._numbers = {peer: peer.post(message) for peer in self.partners.values()}
+            self.partners = {place: there[place] for place in messages if place in there}
+            self._pending = {
+                peer: peer.post(Message(messages[place].header | {"tag": self._tag}, messages[place].payload))
+                for place, peer in self.partners.items()
+            }
             advance(network, kind, turn)
 
-    def wait(self) -> dict[int, Tensor]:
-        """Return the partners' tensors by place, without those that do not come or have another size."""
+    def messages(self) -> dict[int, Message]:
+        """Wait until all is sent, and return the partners' messages by place, without those that do not come."""
         with self._network.changed:
-            self._network.wait_for(lambda: all(map(self._is_done, self._numbers)), self._describe)
-            messages = {place: peer.inbox.pop(self._tag, None) for place, peer in self.partners.items()}
-        came = {}
-        for place, message in messages.items():
-            if message and len(message.payload) == self._tensor.nbytes:
-                came[place] = message.payload.view(self._tensor.dtype)
-            elif message:
-                log.warning("%s of another size from learner %d: all must train the same parameters", self._kind, place)
-        return came
+            self._network.wait_for(lambda: not self._late(), self._describe, late=self._late)
+            came = {place: peer.inbox.pop(self._tag, None) for place, peer in self.partners.items()}
+        return {place: message for place, message in came.items() if message}
+
+    def _late(self) -> list[Peer]:
+        self._pending = {peer: number for peer, number in self._pending.items() if not self._is_done(peer)}
+        return list(self._pending)
 
     def _is_done(self, peer: Peer) -> bool:
         sends_no_more = not peer.trains or peer.status.sent.get(self._kind, []) >= self._turn
-        return peer.has_sent(self._numbers[peer]) and (self._tag in peer.inbox or sends_no_more)
+        return peer.has_sent(self._pending[peer]) and (self._tag in peer.inbox or sends_no_more)
 
     def _describe(self) -> str:
         own = self._network.status
-        late = (f"{peer}, which is at step {peer.status.step}" for peer in self._numbers if not self._is_done(peer))
+        late = (f"{peer}, which is at step {peer.status.step}" for peer in self._late())
         return f"learner {own.place}, step {own.step}: no {self._kind} yet from {' and '.join(late)}"
+
+
+class Swap(Round):
+    """Starts to send `tensor` [n], in main memory, to those of `places` that train. It must not change until `wait`."""
+
+    def __init__(self, network: Network, kind: str, turn: list[int], tensor: Tensor, places: Iterable[int]) -> None:
+        super().__init__(network, kind, turn, dict.fromkeys(places, Message({}, tensor.view(torch.uint8))))
+        self._tensor = tensor
+
+    def wait(self) -> dict[int, Tensor]:
+        """Return the partners' tensors by place, without those that do not come or have another size."""
+        came = {}
+        for place, message in self.messages().items():
+            if len(message.payload) == self._tensor.nbytes:
+                came[place] = message.payload.view(self._tensor.dtype)
+            else:
+                log.warning("%s of another size from learner %d: all must train the same parameters", self._kind, place)
+        return came
 
 
 def advance(network: Network, kind: str, turn: list[int]) -> None:
@@ -65,5 +82,7 @@ def advance(network: Network, kind: str, turn: list[int]) -> None:
     with network.changed:
         network.note(sent=network.status.sent | {kind: max(turn, network.status.sent.get(kind, []))})
         for peer in network.peers.values():
-            for tag in [tag for tag in peer.inbox if tag[0] == kind and list(tag[1:]) < turn]:
-                del peer.inbox[tag]
+            for tag in [tag for tag in peer.inbox if tag[0] == kind]:
+                network.release(peer, tag)
+                if list(tag[1:]) < turn:
+                    del peer.inbox[tag]

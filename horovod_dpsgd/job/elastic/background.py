@@ -1,0 +1,54 @@
+"""The threads of the network: one event loop for all connections, and a few workers for large transfers."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from queue import SimpleQueue
+from typing import Any
+
+WORKERS = 4
+
+_tasks: set[asyncio.Task[None]] = set()  # the loop holds only weak references
+_transfers: SimpleQueue[tuple[Future[int], Callable[[], int]]] = SimpleQueue()
+_idle_workers = threading.Semaphore(0)
+
+
+@functools.cache
+def loop() -> asyncio.AbstractEventLoop:
+    """Start the threads. They are daemons, because an executor's would stop before a learner's last messages."""
+    events = asyncio.SelectorEventLoop()
+    for work in (events.run_forever, *[_work] * WORKERS):
+        threading.Thread(target=work, name="horovod_dpsgd-network", daemon=True).start()
+    return events
+
+
+def start(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    """Run a coroutine concurrently. Call this on the loop's thread."""
+    task = asyncio.create_task(coroutine)
+    _tasks.add(task)
+    task.add_done_callback(_tasks.discard)
+    return task
+
+
+def in_idle_worker(transfer: Callable[[], int]) -> asyncio.Future[int] | None:
+    """Start a blocking call. Returns None if all workers are busy: a connection in a queue would look silent."""
+    if not _idle_workers.acquire(blocking=False):
+        return None
+    future: Future[int] = Future()
+    _transfers.put((future, transfer))
+    return asyncio.wrap_future(future)
+
+
+def _work() -> None:
+    while True:
+        _idle_workers.release()
+        future, transfer = _transfers.get()
+        try:
+            future.set_result(transfer())
+        except OSError as error:
+            future.set_exception(error)
+        del future, transfer  # they refer to a message's memory

@@ -1,0 +1,140 @@
+"""Bytes over one TCP connection, for coroutines.
+
+Plain sockets are used because a wait for gloo cannot be interrupted: each learner that falls silent would leave a
+thread and a connection behind. asyncio's streams would copy every tensor, and need the GIL for every piece of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import struct
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic.background import in_idle_worker
+from horovod_dpsgd.job.elastic.options import Address, family_of
+
+LARGE = 2**20  # bytes from which a worker moves them, in one call without the GIL
+SLICE = struct.pack("ll", 0, 250_000)  # a timeval, after which such a call returns with what it has moved
+
+_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+
+
+class Connection:
+    """One coroutine may write while another reads. Both raise OSError once the connection is broken.
+
+    silent: seconds, to which the owner adds as time passes. Any received byte resets it.
+    """
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._socket, self._reason = not_inherited(connection), "the connection was closed"
+        self.silent = 0.0
+        connection.settimeout(None)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, SLICE)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, SLICE)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+
+    async def read(self, size: int) -> bytes:
+        data = bytearray(size)
+        await self.read_into(memoryview(data))
+        return bytes(data)
+
+    async def read_into(self, memory: memoryview) -> None:
+        loop = asyncio.get_running_loop()
+        await self._move(memory, self._receive, loop.add_reader, loop.remove_reader)
+
+    async def write(self, data: bytes | memoryview) -> None:
+        loop = asyncio.get_running_loop()
+        await self._move(memoryview(data), self._socket.send, loop.add_writer, loop.remove_writer)
+
+    def interrupt(self, reason: str | None = None) -> None:
+        """Break the connection, and wake the coroutines that use it. The one that reads raises `reason`."""
+        self._reason = reason or self._reason
+        with suppress(OSError):  # it is broken already
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    @contextmanager
+    def within(self, seconds: float) -> Iterator[None]:
+        """Break the connection if the block takes longer."""
+        timer = asyncio.get_running_loop().call_later(seconds, self.interrupt, f"no answer in {seconds:g} s")
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+    def _receive(self, memory: memoryview, flags: int) -> int:
+        received = self._socket.recv_into(memory, 0, flags)
+        if not received:
+            raise ConnectionError(self._reason)
+        self.silent = 0.0
+        return received
+
+    async def _move(
+        self, memory: memoryview, move: Callable[..., int], watch: Callable[..., None], unwatch: Callable[[int], bool]
+    ) -> None:
+        worker = None
+        while memory:
+            with suppress(BlockingIOError):  # nothing can be moved yet
+                memory = memory[await worker if worker else move(memory, socket.MSG_DONTWAIT) :]
+            if memory:
+                ready, descriptor = asyncio.Event(), self._socket.fileno()
+                watch(descriptor, ready.set)
+                try:
+                    await ready.wait()
+                finally:
+                    unwatch(descriptor)
+                worker = in_idle_worker(partial(move, memory, socket.MSG_WAITALL)) if len(memory) >= LARGE else None
+
+
+async def connect(address: Address, timeout: float, source: str | None = None) -> socket.socket:
+    """Try each IP address of a host, from the IP address `source` if possible. Raises the last one's OSError."""
+    loop = asyncio.get_running_loop()
+    try:
+        found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:  # a name, whose lookup may block
+        found = await loop.getaddrinfo(*address, type=socket.SOCK_STREAM)
+    own_family = family_of(source or "")
+    for family, kind, _, _, target in sorted(found, key=lambda entry: entry[0] == own_family, reverse=True):
+        connection = not_inherited(socket.socket(family, kind))
+        connection.setblocking(False)
+        try:
+            if source and family == own_family:  # firewalls and routes may depend on it
+                connection.bind((source, 0))
+            await asyncio.wait_for(loop.sock_connect(connection, target), timeout)
+            return connection
+        except (OSError, asyncio.TimeoutError) as error:
+            connection.close()
+            reason = os.strerror(code) if (code := getattr(error, "errno", 0)) else f"no answer in {timeout:g} s"
+    raise ConnectionError(reason)
+
+
+def listen(host: str, ports: Sequence[int]) -> socket.socket:
+    """Listen on the first of `ports` that is free. Raises MachineError if none is."""
+    for port in ports:
+        try:
+            listener = socket.create_server((host, port), family=family_of(host), backlog=socket.SOMAXCONN)
+        except OSError as error:
+            reason = os.strerror(error.errno or 0)
+        else:
+            listener.setblocking(False)
+            return not_inherited(listener)
+    raise MachineError(f"cannot listen at {host} on any port from {ports[0]} to {ports[-1]}: {reason}")
+
+
+def not_inherited(connection: socket.socket) -> socket.socket:
+    """Close this socket in forked processes. A data loader's workers would keep it open after the learner's death."""
+    _sockets.add(connection)
+    return connection
+
+
+def _close_inherited() -> None:
+    for connection in _sockets:
+        connection.close()
+
+
+os.register_at_fork(after_in_child=_close_inherited)

@@ -1,0 +1,137 @@
+"""The mean of a tensor over the learners that train, for which each sends it less than twice, however many they are.
+
+An attempt begins with a roll call. Each learner that has answered then averages one piece of everybody's tensor, and
+sends that mean to all (reduce-scatter and all-gather). Learners need not have heard the same answers, so every piece
+carries a checksum of its sender's roll call, and a piece that is missing or has another checksum fails the attempt. A
+finished attempt is therefore the mean of the same learners in all its elements, with the same bits on all of them.
+
+The next roll call says who has finished. If one has not, all repeat the attempt with the learners that are left.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import zlib
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.network import Network
+from horovod_dpsgd.job.elastic.swap import MEAN, Round, Swap, advance
+
+log = logging.getLogger(__name__)
+
+ATTEMPTS = 4
+# The tensor is averaged in this many segments, one after the other, so that the pieces in transit need little memory
+SEGMENTS, SMALLEST_SEGMENT = 8, 2**18  # elements
+
+
+class Mean(NamedTuple):
+    """tensor: the mean [n] of the learners at `places`. If there are none, it is this learner's own tensor."""
+
+    tensor: Tensor
+    places: list[int]
+
+
+def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True) -> Mean:
+    """Average with the learners that make the same call after the same step.
+
+    flatten: returns a new floating-point tensor [n] in main memory, which is overwritten. Called for each attempt.
+    counts: whether this learner's tensor is part of the mean. It receives the mean either way.
+    """
+    step, calls, *_ = network.status.sent.get(MEAN, [-1, 0])
+    call = _Call(network, [step, calls + 1], flatten(), counts)
+    expected = set(network.training())
+    is_finished = False
+    for attempt in range(ATTEMPTS + 1):
+        if call.roll_call(attempt, is_finished):
+            break
+        if attempt:
+            call.tensor = flatten()
+        is_finished = call.by_pieces(attempt) if attempt < ATTEMPTS else call.by_pairs(attempt)
+    advance(network, MEAN, [*call.turn, ATTEMPTS + 1])
+    if absent := sorted(expected - call.members.keys()):
+        log.warning("learner %d, step %d: this mean is without learners %s", call.place, network.status.step, absent)
+    return Mean(call.tensor, call.counted)
+
+
+class _Call:
+    """One learner's part in one mean. members: what each learner has said in the roll call, by place."""
+
+    def __init__(self, network: Network, turn: list[int], tensor: Tensor, counts: bool) -> None:
+        assert network.status.place is not None
+        self._network, self.place, self.turn, self.tensor = network, network.status.place, turn, tensor
+        self._own = {"born": network.status.born, "tensor": [len(tensor), str(tensor.dtype)], "counts": counts}
+        self.members: dict[int, Any] = {}
+
+    @property
+    def counted(self) -> list[int]:
+        return [place for place, member in self.members.items() if member["counts"]]
+
+    def roll_call(self, attempt: int, is_finished: bool) -> bool:
+        """Return whether all have finished the previous attempt. If not, note the members of this one."""
+        places = self.members if is_finished else range(self._network.options.places)
+        message = Message({"member": self._own, "is_finished": is_finished})
+        round_ = Round(self._network, MEAN, [*self.turn, attempt, 0], dict.fromkeys(places, message))
+        if not attempt:
+            self._network.announce()  # learners that run by their own clocks come to a mean when they see one begin
+        answers = {place: answer.header for place, answer in round_.messages().items()}
+        if is_finished and all(answer["is_finished"] for answer in answers.values()):
+            return True
+        heard = {place: answer["member"] for place, answer in answers.items()} | {self.place: self._own}
+        self.members = {place: heard[place] for place in sorted(heard) if heard[place]["tensor"] == self._own["tensor"]}
+        for place in heard.keys() - self.members.keys():
+            log.warning("learner %d averages a tensor of another size or dtype: all must make the same calls", place)
+        return False
+
+    def by_pieces(self, attempt: int) -> bool:
+        """Overwrite the tensor with the mean, and return whether that has succeeded."""
+        counted, checksum = self.counted, zlib.crc32(json.dumps(self.members).encode())
+
+        def swap(number: int, pieces: dict[int, Tensor]) -> dict[int, Tensor] | None:
+            messages = {place: Message({"roll": checksum}, piece.view(torch.uint8)) for place, piece in pieces.items()}
+            came = Round(self._network, MEAN, [*self.turn, attempt, number], messages).messages()
+            if len(came) < len(self.members) - 1 or any(each.header["roll"] != checksum for each in came.values()):
+                return None
+            return {place: message.payload.view(self.tensor.dtype) for place, message in came.items()}
+
+        segments = self.tensor.split(max(SMALLEST_SEGMENT, len(self.tensor) // SEGMENTS + 1)) if counted else ()
+        for number, segment in enumerate(segments):
+            pieces = dict(zip(self.members, segment.tensor_split(len(self.members)), strict=True))
+            own = pieces[self.place]
+            if (came := swap(2 * number + 1, pieces)) is None:
+                return False
+            came[self.place] = own
+            total = torch.zeros_like(own, dtype=torch.float64)
+            for place in counted:
+                total += came.pop(place)
+            own.copy_(total.div_(len(counted)))
+            if (came := swap(2 * number + 2, dict.fromkeys(pieces, own))) is None:
+                return False
+            for place in list(came):
+                pieces[place].copy_(came.pop(place))
+        return True
+
+    def by_pairs(self, attempt: int) -> bool:
+        """Swap whole tensors with one member after the other, and average those that come.
+
+        This is for learners that cannot agree on a roll call, as when two of them cannot reach each other.
+        """
+        places, counted = self._network.options.places, self.counted
+        total, members = torch.zeros_like(self.tensor, dtype=torch.promote_types(self.tensor.dtype, torch.float32)), {}
+        for number in range(places):
+            other = (number - self.place) % places
+            turn = [*self.turn, attempt, number + 1]
+            came = Swap(self._network, MEAN, turn, self.tensor, self.members.keys() & {other}).wait()
+            if other in came or other == self.place:
+                members[other] = self.members[other]
+                if other in counted:
+                    total += came.pop(other, self.tensor)
+        self.members = dict(sorted(members.items()))
+        if self.counted:
+            self.tensor.copy_(total.div_(len(self.counted)))
+        return True

@@ -1,0 +1,81 @@
+"""Show the learners of a running elastic job. It needs the job's secret, and does not disturb the training.
+
+    horovod-dpsgd status --meet host1:29400 --secret-file job.secret
+
+Exits with status 1 if no host of --meet answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from horovod_dpsgd.errors import MachineError, UserError
+from horovod_dpsgd.job.elastic import options
+from horovod_dpsgd.job.elastic.connection import Connection, connect
+from horovod_dpsgd.job.elastic.handshake import BROKEN, PATIENCE, Handshake
+from horovod_dpsgd.terminal.command_line import OneLineParser, complain
+
+PROGRAM = "horovod-dpsgd status"
+COLUMNS = ("place", "host", "address", "stage", "step", "steps_per_second", "waits_for")
+
+
+async def ask(meet: Sequence[options.Address], secret: str) -> Any:
+    """Return the report of the first host that answers. Raises MachineError with the reason for each if none does."""
+    reasons = []
+    for address in meet:
+        try:
+            with await connect(address, PATIENCE) as socket, (connection := Connection(socket)).within(PATIENCE):
+                handshake = Handshake(connection, secret, is_caller=True)
+                await handshake.authenticate()
+                await handshake.send({"wants": "status"})
+                return await handshake.receive()
+        except BROKEN as error:
+            reasons.append(f"{address}: {error}")
+    raise MachineError(f"no status from {'; '.join(reasons)}")
+
+
+def describe(report: dict[str, Any]) -> str:
+    """Return a table of the learners, with the empty places and the last checkpoint below it."""
+    rows = [[name.replace("_", " ") for name in COLUMNS]]
+    rows += [[_cell(learner[name]) for name in COLUMNS] for learner in report["learners"]]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    saved = report["checkpoint"]
+    checkpoint = saved and f"{saved['path']}, step {saved['step']}, {time.time() - saved['time']:.0f} s ago"
+    lines += [f"empty places: {_cell(report['empty_places'])}", f"last checkpoint: {_cell(checkpoint)}"]
+    return "\n".join(lines)
+
+
+def _cell(value: object) -> str:
+    if isinstance(value, list):
+        return ",".join(map(str, value)) or "-"
+    return "-" if value is None else str(value)
+
+
+def main(words: Sequence[str] | None = None) -> int:
+    parser = OneLineParser(PROGRAM, description=__doc__)
+    parser.add_argument("--meet", type=options.addresses, required=True, metavar="HOST:PORT,...", help="as the job's")
+    parser.add_argument("--secret-file", type=Path, metavar="FILE", help="default: the secret is DPSGD_SECRET")
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    args = parser.parse_args(words)
+    try:
+        secret = options.read_secret(args.secret_file)
+    except UserError as error:
+        parser.error(str(error))
+    try:
+        report = asyncio.run(ask(args.meet, secret))
+    except MachineError as error:
+        complain(error, PROGRAM)
+        return 1
+    print(json.dumps(report) if args.json else describe(report))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
