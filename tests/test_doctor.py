@@ -88,7 +88,7 @@ def test_the_window_over_nodes_is_not_tried_where_it_is_known_to_abort() -> None
 def test_every_number_of_the_counter_goes_to_one_learner(taken: list[list[int]], level: str) -> None:
     found = findings.judge_counter(taken, 0.0021)
     assert found.level == level
-    assert ("4 numbers, each taken by one learner, in 2.1 ms a number" in found.detail) == (level == "ok")
+    assert ("4 numbers, each taken by one learner, in 2.1 ms per number" in found.detail) == (level == "ok")
     assert ("no --algo adpsgd here" in found.detail) == (level == "warn")
 
 
@@ -119,11 +119,11 @@ def test_learners_are_counted_by_host_and_node() -> None:
 @pytest.mark.parametrize(
     ("everyone", "level", "words"),
     [
-        ([on("a", {0, 1, 2, 3})] * 2, "ok", "2 a learner"),
-        ([on("a", {0, 1}), on("a", {2, 3})], "ok", "2 a learner"),
+        ([on("a", {0, 1, 2, 3})] * 2, "ok", "2 per learner"),
+        ([on("a", {0, 1}), on("a", {2, 3})], "ok", "2 per learner"),
         ([on("a", {0}), on("a", {1})], "warn", "bound to 2 of 4 cores"),
         ([on("a", {0, 1, 2, 3})] * 5, "warn", "over-subscribed, 5 learners on 4 cores"),
-        ([on("a", {0, 1, 2, 3}), *[on("b", {0, 1, 2, 3})] * 8], "warn", "0.5 a learner; b is over-subscribed"),
+        ([on("a", {0, 1, 2, 3}), *[on("b", {0, 1, 2, 3})] * 8], "warn", "0.5 per learner; b is over-subscribed"),
     ],
 )
 def test_cores(everyone: list[Facts], level: str, words: str) -> None:
@@ -135,9 +135,9 @@ def test_gpus_are_compared_with_the_learners_of_their_host() -> None:
     assert "CPU" in findings.judge_gpus([on("a", {0})]).detail
     assert findings.judge_gpus([on("a", {0}, gpus="xy")] * 2).level == "ok"
     one_each = findings.judge_gpus([on("a", {0}, gpus="x"), on("a", {0}, gpus="y")])
-    assert (one_each.level, one_each.detail) == ("ok", "2 a host")
+    assert (one_each.level, one_each.detail) == ("ok", "2 per host")
     short = findings.judge_gpus([on("a", {0}, gpus="xy")] * 2 + [on("b", {0}, node=1, gpus="z")] * 2)
-    assert (short.level, short.detail) == ("warn", "1 a host; fewer than learners on b")
+    assert (short.level, short.detail) == ("warn", "1 per host; fewer than learners on b")
 
 
 @pytest.mark.parametrize(
@@ -173,11 +173,11 @@ def test_sizes_for_people(count: int, text: str) -> None:
 def test_shared_memory_holds_two_slots_a_learner() -> None:
     exactly = 2 * 98 * 2**20 * 8
     enough = findings.judge_memory(98 * 2**20, True, 8, "/dev/shm", exactly)
-    assert (enough.level, enough.detail) == ("ok", "2 copies x 98 MB x 8 = 1.53 GB a node; 1.53 GB free in /dev/shm")
+    assert (enough.level, enough.detail) == ("ok", "2 copies x 98 MB x 8 = 1.53 GB per node; 1.53 GB free in /dev/shm")
     too_little = findings.judge_memory(98 * 2**20, True, 8, "/dev/shm", exactly - 1)
     assert too_little.level == "FAIL" and "enlarge /dev/shm" in too_little.detail
     assert findings.judge_memory(98 * 2**20, False, 8, "/dev/shm", exactly - 1).level == "warn", (
-        "the user did not ask for this size"
+        "messages would do"
     )
     assert "enlarge" not in findings.judge_memory(98 * 2**20, True, 1, "", 0).detail, "private memory is in no folder"
 
@@ -295,11 +295,7 @@ def test_one_host(mpirun, n: int) -> None:
     assert found["learners"][1].startswith(f"{n} on 1 host") and found["learners"][1].endswith(", 1 node")
     assert found["window"][0] == found["AD-PSGD window"][0] == "ok"
     assert f" {10 * n} numbers, each taken by one learner" in found["AD-PSGD window"][1]
-    assert found["in-place reading"] == (
-        ("skip", "each learner is alone on its node")
-        if n == 1
-        else ("ok", f"{n} of {n} learners see what their partners wrote")
-    )
+    assert n == 1 or found["exchange"] == ("ok", "by shared memory: 6 steps equal eq. 2")
     assert found["shared memory"][1].startswith(f"2 copies x 507 MB x {n} = ")
     if n > 1:  # the folder comes from the memory's mapping, the free space from the system
         match = re.search(r"; ([\d.]+ [KMGT]B) free in (.+?)(:|$)", found["shared memory"][1])
@@ -317,14 +313,14 @@ def test_one_host(mpirun, n: int) -> None:
 @pytest.mark.mpi
 def test_under_torchrun_weights_are_exchanged_and_compared(torchrun) -> None:
     found = printed_findings(torchrun(2, *DOCTOR, "--model-size", "1MB").stdout)
-    assert found["exchange"] == ("ok", "by gloo: 6 steps equal eq. 2") and " 1 MB in " in found["bandwidth"][1]
+    assert found["exchange"] == ("ok", "by shared memory: 6 steps equal eq. 2") and " 1 MB in " in found["bandwidth"][1]
     spoilt = (
-        "import sys; from horovod_dpsgd.doctor import __main__ as command; from horovod_dpsgd.gossip import peers\n"
-        "peers.PeerExchange._weights_of = lambda self, partner: self._own\n"
+        "import sys; from horovod_dpsgd.doctor import __main__ as command; from horovod_dpsgd.gossip import staging\n"
+        "staging.Staging.copy_in = lambda self, areas: [area.flip(0) for area in areas]\n"
         "sys.exit(command.main())"
     )
     found = printed_findings(torchrun(2, "-c", spoilt, "--model-size", "1MB", status=1).stdout)
-    assert found["exchange"] == ("FAIL", "by gloo: the weights of learners [0, 1] differ from eq. 2")
+    assert found["exchange"] == ("FAIL", "by shared memory: the weights of learners [0, 1] differ from eq. 2")
 
 
 @pytest.mark.mpi
@@ -368,7 +364,7 @@ def test_a_window_that_mpi_refuses_is_a_finding(mpirun) -> None:
     """Open MPI runs without its component for shared memory. The check that would notice this earlier is replaced."""
     program = (
         "import sys; from horovod_dpsgd.doctor import __main__ as command\n"
-        "command.judge_library = lambda *_: command.Finding('ok', 'MPI library', '')\n"
+        "command.findings.judge_library = lambda *_: command.Finding('ok', 'MPI library', '')\n"
         "sys.exit(command.main())"
     )
     if is_mpich():
@@ -425,7 +421,7 @@ def test_two_hosts_and_the_flags_given_for_them(loaded_python) -> None:
         found = printed_findings(done.stdout)
         assert done.returncode == 0, done.stdout + done.stderr
         assert found["learners"][1] == "4 on 2 hosts (host1:2,host2:2), 2 nodes"
-        assert found["in-place reading"][0] == found["window"][0] == found["AD-PSGD window"][0] == "ok"
+        assert found["exchange"][0] == found["window"][0] == found["AD-PSGD window"][0] == "ok"
         without, driven = message_seconds(found)
         assert without > 3 * driven
         recommended = next(line for line in done.stdout.splitlines() if line.startswith("  mpirun "))

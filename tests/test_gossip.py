@@ -12,6 +12,16 @@ def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, placements):
     assert done.stdout.count("kept") == len(placements)
 
 
+def test_the_same_holds_under_torchrun(torchrun):
+    done = torchrun(3, PROGRAMS / "mixing_keeps_the_mean.py", "--nodes", "000", "011")
+    assert done.stdout.count("kept") == 2
+    assert done.stderr.count("weights are exchanged by messages") == 1, done.stderr
+
+
+def test_shared_memory_without_mpi_is_private_and_leaves_nothing(torchrun):
+    assert torchrun(2, PROGRAMS / "shared_files.py").stdout.count("right") == 2
+
+
 @pytest.mark.parametrize("nodes", ["0", "000", "01", "00122"])
 def test_bytes_are_those_of_the_matrix_and_the_nodes(mpirun, nodes):
     assert "counted" in mpirun(len(nodes), PROGRAMS / "bytes_are_counted.py", "--nodes", nodes).stdout
@@ -48,6 +58,11 @@ def test_many_exchanges_in_place_are_never_stale(no_torn_reads, n, topology, exc
 def test_exchanges_of_32_mb_in_place_are_never_torn(no_torn_reads, n, topology):
     """The vectors are long. If learners did not wait for each other, they would overwrite weights during a read."""
     no_torn_reads(n, 20 * n, topology, 4_000_000, longer=20)
+
+
+def test_exchanges_in_place_are_never_torn_or_stale_without_mpi(torchrun, soak):
+    done = torchrun(3, PROGRAMS / "no_torn_reads.py", 300_000 if soak else 1500, "random-ring", 100_003, timeout=3600)
+    assert "none torn or stale" in done.stdout
 
 
 @pytest.mark.parametrize("nodes", ["000", "00122"])

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from horovod_dpsgd.gossip.engine import Pending, ProgressEngine
+from horovod_dpsgd.gossip.engine import Pending
+from horovod_dpsgd.gossip.messages import MPIMessages
 
 
 def test_a_job_that_fails_while_it_is_asked_for_is_not_taken_for_done():
@@ -34,8 +35,9 @@ def test_no_message_is_larger_than_mpi_can_count(dtype):
         sizes.append(part.nbytes)
         return SimpleNamespace(Test=lambda: True)
 
-    engine = SimpleNamespace(messages=SimpleNamespace(Isend=start, Irecv=start))
-    for job in (ProgressEngine._send(engine, weights, 1, 0, None), ProgressEngine._receive(engine, weights, 1, 0)):
+    messages = SimpleNamespace(world=SimpleNamespace(Isend=start, Irecv=start))
+    for directions in (({1: weights}, {}), ({}, {1: weights})):
         sizes.clear()
+        job = MPIMessages.swap(messages, *directions, 0)
         assert list(job) == []
         assert max(sizes) <= 2**30 and sum(sizes) == (2**31 + 8) * dtype.itemsize

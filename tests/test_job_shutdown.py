@@ -37,14 +37,14 @@ def test_the_reason_is_also_seen_beside_a_process_group_of_pytorch(mpirun, tmp_p
 def test_a_learner_that_stops_is_named_and_ends_the_job_after_the_stall_timeout(mpirun):
     done = mpirun(3, PROGRAMS / "failing_learner.py", "stop", 3, "complete", status=None)
     assert done.returncode != 0
-    assert re.search(r"learner [02], step 6: learner 1 has published 5; gave up after 3 s", done.stderr), done.stderr
+    assert re.search(r"learner [02], step 6: .* learner 1 are of step 5; gave up after 3 s", done.stderr), done.stderr
     assert "trained to the end" not in done.stdout
 
 
 def test_a_learner_that_leaves_early_is_named_and_ends_the_job_at_once(mpirun):
     done = mpirun(3, PROGRAMS / "failing_learner.py", "leave", 300, "ring", status=None)
     assert done.returncode != 0
-    assert re.search(r"learner 1 has left after 5 steps, but learner [02] goes on to step 7", done.stderr), done.stderr
+    assert re.search(r"learner 1 has left after 5 steps, but learner [02] .* step 7", done.stderr), done.stderr
     assert "trained to the end" not in done.stdout
 
 

@@ -56,7 +56,7 @@ def test_learners_go_on_after_another_thread_has_ended_mpi(mpich):
 def test_a_learner_that_stops_is_named(mpich):
     done = mpich(3, PROGRAMS / "failing_learner.py", "stop", 3, "complete", status=None)
     assert done.returncode != 0
-    assert "learner 1 has published 5; gave up after 3 s" in done.stderr
+    assert "the last weights from learner 1 are of step 5; gave up after 3 s" in done.stderr
 
 
 def test_the_training_script_runs_and_goes_on(mpich, tmp_path):

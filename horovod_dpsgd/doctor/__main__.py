@@ -13,31 +13,10 @@ import argparse
 import os
 import sys
 
+from horovod_dpsgd.doctor import findings, probes
 from horovod_dpsgd.doctor.exchange import check_exchange
-from horovod_dpsgd.doctor.findings import (
-    MESSAGE_BYTES,
-    WORLD_WINDOW,
-    Finding,
-    cannot_make_world_window,
-    cores_a_learner,
-    flags,
-    judge_cores,
-    judge_gpus,
-    judge_launch,
-    judge_library,
-    judge_threads,
-    judge_versions,
-)
-from horovod_dpsgd.doctor.probes import (
-    HEAD_START,
-    TIME_LIMIT,
-    attempt,
-    attempt_world_window,
-    check_horovod,
-    check_message,
-    check_window,
-    collect,
-)
+from horovod_dpsgd.doctor.findings import MESSAGE_BYTES, WORLD_WINDOW, Facts, Finding
+from horovod_dpsgd.doctor.probes import HEAD_START, TIME_LIMIT, attempt
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.connecting import connect, describe
 from horovod_dpsgd.job.groups.mpi import MPIGroup
@@ -74,8 +53,8 @@ class Report:
         self.prints = prints
         self.failed: set[str] = set()  # the titles of failed checks
 
-    def add(self, *findings: Finding) -> None:
-        for finding in findings:
+    def add(self, *found: Finding) -> None:
+        for finding in found:
             if finding.level == "FAIL":
                 self.failed.add(finding.title)
             self.say(str(finding))
@@ -85,11 +64,15 @@ class Report:
             print(text, flush=True)
 
 
+def judge_hosts(everyone: list[Facts]) -> list[Finding]:
+    judges = findings.judge_launch, findings.judge_cores, findings.judge_gpus, findings.judge_versions
+    return [judge(everyone) for judge in judges]
+
+
 def examine_without_mpi(learners: Learners, args: argparse.Namespace, report: Report) -> None:
     """Run the checks for learners that torch.distributed connects, or for a single one. Collective."""
-    everyone = learners.gather(collect(learners, None))
-    report.add(judge_launch(everyone), judge_cores(everyone), judge_gpus(everyone), judge_versions(everyone))
-    report.add(Finding("skip", "MPI library", "not used: only mpirun, topology hierarchical and AD-PSGD need one"))
+    everyone = learners.gather(probes.collect(learners, None))
+    report.add(*judge_hosts(everyone), Finding("skip", "MPI library", "not used: only mpirun and AD-PSGD need one"))
     try_exchange(learners, args.model_size or EXCHANGED, report)
 
 
@@ -106,45 +89,40 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     library, rdma = MPI.Get_library_version(), any(map(os.path.exists, RDMA_DEVICES))
     levels = {MPI.THREAD_SINGLE: "single", MPI.THREAD_FUNNELED: "funneled", MPI.THREAD_SERIALIZED: "serialized"}
     level = levels.get(MPI.Query_thread(), "multiple")
-    environment = dict(os.environ)
-    everyone = learners.gather(collect(learners, library))
+    everyone = learners.gather(probes.collect(learners, library))
     use_threads(learners)
-    report.add(judge_launch(everyone))
+    report.add(*judge_hosts(everyone))
     if args.pretend_nodes:
         learners = describe(MPIGroup(learners.world, MPI.COMM_SELF.Dup()))
         report.add(Finding("warn", "nodes", "each learner is treated as a node, because of --pretend-nodes"))
-    about_library = (library, learners.nodes, level == "multiple", environment.get("OMPI_MCA_osc"), rdma)
-    report.add(judge_library(*about_library))
-    report.add(
-        judge_threads(level, learners.nodes), judge_cores(everyone), judge_gpus(everyone), judge_versions(everyone)
-    )
+    about_library = library, learners.nodes, level == "multiple", os.environ.get("OMPI_MCA_osc"), rdma  # noqa: SIM112
+    report.add(findings.judge_library(*about_library), findings.judge_threads(level, learners.nodes))
     if report.failed:
         report.add(Finding("skip", "window", "not tried, like all that needs it: see what failed above"))
     else:
         try_out(learners, args, report)
-        if cannot_make_world_window(*about_library):  # trying may abort the job before the report is complete
+        if findings.cannot_make_world_window(*about_library):  # trying may abort the job before the report is complete
             report.add(Finding("skip", WORLD_WINDOW, "not tried: see the MPI library above"))
         elif not report.failed & {"window", "message"}:
-            report.add(*attempt_world_window(learners))
+            report.add(*probes.attempt_world_window(learners))
         try_exchange(learners, args.model_size or MESSAGE_BYTES, report)  # containers have little shared memory
-    report.add(learners.broadcast(check_horovod() if learners.rank == 0 else None))
-    env = [name for name in ("PATH", "PYTHONPATH") if name in environment]
-    cores = max(1, int(cores_a_learner(everyone)))
-    report.say(flags(library, learners.hosts, cores, env, rdma, os.geteuid() == 0))
+    report.add(learners.broadcast(probes.check_horovod() if learners.rank == 0 else None))
+    env = [name for name in ("PATH", "PYTHONPATH") if name in os.environ]
+    cores = max(1, int(findings.cores_a_learner(everyone)))
+    report.say(findings.flags(library, learners.hosts, cores, env, rdma, os.geteuid() == 0))
 
 
 def try_out(learners: Learners, args: argparse.Namespace, report: Report) -> None:
     """Try a window, and with several nodes a message. Collective."""
     is_given = args.model_size is not None
     model = args.model_size if is_given else bytes_of(DEFAULT_MODEL)
-    report.add(*attempt(learners, "window", lambda: check_window(learners, model, is_given)))
+    report.add(*attempt(learners, "window", lambda: probes.check_window(learners, model, is_given)))
     if learners.nodes == 1:
         reason = "one node: partners are read in place"
         report.add(Finding("skip", "message", reason), Finding("ok", "progress engine", f"needed: no, {reason}"))
     elif "window" not in report.failed:
-        report.add(
-            *attempt(learners, "message", lambda: check_message(learners, args.seconds), TIME_LIMIT + 2 * args.seconds)
-        )
+        limit = TIME_LIMIT + 2 * args.seconds
+        report.add(*attempt(learners, "message", lambda: probes.check_message(learners, args.seconds), limit))
 
 
 def main() -> int:

@@ -6,11 +6,10 @@ import statistics
 import time
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.doctor.findings import Finding, human
-from horovod_dpsgd.gossip.nccl import NcclExchange
 from horovod_dpsgd.job.hardware import use_device
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
@@ -40,15 +39,18 @@ def check_exchange(learners: Learners, nbytes: int) -> list[Finding]:
         factors = torch.from_numpy(graph.matrix(step)) @ factors
     peak = torch.cuda.max_memory_allocated() - before if device == "cuda" else None
     exchange.close()
-    errors = learners.gather(_error(parameters.parameters[0], pattern * float(factors[learners.rank])))
+    expected = pattern * float(factors[learners.rank])
+    errors = learners.gather(float((parameters.parameters[0].detach() - expected).abs().max()))
     if wrong := [rank for rank, error in enumerate(errors) if not error <= TOLERANCE]:
         return [Finding("FAIL", "exchange", f"by {_way(exchange)}: the weights of learners {wrong} differ from eq. 2")]
     slowest, size = max(learners.gather(statistics.median(seconds))), parameters.nbytes
-    is_slow_way = device == "cuda" and not isinstance(exchange, NcclExchange)
-    advice = ". NCCL needs torchrun, and a GPU for each learner" * is_slow_way
+    advice = ""
+    if isinstance(exchange, gossip.MainMemoryExchange):
+        advice = "NCCL needs torchrun, and a GPU for each learner" if device == "cuda" else exchange.window.problem
+    verdict = f"by {_way(exchange)}: {STEPS} steps equal eq. 2"
     memory = f"{peak / size:.2f} times the weights, on the GPU" if peak else "about 2 times the weights, by design"
     return [
-        Finding("warn" if is_slow_way else "ok", "exchange", f"by {_way(exchange)}: {STEPS} steps equal eq. 2{advice}"),
+        Finding("warn" if advice else "ok", "exchange", f"{verdict}; {advice}" if advice else verdict),
         Finding("ok", "bandwidth", f"{human(size / slowest)}/s each way: {human(size)} in {1e3 * slowest:.3g} ms"),
         Finding("ok", "extra memory", memory),
     ]
@@ -66,13 +68,10 @@ def _timed_step(exchange: gossip.Exchange) -> float:
     return time.perf_counter() - start
 
 
-def _error(weights: Tensor, expected: Tensor) -> float:
-    return float((weights.detach() - expected).abs().max())
-
-
 def _way(exchange: gossip.Exchange) -> str:
-    if isinstance(exchange, NcclExchange):
+    if not isinstance(exchange, gossip.MainMemoryExchange):
         return "NCCL"
-    learners = exchange.learners
-    way = "gloo" if not learners.group.uses_mpi else "shared memory" + " and MPI" * (learners.nodes > 1)
+    readable, learners = len(exchange.window.ranks), exchange.learners
+    ways = {"shared memory": readable > 1, "MPI" if learners.group.uses_mpi else "gloo": readable < learners.size}
+    way = " and ".join(name for name, is_used in ways.items() if is_used)
     return way + " through main memory" * (exchange.parameters.device.type == "cuda")

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
-from horovod_dpsgd.gossip.shared_memory import how_to_enlarge
+from horovod_dpsgd.gossip.shared_memory import advice
 
 MESSAGE_BYTES = 4 * 2**20  # the size of the message that shows whether messages progress
 WORLD_WINDOW = "AD-PSGD window"  # a finding's title
@@ -73,7 +73,7 @@ def judge_cores(everyone: Sequence[Facts]) -> Finding:
             problems.append(f"{host}: a CPU quota gives {cpus:.3g} cores' time on {cores} (docker: --cpus)")
         if cores < machine:
             problems.append(f"{host}: bound to {cores} of {machine} cores (if all are yours: --bind-to none)")
-    words = f"{cores_a_learner(everyone):.3g} a learner"
+    words = f"{cores_a_learner(everyone):.3g} per learner"
     return Finding("warn" if problems else "ok", "cores", "; ".join([words, *problems]))
 
 
@@ -97,7 +97,7 @@ def judge_gpus(everyone: Sequence[Facts]) -> Finding:
     learners = Counter(f.host for f in everyone)
     gpus = {host: len(frozenset.union(*(f.gpus for f in everyone if f.host == host))) for host in learners}
     short = sorted(host for host in learners if gpus[host] < learners[host])
-    words = f"{min(gpus.values())} a host" + "; fewer than learners on " * bool(short) + ", ".join(short)
+    words = f"{min(gpus.values())} per host" + "; fewer than learners on " * bool(short) + ", ".join(short)
     return Finding("warn" if short else "ok", "GPUs", words)
 
 
@@ -159,7 +159,7 @@ def judge_counter(taken: Sequence[Sequence[int]], seconds: float) -> Finding:
     if numbers != list(range(len(numbers))):
         return Finding("warn", WORLD_WINDOW, f"no --algo adpsgd here: a counter gave {numbers}, not each number once")
     words = f"a counter in memory of learner 0: {len(numbers)} numbers, each taken by one learner"
-    return Finding("ok", WORLD_WINDOW, f"{words}, in {1e3 * seconds:.3g} ms a number")
+    return Finding("ok", WORLD_WINDOW, f"{words}, in {1e3 * seconds:.3g} ms per number")
 
 
 def judge_threads(level: str, nodes: int) -> Finding:
@@ -170,20 +170,18 @@ def judge_threads(level: str, nodes: int) -> Finding:
     return Finding("FAIL" if nodes > 1 else "warn", "thread level", words)
 
 
-def judge_memory(model: int, is_asked_for: bool, local: int, place: str, free: int) -> Finding:
+def judge_memory(model: int, is_fatal: bool, local: int, place: str, free: int) -> Finding:
     """Judge whether the shared memory of a node suffices: two copies of the weights for each of its learners.
 
-    model: bytes of the weights; is_asked_for: whether the user gave this size; local: learners of the node; place: the
-    folder or limit that has `free` bytes.
+    model: bytes of the weights; is_fatal: whether the user gave this size, and messages would not fit either; local:
+    learners of the node; place: the folder or limit that has `free` bytes.
     """
     need = 2 * model * local
-    words = f"2 copies x {human(model)} x {local} = {human(need)} a node; {human(free)} free in {place or 'its memory'}"
+    words = f"2 copies x {human(model)} x {local} = {human(need)} per node; {human(free)} free in {place or 'memory'}"
     if need <= free:
         return Finding("ok", "shared memory", words)
-    advice = "start fewer learners a node"
-    if place:
-        advice += f", or {how_to_enlarge(place)}"
-    return Finding("FAIL" if is_asked_for else "warn", "shared memory", f"{words}: {advice}")
+    words += "" if is_fatal else ", so slower messages would be used"
+    return Finding("FAIL" if is_fatal else "warn", "shared memory", f"{words}: {advice(place)}")
 
 
 def judge_message(idle: float, alone: float, driven: float, seconds: float) -> list[Finding]:

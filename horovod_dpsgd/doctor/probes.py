@@ -1,4 +1,4 @@
-"""Checks that try something: windows, reads in place, and messages whose sender computes. All are collective."""
+"""Checks that try something: windows, and messages whose sender computes. All are collective."""
 
 from __future__ import annotations
 
@@ -16,16 +16,8 @@ from importlib import metadata
 import torch
 
 from horovod_dpsgd import __version__
-from horovod_dpsgd.doctor.findings import (
-    MESSAGE_BYTES,
-    WORLD_WINDOW,
-    Facts,
-    Finding,
-    judge_counter,
-    judge_memory,
-    judge_message,
-    parse_library,
-)
+from horovod_dpsgd.doctor import findings
+from horovod_dpsgd.doctor.findings import MESSAGE_BYTES, WORLD_WINDOW, Facts, Finding
 from horovod_dpsgd.gossip.counter import SharedCounter
 from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.shared_memory import MAPS, backing_folder, free_space
@@ -48,19 +40,11 @@ def collect(learners: Learners, library: str | None) -> Facts:
         with suppress(metadata.PackageNotFoundError):
             versions[package] = metadata.version(package)
     if library is not None:
-        versions["MPI"] = " ".join(parse_library(library))
-    cores = frozenset(os.sched_getaffinity(0))
-    node = learners.node_of[learners.rank]
+        versions["MPI"] = " ".join(findings.parse_library(library))
+    host, node = learners.hosts[learners.rank], learners.node_of[learners.rank]
+    cores, quota = frozenset(os.sched_getaffinity(0)), min(cgroups.cpu_quotas().values(), default=math.inf)
     gpus = frozenset(map(gpu_name, range(torch.cuda.device_count())))
-    return Facts(
-        learners.hosts[learners.rank],
-        node,
-        cores,
-        os.cpu_count() or 1,
-        gpus,
-        versions,
-        min(cgroups.cpu_quotas().values(), default=math.inf),
-    )
+    return Facts(host, node, cores, os.cpu_count() or 1, gpus, versions, quota)
 
 
 def attempt(
@@ -94,29 +78,16 @@ def attempt(
 
 
 def check_window(learners: Learners, model: int, is_asked_for: bool) -> list[Finding]:
-    """Create a small window, read the weights of a learner on this node in place, and check the free shared memory."""
+    """Create a small window, and check whether one for `model` bytes of weights would fit."""
     start = time.perf_counter()
     window = Window(learners, lambda _: [1024], torch.float32)
     made = Finding("ok", "window", f"node-shared memory, in {1e3 * (time.perf_counter() - start):.1f} ms")
-    window.areas[0].fill_(learners.rank + 1)
-    window.post(0, 1)
-    neighbours = [rank for rank in range(learners.size) if learners.shares_memory_with(rank)]
-    partner = neighbours[(learners.local_rank + 1) % len(neighbours)]
-    wait_until(lambda: window.counters(partner)[0] == 1, lambda: f"for learner {partner} to publish", 0)
-    right = bool((window.area(partner, 0) == partner + 1).all())
     free, place = free_space(backing_folder(window.areas[0].data_ptr(), MAPS.read_text()))
-    free_per_learner, local, place = min(learners.gather((free // learners.local_size, learners.local_size, place)))
-    wrong = [rank for rank, is_right in enumerate(learners.gather(right)) if not is_right]
     window.free()
-    if learners.nodes == learners.size:
-        read = Finding("skip", "in-place reading", "each learner is alone on its node")
-    elif wrong:
-        read = Finding("FAIL", "in-place reading", f"learners {wrong} see other values than their partners wrote")
-    else:
-        read = Finding(
-            "ok", "in-place reading", f"{learners.size} of {learners.size} learners see what their partners wrote"
-        )
-    return [made, read, judge_memory(model, is_asked_for, local, place, free_per_learner * local)]
+    local = learners.local_size
+    is_fatal = is_asked_for and 2 * model * local > free_space("")[0]  # messages need memory too
+    _, *tightest = min(learners.gather((free / local, is_fatal, local, place, free)))
+    return [made, findings.judge_memory(model, *tightest)]
 
 
 def check_message(learners: Learners, seconds: float) -> list[Finding]:
@@ -126,7 +97,7 @@ def check_message(learners: Learners, seconds: float) -> list[Finding]:
     engine = ProgressEngine(learners)
     driven = time_message(learners, engine, seconds)
     engine.close()
-    return judge_message(idle, alone, driven, seconds)
+    return findings.judge_message(idle, alone, driven, seconds)
 
 
 def time_message(learners: Learners, engine: ProgressEngine | None, seconds: float) -> float:
@@ -134,21 +105,22 @@ def time_message(learners: Learners, engine: ProgressEngine | None, seconds: flo
     sender = learners.node_of.index(1)
     weights = torch.full((MESSAGE_BYTES // 4,), learners.rank + 1.0)
     elapsed = 0.0
+
+    def start(outgoing: dict[int, torch.Tensor], incoming: dict[int, torch.Tensor]) -> Callable[[], bool]:
+        if engine:
+            return engine.submit(engine.messages.swap(outgoing, incoming, 0)).done
+        return (learners.world.Isend(weights.numpy(), 0) if outgoing else learners.world.Irecv(weights.numpy())).Test
+
     learners.barrier("the doctor's message")
     if learners.rank == sender:
-        sent = engine.send(weights, 0, 0).done if engine else learners.world.Isend(weights.numpy(), 0).Test
+        sent = start({0: weights}, {})
         compute(seconds)
         wait_until(sent, lambda: "for learner 0 to receive", 0)
     elif learners.rank == 0:
         time.sleep(HEAD_START)
-        start = time.perf_counter()
-        came = engine.receive(weights, sender, 0).done if engine else learners.world.Irecv(weights.numpy(), sender).Test
-        wait_until(came, lambda: f"for a message from learner {sender}", 0)
-        elapsed = time.perf_counter() - start
-        if not bool((weights == sender + 1).all()):
-            raise RuntimeError(
-                f"a message from learner {sender} on {learners.hosts[sender]} arrived with other values than were sent"
-            )
+        began = time.perf_counter()
+        wait_until(start({}, {sender: weights}), lambda: f"for a message from learner {sender}", 0)
+        elapsed = time.perf_counter() - began
     learners.barrier("the doctor's message")
     return float(learners.broadcast(elapsed))
 
@@ -156,10 +128,10 @@ def time_message(learners: Learners, engine: ProgressEngine | None, seconds: flo
 def attempt_world_window(learners: Learners) -> list[Finding]:
     """Try a window over all nodes. Only AD-PSGD needs one, so a problem is a warning and not a failure."""
     engine = ProgressEngine(learners) if learners.nodes > 1 else None  # as in training
-    findings = attempt(learners, WORLD_WINDOW, lambda: check_counter(learners), level="warn")
+    found = attempt(learners, WORLD_WINDOW, lambda: check_counter(learners), level="warn")
     if engine:
         engine.close()
-    return findings
+    return found
 
 
 def check_counter(learners: Learners) -> list[Finding]:
@@ -170,7 +142,7 @@ def check_counter(learners: Learners) -> list[Finding]:
     seconds = (time.perf_counter() - start) / TAKEN
     everyone = learners.gather((taken, seconds))
     counter.free()
-    return [judge_counter([numbers for numbers, _ in everyone], max(duration for _, duration in everyone))]
+    return [findings.judge_counter([numbers for numbers, _ in everyone], max(duration for _, duration in everyone))]
 
 
 def compute(seconds: float) -> None:

@@ -1,6 +1,6 @@
 """The exchange of all learners' weights by an all-reduce that runs during forward and backward.
 
-Used for the topology `complete` on several nodes or with GPUs.
+Used for the topology `complete` on several nodes, with GPUs, and under torch.distributed.
 """
 
 from __future__ import annotations
@@ -12,16 +12,15 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import Block
-from horovod_dpsgd.gossip.engine import completion
+from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
+from horovod_dpsgd.gossip.messages import completion
 from horovod_dpsgd.job.groups.nccl import NcclGroup, duplicate_for
 from horovod_dpsgd.parameters import difference
 
 
 class AllReduceExchange(Exchange):
     """Sums copies of all learners' weights: in main memory under MPI, and between GPUs by NCCL."""
-
-    by_messages = True
 
     def _allocate(self) -> None:
         self._done: Callable[[], bool] = lambda: True
@@ -30,6 +29,8 @@ class AllReduceExchange(Exchange):
         self._group = duplicate_for(self.learners.group, self.parameters.device)
         self._sent = torch.zeros(self.parameters.numel, dtype=self._dtype, device=self._group.device)
         self._sum = torch.zeros_like(self._sent)
+        if self._group.uses_mpi:
+            self._engine = ProgressEngine(self.learners)
 
     def settle(self) -> None:
         self.publish()  # or the others would wait for this learner's part of the sum
@@ -41,6 +42,7 @@ class AllReduceExchange(Exchange):
             return
         with suppress(RuntimeError):  # a learner has ended before this one, so nobody needs the sum
             self._wait_for_others()
+        super().finish_messages()
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         """Return the bytes of a ring all-reduce of the weights."""
@@ -89,6 +91,7 @@ class CompressedAllReduceExchange(AllReduceExchange):
         self._slices = torch.zeros(size, -(-numel // size), dtype=self._dtype, device="cpu")
         self._sent = self._slices.view(-1)[:numel]
         self._sum = torch.zeros_like(self._sent, dtype=torch.promote_types(self.parameters.dtype, torch.float32))
+        self._engine = ProgressEngine(self.learners)  # gloo needs one too, to start the second round
 
     def _reduce(self) -> Callable[[], bool]:
         rounds = self._rounds()

@@ -18,28 +18,21 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import cast
 
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.engine import (
-    IDLE,
-    MOVING,
-    Job,
-    Pending,
-    ProgressEngine,
-    completion,
-    receive,
-    send,
-)
+from horovod_dpsgd.gossip.engine import Pending, ProgressEngine
 from horovod_dpsgd.gossip.exchange import looks_finite, mix_into
+from horovod_dpsgd.gossip.messages import IDLE, MOVING, Job, MPIMessages, completion
 from horovod_dpsgd.gossip.window import Window
 from horovod_dpsgd.job.groups.mpi import all_done, parts
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, difference
 
 AVERAGES = 0  # the counter: how many averages have changed x_j; written under its lock
-REQUEST, ANSWER = 1, 2  # message tags; the engine's own messages use steps as tags, but none are sent here
+REQUEST, ANSWER = 1, 2  # message tags
 
 
 class PairAveraging:
@@ -67,7 +60,7 @@ class PairAveraging:
         self._serving = learners.nodes > 1
         self._engine = ProgressEngine(learners) if self._serving else None
         if self._engine:
-            self._messages = self._engine.messages
+            self._messages = cast(MPIMessages, self._engine.messages)
             self._outbox, self._inbox, self._request = (torch.zeros_like(self.shared) for _ in range(3))
             self._service = self._engine.submit(self._serve())
         self.restart(0)
@@ -164,7 +157,6 @@ class PairAveraging:
         if self._engine:
             self.learners.wait_for(self._service.done, lambda: "the service of averages does not end")
             self._engine.close()
-        self.learners.barrier("the end of the exchange")
         self.window.free()
 
     def _save_last(self) -> None:
@@ -213,8 +205,8 @@ class PairAveraging:
             self._outbox.copy_(self.shared)
         finally:
             self.window.unlock(self.learners.rank)
-        answer = receive(self._messages, self._inbox, partner, ANSWER)
-        yield from send(self._messages, self._outbox, partner, REQUEST)
+        answer = self._messages.swap({}, {partner: self._inbox}, ANSWER)
+        yield from self._messages.swap({partner: self._outbox}, {}, REQUEST)
         yield from answer
 
     def _take_answer(self) -> Tensor | None:
@@ -232,12 +224,12 @@ class PairAveraging:
 
         status = MPI.Status()
         while self._serving:
-            message = self._messages.Improbe(tag=REQUEST, status=status)
+            message = self._messages.world.Improbe(tag=REQUEST, status=status)
             if message is None:
                 yield IDLE
                 continue
             first, *rest = parts(self._request)
-            others = [self._messages.Irecv(part, status.source, REQUEST) for part in rest]
+            others = [self._messages.world.Irecv(part, status.source, REQUEST) for part in rest]
             yield from completion(all_done([message.Irecv(first), *others]))
             yield from self._own_lock()
             try:
@@ -249,7 +241,7 @@ class PairAveraging:
                 self.shared.add_(self._request)
             finally:
                 self.window.unlock(self.learners.rank)
-            yield from send(self._messages, self._request, status.source, ANSWER)
+            yield from self._messages.swap({status.source: self._request}, {}, ANSWER)
 
     def _own_lock(self) -> Job:
         while not self.window.try_lock(self.learners.rank):

@@ -5,10 +5,10 @@ from __future__ import annotations
 from horovod_dpsgd.gossip.all_reduce import AllReduceExchange, CompressedAllReduceExchange
 from horovod_dpsgd.gossip.elastic import ElasticExchange
 from horovod_dpsgd.gossip.exchange import Exchange
+from horovod_dpsgd.gossip.hierarchical import NodeExchange
+from horovod_dpsgd.gossip.main_memory import MainMemoryExchange
 from horovod_dpsgd.gossip.nccl import NcclExchange
-from horovod_dpsgd.gossip.neighbours import NeighbourExchange
-from horovod_dpsgd.gossip.nodes import NodeExchange
-from horovod_dpsgd.gossip.peers import PeerExchange
+from horovod_dpsgd.gossip.window import NoSharedMemory
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.groups.nccl import takes_nccl
 from horovod_dpsgd.job.learners import Learners
@@ -35,13 +35,16 @@ def create(
     """Return a new exchange for a topology. Collective.
 
     compressed, ahead, delay: see `Exchange`.
-    Raises MachineError for `hierarchical` without MPI. Raises ValueError for `hierarchical` on a GPU, for `compressed`
-    with a topology that sums weights on the way, and for a delay that is not below the topology's local steps.
+    Raises ValueError for `hierarchical` on a GPU, for `compressed` with a topology that sums weights on the way, and
+    for a delay that is not below the topology's local steps.
     """
     check_fit(topology, compressed, delay)
     is_all = isinstance(topology.graph, Complete) and learners.size > 2
     kind = CompressedAllReduceExchange if compressed and is_all else _kind(learners, parameters, topology)
-    return kind(learners, parameters, topology, compressed, ahead, delay)
+    try:
+        return kind(learners, parameters, topology, compressed, ahead, delay)
+    except NoSharedMemory:  # the next one can do without, and says so
+        return MainMemoryExchange(learners, parameters, topology, compressed, ahead, delay)
 
 
 def check_fit(topology: Topology, compressed: bool, delay: int) -> None:
@@ -55,16 +58,15 @@ def check_fit(topology: Topology, compressed: bool, delay: int) -> None:
 def _kind(learners: Learners, parameters: FlatParameters, topology: Topology) -> type[Exchange]:
     graph, everyone = topology.graph, isinstance(topology.graph, Complete)
     if isinstance(graph, Hierarchical):
-        learners.check_mpi("the topology hierarchical")
         return NodeExchange
     if isinstance(learners, ElasticLearners):
         return ElasticExchange
     if not learners.group.uses_mpi:
         if everyone and learners.size > 2:
             return AllReduceExchange
-        return NcclExchange if takes_nccl(learners.group, parameters.device) else PeerExchange
+        return NcclExchange if takes_nccl(learners.group, parameters.device) else MainMemoryExchange
     few = learners.size <= 2 or parameters.numel < DIVIDE_FROM
     if not everyone or (learners.nodes == 1 and few):
-        return NeighbourExchange
+        return MainMemoryExchange
     is_on_one_cpu = learners.nodes == 1 and parameters.device.type == "cpu"
     return NodeExchange if is_on_one_cpu else AllReduceExchange

@@ -1,12 +1,8 @@
 """The progress engine: a thread that exchanges messages with other nodes while this learner computes.
 
-Over TCP, MPI transfers do not progress by themselves, neither messages nor one-sided Gets: both sides have to call the
-MPI library, which a learner does not do during forward and backward (pmodels/mpich#5565, open-mpi/ompi#9759). So with
-more than one node, and only then, this thread calls it.
-
-Weights travel as messages, since both sides know from the topology whom they exchange with. One-sided Gets would cost
-more: first a question whether the weights are published, then with Open MPI 5.0.11 three bytes over TCP for every byte
-(one with MPICH 4.3.2). They also need a window over all nodes, which Open MPI 4.1 cannot create there with threads.
+Over TCP, MPI transfers do not progress by themselves: both sides have to call the MPI library, which a learner does not
+do during forward and backward (pmodels/mpich#5565, open-mpi/ompi#9759). gloo's do, but can only be waited for, without
+a timeout or a warning. The thread runs only in jobs that need messages.
 """
 
 from __future__ import annotations
@@ -14,46 +10,16 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
 
 from torch import Tensor
 
-from horovod_dpsgd.job.groups.mpi import all_done, parts
+from horovod_dpsgd.gossip.messages import QUIET, GlooMessages, Job, MPIMessages, completion
+from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
 
-if TYPE_CHECKING:
-    from mpi4py import MPI
-
-# A job is a coroutine. When it has to wait, it yields the number of seconds after which it wants to be continued.
-Job = Generator[float, None, None]
-
-# Seconds between two calls of MPI
-QUIET = 10e-3  # when there is no job: messages may still be in a buffer of MPI's
-IDLE = 0.5e-3  # while a job waits for other learners
-MOVING = 200e-6  # while data comes in: the socket's buffer must not fill up, but the learner needs its core
-AWAITED = 20e-6  # while the learner does nothing but wait for the data
-TAGS = 2**15  # message tags that every MPI library has
-
-
-def completion(test: Callable[[], bool]) -> Job:
-    """Return a job that keeps calling `test`, which drives MPI operations, until it returns True."""
-    while not test():
-        yield MOVING
-
-
-def send(messages: MPI.Intracomm, weights: Tensor, rank: int, tag: int) -> Job:
-    """Start to send `weights` [numel], of any size, to a learner that calls `receive`; return the job that ends it."""
-    return completion(all_done([messages.Isend(part, rank, tag) for part in parts(weights)]))
-
-
-def receive(messages: MPI.Intracomm, weights: Tensor, rank: int, tag: int) -> Job:
-    """Start to receive into `weights` [numel] what another learner sends; return the job that ends it.
-
-    Messages with the same sender and tag arrive in the order in which they were sent.
-    """
-    return completion(all_done([messages.Irecv(part, rank, tag) for part in parts(weights)]))
+AWAITED = 20e-6  # seconds between two polls while the learner does nothing but wait for a job
 
 
 class Pending:
@@ -87,41 +53,27 @@ class Pending:
 
 
 class ProgressEngine:
-    """Runs jobs concurrently on a thread, which also lets MPI answer other learners' requests.
-
-    messages: the communicator of `send` and `receive`. Other jobs may use it where these two are not called.
-    Raises RuntimeError if MPI was started without MPI_THREAD_MULTIPLE.
-    """
+    """Runs jobs on a thread, which also lets MPI answer other learners' requests. Creating one is collective."""
 
     def __init__(self, learners: Learners) -> None:
-        from mpi4py import MPI
-
-        if MPI.Query_thread() != MPI.THREAD_MULTIPLE:
-            raise RuntimeError(
-                "training on more than one node needs MPI_THREAD_MULTIPLE: start MPI by mpi4py, or ask for that level"
-            )
-        self.messages = learners.world.Dup()
+        self._learners, group = learners, learners.group
+        self.messages = GlooMessages(group) if isinstance(group, TorchGroup) else MPIMessages(learners)
         self._new: deque[Pending] = deque()
         self._wake = threading.Event()
         self._closing = False
         self._thread = threading.Thread(target=self._run, name="horovod_dpsgd-progress", daemon=True)
         self._thread.start()
 
-    def send(self, weights: Tensor, rank: int, step: int, ready: Callable[[], bool] | None = None) -> Pending:
-        """Send `weights` to another learner once `ready()` is true. They may be changed when the job is done."""
-        return self.submit(self._send(weights, rank, step, ready))
+    def swap(
+        self, message: Tensor, inboxes: Mapping[int, Tensor], step: int, ready: Callable[[], bool] = lambda: True
+    ) -> Pending:
+        """Once `ready()` is true, send `message` to all ranks in `inboxes`, and receive theirs there."""
 
-    def receive(self, weights: Tensor, rank: int, step: int) -> Pending:
-        """Receive into `weights`, which must be contiguous, what another learner sends for `step`."""
-        return self.submit(self._receive(weights, rank, step))
+        def job() -> Job:
+            yield from completion(ready)
+            yield from self.messages.swap(dict.fromkeys(inboxes, message), inboxes, step)
 
-    def _send(self, weights: Tensor, rank: int, step: int, ready: Callable[[], bool] | None) -> Job:
-        while ready is not None and not ready():
-            yield MOVING
-        yield from send(self.messages, weights, rank, step % TAGS)
-
-    def _receive(self, weights: Tensor, rank: int, step: int) -> Job:
-        yield from receive(self.messages, weights, rank, step % TAGS)
+        return self.submit(job())
 
     def submit(self, job: Job) -> Pending:
         """Start a job; return at once."""
@@ -131,11 +83,12 @@ class ProgressEngine:
         return pending
 
     def close(self) -> None:
-        """Finish all jobs, then end the thread. Collective."""
+        """Finish all jobs, then end the thread. Collective under MPI."""
         self._closing = True
         self._wake.set()
-        self._thread.join()
-        self.messages.Free()
+        line = f"learner {self._learners.rank} waits for its last messages"
+        self._learners.wait_for(lambda: not self._thread.is_alive(), lambda: line)
+        self.messages.close()
 
     def _run(self) -> None:
         running: list[Pending] = []
@@ -145,9 +98,10 @@ class ProgressEngine:
                     running.append(self._new.popleft())
                 pauses = [_advance(pending) for pending in running]
                 running = [pending for pending, pause in zip(running, pauses, strict=True) if pause is not None]
-                self.messages.Iprobe()  # any call lets MPI progress; the result is not used
-                longest = AWAITED if any(pending.awaited for pending in running) else QUIET
-                self._pause(min([longest, *filter(None, pauses)]))
+                quiet = self.messages.progress()
+                longest = AWAITED if any(pending.awaited for pending in running) else quiet
+                if running or not self._closing:
+                    self._pause(min([longest, *filter(None, pauses)]))
         except BaseException as error:  # without this thread other learners would wait for ever
             abort(f"the progress engine failed: {type(error).__name__}: {error}")
 

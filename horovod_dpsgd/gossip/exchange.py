@@ -52,7 +52,7 @@ class Exchange(ABC):
     """
 
     _has_warned = False
-    by_messages = False  # whether learners of one node exchange messages too
+    _engine: ProgressEngine | None = None  # made by `_allocate` if messages need one
 
     def __init__(
         self,
@@ -74,8 +74,6 @@ class Exchange(ABC):
         self._on_device: Tensor | None = None  # their copy on the GPU, if they are published in main memory
         self._allocate()
         self._gpu = None if parameters.device.type == "cpu" else GPUMixer(parameters, self._dtype)
-        needs_engine = learners.group.uses_mpi and (learners.nodes > 1 or self.by_messages)
-        self._engine = ProgressEngine(learners) if needs_engine else None
         self.restart(0)
 
     def restart(self, step: int) -> None:
@@ -193,7 +191,7 @@ class Exchange(ABC):
 
     @abstractmethod
     def settle(self) -> None:
-        """Complete what `publish` started, without using it; return when no learner reads any more. Collective."""
+        """Complete what `publish` started, without using it. Collective."""
 
     @abstractmethod
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
@@ -205,13 +203,16 @@ class Exchange(ABC):
     def close(self) -> None:
         """Leave the exchange. Collective."""
         self.settle()
+        in_flight = self.in_flight()  # a checkpoint may still ask for it
+        self._own = torch.empty(0) if in_flight is None else in_flight.clone()
+        self._free()
         if self._engine:
             self._engine.close()
-        self._free()
 
     def finish_messages(self) -> None:
-        """Let what is on its way arrive, before this process ends without `close`. Only PyTorch's groups allow that."""
-        return None
+        """Complete the messages in flight, before this process ends without `close`. MPI does not allow that."""
+        if self._engine:
+            self._engine.close()  # if gloo returns to a thread while Python ends, the process aborts
 
     # For subclasses to define
 
@@ -268,6 +269,10 @@ class Exchange(ABC):
     def _here(self) -> str:
         """Return the start of a stall message."""
         return f"learner {self.learners.rank}, step {self.step}"
+
+    def _nothing_from(self, ranks: Iterable[int]) -> str:
+        names = " or ".join(f"{k} on {self.learners.hosts[k]}" for k in ranks)
+        return f"{self._here()}: nothing new from learner {names}"
 
 
 def looks_finite(flat: Tensor, reference: Tensor) -> bool:

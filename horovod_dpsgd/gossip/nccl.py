@@ -6,29 +6,31 @@ wait, and gloo notices at once when a partner has ended.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import cast
 
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.peers import PeerExchange
+from horovod_dpsgd.gossip.engine import Pending, ProgressEngine
+from horovod_dpsgd.gossip.partners import RATE_BYTES, PartnerExchange
 from horovod_dpsgd.job.groups.nccl import NcclGroup
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.topology import TOPOLOGIES
 
 
-class NcclExchange(PeerExchange):
+class NcclExchange(PartnerExchange):
     """Needs a GPU for each learner. Holds one buffer for this learner's weights, and one for each partner's."""
 
-    weights_by_gloo = False
+    _engine: ProgressEngine
 
     def _allocate(self) -> None:
-        super()._allocate()
+        self._engine = ProgressEngine(self.learners)
+        self._rate = torch.zeros(RATE_BYTES, dtype=torch.uint8, device="cpu")
+        self._rate_swap: Pending | None = None
         peers = self._peers()
         self._gpus = NcclGroup.of(cast(TorchGroup, self.learners.group), self.parameters.device, len(peers))
         self._sent = torch.zeros(self.parameters.numel, dtype=self._dtype, device=self._gpus.device)
-        self._gpu_inboxes: list[Tensor] = []
+        self._inboxes: list[Tensor] = []
         # NCCL connects two GPUs at their first message, and blocks the host until both are there. PyTorch wants all
         # ranks in the first call of a group
         number = torch.zeros(1, device=self._gpus.device)
@@ -44,6 +46,10 @@ class NcclExchange(PeerExchange):
             return set(range(graph.size)) - {rank}
         return {peer for step in range(graph.period) for peer in graph.partners(step, rank)}
 
+    def settle(self) -> None:
+        self.publish()  # or partners would wait for this step's weights
+        self._wait_for_messages()
+
     def finish_messages(self) -> None:
         self._gpus.close(self.learners.patient())
         super().finish_messages()
@@ -52,19 +58,24 @@ class NcclExchange(PeerExchange):
         return self._sent
 
     def _start(self) -> None:
-        super()._start()
-        while len(self._gpu_inboxes) < len(self._received):
-            self._gpu_inboxes.append(torch.empty_like(self._sent))
-        self._arriving = dict(zip(self._received, self._gpu_inboxes, strict=False))
-        self._swapped = self._gpus.swap(self._sent, self._arriving)
+        self._row = self.topology.row(self._due, self.learners.rank)
+        partners = sorted(self._row.keys() - {self.learners.rank})
+        while len(self._inboxes) < len(partners):
+            self._inboxes.append(torch.empty_like(self._sent))
+        self._write_rate(self._rate)
+        self._rates = {k: torch.empty_like(self._rate) for k in partners}
+        self._rate_swap = self._engine.swap(self._rate, self._rates, self._due)
+        self._partner_weights = dict(zip(partners, self._inboxes, strict=False))
+        self._swapped = self._gpus.swap(self._sent, self._partner_weights)
 
-    def _weights_of(self, partner: int) -> Tensor:
-        return self._arriving[partner]
+    def _wait_for_others(self) -> None:
+        self._wait_for_messages()
+        self._observe(self._rates)
 
     def _wait_for_messages(self) -> None:
-        super()._wait_for_messages()
-        self.learners.wait_for(self._swapped, partial(self._stalled, list(self._swap.partners)))
+        if self._rate_swap:
+            for done in (self._rate_swap.done, self._swapped):
+                self.learners.wait_for(done, lambda: self._nothing_from(self._rates))
 
     def _free(self) -> None:
-        super()._free()
         self._gpus.close(self.learners)

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Protocol
 
+import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import Block
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
+
+RATE_BYTES = 64  # at the end of a message: the learning rate, and padding to a whole cache line
 
 
 class Observer(Protocol):
@@ -44,6 +47,17 @@ class PartnerExchange(Exchange):
     def _exchanges_at(self, step: int) -> bool:
         return bool(self.topology.partners(step, self.learners.rank))
 
+    def _write_rate(self, message: Tensor) -> None:
+        if self.observer is not None:
+            _rate_in(message).fill_(self.observer.rate)
+
+    def _observe(self, messages: dict[int, Tensor]) -> None:
+        """Show the observer the partners' weights, and the learning rates in their messages."""
+        if self.observer is not None and self.learners.rank == 0:
+            for k, partner_weights in self._partner_weights.items():
+                self.observer.weights(self._own, k, partner_weights)
+                self.observer.rates(k, _rate_in(messages[k]).item())
+
     def _arrived(self) -> Iterable[tuple[Tensor, Tensor]]:
         return ((self._own, weights) for weights in self._partner_weights.values())
 
@@ -57,3 +71,7 @@ class PartnerExchange(Exchange):
         terms[self.learners.rank] = published
         ranks = sorted(terms)  # a fixed order of summation, so that learners with equal rows get bitwise equal weights
         mix_into(block.weights, [terms[k] for k in ranks], [self._row[k] for k in ranks])
+
+
+def _rate_in(message: Tensor) -> Tensor:
+    return message.view(torch.float64)[-1]

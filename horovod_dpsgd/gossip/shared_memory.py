@@ -1,15 +1,186 @@
-"""How much shared memory is free. It is checked before use: writing to memory that is missing ends in a SIGBUS."""
+"""Two kinds of memory that the learners of a node share: MPI's window, and unnamed files in /dev/shm.
+
+Free space is checked before use, since writing to shared memory that is missing ends in a SIGBUS.
+"""
 
 from __future__ import annotations
 
+import ctypes
+import mmap
 import os
 import re
+import tempfile
 from pathlib import Path
+from typing import IO, NamedTuple
 
+import numpy as np
+
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import cgroups
 
+FOLDER = "/dev/shm"
 MAPS = Path("/proc/self/maps")
 CGROUP = "the job's share of memory (cgroup)"
+# The first page of each learner's part is its header. `FileMemory` keeps these two in it, behind the window's counters
+SEMAPHORE, TOKEN = 1024, 2048
+
+_libc = ctypes.CDLL(None)
+
+
+class Memory:
+    """Private memory, for a learner that shares none. parts: the bytes of each learner that this one can read."""
+
+    def __init__(self, learners: Learners, nbytes: int) -> None:
+        self.parts = {learners.rank: np.frombuffer(mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE), np.uint8)}
+
+    def fence(self, rank: int) -> None:
+        """Keep this learner's earlier reads and writes of a part from being reordered with its later ones."""
+
+    def has_ended(self, rank: int) -> bool:
+        """Return whether a learner is known to have ended or to have freed its part. The part stays readable."""
+        return False
+
+    def free(self) -> None:
+        self.parts = {}
+
+
+class MPIMemory(Memory):
+    """Memory from `MPI.Win.Allocate_shared`. Creating and freeing it is collective on the node."""
+
+    def __init__(self, learners: Learners, nbytes: int) -> None:
+        from mpi4py import MPI  # imported here because importing it starts MPI
+
+        info = MPI.Info.Create({"alloc_shared_noncontig": "true"})  # each learner's part on pages of its own (NUMA)
+        self.window = MPI.Win.Allocate_shared(nbytes, 1, info, learners.node)
+        info.Free()
+        self.window.Lock_all()
+        self.parts = {
+            rank: np.frombuffer(memoryview(self.window.Shared_query(local_rank)[0]), np.uint8)
+            for local_rank, rank in enumerate(learners.local_ranks)
+        }
+
+    def fence(self, rank: int) -> None:
+        self.window.Sync()
+
+    def free(self) -> None:
+        self.window.Unlock_all()
+        self.window.Free()
+
+
+class Address(NamedTuple):
+    """How to open another process's file, and to recognize it: in another container the path means something else."""
+
+    path: str
+    stat: os.stat_result
+    token: bytes
+
+
+class FileMemory(Memory):
+    """A file for each learner. It has no name, so only its user can open it, and it goes with the last process."""
+
+    def __init__(self) -> None:
+        self.parts = {}
+        self._files: dict[int, IO[bytes]] = {}
+
+    def create(self, rank: int, nbytes: int) -> Address:
+        """Create this learner's part. Raises OSError."""
+        descriptor, token = self._keep(rank, tempfile.TemporaryFile(dir=FOLDER)), os.urandom(16)  # noqa: SIM115
+        os.posix_fallocate(descriptor, 0, nbytes)  # fails now if others have taken the space since the check
+        os.pwrite(descriptor, token, TOKEN)
+        os.lockf(descriptor, os.F_LOCK, 0)  # held until the process ends; forked workers do not inherit it
+        self.parts[rank] = np.frombuffer(mmap.mmap(descriptor, 0), np.uint8)
+        if _libc.sem_init(self._semaphore(rank), 1, 0):
+            raise OSError("processes cannot share a semaphore")
+        return Address(f"/proc/{os.getpid()}/fd/{descriptor}", os.fstat(descriptor), token)
+
+    def open(self, rank: int, address: Address) -> None:
+        """Map another learner's part. Raises OSError."""
+        if os.path.samestat(os.stat(address.path), address.stat):
+            descriptor = self._keep(rank, open(address.path, "r+b"))  # noqa: SIM115
+            if os.pread(descriptor, len(address.token), TOKEN) == address.token:
+                self.parts[rank] = np.frombuffer(mmap.mmap(descriptor, 0), np.uint8)
+                return
+        raise OSError(f"{address.path} is not the file of learner {rank}")
+
+    def _keep(self, rank: int, file: IO[bytes]) -> int:
+        self._files[rank] = file
+        return file.fileno()
+
+    def _semaphore(self, rank: int) -> ctypes.c_void_p:
+        return ctypes.c_void_p(self.parts[rank].ctypes.data + SEMAPHORE)
+
+    def fence(self, rank: int) -> None:
+        # Python has no memory fence, and ARM reorders both reads and writes. POSIX guarantees that these two calls
+        # synchronize memory: a release, then an acquire. Unlike a lock they never wait for a learner that has stopped
+        semaphore = self._semaphore(rank)
+        _libc.sem_post(semaphore)
+        _libc.sem_trywait(semaphore)
+
+    def has_ended(self, rank: int) -> bool:
+        try:
+            os.lockf(self._files[rank].fileno(), os.F_TEST, 0)
+        except (BlockingIOError, PermissionError):  # still locked
+            return False
+        return True
+
+    def free(self) -> None:
+        super().free()
+        for file in self._files.values():
+            file.close()
+
+
+def allocate(learners: Learners, nbytes: int) -> tuple[Memory, str]:
+    """Return `nbytes` for this learner, and why some node has no shared memory ("" if all have it). Collective.
+
+    The learners of such a node get private memory.
+    """
+    memory, problem = (_by_mpi if learners.group.uses_mpi else _by_files)(learners, nbytes)
+    problems = learners.gather(problem and f"the learners on {learners.hosts[learners.rank]} {problem}")
+    if memory and any(problems[rank] for rank in learners.local_ranks):
+        memory.free()
+        memory = None
+    return memory or Memory(learners, nbytes), next(filter(None, problems), "")
+
+
+def _by_mpi(learners: Learners, nbytes: int) -> tuple[Memory | None, str]:
+    # Without space Open MPI 5.0.11 fails on one learner and leaves the others in the call, and MPICH says nothing
+    trial = MPIMemory(learners, mmap.PAGESIZE)  # shows in which folder MPI puts windows
+    folder = backing_folder(trial.parts[learners.rank].ctypes.data, MAPS.read_text())
+    trial.free()
+    problem = _lack_of_space(learners, nbytes, folder)
+    return None if problem else MPIMemory(learners, nbytes), problem
+
+
+def _by_files(learners: Learners, nbytes: int) -> tuple[Memory | None, str]:
+    problem = _lack_of_space(learners, nbytes, FOLDER, leaves_half=True)
+    memory, address, is_alone = FileMemory(), None, learners.local_size == 1
+    try:
+        address = None if problem or is_alone else memory.create(learners.rank, nbytes)
+    except OSError as error:
+        problem = f"cannot allocate shared memory in {FOLDER} ({error})"
+    addresses = learners.gather(address)
+    try:
+        for rank in learners.local_ranks:
+            if rank != learners.rank and addresses[rank]:
+                memory.open(rank, addresses[rank])
+    except OSError as error:
+        problem = f"cannot open each other's memory, as in separate containers ({error})"
+    return (None, "") if is_alone else (memory, problem)
+
+
+def _lack_of_space(learners: Learners, nbytes: int, folder: str, leaves_half: bool = False) -> str:
+    """Return "" if `nbytes` of each of this node's learners fit, or else what is lacking. Collective.
+
+    leaves_half: a script that worked with messages must not fail because its DataLoader finds no shared memory.
+    """
+    sizes, spaces = zip(*learners.gather_on_node((nbytes, free_space(folder))), strict=True)
+    needed, (free, limit) = sum(sizes), min(spaces)
+    if needed <= (free / 2 if leaves_half else free):
+        return ""
+    return (
+        f"need {needed / 1e6:.3g} MB of shared memory, and {limit or 'it'} has {free / 1e6:.3g} MB free"
+        f"{', half of which is left to data loaders' * leaves_half}: {advice(limit)}"
+    )
 
 
 def backing_folder(address: int, maps: str) -> str:
@@ -38,8 +209,8 @@ def free_space(folder: str) -> tuple[int, str]:
     return (int(share), CGROUP) if share < free else (free, folder)
 
 
-def how_to_enlarge(place: str) -> str:
-    """Return advice on getting more memory in a folder or in CGROUP."""
-    if place == CGROUP:
-        return "ask for more memory (docker: --memory, Slurm: --mem)"
-    return f"enlarge {place}, if memory allows (docker: --shm-size)"
+def advice(limit: str) -> str:
+    """Return what to do if a folder, CGROUP or "" (the machine) has too little memory."""
+    if limit == CGROUP:
+        return "start fewer learners per node, or ask for more memory (docker: --memory, Slurm: --mem)"
+    return "start fewer learners per node" + (limit and f", or enlarge {limit} (docker: --shm-size)")

@@ -6,68 +6,46 @@ therefore wait for copies on a separate stream without delaying the computation.
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-
 import torch
 from torch import Tensor
 
 
-class Staging(ABC):
-    """Copies weights from the model's device to main memory and back, in the order in which copies are started.
+class Staging:
+    """Copies weights between a device and main memory, and waits for each copy.
 
-    at_once: whether a copy out is complete when `copy_out` returns.
+    at_once: whether a copy to main memory is complete when it returns. If not, `copy_out` starts it.
     """
 
-    at_once: bool
-
-    @abstractmethod
-    def copy_out(self, weights: Tensor, area: Tensor) -> None:
-        """Start to copy weights to `area`: main memory of the same size and any dtype.
-
-        The copy has the values that the weights have after all computation queued so far.
-        """
-
-    @abstractmethod
-    def copied_out(self) -> bool:
-        """Return whether the last copy out is complete. Any thread may call it."""
-
-    @abstractmethod
-    def finish_copy_out(self) -> None:
-        """Return when the last copy out is complete."""
-
-    @abstractmethod
-    def copy_in(self, areas: list[Tensor]) -> list[Tensor]:
-        """Return copies of `areas` on the weights' device. The areas may be overwritten when this returns.
-
-        The copies stay valid until the next copy out has ended: it waits for all queued computation that reads them.
-        """
-
-
-def staging(device: torch.device) -> Staging:
-    return _OnGPU(device) if device.type == "cuda" else _OnCPU()
-
-
-class _OnCPU(Staging):
     at_once = True
 
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+
     def copy_out(self, weights: Tensor, area: Tensor) -> None:
+        """Start to copy weights to `area`, with the values that they have after all computation queued so far."""
         area.copy_(weights)
 
     def copied_out(self) -> bool:
+        """Return whether the last copy out is complete. Any thread may call it."""
         return True
 
     def finish_copy_out(self) -> None:
-        return None
+        """Return when the last copy out is complete."""
 
     def copy_in(self, areas: list[Tensor]) -> list[Tensor]:
-        return areas
+        """Return `areas` on the weights' device. Copies stay valid until the next copy out has ended."""
+        return [area.to(self._device) for area in areas]
+
+
+def staging(device: torch.device) -> Staging:
+    return _OnGPU(device) if device.type == "cuda" else Staging(device)
 
 
 class _OnGPU(Staging):
     at_once = False
 
     def __init__(self, device: torch.device) -> None:
-        self._device = device
+        super().__init__(device)
         self._stream = torch.cuda.Stream(device)
         self._out, self._in = (torch.cuda.Event(blocking=True) for _ in range(2))  # blocking: the host does not spin
         self._copies: list[Tensor] = []

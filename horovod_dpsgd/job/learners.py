@@ -14,7 +14,7 @@ from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.groups.group import packed, unpacked
 from horovod_dpsgd.job.placement import Placement
-from horovod_dpsgd.job.waiting import UNEQUAL
+from horovod_dpsgd.job.waiting import UNEQUAL, PeerLost
 from horovod_dpsgd.job.whereabouts import Whereabouts, in_calls
 
 if TYPE_CHECKING:
@@ -107,7 +107,10 @@ class Learners(Placement):
                 while_waiting()
             return False
 
-        self.whereabouts.wait_for(poll, describe, self.stall_timeout)
+        try:
+            self.whereabouts.wait_for(poll, describe, self.stall_timeout)
+        except PeerLost as error:
+            raise self.group.lost(error) from error
 
     def wait_until(self, done: Callable[[], bool], what: str) -> None:
         """Poll `done` until all learners have done their part in `what`, an operation that stall messages name."""
@@ -176,7 +179,7 @@ class Learners(Placement):
         with self.inside("mean_of()"):
             return float(self.mean(torch.tensor([number], dtype=torch.float64, device="cpu")))
 
-    def gather(self, thing: Any, what: str = "a gathering") -> list[Any]:
+    def gather(self, thing: Any, what: str = "an all-gather") -> list[Any]:
         """Return every learner's `thing`, any small picklable object, by rank. what: its name in stall messages."""
         data = packed(thing)
         longest = self._meet(what, len(data))

@@ -38,6 +38,11 @@ class Placement:
     def nodes(self) -> int:
         return max(self.node_of) + 1
 
+    @property
+    def local_ranks(self) -> list[int]:
+        """The ranks of this node's learners."""
+        return [rank for rank in range(self.size) if self.shares_memory_with(rank)]
+
     def shares_memory_with(self, rank: int) -> bool:
         return self.node_of[rank] == self.node_of[self.rank]
 

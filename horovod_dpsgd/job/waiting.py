@@ -24,6 +24,10 @@ class StallError(RuntimeError):
     """Another learner did not do its part within the stall timeout."""
 
 
+class PeerLost(RuntimeError):
+    """A learner that is waited for has ended. `Learners.wait_for` adds the reason, if the learner has left one."""
+
+
 class Backoff:
     """Call `pause()` after every unsuccessful poll. It first yields the core, then sleeps, from 20 us up to 1 ms."""
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from horovod_dpsgd import gossip, topology
-from horovod_dpsgd.gossip import neighbours
+from horovod_dpsgd.gossip import main_memory, shared_memory
 from horovod_dpsgd.gossip.staging import Staging
 from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.learners import Learners
@@ -47,21 +47,32 @@ class LateCopies(Staging):
 
 
 def late(learners, parameters, graph):
-    with mock.patch.object(neighbours, "staging", return_value=LateCopies()):
-        return gossip.NeighbourExchange(learners, parameters, graph)
+    with mock.patch.object(main_memory, "staging", return_value=LateCopies()):
+        return gossip.MainMemoryExchange(learners, parameters, graph)
+
+
+def without_memory(learners, parameters, graph):
+    """The last learner finds no space, so that its node uses messages. Other nodes keep their shared memory."""
+    free = 0 if learners.rank == learners.size - 1 else 2**40
+    with mock.patch.object(shared_memory, "free_space", return_value=(free, "/dev/shm")):
+        exchange = gossip.create(learners, parameters, graph)
+    is_affected = learners.shares_memory_with(learners.size - 1)
+    assert exchange.window.ranks == ({learners.rank} if is_affected else set(learners.local_ranks))
+    return exchange
 
 
 ALL, SUMS = tuple(topology.TOPOLOGIES), ("complete", "hierarchical")
-# How each exchange is made, the largest error allowed, and the topologies it is tested with. "by neighbours" has only
+# How each exchange is made, the largest error allowed, and the topologies it is tested with. "by partners" has only
 # those for which `create` chooses another exchange.
 EXCHANGES = {
     "chosen": (gossip.create, 1e-12, ALL),
     "by nodes": (gossip.NodeExchange, 1e-12, ("complete",)),
     "summed": (gossip.AllReduceExchange, 1e-12, ("complete",)),
     "ahead": (partial(gossip.create, ahead=True), 1e-12, ALL),
-    "by neighbours": (gossip.NeighbourExchange, 1e-12, SUMS),
+    "by partners": (gossip.MainMemoryExchange, 1e-12, SUMS),
+    "without memory": (without_memory, 1e-12, ("ring", "hierarchical")),
     "copied late": (late, 1e-12, ALL),
-    "compressed": (partial(gossip.NeighbourExchange, compressed=True), 6 * 2 * BFLOAT16 * 4, ALL),  # steps, sides, |w|
+    "compressed": (partial(gossip.MainMemoryExchange, compressed=True), 6 * 2 * BFLOAT16 * 4, ALL),  # steps, sides, |w|
 }
 
 
@@ -93,7 +104,7 @@ def check_the_compressed_mean(learners: Learners) -> None:
 
 def check(learners: Learners) -> None:
     for kind, (make, tolerance, names) in EXCHANGES.items():
-        if kind == "copied late" and problems.DEVICE != "cpu":
+        if kind in ("copied late", "without memory") and problems.DEVICE != "cpu":
             continue
         if kind == "by nodes" and (learners.nodes > 1 or problems.DEVICE != "cpu"):
             continue

@@ -49,7 +49,11 @@ def start(node_of: Nodes = None, stall_timeout: float = 60.0) -> Learners:
     job = connecting.connect()
     if node_of is None:
         return replace(job, stall_timeout=stall_timeout)
-    return connecting.describe(MPIGroup(job.world, job.world.Split(node_of[job.rank], job.rank)), stall_timeout)
+    if job.group.uses_mpi:
+        return connecting.describe(MPIGroup(job.world, job.world.Split(node_of[job.rank], job.rank)), stall_timeout)
+    group = job.group.duplicate()
+    group.node = node_of[job.rank]
+    return connecting.describe(group, stall_timeout)
 
 
 def on_each(placements: list[Nodes], check: Callable[[Learners], None]) -> None:
@@ -80,9 +84,8 @@ def _use_device(name: str) -> str:
 
 
 def topologies(names: Iterable[str] = TOPOLOGIES) -> list[str]:
-    """The names of those topologies that the device and the library between the learners support."""
-    has_nodes = DEVICE == "cpu" and connecting.connect().group.uses_mpi
-    return [name for name in names if name != "hierarchical" or has_nodes]
+    """The names of those topologies that the device supports."""
+    return [name for name in names if name != "hierarchical" or DEVICE == "cpu"]
 
 
 def seed(number: int) -> None:

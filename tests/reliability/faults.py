@@ -60,7 +60,7 @@ FAULTS = [
     Fault("killed in the all-reduce, SSGD", "kill-exchange", SSGD, KILLED),
     Fault("killed in forward, AD-PSGD", "kill-forward", ADPSGD, KILLED),
     Fault("killed in a checkpoint", "kill-checkpoint", DPSGD, KILLED),
-    Fault("stopped (SIGSTOP), DPSGD", "stop", DPSGD, r"learner 1 has published \d+; gave up after 8 s"),
+    Fault("stopped (SIGSTOP), DPSGD", "stop", DPSGD, r"from learner 1 are of step \d+; gave up after 8 s"),
     Fault(
         "stopped (SIGSTOP), SSGD",
         "stop",
@@ -80,7 +80,7 @@ FAULTS = [
     Fault(
         "disk full while saving", "none", DPSGD, r"learner \d ends the job: CheckpointError: cannot write", disk="700k"
     ),
-    Fault("/dev/shm too small", "none", DPSGD, r"need .* MB of shared memory, and /dev/shm has", "512k", starts=False),
+    Fault("/dev/shm too small, AD-PSGD", "none", ADPSGD, r"shared memory, and /dev/shm has", "512k", starts=False),
     Fault("another model on one learner", "model", DPSGD, r"the model of learner 1 differs", starts=False),
 ]
 

@@ -89,6 +89,10 @@ class Group(ABC):
         """Make PyTorch's default process group, if PyTorch connects the learners and there is none. Collective."""
         return None
 
+    def lost(self, error: RuntimeError) -> RuntimeError:
+        """Return the error to raise when the connection to a learner is lost."""
+        return error
+
     def leave(self) -> None:
         """Note that this learner's script has ended, for those who wait for it."""
         return None

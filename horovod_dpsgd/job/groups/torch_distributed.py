@@ -144,10 +144,7 @@ class TorchGroup(Group):
         return True
 
     def lost(self, error: RuntimeError) -> RuntimeError:
-        """Return the error to raise when the connection to a learner is lost.
-
-        A launcher ends all learners if one has failed. So wait for that: then only the one that has failed says why.
-        """
+        # A launcher ends all learners if one has failed. So wait for that: then only the one that has failed says why
         time.sleep(ENDING_SECONDS)
         if self.notices.check([ENDED]):
             return RuntimeError(self.notices.get(ENDED).decode())

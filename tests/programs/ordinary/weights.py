@@ -248,8 +248,7 @@ def check_compiled_models_are_compiled_once() -> None:
 
 
 def check_bfloat16_and_mixed_dtypes() -> None:
-    among = "hierarchical" if learners.group.uses_mpi else "complete"
-    ways = ({"topology": "ring"}, {"topology": "complete"}, {"topology": among, "mixing_strength": 0.5})
+    ways = ({"topology": "ring"}, {"topology": "complete"}, {"topology": "hierarchical", "mixing_strength": 0.5})
     for some, way in itertools.product((True, False), ways):
         model = nn.Sequential(nn.Linear(6, 40), nn.Linear(40, 3, dtype=torch.float32))
         model[0].bfloat16()

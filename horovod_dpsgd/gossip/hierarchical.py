@@ -14,14 +14,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, Block
-from horovod_dpsgd.gossip.engine import IDLE, Job
+from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
+from horovod_dpsgd.gossip.messages import IDLE, Job
 from horovod_dpsgd.gossip.window import Window
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import Hierarchical
@@ -31,19 +31,8 @@ SEGMENT_UNIT = 64  # elements; segments then consist of whole cache lines for ev
 WEIGHTS, MEAN = 0, 1  # the areas: the published weights; this learner's segment of the mean, which is mixed in place
 
 
-class Overlap(NamedTuple):
-    """The elements that belong to the segments both of this learner and of `rank`, a learner on another node.
-
-    start, stop: relative to this learner's segment.
-    """
-
-    rank: int
-    start: int
-    stop: int
-
-
 class NodeExchange(Exchange):
-    """The exchange for a `Hierarchical` topology, and for `Complete` on one node."""
+    """The exchange for a `Hierarchical` topology, and for `Complete` on one node. It needs shared memory."""
 
     def _allocate(self) -> None:
         learners, parameters = self.learners, self.parameters
@@ -56,28 +45,23 @@ class NodeExchange(Exchange):
                 f"the topology has the learners on nodes {self._nodes.node_of}, but they are {learners.node_of}"
             )
         self._node = learners.node_of[learners.rank]
-        self._ranks: dict[int, list[int]] = {}  # the learners of each node, by rank
-        for rank, node in enumerate(learners.node_of):
-            self._ranks.setdefault(node, []).append(rank)
-        self._locals = self._ranks[self._node]
+        self._locals = learners.local_ranks
         self._segments = [segment(learners, rank, parameters.numel) for rank in range(learners.size)]
         self.start, self.stop = self._segments[learners.rank]
         self.window = Window(learners, lambda rank: _area_sizes(learners, rank, parameters.numel), parameters.dtype)
         self.window.touch()
         self._inbox = torch.zeros(self.stop - self.start, dtype=parameters.dtype, device="cpu")
-        self._waits_for = learners.rank  # the learner that a stall message names
+        self._engine = ProgressEngine(learners) if learners.nodes > 1 else None
+        self._waits_for = [learners.rank]  # the learners that a stall message names
         self._done: Callable[[], bool] = lambda: True  # whether the averaging that `publish` started has ended
 
     def restart(self, step: int) -> None:
         super().restart(step)
-        self.window.post(MIXED, step)
-        self.window.post(PUBLISHED, step)
-        self.learners.barrier("the start of the exchange")
+        self.window.reset({PUBLISHED: step, MIXED: step})
 
     def settle(self) -> None:
         self.publish()  # or the others would wait for this learner's weights
         self._finish_job()
-        self.learners.barrier("the end of the exchange")
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         """Return the bytes that learners of this node read from this one, and that it sends to another node."""
@@ -105,7 +89,8 @@ class NodeExchange(Exchange):
     def _wait_for_others(self) -> None:
         self._finish_job()
         for k in self._locals:
-            self.learners.wait_for(partial(self._has_mixed, k), partial(self._stalled_on_node, k))
+            has_mixed = partial(self.window.has_reached, k, MIXED, self.step + 1)
+            self.learners.wait_for(has_mixed, partial(self._nothing_from, [k]))
 
     def _arrived(self) -> list[tuple[Tensor, Tensor]]:
         return [(self._own[slice(*self._segments[k])], self.window.area(k, MEAN)) for k in self._locals]
@@ -126,8 +111,8 @@ class NodeExchange(Exchange):
         The mean may be overwritten: the learners that read the last one have published new weights since.
         """
         for k in self._locals:
-            self._waits_for = k
-            while self.window.counters(k)[PUBLISHED] <= step:
+            self._waits_for = [k]
+            while not self.window.has_reached(k, PUBLISHED, step + 1):
                 yield IDLE
         share = slice(self.start, self.stop)
         mean, weights = self.window.areas[MEAN], [self.window.area(k, WEIGHTS)[share] for k in self._locals]
@@ -141,37 +126,24 @@ class NodeExchange(Exchange):
     def _mix_with(self, node: int, step: int, mean: Tensor) -> Job:
         assert self._engine, "all learners are on this node"
         overlaps = self._overlaps_with(node)
-        received = [self._engine.receive(self._inbox[start:stop], rank, step) for rank, start, stop in overlaps]
-        sent = [self._engine.send(mean[start:stop], rank, step) for rank, start, stop in overlaps]
-        for overlap, *messages in zip(overlaps, received, sent, strict=True):
-            self._waits_for = overlap.rank
-            while not all(pending.ended for pending in messages):
-                yield IDLE
+        self._waits_for = list(overlaps)
+        outgoing, incoming = ({k: flat[part] for k, part in overlaps.items()} for flat in (mean, self._inbox))
+        yield from self._engine.messages.swap(outgoing, incoming, step)
         share = self._nodes.share_of(node, self._node)
         mix_into([mean], [[mean], [self._inbox]], [1 - share, share])
 
-    def _overlaps_with(self, node: int) -> list[Overlap]:
-        """Return how this learner's segment overlaps with those of another node, which may have more or fewer."""
-        overlaps = []
-        for rank in self._ranks[node]:
-            start, stop = self._segments[rank]
+    def _overlaps_with(self, node: int) -> dict[int, slice]:
+        """Return the parts of this learner's segment by who has them on another node, which may have more learners."""
+        overlaps = {}
+        for rank, (start, stop) in enumerate(self._segments):
             low, high = max(start, self.start), min(stop, self.stop)
-            if low < high:
-                overlaps.append(Overlap(rank, low - self.start, high - self.start))
+            if low < high and self.learners.node_of[rank] == node:
+                overlaps[rank] = slice(low - self.start, high - self.start)
         return overlaps
 
     def _finish_job(self) -> None:
         """Wait until the progress engine has done 1 and 2; without an engine, do them here."""
-        self.learners.wait_for(self._done, self._stalled)
-
-    def _has_mixed(self, k: int) -> bool:
-        return self.window.counters(k)[MIXED] > self.step
-
-    def _stalled_on_node(self, k: int) -> str:
-        return f"{self._here()}: learner {k} has mixed only {self.window.counters(k)[MIXED]} steps"
-
-    def _stalled(self) -> str:
-        return f"{self._here()}: nothing new from learner {self._waits_for} on {self.learners.hosts[self._waits_for]}"
+        self.learners.wait_for(self._done, lambda: self._nothing_from(self._waits_for))
 
 
 def _advance(job: Job) -> bool:

@@ -1,0 +1,160 @@
+"""The exchange with the few partners of a topology through main memory: pairwise, without a barrier.
+
+Partners on this node are read in place, in shared memory. All others get messages, during forward and backward.
+
+A learner that shares memory has two areas in the window, for the weights of even and of odd steps. It waits for two
+events only: its partners of step t have published their weights of t, and its partners of step t-2 have mixed the
+weights of t-2, whose area is written next. Neither event depends on a later step of any learner, so waits cannot form a
+cycle.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.gossip.engine import Pending, ProgressEngine
+from horovod_dpsgd.gossip.partners import RATE_BYTES, PartnerExchange
+from horovod_dpsgd.gossip.staging import staging
+from horovod_dpsgd.gossip.window import Window
+from horovod_dpsgd.job.waiting import UNEQUAL
+
+log = logging.getLogger(__name__)
+
+# The window's counters: the last step whose weights are published, the number of steps mixed, and whether this learner
+# has left the exchange.
+PUBLISHED, MIXED, LEFT = 0, 1, 2
+
+
+class MainMemoryExchange(PartnerExchange):
+    """The exchange by shared memory and by messages, under MPI and under torch.distributed.
+
+    With a GPU, `publish` starts the copy to main memory. The progress engine sends the copy when it is complete.
+    Partners on this node are told in `mix`, when the host has queued the rest of the step, so a straggler delays them
+    more than on CPUs.
+    """
+
+    _has_told_of_messages = False  # in this process
+
+    def _allocate(self) -> None:
+        learners, parameters = self.learners, self.parameters
+        size = parameters.numel + RATE_BYTES // self._dtype.itemsize
+        self.window = Window(learners, lambda _: [size] * 2, self._dtype, is_required=False)
+        if self.window.problem and learners.rank == 0 and not MainMemoryExchange._has_told_of_messages:
+            MainMemoryExchange._has_told_of_messages = True
+            log.warning("weights are exchanged by messages, which is slower, because %s", self.window.problem)
+        if learners.nodes > 1 or self.window.problem:
+            self._engine = ProgressEngine(learners)
+        self._staging = staging(parameters.device)
+        self._on_device = None if self._staging.at_once else parameters.zeros().to(self._dtype)
+        self._inboxes: list[Tensor] = []
+        if len(self.window.ranks) > 1:
+            self.window.touch()
+        if learners.size > 1 and parameters.device.type == "cuda":
+            self.window.pin()
+
+    def restart(self, step: int) -> None:
+        super().restart(step)
+        self._readers: dict[int, list[int]] = {}  # by step: the partners on this node that may still read its weights
+        self._received: dict[int, Tensor] = {}  # the messages of the other partners, by rank
+        self._swap: Pending | None = None
+        self.window.reset({PUBLISHED: step - 1, MIXED: step, LEFT: 0})
+
+    def settle(self) -> None:
+        self.publish()  # or partners would wait for this step's weights
+        self._post_published()
+        self._wait_for_messages()
+
+    def close(self) -> None:
+        self.publish()
+        self._post_published()
+        self.window.post(LEFT, 1)  # a learner that waits for a later step of this one then raises an error
+        super().close()
+
+    def _free(self) -> None:
+        self._partner_weights, self._received, self._inboxes = {}, {}, []
+        self.window.free()
+
+    # Publishing
+
+    def _area(self, rank: int, step: int) -> Tensor:
+        """Return a learner's weights and learning rate. Messages need one area: their step ends when they are sent."""
+        return self.window.area(rank, step % 2 if len(self.window.ranks) > 1 else 0)
+
+    def _buffer(self, step: int) -> Tensor:
+        for old in [old for old in self._readers if old <= step - 2]:
+            for k in self._readers.pop(old):
+                self.learners.wait_for(partial(self._has_mixed, k, old), partial(self._stalled_on_node, k))
+        return self._area(self.learners.rank, step)[: self.parameters.numel]
+
+    def _copy_out(self) -> Tensor:
+        if self._staging.at_once:
+            return super()._copy_out()
+        weights = self.parameters.gather(out=self._on_device)
+        self._staging.copy_out(weights, self._buffer(self._due))
+        return weights
+
+    def _start(self) -> None:
+        step, rank = self._due, self.learners.rank
+        self._row, area = self.topology.row(step, rank), self._area(rank, step)
+        self._write_rate(area)
+        self._readers[step] = [k for k in self._row if k != rank and k in self.window.ranks]
+        away = sorted(self._row.keys() - self.window.ranks)
+        while len(self._inboxes) < len(away):
+            self._inboxes.append(torch.empty_like(area, pin_memory=self.parameters.device.type == "cuda"))
+        self._received = dict(zip(away, self._inboxes, strict=False))
+        if self._engine and away:
+            self._swap = self._engine.swap(area, self._received, step, self._staging.copied_out)
+        if self._staging.at_once:
+            self._post_published()
+
+    def _post_published(self) -> None:
+        """Wait until the weights of this step are in main memory, then let partners on this node read them."""
+        self._staging.finish_copy_out()
+        self.window.post(PUBLISHED, self._due)
+
+    # Mixing
+
+    def _wait_for_others(self) -> None:
+        self._post_published()  # before waiting, or two partners would wait for each other; a GPU computes meanwhile
+        near = self._readers[self.step]
+        for k in near:
+            self.learners.wait_for(partial(self._has_published, k), partial(self._stalled_on_node, k))
+        self._wait_for_messages()
+        messages = {k: self._area(k, self.step) for k in near} | self._received
+        weights = self._staging.copy_in([message[: self.parameters.numel] for message in messages.values()])
+        self._partner_weights = dict(zip(messages, weights, strict=True))
+        self._observe(messages)
+
+    def _end(self) -> None:
+        self.window.post(MIXED, self.step)
+
+    # Waiting
+
+    def _wait_for_messages(self) -> None:
+        if self._swap:
+            self.learners.wait_for(self._swap.done, lambda: self._nothing_from(self._received))
+
+    def _has_published(self, k: int) -> bool:
+        """Return whether a partner on this node has published for this step. Raises RuntimeError if it has left."""
+        # `published` is read after `LEFT`, so that it is final
+        if self.window.counters(k)[LEFT] and (published := self.window.counters(k)[PUBLISHED]) < self.step:
+            raise RuntimeError(
+                f"learner {k} has left after {published} steps, but learner {self.learners.rank} continues with step "
+                f"{self.step + 1}: all must take the same number of steps. {UNEQUAL}"
+            )
+        return self.window.has_reached(k, PUBLISHED, self.step)
+
+    def _has_mixed(self, k: int, step: int) -> bool:
+        """Return whether a partner on this node has finished reading the weights of a step."""
+        _, mixed, left, *_ = self.window.counters(k)
+        return mixed > step or bool(left) or self.window.has_ended(k)
+
+    def _stalled_on_node(self, k: int) -> str:
+        return f"{self._here()}: the last weights from learner {k} are of step {self.window.counters(k)[PUBLISHED]}"
+
+
+NeighbourExchange = PeerExchange = MainMemoryExchange  # the released names
