@@ -23,6 +23,7 @@ nav:
   - Clusters and faults:
       - MPI and GPUs: docs/cluster.md
       - Elastic jobs: docs/elastic.md
+      - Elastic jobs on a cluster: docs/elastic-cluster.md
   - Training commands:
       - Recipes, data and runs: docs/training.md
       - Recipe keys: docs/recipe-keys.md

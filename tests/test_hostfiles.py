@@ -6,6 +6,7 @@ import subprocess
 import time
 
 import pytest
+import yaml
 from conftest import HUNG, REPOSITORY
 
 SCRIPT = REPOSITORY / "hostfiles/slurm.sbatch"
@@ -76,3 +77,13 @@ def test_learners_are_asked_to_end_by_the_signal_that_their_launcher_passes_on(t
 def test_horovodrun_reads_the_hostfiles(name, hosts):
     reader = pytest.importorskip("horovod.runner.common.util.hosts")
     assert reader.parse_host_files(REPOSITORY / f"hostfiles/{name}.txt") == hosts
+
+
+def test_the_kubernetes_manifest_fits_the_schema():
+    validator = pytest.importorskip("kubernetes_validate")
+    service, job = yaml.safe_load_all((REPOSITORY / "hostfiles/kubernetes-elastic.yaml").read_text())
+    for resource in (service, job):
+        validator.validate(resource, "1.33", strict=True)
+    job["spec"]["parallelisms"] = 4
+    with pytest.raises(validator.ValidationError):
+        validator.validate(job, "1.33", strict=True)

@@ -27,6 +27,8 @@ SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 # allow more CPUs than the machine has
 SlurmdParameters=config_overrides
+# start a job at once, also a requeued one
+SchedulerParameters=batch_sched_delay=0,sched_interval=1
 NodeName=host[1-2] CPUs=64
 PartitionName=all Nodes=ALL Default=YES
 END

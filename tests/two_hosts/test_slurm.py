@@ -1,7 +1,8 @@
-"""hostfiles/slurm.sbatch under a real Slurm with two hosts. The learners only wait for the signal to end."""
+"""The scripts in hostfiles/ under a real Slurm with two hosts."""
 
 import os
 import shutil
+import sys
 
 import pytest
 from conftest import HUNG, REPOSITORY
@@ -69,3 +70,17 @@ def test_srun_without_pmix_starts_learners_on_two_hosts(tmp_path, loaded_python)
     done = run_on_host1([*slurm, *srun], timeout=HUNG, cwd=tmp_path)
     for rank in (0, 1):
         assert f"learner {rank} of 2 on host{rank + 1}" in done.stdout, done.stdout + done.stderr
+
+
+def test_a_task_of_an_elastic_array_is_requeued_and_joins_again(tmp_path, loaded_python):
+    (tmp_path / ".venv/bin").mkdir(parents=True)
+    (tmp_path / ".venv/bin/activate").write_text(f"PATH={tmp_path}/.venv/bin:$PATH")
+    command = tmp_path / ".venv/bin/horovod-dpsgd"
+    command.write_text(f'#!/bin/sh\nshift\nexec {loaded_python} -m horovod_dpsgd.elastic "$@"\n')
+    command.chmod(0o755)
+    (tmp_path / "slurm").mkdir()
+    slurm = ["sh", str(REPOSITORY / "benchmarks/two_hosts/slurm.sh"), str(tmp_path / "slurm")]
+    scene = [sys.executable, str(REPOSITORY / "tests/two_hosts/slurm_array.py"), loaded_python, str(tmp_path)]
+    env = {"PYTHONPATH": f"{REPOSITORY}:{REPOSITORY / 'tests'}"}
+    done = run_on_host1([*slurm, *scene], timeout=HUNG, cwd=tmp_path, env=env)
+    assert done.returncode == 0, done.stderr[-3000:] + (tmp_path / "log").read_text()
