@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from benchmarks.paper import pretrained
-from benchmarks.paper.cells import SSGD, Cell, Net, dpsgd
+from benchmarks.paper.cells import SSGD, Cell, Method, Net, dpsgd
 from benchmarks.paper.experiment import Experiment, Scale
 from benchmarks.paper.launch import Job
 from benchmarks.paper.pretrained import LADDER, LEARNERS, ONLY_THE_RESULT
@@ -23,17 +23,17 @@ def _cell_by_cell(cells: Sequence[Cell], _scale: Scale, seeds: Sequence[int]) ->
     return [cell.job(seed) for cell in cells for seed in seeds]
 
 
-def _experiment(name: str, net: Net, usual: float, measure: Measure) -> Experiment:
+def _experiment(name: str, net: Net, usual: float, measure: Measure, *more: tuple[Method, int]) -> Experiment:
     cells = [
         Cell(net, method, LEARNERS, (("rate", f"{factor}x"),), ("--lr", f"{factor * usual:g}", *ONLY_THE_RESULT))
-        for method, factor in ((RESCALED, 1), (SSGD, 1), (RESCALED, 16))
+        for method, factor in ((RESCALED, 1), *more, (RESCALED, 16))
     ]
     report = partial(LADDER, measure, "rate")
     return Experiment(name, "rescaling", "30 min", f"rescale_updates: {net.label}", report, cells, plan=_cell_by_cell)
 
 
 EXPERIMENTS = [
-    _experiment("rescaling-resnet", pretrained.RESNET, 1e-3, ACCURACY),
+    _experiment("rescaling-resnet", pretrained.RESNET, 1e-3, ACCURACY, (SSGD, 1)),
     _experiment("rescaling-encoder", pretrained.ENCODER, 5e-5, ACCURACY),
     _experiment("rescaling-gpt2", pretrained.GPT2, 5e-5, LOSS),
 ]

@@ -1,7 +1,8 @@
 """Training over a slow link: the wall time and the final held-out loss of DPSGD, and of what people use there today.
 
-No method here depends on when a message arrives, so the loss does not depend on the network. It is taken from runs on
-one host, which also choose the learning rates. The time is that of whole runs on emulated hosts, one for each learner.
+No method here depends on when a message arrives, so the loss does not depend on the network. Runs on one host
+choose the learning rates, and give the loss of the methods that take minutes over the link. The time is that of whole
+runs on emulated hosts, one for each learner.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ EVERY_TENTH = (
     dpsgd("DiLoCo", *LOCAL, "outer_lr=0.7", "outer_momentum=0.5"),
 )
 POWER_SGD = replace(DDP, label="DDP, PowerSGD", arguments=(*DDP.arguments, *settings("power_sgd_rank=2")))
-METHODS = (*EVERY_TENTH, DDP, dpsgd("DPSGD, rescaled", "rescale_updates=true"), POWER_SGD)
+EVERY_STEP = (DDP, dpsgd("DPSGD, rescaled", "rescale_updates=true"), POWER_SGD)
+METHODS = (*EVERY_TENTH, *EVERY_STEP)
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,7 @@ class Goal:
 
     def experiment(self, name: str, folder: str) -> Experiment:
         tuning = [self._cell(method, rate) for method in METHODS for rate in self.rates]
-        cells = list(dict.fromkeys([*tuning, *self._rows, *map(_over_link, self._rows)]))
+        cells = [*tuning, *map(_over_link, self._rows)]
         return Experiment(name, folder, "1 h", "time and loss over a slow link", self.report, cells,
                           plan=self.jobs, about=lambda _cell, run: {"run": run.folder.name})  # fmt: skip
 
@@ -62,14 +64,16 @@ class Goal:
 
     def jobs(self, cells: Sequence[Cell], _scale: Scale, seeds: Sequence[int]) -> list[Job]:
         """Return the runs on one host, then those over the link. Runs that can share a launch follow each other."""
-        repeated = {*self._rows, *map(_over_link, self._rows)}
+        repeated = {row if row.method in EVERY_STEP else _over_link(row) for row in self._rows}
         jobs = [cell.job(seed) for seed in seeds for cell in cells if seed == seeds[0] or cell in repeated]
         return sorted(jobs, key=lambda job: (job.hosts, not job.uses_mpi))
 
     def report(self, outcomes: Outcomes) -> Iterator[str]:
         rows = []
-        for cell in filter(outcomes.runs.get, self._rows):
-            runs, clocked = outcomes.runs[cell], outcomes.runs[_over_link(cell)]
+        for cell in self._rows:
+            clocked = outcomes.runs[_over_link(cell)]
+            if not (runs := max(clocked, outcomes.runs.get(cell, []), key=len)):
+                continue
             result, seconds = runs[0].result, [run.result["steps"] * seconds_a_step(run) for run in clocked]
             rows.append({
                 "method": cell.method.label,
