@@ -2,7 +2,7 @@
 
     mpirun -np 2 python examples/three_lines.py
 
-A small network tells the points of two spirals apart. It is the README's example.
+A small network classifies the points of two spirals. It is the README's example.
 """
 
 import torch
