@@ -14,6 +14,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from typing import Any
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic.background import in_idle_worker
@@ -45,12 +46,10 @@ class Connection:
         return bytes(data)
 
     async def read_into(self, memory: memoryview) -> None:
-        loop = asyncio.get_running_loop()
-        await self._move(memory, self._receive, loop.add_reader, loop.remove_reader)
+        await self._move(memory, is_reading=True)
 
     async def write(self, data: bytes | memoryview) -> None:
-        loop = asyncio.get_running_loop()
-        await self._move(memoryview(data), self._socket.send, loop.add_writer, loop.remove_writer)
+        await self._move(memoryview(data), is_reading=False)
 
     def interrupt(self, reason: str | None = None) -> None:
         """Break the connection, and wake the coroutines that use it. The one that reads raises `reason`."""
@@ -74,21 +73,32 @@ class Connection:
         self.silent = 0.0
         return received
 
-    async def _move(
-        self, memory: memoryview, move: Callable[..., int], watch: Callable[..., None], unwatch: Callable[[int], bool]
-    ) -> None:
+    async def _move(self, memory: memoryview, is_reading: bool) -> None:
+        move: Callable[[memoryview, int], int] = self._receive if is_reading else self._socket.send
         worker = None
         while memory:
             with suppress(BlockingIOError):  # nothing can be moved yet
                 memory = memory[await worker if worker else move(memory, socket.MSG_DONTWAIT) :]
             if memory:
-                ready, descriptor = asyncio.Event(), self._socket.fileno()
-                watch(descriptor, ready.set)
-                try:
-                    await ready.wait()
-                finally:
-                    unwatch(descriptor)
+                await _until_ready(self._socket, is_reading)
                 worker = in_idle_worker(partial(move, memory, socket.MSG_WAITALL)) if len(memory) >= LARGE else None
+
+
+async def _until_ready(connection: socket.socket, is_reading: bool) -> None:
+    loop, ready, descriptor = asyncio.get_running_loop(), asyncio.Event(), connection.fileno()
+    (loop.add_reader if is_reading else loop.add_writer)(descriptor, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        (loop.remove_reader if is_reading else loop.remove_writer)(descriptor)
+
+
+async def accept(listener: socket.socket) -> tuple[socket.socket, Any]:
+    """Unlike the loop's `sock_accept`, this can be cancelled as a caller arrives, and lets others run in a flood."""
+    while True:
+        await _until_ready(listener, is_reading=True)
+        with suppress(BlockingIOError):
+            return listener.accept()
 
 
 async def connect(address: Address, timeout: float, source: str | None = None) -> socket.socket:

@@ -23,7 +23,7 @@ from typing import Any
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import background
-from horovod_dpsgd.job.elastic.connection import connect, listen
+from horovod_dpsgd.job.elastic.connection import accept, connect, listen
 from horovod_dpsgd.job.elastic.handshake import BROKEN, PATIENCE, Handshake, Refused
 from horovod_dpsgd.job.elastic.link import Link
 from horovod_dpsgd.job.elastic.options import Address, Options
@@ -83,8 +83,7 @@ class Mesh(ABC):
         with listener:
             while True:
                 try:
-                    background.start(self._answer(*await asyncio.get_running_loop().sock_accept(listener)))
-                    await asyncio.sleep(0)  # a flood of connections must not keep the heartbeats waiting
+                    background.start(self._answer(*await accept(listener)))
                 except OSError as error:
                     self._warn_once(error.errno, f"cannot accept a connection: {error}")
                     await asyncio.sleep(0.5)
