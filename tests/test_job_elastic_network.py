@@ -137,11 +137,11 @@ def test_other_arguments_are_named_once_on_both_sides(job, caplog, monkeypatch):
     assert [sum(f"at {each.address}: the script" in line for line in caplog.messages) for each in job] == [1, 1, 1]
 
 
-def test_hosts_that_never_answer_and_places_that_stay_empty_are_named(job, caplog, monkeypatch):
-    absent = job.door._replace(host="127.0.0.2")
-    with Networks(3, meet=[job.door._replace(host="127.0.0.3"), absent], listen="127.0.0.3").add_training(2) as other:
-        until(lambda: absent in other[0].answers and isinstance(other[0].answers.get(other.door), set))
-        job[0].close()
+def test_hosts_that_never_answer_and_places_that_stay_empty_are_named(caplog, monkeypatch):
+    door = free_address()
+    absent = door._replace(host="127.0.0.2")
+    with Networks(3, meet=[door, absent]).add_training(2) as job:
+        until(lambda: absent in job[0].answers and isinstance(job[0].answers.get(door), set))
         monkeypatch.setattr(network, "FIRST_WARNING", 0)
         monkeypatch.setattr(network, "LONG_EMPTY", 0)
         until(lambda: "places [2] stay empty" in caplog.text)

@@ -13,6 +13,7 @@ from typing import Any
 WORKERS = 4
 
 _tasks: set[asyncio.Task[None]] = set()  # the loop holds only weak references
+_to_notify: set[threading.Condition] = set()
 _transfers: SimpleQueue[tuple[Future[int], Callable[[], int]]] = SimpleQueue()
 _idle_workers = threading.Semaphore(0)
 
@@ -32,6 +33,19 @@ def start(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
     _tasks.add(task)
     task.add_done_callback(_tasks.discard)
     return task
+
+
+def notify_soon(condition: threading.Condition) -> None:
+    """Notify once for all that happens in this pass of the loop, as each waking thread takes the GIL from it."""
+    if condition not in _to_notify:
+        _to_notify.add(condition)
+        loop().call_soon(_notify, condition)
+
+
+def _notify(condition: threading.Condition) -> None:
+    _to_notify.remove(condition)
+    with condition:
+        condition.notify_all()
 
 
 def in_idle_worker(transfer: Callable[[], int]) -> asyncio.Future[int] | None:

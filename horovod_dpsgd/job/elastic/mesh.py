@@ -16,7 +16,6 @@ import threading
 import time
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
 from contextlib import suppress
 from importlib import import_module
 from typing import Any
@@ -115,14 +114,20 @@ class Mesh(ABC):
         # If both call at once, the pair keeps the call of the lower address. A call at a door only asks who is there
         caller = Address(*greeting["learners"][0])
         is_crossed = caller in self._calling and self.address < caller
-        is_kept = Address(*greeting["called"]) == self.address and not is_crossed
+        is_at_door = Address(*greeting["called"]) != self.address
+        is_kept = not is_at_door and not is_crossed
         await handshake.send(self._greeting(is_kept=is_kept))
-        return self._meet(greeting, link, is_kept)
+        peer, learners = self._meet(greeting, link, is_kept)
+        if is_at_door:  # otherwise it is for the caller to call
+            self._call_all(learners - {caller})
+        return peer
 
     # Calling
 
-    def _call_all(self, addresses: Iterable[Address]) -> None:
-        for address in set(addresses) - {self.address, *self.peers, *self._calling}:
+    def _call_all(self, addresses: set[Address]) -> None:
+        if self.status.stage == Stage.ENDED:
+            return
+        for address in addresses - {self.address, *self.peers, *self._calling}:
             self._calling.add(address)
             background.start(self._call(address))
 
@@ -135,12 +140,11 @@ class Mesh(ABC):
                     await handshake.authenticate()
                     await handshake.send(self._greeting(called=address))
                     greeting = await handshake.receive()
-                peer = self._meet(greeting, link, greeting["is_kept"])
-                self._note_answer(address, {Address(*listed) for listed in greeting["learners"]})
+                peer, learners = self._meet(greeting, link, greeting["is_kept"])
+                self._note_answer(address, learners)
+                self._call_all(learners)
                 if peer:
                     await self._keep(peer)
-                else:
-                    self._call_all([Address(*greeting["learners"][0])])
         except BROKEN as error:
             self._note_answer(address, str(error))
             if isinstance(error, Refused):
@@ -162,8 +166,8 @@ class Mesh(ABC):
         own = {"job": self._job, "arguments": self._arguments, "status": self.status}
         return own | more | {"learners": [self.address, *self.peers]}
 
-    def _meet(self, greeting: dict[str, Any], link: Link, is_kept: bool) -> Peer | None:
-        """Call the learners that a greeting lists, and return its sender if the link is to be kept."""
+    def _meet(self, greeting: dict[str, Any], link: Link, is_kept: bool) -> tuple[Peer | None, set[Address]]:
+        """Return the sender of a greeting if the link is to be kept, and the learners that it lists."""
         if greeting["job"] != self._job:
             raise Refused(f"its job is {greeting['job']!r:.200}, and this one is {self._job!r}")
         other, *listed = (Address(str(host), int(port)) for host, port in greeting["learners"])
@@ -171,12 +175,11 @@ class Mesh(ABC):
         if other == self.address and status.born != self.status.born:
             raise Refused(f"it advertises {other}, too: give each its own --advertise or --ports")
         if Stage.ENDED in (self.status.stage, status.stage):
-            return None
+            return None, {other, *listed}
         if greeting["arguments"] != self._arguments:  # only a warning: paths and devices may differ between hosts
             self._warn_once(
                 ("arguments", greeting["arguments"]),
                 f"the script of the learner at {other} has other arguments, and their weights will be averaged. "
                 "If these are two experiments, stop them and give each its own port in --meet",
             )
-        self._call_all(listed)
-        return Peer(other, link, status, self.changed) if is_kept else None
+        return Peer(other, link, status, self.changed) if is_kept else None, {other, *listed}

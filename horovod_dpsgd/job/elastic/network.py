@@ -47,7 +47,7 @@ class Network(Mesh):
         self.spare: deque[Tensor] = deque(maxlen=2)
         self.stall_timeout = 0.0
         self._last_active = time.monotonic()
-        self._last_full = time.monotonic()
+        self._empty_since = time.monotonic()
         self._late: Callable[[], Iterable[Peer]] = tuple
         self._steps: deque[tuple[float, int]] = deque(maxlen=20)  # the latest, and when the heartbeat saw them
         self._doors_of_lost: dict[int | None, Address] = {}  # by place, so that they do not pile up
@@ -149,6 +149,7 @@ class Network(Mesh):
                 if self.status.stage != Stage.ENDED:
                     self._open_door()
                     self._look_for_others()
+                    self._name_absent()
             await asyncio.sleep(HEARTBEAT)
 
     def _note_progress(self) -> None:
@@ -168,15 +169,23 @@ class Network(Mesh):
             peer.link.silent += HEARTBEAT
 
     def _look_for_others(self) -> None:
-        there, trains = {self.status.place, *self.training()}, self.status.stage == Stage.TRAINING
-        empty = [place for place in range(self.options.places) if place not in there]
-        if not empty:
-            self._last_full = time.monotonic()
-            self._unanswered.clear()
-        if (empty or not trains) and secrets.randbelow(len(self.peers) + 1) < CALLERS:
+        there = {self.status.place, *self.training()}
+        is_complete = self.status.stage == Stage.TRAINING and len(there) == self.options.places
+        if not is_complete and secrets.randbelow(len(self.peers) + 1) < CALLERS:
             self._call_all(self._doors | {door for place, door in self._doors_of_lost.items() if place not in there})
-        if trains and self.status.place == min(there):  # one speaks for all
-            waited = time.monotonic() - self._last_full
+
+    def _empty_places(self) -> list[int]:
+        taken = {self.status.place, *(peer.status.place for peer in self.peers.values())}
+        return [place for place in range(self.options.places) if place not in taken]
+
+    def _name_absent(self) -> None:
+        """Warn of hosts that have never answered, and of places that stay empty. The lowest place speaks for all."""
+        if not (empty := self._empty_places()):
+            self._unanswered.clear()
+        if not empty or self.status.stage != Stage.TRAINING:
+            self._empty_since = time.monotonic()
+        elif all(place > (self.status.place or 0) for place in self.training()):
+            waited = time.monotonic() - self._empty_since
             for door in self._unanswered if waited > FIRST_WARNING else ():
                 self._warn_once(
                     ("unanswered", door),
@@ -185,7 +194,7 @@ class Network(Mesh):
                 )
             if waited > LONG_EMPTY:
                 message = f"places {empty} stay empty. A DistributedSampler gives their share of the data to nobody"
-                self._warn_once(self._last_full, message)
+                self._warn_once(self._empty_since, message)
 
     def _report(self) -> dict[str, Any]:
         statuses = {self.address: self.status} | {peer.address: peer.status for peer in self.peers.values()}
@@ -198,7 +207,7 @@ class Network(Mesh):
         saved = [status.checkpoint for status in statuses.values() if status.checkpoint]
         return {
             "learners": learners,
-            "empty_places": sorted(set(range(self.options.places)) - {status.place for status in statuses.values()}),
+            "empty_places": self._empty_places(),
             "checkpoint": max(saved, key=lambda checkpoint: checkpoint["time"], default=None),
         }
 
@@ -248,7 +257,7 @@ class Network(Mesh):
                 self.has_seen_end |= trained and peer.status.stage == Stage.ENDED
                 if peer.trains and not trained:
                     self._tell(peer)  # which turns it need not wait for
-            self.changed.notify_all()
+        background.notify_soon(self.changed)
 
     def _allocate(self, size: int) -> Tensor:
         with self.changed:

@@ -109,6 +109,5 @@ class Peer:
                 self.link.interrupt(None if isinstance(error, OSError) else repr(error))  # the receiver reports it
                 return
             del message  # its payload may be a whole model
-            with self._changed:
-                self._sent += 1
-                self._changed.notify_all()
+            self._sent += 1
+            background.notify_soon(self._changed)

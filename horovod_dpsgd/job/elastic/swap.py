@@ -55,8 +55,9 @@ class Round:
 
     def _describe(self) -> str:
         own = self._network.status
-        late = (f"{peer}, which is at step {peer.status.step}" for peer in self._late())
-        return f"learner {own.place}, step {own.step}: no {self._kind} yet from {' and '.join(late)}"
+        late = [f"{peer}, which is at step {peer.status.step}" for peer in self._late()]
+        named = late if len(late) < 4 else [*late[:2], f"{len(late) - 2} more"]
+        return f"learner {own.place}, step {own.step}: no {self._kind} yet from {' and '.join(named)}"
 
 
 class Swap(Round):
