@@ -18,7 +18,6 @@ from pathlib import Path
 
 from benchmarks.mpi import mpirun
 from benchmarks.paper.launch import REPOSITORY, Job, Place, run_all
-from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import answer
 from horovod_dpsgd.headroom.jobs import ALGORITHMS, Inquiry
 from horovod_dpsgd.headroom.judgement import is_stable, of_recipe
@@ -26,7 +25,7 @@ from horovod_dpsgd.headroom.recipes import RecipeRuns
 from horovod_dpsgd.headroom.search import Boundary, Search
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import Run
-from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up
+from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 
 HEADER = ["recipe", "lr", "algorithm", "probe", "full runs stable", "held-out error %", ""]
 
@@ -104,10 +103,8 @@ def main() -> None:
     cases = dict(case.partition("=")[::2] for case in args.cases)
     if wrong := [name for name, folder in cases.items() if name not in CASES or not folder]:
         p.error(f"{', '.join(wrong)}: write RECIPE=DIR, with a recipe among {', '.join(CASES)}")
-    try:
+    with exit_on_user_error(p.prog):
         rows = [row for name, folder in cases.items() for row in check(name, folder, args.runs, args.seeds)]
-    except UserError as error:
-        give_up(error, p.prog)
     hits, misses = (sum(row[-1] == word for row in rows) for word in ("hit", "miss"))
     command = shlex.join(["python", "-m", "benchmarks.headroom_check", *sys.argv[1:]])
     text = f"{table.markdown(HEADER, rows)}\n\n{hits} hits, {misses} misses.\n\nCommand: `{command}`\n"

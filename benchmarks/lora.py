@@ -15,7 +15,7 @@ from pydantic import Field, model_validator
 from torch import nn
 
 from benchmarks.options import Options
-from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.terminal.installed import require
 
 
 class Tuning(Options):
@@ -44,14 +44,11 @@ def layers(model: nn.Module) -> list[str]:
 def adapted(model: Any, rank: int, head: Sequence[str] = ()) -> nn.Module:
     """Return a PeftModel with an adapter at each of the `layers` but the last, or for rank 0 the model itself.
 
-    head: the names of new modules, which are trained in full. Raises RecipeError if peft is not installed.
+    head: the names of new modules, which are trained in full. Raises UserError if peft is not installed.
     """
     if not rank:
         return model
-    try:
-        import peft
-    except ImportError as error:
-        raise RecipeError("model_options.lora_rank needs the peft library: pip install peft") from error
+    peft = require("peft", "model_options.lora_rank")
     new = {module for name in head for module in model.get_submodule(name).modules()}
     targets = [name for name in layers(model)[:-1] if model.get_submodule(name) not in new]
     config = peft.LoraConfig(

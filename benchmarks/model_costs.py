@@ -25,13 +25,12 @@ from benchmarks import tasks
 from benchmarks.paper.points import Point, Points, load, measure_all
 from benchmarks.timing.loops import Timed, train_bare
 from benchmarks.timing.output import duration
-from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.report import table
 from horovod_dpsgd.system import machine
-from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
+from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 from horovod_dpsgd.training import Recipe, Task, recipe_file
 
 RECIPES = Path(__file__).resolve().parent
@@ -88,6 +87,7 @@ NETS = [
 ]
 
 
+@exit_on_user_error()
 def main() -> None:
     args = parser().parse_args()
     learners = connect()
@@ -108,11 +108,8 @@ def main() -> None:
         return _costs(nets[point["network"]].load(args.scale, args.device))
 
     points = [{"network": net.label, "batch": net.batch[args.scale]} for net in nets.values()]
-    try:
-        measure_all(points, measure, args.output / POINTS, setup, learners, partial(print, flush=True))
-        text = report(load(args.output / POINTS))
-    except UserError as error:
-        give_up(error)
+    measure_all(points, measure, args.output / POINTS, setup, learners, partial(print, flush=True))
+    text = report(load(args.output / POINTS))
     (args.output / REPORT).write_text(f"{text}\n")
     print(text)
 

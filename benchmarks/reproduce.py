@@ -6,9 +6,9 @@
     python benchmarks/reproduce.py table-3 --data-dir DIR                   # on two cores: four hours of training
     python benchmarks/reproduce.py table-3 --scale paper --data-dir DIR --dry-run       # only print the commands
 
-Runs that exist are not run again, so an interrupted command can be given once more. Several names share runs.
+Runs that exist are not run again, so an interrupted command can be repeated. Some experiments share runs.
 
-At the paper's scale runs want 16 GPUs. How learners are started there, and arguments for all runs, can be given:
+At the paper's scale runs need 16 GPUs. To choose the launcher, and to pass arguments to all runs:
 
     ... --launcher 'mpirun -np {np} --hostfile hostfiles/two-hosts.txt' -- --device cuda --amp
 """
@@ -33,13 +33,14 @@ from benchmarks.paper.experiment import Experiment
 from benchmarks.paper.launch import REPOSITORY
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report.runs import Run
-from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up, split_arguments
+from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error, split_arguments
 
 SEEDS = 5  # unless --seeds says otherwise
 WITHOUT_DATA_DIR = ("mnist", "mnist-deep", "wikitext103")  # recipes whose data are fetched
 SOFTWARE = {"python": "Python", "torch": "PyTorch", "horovod": "Horovod", "mpi_library": "communication by"}
 
 
+@exit_on_user_error()
 def main() -> None:
     words, more = split_arguments(sys.argv[1:])
     parser = _parser()
@@ -50,13 +51,10 @@ def main() -> None:
     if "list" in arguments.names:
         print(listing(REPOSITORY / "results"))
         return
-    try:
-        for name in arguments.names:  # what is wrong with the last is said before the first is run
-            _check(EXPERIMENTS[name], arguments)
-        for name in arguments.names:
-            _reproduce(name, EXPERIMENTS[name], arguments)
-    except UserError as error:
-        give_up(error)
+    for name in arguments.names:  # what is wrong with the last is said before the first is run
+        _check(EXPERIMENTS[name], arguments)
+    for name in arguments.names:
+        _reproduce(name, EXPERIMENTS[name], arguments)
 
 
 def _check(experiment: Experiment, arguments: argparse.Namespace) -> None:
@@ -116,7 +114,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = OneLineParser(description=__doc__)
     parser.add_argument("names", nargs="+", metavar="NAME", help="list, or one or more of: " + ", ".join(EXPERIMENTS))
     parser.add_argument("--scale", choices=["cpu", "paper"], default="cpu", help="default: cpu")
-    parser.add_argument("--seeds", type=count, metavar="N", help=f"how many, from 0 on (default: {SEEDS})")
+    parser.add_argument("--seeds", type=count, metavar="N", help=f"use seeds 0 to N-1 (default: {SEEDS})")
     parser.add_argument("--demo", action="store_true", help="few seeds, as a demonstration")
     parser.add_argument("--dry-run", action="store_true", help="print the commands and stop")
     parser.add_argument(
@@ -129,7 +127,7 @@ def _parser() -> argparse.ArgumentParser:
         "--together", type=count, default=1, metavar="N", help="N runs in one launch, for short ones (default: 1)"
     )
     parser.add_argument(
-        "--keep", type=Path, metavar="DIR", help="keep each run's result and curves there, and use those there already"
+        "--keep", type=Path, metavar="DIR", help="copy results and curves there; skip runs that it already has"
     )
     parser.add_argument(
         "--results", type=Path, metavar="DIR", help="where tables and figures go (default: below results/)"

@@ -3,7 +3,7 @@
     python -m horovod_dpsgd.export RUN_DIR model.safetensors      # or model.pt
     python -m horovod_dpsgd.export RUN_DIR FOLDER --step 2000
 
-A FOLDER gets the adapter alone of a LoRA run, for peft, or else the whole model, for transformers.
+A FOLDER gets the adapter of a LoRA run, for peft, or otherwise the whole model, for transformers.
 
 Weights and floating buffers (BatchNorm's running statistics) are the means over the learners of the newest intact
 checkpoint, or of that of a step. Integer buffers are learner 0's.
@@ -17,7 +17,7 @@ import io
 import sys
 from pathlib import Path
 
-from horovod_dpsgd.terminal.installed import end_without
+from horovod_dpsgd.terminal.installed import end_without, require
 
 end_without("train", program="python -m horovod_dpsgd.export")
 
@@ -26,7 +26,7 @@ from torch import Tensor
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.files import write_whole
-from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
+from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 from horovod_dpsgd.training import checkpoint, model_folder
 from horovod_dpsgd.training.checkpoint import Manifest
 
@@ -35,9 +35,9 @@ def main() -> None:
     p = OneLineParser("python -m horovod_dpsgd.export", description=__doc__)
     p.add_argument("run", type=Path, metavar="RUN_DIR")
     p.add_argument("output", type=Path, metavar="FILE_OR_FOLDER", help="a .safetensors or .pt file, or a folder")
-    p.add_argument("--step", type=int, help="of which step (default: the newest)")
+    p.add_argument("--step", type=int, help="the checkpoint to export (default: the newest)")
     args = p.parse_args()
-    try:
+    with exit_on_user_error(p.prog):
         manifest = _manifest(args.run / "checkpoints", args.step)
         weights = checkpoint.mean_model(manifest)  # tied tensors stand under each of their names, apart
         file = args.output
@@ -45,8 +45,6 @@ def main() -> None:
             file, keys = model_folder.copy(args.run, args.output)
             weights = {name: weights[key] for name, key in keys.items()}
         save(weights, file)
-    except UserError as error:
-        give_up(error, p.prog)
     count = sum(tensor.numel() for tensor in weights.values())
     print(f"{file}: the mean of {manifest.learners} learners after step {manifest.step}, {count} numbers")
 
@@ -54,7 +52,7 @@ def main() -> None:
 def save(weights: dict[str, Tensor], path: Path) -> None:
     """Raises UserError if the file cannot be written, or its suffix is no format."""
     if path.suffix not in (".safetensors", ".pt", ".pth"):
-        raise UserError(f"{path}: the format is said by the suffix, .safetensors or .pt; a new folder has none")
+        raise UserError(f"{path}: the suffix must be .safetensors or .pt, or none for a new folder")
     try:
         content = _safetensors(weights) if path.suffix == ".safetensors" else _pickled(weights)
         write_whole(path, content)
@@ -63,11 +61,8 @@ def save(weights: dict[str, Tensor], path: Path) -> None:
 
 
 def _safetensors(weights: dict[str, Tensor]) -> bytes:
-    try:
-        from safetensors.torch import save
-    except ImportError as error:
-        raise UserError("safetensors is not installed: pip install safetensors, or give a .pt file") from error
-    return save({name: tensor.clone().contiguous() for name, tensor in weights.items()}, {"format": "pt"})
+    library = require("safetensors.torch", "a .safetensors file", "pip install safetensors, or give a .pt file")
+    return library.save({name: tensor.clone().contiguous() for name, tensor in weights.items()}, {"format": "pt"})
 
 
 def _pickled(weights: dict[str, Tensor]) -> bytes:

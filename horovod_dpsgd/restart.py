@@ -1,4 +1,4 @@
-"""Start a training job again when it fails, from its last checkpoint, on the hosts that are left; with any launcher.
+"""Restart a failed training job from its last checkpoint, on the hosts that are left. Works with any launcher.
 
     python -m horovod_dpsgd.restart --max-restarts 3 -- \\
         mpirun -np 16 --hostfile HOSTS python benchmarks/cv/train.py --output runs/a --resume auto
@@ -6,11 +6,11 @@
     python -m horovod_dpsgd.restart --max-restarts 3 --hosts host1:8,host2:8 --sizes 16,8 -- \\
         horovodrun -np {np} -H {hosts} python benchmarks/cv/train.py --output runs/a --resume auto --resume-average
 
-With --hosts every start begins with a check of the hosts. {hosts} are those that answer, and {np} is the largest of
---sizes that they have slots for. If there are too few slots, they are checked again after --pause, which counts as a
-restart. Not started again is a job that was asked to end (status 143), that was given bad input (2, at its first start;
-later the killed job's lock may still be held), or whose command does not exist (127). With --done FILE, such as
-runs/a/result.json, a job has ended only when the file exists: Open MPI's mpirun may end with status 0 when a host is
+With --hosts, the hosts are checked before every start. {hosts} becomes those that respond, and {np} the largest of
+--sizes that they have slots for. With too few slots they are checked again after --pause, which counts as a restart.
+A job is not restarted if it was asked to stop (status 143), if its first start failed on bad input (2; later that may
+mean that the killed job still holds its lock), or if its command does not exist (127). With --done FILE, such as
+runs/a/result.json, a job has succeeded only if the file exists: Open MPI's mpirun may exit with status 0 when a host is
 lost. SIGTERM, SIGINT, SIGUSR1 and SIGUSR2 are forwarded to the launcher, and so is SIGHUP, unless `nohup` ignores it.
 The exit status is that of the last start.
 """
@@ -93,7 +93,7 @@ def main() -> int:
             has_run = True
             if status == 0 and (args.done is None or args.done.exists()):
                 return status
-            lost = "" if status else f", but {args.done} is not there"
+            lost = "" if status else f", but {args.done} does not exist"
             say(f"the job ended with status {status}{lost} after {time.monotonic() - began:.0f} s")
             status = status or LOST
         if restarts < args.max_restarts:
@@ -133,19 +133,19 @@ def _answers(host: tuple[str, int], check: str) -> bool:
     else:
         answers = done.returncode == 0
     if not answers:
-        say(f"{host[0]} does not answer to `{shlex.join(command)}`: left out")
+        say(f"{host[0]} does not respond to `{shlex.join(command)}`: left out")
     return answers
 
 
 def _arguments() -> tuple[argparse.Namespace, list[str]]:
     p = OneLineParser("python -m horovod_dpsgd.restart", description=__doc__)
     p.add_argument("--max-restarts", type=count_from_zero, default=3, metavar="N", help="default: %(default)s")
-    p.add_argument("--pause", type=amount, default=5.0, metavar="SECONDS", help="before each (default: %(default)s)")
+    p.add_argument("--pause", type=amount, default=5.0, metavar="SECONDS", help="per restart (default: %(default)s)")
     p.add_argument("--hosts", type=_hosts, default=[], metavar="HOST:SLOTS,...", help="fills in {hosts} and {np}")
     p.add_argument("--sizes", type=_sizes, default=[], metavar="N,...", help="allowed {np} (default: all slots)")
-    p.add_argument("--check", default=CHECK, metavar="COMMAND", help="status 0 if {host} lives (default: %(default)s)")
+    p.add_argument("--check", default=CHECK, metavar="COMMAND", help="succeeds if {host} is up (default: %(default)s)")
     p.add_argument("--done", type=Path, metavar="FILE", help="status 0 counts only if this file is there")
-    p.add_argument("command", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="the job, launcher and all")
+    p.add_argument("command", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="the job, with its launcher")
     args = p.parse_args()
     command = args.command[1:] if args.command[:1] == ["--"] else args.command
     if not command:

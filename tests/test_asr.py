@@ -62,16 +62,16 @@ def test_no_sequence_sees_another():
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"cells": 7}, "cells: 7 is odd"),
-        ({"layers": 0}, "layers: 0 is not a whole number of at least 1"),
-        ({"states": 1}, "states: 1 is not"),
-        ({"bottleneck": 2.5}, "bottleneck: 2.5 is not"),
-        ({"input": True}, "input: True is not"),
+        ({"cells": 7}, "cells: Input should be a multiple of 2"),
+        ({"layers": 0}, "layers: Input should be greater than or equal to 1"),
+        ({"states": 1}, "states: Input should be greater than or equal to 2"),
+        ({"bottleneck": 2.5}, "bottleneck: Input should be a valid integer"),
+        ({"input": True}, "input: Input should be a valid integer"),
     ],
 )
 def test_a_model_that_cannot_be_is_one_line(options, words):
     with pytest.raises(RecipeError, match=words):
-        AcousticModel(**options)
+        SpeechTask(recipe(None, synthetic=True, model_options=options))
 
 
 # ---- task ----
@@ -207,11 +207,11 @@ def test_a_model_may_have_more_states_than_the_data(tmp_path):
 @pytest.mark.parametrize(
     ("kind", "keys", "words"),
     [
-        (RecipeError, {"model": "gru"}, "task speech takes only the model bilstm, with model_options layers, cells"),
-        (RecipeError, {"model_options": {"width": 1}}, "with model_options layers, cells"),
+        (RecipeError, {"model": "gru"}, "task speech supports only the model bilstm"),
+        (RecipeError, {"model_options": {"width": 1}}, "width: unknown; known are input, states, layers"),
         (RecipeError, {"model_options": {"input": 9}}, r"input: 9, but the data have 4 \(first 3, second 1\)"),
         (RecipeError, {"model_options": {"states": 3}}, "states: 3, but the data have 5"),
-        (RecipeError, {"model_options": {"cells": 3}}, "cells: 3 is odd"),
+        (RecipeError, {"model_options": {"cells": 3}}, "cells: Input should be a multiple of 2"),
         (RecipeError, {"data_options": {"frames": 1}}, "data_options.frames: unknown; known are unroll, heldout"),
         (RecipeError, {"data_options": {"unroll": 0}}, "data_options.unroll: Input should be greater than 0"),
         (DataError, {"data_options": {"unroll": 99}}, "has no utterance of 99 frames"),

@@ -222,7 +222,7 @@ def test_a_larger_data_set_with_the_classes_of_cifar_is_not_called_cifar(tmp_pat
     assert task("cifar10", tmp_path).data == "CIFAR-10 (image files)"
     monkeypatch.setattr(datasets, "CIFAR_IMAGES", 9)
     words = error_line(DataError, task, "cifar10", tmp_path)
-    assert "train has 10 images, CIFAR-10 has 9: task folder takes any number" in words
+    assert "train has 10 images, CIFAR-10 has 9: task folder accepts any number" in words
 
 
 def test_mnist_as_images(tmp_path, monkeypatch):
@@ -232,7 +232,7 @@ def test_mnist_as_images(tmp_path, monkeypatch):
     images, labels = all_of(task("mnist-images", tmp_path), "train")
     np.testing.assert_array_equal(images.numpy(), expected[:, None])
     assert labels.tolist() == [0, 1, 2, 3, 4]
-    assert "mnist-images takes those" in error_line(DataError, task, "fashion-mnist", tmp_path)
+    assert "use task mnist-images" in error_line(DataError, task, "fashion-mnist", tmp_path)
 
 
 @pytest.mark.parametrize("part", ["val", "test", "valid", "validation"])

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 
 from benchmarks.cv import models
 from benchmarks.cv.image_task import ImageTask
-from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.errors import RecipeError, UserError
 from horovod_dpsgd.training import Recipe
 
 
@@ -59,4 +59,4 @@ def test_timms_transformers_take_other_sizes_and_gray_images():
 def test_what_has_no_pretrained_weights_is_refused(monkeypatch):
     assert "senet18 has no pretrained weights" in error_line(RecipeError, models.check, "senet18", pretrained=True)
     monkeypatch.setitem(sys.modules, "timm", None)
-    assert "pip install timm" in error_line(RecipeError, models.check, "timm/resnet18")
+    assert "pip install timm" in error_line(UserError, models.check, "timm/resnet18")

@@ -13,7 +13,7 @@ from benchmarks import lora
 from benchmarks.cv import models
 from benchmarks.nlp import models as language_models
 from horovod_dpsgd import export
-from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.errors import RecipeError, UserError
 from horovod_dpsgd.training import checkpoint
 
 transformers = pytest.importorskip("transformers")
@@ -73,4 +73,4 @@ def test_what_lora_needs_is_named(monkeypatch):
     assert needs in error_line(RecipeError, models.check, "resnet18", lora_rank=2)
     assert needs in error_line(RecipeError, language_models.find, "gpt2", 300, 8, {"lora_rank": 2})
     monkeypatch.setitem(sys.modules, "peft", None)
-    assert "pip install peft" in error_line(RecipeError, lora.adapted, torch.nn.Linear(1, 1), 2)
+    assert "pip install peft" in error_line(UserError, lora.adapted, torch.nn.Linear(1, 1), 2)

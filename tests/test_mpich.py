@@ -63,7 +63,7 @@ def test_the_training_script_runs_and_goes_on(mpich, tmp_path):
     options = ["--synthetic", "--batch-size", 300, "--output", tmp_path]
     mpich(2, REPOSITORY / "benchmarks/cv/train.py", *options, "--algo", "dpsgd", "--max-steps", 6, afresh=True)
     again = mpich(2, REPOSITORY / "benchmarks/cv/train.py", "--max-steps", 9, "--output", tmp_path, "--resume")
-    assert "going on after step 6" in again.stdout + again.stderr
+    assert "resuming after step 6" in again.stdout + again.stderr
 
 
 def test_sigterm_to_mpirun_saves_and_ends(tmp_path):

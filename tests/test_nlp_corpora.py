@@ -15,7 +15,7 @@ from sample_text import lines, lines_in, task, write
 
 from benchmarks.nlp import corpora
 from benchmarks.nlp.texts import JsonText, PlainText, TableText
-from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.errors import DataError, UserError
 
 pytest.importorskip("tokenizers")
 pytestmark = pytest.mark.usefixtures("cache")
@@ -297,8 +297,8 @@ def test_parquet_files_that_are_missing_are_named(tmp_path, capsys, checksum):
 def test_parquet_files_without_pyarrow_are_an_error_line(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     (tmp_path / "train.parquet").write_bytes(b"")
-    words = error_line(DataError, lambda: lines_in(TableText((tmp_path / "train.parquet",))))
-    assert "needs pyarrow to be read: pip install 'horovod_dpsgd[train,nlp]'" in words
+    words = error_line(UserError, lambda: lines_in(TableText((tmp_path / "train.parquet",))))
+    assert "needs the pyarrow library: pip install 'horovod_dpsgd[train,nlp]'" in words
 
 
 def test_wikitext_is_fetched_once_by_the_datasets_library(tmp_path, cache, monkeypatch):
@@ -331,7 +331,7 @@ def test_nodes_that_share_a_cache_fetch_one_after_the_other(cache, monkeypatch):
 
 def test_what_cannot_be_fetched_is_said_in_one_line(monkeypatch):
     monkeypatch.setitem(sys.modules, "datasets", None)
-    assert "pip install datasets" in error_line(DataError, corpora.find, "wikitext103", None, "valid", True)
+    assert "pip install datasets" in error_line(UserError, corpora.find, "wikitext103", None, "valid", True)
 
     def unreachable(*_, **__):
         raise ConnectionError("no\nnetwork")

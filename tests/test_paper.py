@@ -479,7 +479,7 @@ def test_a_run_that_fails_holds_up_no_other(tmp_path, together):
         "sys.exit(1) if 'bad' in folder.name else (folder / 'done').touch()\n"
     )
     jobs = [Touch(name, str(script), 1, ()) for name in ("a", "bad", "c", "d", "e")]
-    with pytest.raises(SystemExit, match="failed, for reasons above: bad "):
+    with pytest.raises(SystemExit, match="failed, see above: bad "):
         launch.run_all(jobs, launch.Place(tmp_path / "runs", (), keep=tmp_path / "keep", together=together))
     assert sorted(path.name for path in (tmp_path / "keep").iterdir()) == ["a", "c", "d", "e"]
 

@@ -69,7 +69,7 @@ def test_curve_holds_what_was_logged_and_nan_for_null(tmp_path):
 
 
 def test_a_folder_without_a_run_is_named(tmp_path):
-    with pytest.raises(UserError, match=r"holds no run that ended: result\.json"):
+    with pytest.raises(UserError, match=r"holds no finished run: result\.json"):
         runs.load(tmp_path)
 
 
@@ -211,7 +211,7 @@ def test_the_command_leaves_out_what_is_no_run_that_ended(tmp_path, monkeypatch,
     report(*others, str(tmp_path / "run"))
     printed = capsys.readouterr()
     assert len(printed.out.splitlines()) == 3
-    assert printed.err == f"left out, no run has ended there: {' '.join(others)}\n"
+    assert printed.err == f"skipped, without a finished run: {' '.join(others)}\n"
     with pytest.raises(SystemExit):
         report(*others)
-    assert capsys.readouterr().err.endswith("error: none of 3 folders holds a run that ended\n")
+    assert capsys.readouterr().err.endswith("error: none of 3 folders holds a finished run\n")

@@ -47,7 +47,7 @@ def test_the_command_takes_archives_and_what_is_in_them(given, rows, packed, tmp
     else:
         with pytest.raises(SystemExit):
             report_command.main()
-        assert "holds no run that ended" in capsys.readouterr().err
+        assert "holds no finished run" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("place", "rows"), [("kept", 2), ("kept/ssgd", 1)])
@@ -69,7 +69,7 @@ def test_a_run_counts_once(tmp_path, monkeypatch, capsys):
     report_command.main()
     once = capsys.readouterr().out
     shutil.copytree("run", "run (copy)")
-    for given, said in ((["run"], ""), (["run", "run (copy)"], "left out, copies of other runs: run (copy)\n")):
+    for given, said in ((["run"], ""), (["run", "run (copy)"], "skipped, copies of other runs: run (copy)\n")):
         monkeypatch.setattr(sys, "argv", ["report", *given])
         report_command.main()
         assert capsys.readouterr() == (once, said)

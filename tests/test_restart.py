@@ -86,7 +86,7 @@ def test_hosts_that_do_not_answer_are_left_out(tmp_path):
     done = run(*words, *job(tmp_path / "log", then))
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "placed").read_text().splitlines() == ["16 host1:8,host2:8", "8 host1:8"]
-    assert "host2 does not answer" in done.stderr
+    assert "host2 does not respond" in done.stderr
     (tmp_path / "host1").unlink()
     none_left = run("--max-restarts", 1, *words, *job(tmp_path / "log", "exit 0"))
     assert none_left.returncode == 1

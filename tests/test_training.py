@@ -99,16 +99,16 @@ def test_a_run_is_resumed_by_its_own_recipe_and_by_no_other(mpirun, tmp_path):
     mpirun(2, TRAIN, *options, "--max-steps", 4, "--set", "eval_own=false", "--output", tmp_path)
     assert result(tmp_path)["heldout_by_learner"] is None
     other = mpirun(2, TRAIN, "--lr", 0.5, "--output", tmp_path, "--resume", status=2)
-    assert "it was begun with lr 0.3, now 0.5" in other.stderr
+    assert "it was started with lr 0.3, now 0.5" in other.stderr
     more = mpirun(3, TRAIN, "--max-steps", 6, "--output", tmp_path, "--resume", status=2)
     assert "is not divisible" in more.stderr
     more = mpirun(4, TRAIN, "--max-steps", 6, "--output", tmp_path, "--resume", status=2)
-    assert "is of 2 learners, but there are 4" in more.stderr
+    assert "saved by 2 learners, but this job has 4" in more.stderr
     mpirun(2, TRAIN, "--max-steps", 6, "--output", tmp_path, "--resume")
     ended = result(tmp_path)
     assert (ended["steps"], ended["topology"], ended["lr"], ended["seed"]) == (6, "ring", 0.3, 5)
     before = (tmp_path / "result.json").read_text()
-    assert "nothing is left to do" in mpirun(2, TRAIN, "--output", tmp_path, "--resume").stdout
+    assert "has already ended" in mpirun(2, TRAIN, "--output", tmp_path, "--resume").stdout
     assert (tmp_path / "result.json").read_text() == before
 
 
@@ -143,7 +143,7 @@ def test_divergence_is_a_result_and_no_crash(mpirun, tmp_path):
     assert ended["diverged"]
     assert ended["diverged_at_step"] < ended["steps"] < 200
     again = mpirun(2, TRAIN, "--output", tmp_path, "--resume", "auto")
-    assert f"the run has ended, after {ended['steps']} steps" in again.stdout, "a missing checkpoint is no error here"
+    assert f"already ended, after {ended['steps']} steps" in again.stdout, "a missing checkpoint is no error here"
     assert result(tmp_path) == ended
 
 
@@ -167,14 +167,14 @@ FOUND_BEFORE_THE_LEARNERS_START = {
     "unknown algo": (["--algo", "sgd2"], "invalid choice: 'sgd2'"),
     "unknown recipe": (["--recipe", "no-such-recipe"], "no-such-recipe"),
     "negative rate": (["--lr", "-1"], "lr: "),
-    "diagnostics of adpsgd": (["--algo", "adpsgd", "--diagnostics"], "diagnostics need all learners at one step"),
+    "diagnostics of adpsgd": (["--algo", "adpsgd", "--diagnostics"], "diagnostics need synchronous steps"),
     "compressed sums": (["--set", "compression=bfloat16", "--topology", "hierarchical"], "compression is for algo"),
     "noise without ssgd-star": (["--algo", "dpsgd", "--noise-std", "0.1"], "noise_std"),
     "unknown key": ({"nonsense": 1}, "unknown key 'nonsense'"),
     "unknown task": ({"task": "nonsense"}, "unknown task 'nonsense'"),
     "resume without output": (["--resume"], "--resume needs --output"),
-    "an average of nothing": (["--resume-average"], "how to --resume, which is not given"),
-    "a topology for ssgd": (["--algo", "ssgd", "--topology", "ring"], "--topology is of dpsgd and adpsgd"),
+    "an average of nothing": (["--resume-average"], "--resume-average needs --resume"),
+    "a topology for ssgd": (["--algo", "ssgd", "--topology", "ring"], "--topology applies to dpsgd and adpsgd"),
     "another resume": (["--resume", "never", "--output", "x"], "invalid choice: 'never'"),
     "keep fewer than none": (["--keep", "-1"], "keep: "),
     "resume of nothing": (["--resume", "--output", "/no/such/folder"], "/no/such/folder/config.yaml"),

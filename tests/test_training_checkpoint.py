@@ -116,7 +116,7 @@ def scribble(folder: Path) -> None:
 
 DAMAGE = {
     truncate: r"learner-000.pt has \d+ bytes and not \d+",
-    flip: "another SHA-256",
+    flip: "wrong SHA-256",
     lose_a_file: "learner-000.pt: No such file",
     lose_the_manifest: "manifest.json cannot be read",
     forget_a_learner: "does not name the files of 2 learners",
@@ -131,7 +131,7 @@ def test_a_damaged_checkpoint_is_passed_over_with_a_line(tmp_path, damage):
     said: list[str] = []
     assert checkpoint.newest(tmp_path, said.append).step == 1
     assert len(said) == 1
-    assert "step-00000002 is damaged and passed over" in said[0] and re.search(DAMAGE[damage], said[0])
+    assert "step-00000002 is damaged and skipped" in said[0] and re.search(DAMAGE[damage], said[0])
     damage(tmp_path / "step-00000001")
     with pytest.raises(DataError, match="none of the 2 checkpoints"):
         checkpoint.newest(tmp_path, said.append)
@@ -240,7 +240,7 @@ class RunsCode:
 def test_no_code_out_of_a_checkpoint_is_run(tmp_path):
     manifest = saved_by_learners(tmp_path, [state(1) | {"random": RunsCode(tmp_path / "ran")}])
     for read in (checkpoint.mean_model, lambda given: checkpoint.load(given, OneLearner())):
-        with pytest.raises(DataError, match=r"learner-000.pt is not opened: it asks for posix.mkdir"):
+        with pytest.raises(DataError, match=r"learner-000.pt is not loaded: it asks for posix.mkdir"):
             read(manifest)
     assert not (tmp_path / "ran").exists()
 
@@ -295,7 +295,7 @@ def test_a_run_killed_at_a_random_step_goes_on_bit_for_bit(mpirun, tmp_path, kin
     assert killed.returncode != 0
     assert not (tmp_path / "parts/result.json").exists()
     resumed = mpirun(2, TRAIN, "--output", tmp_path / "parts", "--resume", "auto")
-    assert f"going on after step {step // 8 * 8}" in resumed.stdout + resumed.stderr
+    assert f"resuming after step {step // 8 * 8}" in resumed.stdout + resumed.stderr
     assert_equal(tmp_path / "whole", tmp_path / "parts", 30, 2)
     whole, parts = (json.loads((tmp_path / run / "result.json").read_text()) for run in ("whole", "parts"))
     assert whole["heldout"] == parts["heldout"]
@@ -311,8 +311,8 @@ def test_resume_passes_over_a_damaged_checkpoint(mpirun, tmp_path):
     mpirun(2, TRAIN, *run, "--max-steps", 16, "--output", tmp_path / "parts")
     truncate(tmp_path / "parts/checkpoints/step-00000016")
     resumed = mpirun(2, TRAIN, "--max-steps", 20, "--output", tmp_path / "parts", "--resume")
-    assert "step-00000016 is damaged and passed over" in resumed.stderr
-    assert "going on after step 8" in resumed.stdout + resumed.stderr
+    assert "step-00000016 is damaged and skipped" in resumed.stderr
+    assert "resuming after step 8" in resumed.stdout + resumed.stderr
     assert_equal(tmp_path / "whole", tmp_path / "parts", 20, 2)
 
 
@@ -320,7 +320,7 @@ def test_resume_passes_over_a_damaged_checkpoint(mpirun, tmp_path):
 def test_resume_auto_starts_what_is_not_there_and_does_nothing_when_all_is_done(mpirun, tmp_path):
     run = [*KINDS["dpsgd"], *SHORT, "--max-steps", 4, "--output", tmp_path, "--resume", "auto"]
     assert "starting at step 0" in mpirun(2, TRAIN, *run).stdout
-    assert "nothing is left to do" in mpirun(2, TRAIN, *run).stdout
+    assert "has already ended" in mpirun(2, TRAIN, *run).stdout
 
 
 @pytest.mark.mpi
@@ -330,7 +330,7 @@ def test_a_run_may_end_without_a_checkpoint_and_is_not_repeated(mpirun, tmp_path
     mpirun(1, *run)
     assert not checkpoint.folders(tmp_path / "checkpoints")
     assert '"train_loss"' in (tmp_path / "metrics.jsonl").read_text()
-    assert "nothing is left to do" in mpirun(1, *run).stdout
+    assert "has already ended" in mpirun(1, *run).stdout
 
 
 @pytest.mark.mpi
@@ -338,7 +338,7 @@ def test_a_run_goes_on_neither_with_fewer_steps_nor_with_other_data(mpirun, tmp_
     run = [TRAIN, *SHORT, "--output", tmp_path, "--resume", "auto", "--max-steps"]
     mpirun(1, *run, 4)
     (tmp_path / "result.json").unlink()  # as after an interruption of a longer run
-    assert "of a longer run than the 2 steps" in mpirun(1, *run, 2, status=2).stderr
+    assert "is beyond the 2 steps" in mpirun(1, *run, 2, status=2).stderr
     manifest = tmp_path / "checkpoints/step-00000004/manifest.json"
     manifest.write_text(manifest.read_text().replace('"samples": 60000', '"samples": 50000'))
     assert "was trained on other data: {'samples': 50000" in mpirun(1, *run, 8, status=2).stderr
@@ -384,9 +384,9 @@ def test_another_number_of_learners_goes_on_from_the_mean(mpirun, tmp_path):
     mpirun(3, TRAIN, *run, "--max-steps", 8)
     assert "the same mean" in mpirun(2, PROGRAMS / "mean_in_parts.py", tmp_path / "checkpoints/step-00000008").stdout
     refused = mpirun(1, TRAIN, "--max-steps", 9, "--output", tmp_path, "--resume", status=2)
-    assert "is of 3 learners, but there are 1: --resume-average" in refused.stderr
+    assert "saved by 3 learners, but this job has 1: --resume-average" in refused.stderr
     alone = mpirun(1, TRAIN, "--max-steps", 9, "--output", tmp_path, "--resume", "--resume-average")
-    assert "going on after step 8, from the mean of 3 learners" in alone.stdout + alone.stderr
+    assert "resuming after step 8, from the mean of 3 learners" in alone.stdout + alone.stderr
 
     sys.path.insert(0, str(REPOSITORY))
     from benchmarks.cv.mnist_task import MnistTask

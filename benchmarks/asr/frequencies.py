@@ -15,23 +15,20 @@ import numpy as np
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.asr.prepared import PARTS, Prepared
-from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures, table
-from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
+from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 
 HEAD = (10, 100, 1000)  # the table has the share of the 10, 100 and 1000 most frequent states
 
 
+@exit_on_user_error()
 def main() -> None:
     parser = OneLineParser(description=__doc__)
     parser.add_argument("prepared", type=Path, metavar="PREPARED", help="made by benchmarks/asr/prepare.py")
     parser.add_argument("--output", type=Path, metavar="FILE", help="draw the figure to FILE.png and FILE.svg")
     args = parser.parse_args()
-    try:
-        prepared = Prepared(args.prepared)
-        counts = {part: prepared.counts(part) for part in PARTS}
-    except UserError as error:
-        give_up(error)
+    prepared = Prepared(args.prepared)
+    counts = {part: prepared.counts(part) for part in PARTS}
     print(summary(counts))
     if args.output:
         files = figures.save(draw(counts, prepared.manifest.data, set(prepared.manifest.silence or [])), args.output)

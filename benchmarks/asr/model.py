@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+from pydantic import Field
 from torch import Tensor, nn
 
-from horovod_dpsgd.errors import RecipeError
+from benchmarks.options import Options
+
+
+class Dimensions(Options):
+    """A recipe's model_options: the arguments of `AcousticModel`."""
+
+    input: int = Field(ge=1)
+    states: int = Field(ge=2)
+    layers: int = Field(6, ge=1)
+    cells: int = Field(1024, ge=2, multiple_of=2)
+    bottleneck: int | None = Field(256, ge=1)
 
 
 class AcousticModel(nn.Module):
@@ -15,15 +26,12 @@ class AcousticModel(nn.Module):
 
     The defaults are the paper's model, with 43,154,944 parameters. Its dimensions are remembered from the IBM papers it
     refers to, and fit the model size and the memory per sample that the paper gives.
-
-    Raises RecipeError for invalid dimensions.
     """
 
     def __init__(
         self, input: int = 260, states: int = 32_000, layers: int = 6, cells: int = 1024, bottleneck: int | None = 256
     ) -> None:
         super().__init__()
-        check(input, states, layers, cells, bottleneck)
         self.lstm = nn.LSTM(input, cells // 2, layers, batch_first=True, bidirectional=True)
         self.bottleneck = nn.Linear(cells, bottleneck) if bottleneck else nn.Identity()
         self.output = nn.Linear(bottleneck or cells, states)
@@ -32,15 +40,3 @@ class AcousticModel(nn.Module):
         """Return logits [B, T, states] for frames [B, T, input]. The LSTM's state is reset for every sequence."""
         hidden, _ = self.lstm(frames)
         return self.output(self.bottleneck(hidden))
-
-
-def check(input: int, states: int, layers: int, cells: int, bottleneck: int | None) -> None:
-    """Raise RecipeError if an `AcousticModel` cannot have these dimensions."""
-    least = {"input": (input, 1), "states": (states, 2), "layers": (layers, 1), "cells": (cells, 2)}
-    if bottleneck is not None:
-        least["bottleneck"] = bottleneck, 1
-    for name, (value, smallest) in least.items():
-        if type(value) is not int or value < smallest:
-            raise RecipeError(f"model_options.{name}: {value!r} is not a whole number of at least {smallest}")
-    if cells % 2:
-        raise RecipeError(f"model_options.cells: {cells} is odd, but half of the cells are for each direction")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Protocol
 
 import numpy as np
 import torch
@@ -11,9 +10,8 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from benchmarks.asr import model
 from benchmarks.asr.levels import levels
-from benchmarks.asr.model import AcousticModel
+from benchmarks.asr.model import AcousticModel, Dimensions
 from benchmarks.asr.prepared import Prepared, SubSequences
 from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import DataError, RecipeError
@@ -36,15 +34,6 @@ class DataOptions(Options):
     heldout: int | None = Field(None, gt=0)
 
 
-class Source(Protocol):
-    """Sub-sequences of one part, by number."""
-
-    def __len__(self) -> int: ...
-
-    def take(self, numbers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return frames, float32 [B, T, D], and states, int64 [B, T]."""
-
-
 class SpeechTask(Task):
     """Classify each frame of speech by its tied state.
 
@@ -58,31 +47,26 @@ class SpeechTask(Task):
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.options = parse(DataOptions, "data_options", recipe.data_options)
-        known = ("layers", "cells", "bottleneck", "states", "input")
-        if recipe.model != "bilstm" or recipe.model_options.keys() - set(known):
-            raise RecipeError(f"task {recipe.task} takes only the model bilstm, with model_options {', '.join(known)}")
+        if recipe.model != "bilstm":
+            raise RecipeError(f"task {recipe.task} supports only the model bilstm")
         self.recipe = recipe
-        self.train: Source
-        self.heldout: Source
+        self.train: SubSequences | RandomSpeech
+        self.heldout: SubSequences | RandomSpeech
         self.silence: Tensor | None = None  # whether each state is silence, bool [K]
         self.levels: dict[str, float] = {}
         if recipe.synthetic:
             self._use_synthetic()
         else:
             self._use_prepared()
-        model.check(**self.model_options)  # here a bad option is still reported in one line
-        self.classes = self.model_options["states"]
         self.samples = len(self.train)
 
     def _use_synthetic(self) -> None:
         self._choose_model(input=SYNTHETIC_INPUT, states=SYNTHETIC_STATES)
-        model.check(**self.model_options)
-        sizes = self.options.unroll, self.model_options["input"], self.model_options["states"]
+        sizes = self.options.unroll, self.dimensions.input, self.classes
         samples = SYNTHETIC_SAMPLES.get(self.recipe.task, 50_000)
         self.train, self.heldout = (RandomSpeech(count, *sizes) for count in (samples, SYNTHETIC_HELDOUT))
         self.data = "synthetic speech"
-        self.chosen_heldout = self._spread(len(self.heldout))
-        self.heldout_samples = len(self.chosen_heldout)
+        self._choose_heldout()
 
     def _use_prepared(self) -> None:
         if self.recipe.data_dir is None:
@@ -96,10 +80,10 @@ class SpeechTask(Task):
         if hours < expected / 2:  # so that results on other speech are not reported under its name
             raise DataError(
                 f"{prepared.folder} has {hours:.3g} hours to train on, but {self.recipe.task} has {expected}: is it "
-                f"another data set? (task speech takes any; DIR/{self.recipe.task} is used if it exists)"
+                f"another data set? (task speech accepts any; DIR/{self.recipe.task} is used if it exists)"
             )
         self._choose_model(input=manifest.dimension, states=manifest.states)
-        features, states = self.model_options["input"], self.model_options["states"]
+        features, states = self.dimensions.input, self.classes
         if features != manifest.dimension:
             streams = ", ".join(f"{name} {dimension}" for name, dimension in manifest.streams.items())
             raise RecipeError(f"model_options.input: {features}, but the data have {manifest.dimension} ({streams})")
@@ -109,29 +93,28 @@ class SpeechTask(Task):
         if not len(train) or not len(heldout):
             raise DataError(f"{prepared.folder} has no utterance of {self.options.unroll} frames in one of its parts")
         if manifest.silence is not None:
-            self.silence = torch.zeros(self.model_options["states"], dtype=torch.bool)
+            self.silence = torch.zeros(self.classes, dtype=torch.bool)
             self.silence[manifest.silence] = True
             self.groups = ("speech",)
         self.data = f"{manifest.data}, {len(train):,} x {self.options.unroll} frames, {manifest.states:,} tied states"
         self.train, self.heldout = train, heldout
-        self.chosen_heldout = self._spread(len(heldout))
-        self.heldout_samples = len(self.chosen_heldout)
+        self._choose_heldout()
         evaluated = heldout.counts(self.chosen_heldout, manifest.states)
         self.levels = levels(prepared.counts("train"), evaluated, manifest.silence)
 
-    def _choose_model(self, input: int, states: int) -> None:
-        defaults = {"layers": 6, "cells": 1024, "bottleneck": 256}
-        self.model_options = defaults | {"input": input, "states": states} | self.recipe.model_options
+    def _choose_model(self, **of_data: int) -> None:
+        self.dimensions = parse(Dimensions, "model_options", of_data | self.recipe.model_options)
+        self.classes = self.dimensions.states
 
-    def _spread(self, available: int) -> np.ndarray:
-        wanted = self.options.heldout or available
-        if wanted >= available:
-            return np.arange(available)
-        self.data += f"; {wanted:,} of {available:,} held out"
-        return np.arange(wanted) * available // wanted
+    def _choose_heldout(self) -> None:
+        available = len(self.heldout)
+        self.heldout_samples = wanted = min(self.options.heldout or available, available)
+        self.chosen_heldout = np.arange(wanted) * available // wanted
+        if wanted < available:
+            self.data += f"; {wanted:,} of {available:,} held out"
 
     def make_model(self) -> nn.Module:
-        return AcousticModel(**self.model_options)
+        return AcousticModel(**dict(self.dimensions))
 
     # ---- data ----
 

@@ -32,10 +32,10 @@ class Utterance(NamedTuple):
 class PartWriter:
     """Writes the files of one part. `add` writes frames and states at once, `finish` the tables."""
 
-    def __init__(self, folder: Path, dimension: int, frame_type: str, shard_bytes: int = SHARD_BYTES) -> None:
+    def __init__(self, folder: Path, dimension: int, frame_type: str) -> None:
         self.folder, self.dimension = folder, dimension
         self.frame_type = np.dtype(frame_type).newbyteorder("<")
-        self.frames_a_shard = shard_bytes // (dimension * self.frame_type.itemsize)
+        self.frames_a_shard = SHARD_BYTES // (dimension * self.frame_type.itemsize)
         self.counts: np.ndarray = np.zeros(0, np.int64)
         self.skipped: list[tuple[str, str]] = []
         self._reasons: Counter[str] = Counter()

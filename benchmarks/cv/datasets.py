@@ -130,7 +130,7 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool) -> Found:
     images, others = class_folders.find_parts(root, heldout=("test", "val"))
     if len(images.classes) != 10:
         raise DataError(
-            f"{images.root} has {len(images.classes)} class folders, CIFAR-10 has 10; task folder takes any"
+            f"{images.root} has {len(images.classes)} class folders, CIFAR-10 has 10; task folder accepts any number"
         )
     _check_number(images, "CIFAR-10", CIFAR_IMAGES)
     jpeg = images.path(0).suffix.lower() in (".jpg", ".jpeg")
@@ -174,11 +174,11 @@ def find_fashion_mnist(data_dir: Path | None, may_fetch: bool) -> Found:
     for name, files in parts.items():
         content = idx.unpacked(files.labels)
         if hashlib.sha256(content).hexdigest() in mnist.MNIST_SHA256.values():
-            raise DataError(f"{files.labels} is a file of MNIST, not of Fashion-MNIST; task mnist-images takes those")
+            raise DataError(f"{files.labels} is a file of MNIST, not of Fashion-MNIST; use task mnist-images")
         if idx.parse(content, files.labels, 1)[: len(FASHION_LABELS[name])].tolist() != FASHION_LABELS[name]:
             raise DataError(
                 f"{files.labels} is not of Fashion-MNIST, but of another data set with files of these names, as KMNIST "
-                "has them: --set task=idx takes any"
+                "has them: use --set task=idx"
             )
     return Found("Fashion-MNIST", parts["train"], parts["t10k"])
 
@@ -279,7 +279,7 @@ def find_imagenet(data_dir: Path | None, may_fetch: bool) -> Found:
         raise DataError(f"--data-dir {data_dir} does not hold ImageNet-1K: no train/ there; {IMAGENET_HELP}")
     train, heldout = class_folders.find_parts(root, heldout=("val",))
     if len(train.classes) != 1000:
-        raise DataError(f"{train.root} has {len(train.classes)} class folders, not 1,000; task folder takes any number")
+        raise DataError(f"{train.root} has {len(train.classes)} class folders, not 1,000; task folder accepts any")
     _check_number(train, "ImageNet-1K", 1_281_167)
     return Found("ImageNet-1K", train, heldout, tuple(class_folders.remarks(train, heldout)))
 
@@ -298,7 +298,7 @@ def _check_number(train: ClassFolders, title: str, most: int) -> None:
     """Raise DataError for more images than the data set has: CINIC-10, for one, has the classes of CIFAR-10."""
     if len(train.files) > most:
         raise DataError(
-            f"{train.root} has {len(train.files):,} images, {title} has {most:,}: task folder takes any number"
+            f"{train.root} has {len(train.files):,} images, {title} has {most:,}: task folder accepts any number"
         )
 
 

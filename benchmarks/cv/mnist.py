@@ -30,7 +30,7 @@ import torch
 from benchmarks.cache import cache_folder
 from benchmarks.cv import idx
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
+from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 
 log = logging.getLogger(__name__)
 
@@ -270,17 +270,15 @@ def _run(command: list[str], folder: Path, seconds: int) -> None:
         raise DataError((telling or lines[-1:] or [f"exit status {done.returncode}"])[0])
 
 
+@exit_on_user_error()
 def main() -> None:
     """Print where MNIST comes from on this machine, its size, and the checksums."""
     parser = OneLineParser(description="Find or download MNIST and verify it.")
     parser.add_argument("--data-dir", type=Path, help="a folder that already holds the files")
     arguments = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
-    try:
-        source = find_mnist(arguments.data_dir)
-        train, heldout = load_mnist(source)
-    except DataError as problem:
-        give_up(problem)
+    source = find_mnist(arguments.data_dir)
+    train, heldout = load_mnist(source)
     print(f"MNIST{' (REDUCED)' if source.reduced else ''} from {source.origin}, in {source.path}")
     print(f"{len(train.labels)} training images, {len(heldout.labels)} heldout images, 28 x 28")
     for name, sha256 in (REDUCED_SHA256 if source.reduced else MNIST_SHA256).items():

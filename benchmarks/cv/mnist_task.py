@@ -30,7 +30,7 @@ class MnistTask(Task):
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         if recipe.model != "mlp":
-            raise RecipeError("task mnist takes only the model mlp")
+            raise RecipeError("task mnist supports only the model mlp")
         if recipe.data_options:
             raise RecipeError(f"task mnist has no data_options: remove {', '.join(recipe.data_options)}")
         self.options = dict(parse(ModelOptions, "model_options", recipe.model_options))

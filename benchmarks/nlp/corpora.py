@@ -23,6 +23,7 @@ from benchmarks.cache import alone_in, cache_folder
 from benchmarks.nlp import layouts
 from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.terminal.installed import require
 from horovod_dpsgd.terminal.progress import say
 
 ON_THE_HUB = ("Salesforce/wikitext", "wikitext-103-v1")
@@ -88,7 +89,7 @@ def find(task: str, data_dir: Path | None, heldout: str, may_fetch: bool) -> Fou
     folder, train = home
     kept = layouts.find(folder, heldout)
     if not kept and (other := next((part for part in ("valid", "test") if layouts.find(folder, part)), None)):
-        way_out = f"--set data_options.heldout={other} takes its {other} part"
+        way_out = f"--set data_options.heldout={other} uses its {other} part"
         raise DataError(f"{folder} holds no {heldout} part to evaluate on, but {layouts.contents(folder)}: {way_out}")
     for text, remarks in filter(None, (train, kept)) if may_fetch else ():
         for line in remarks:
@@ -116,12 +117,7 @@ def _fetched(on_the_hub: tuple[str, str], may_fetch: bool) -> Path | None:
 
 
 def _rows(on_the_hub: tuple[str, str], split: str) -> Iterable[str]:
-    try:
-        import datasets
-    except ImportError as error:
-        raise DataError(
-            f"without --data-dir the datasets library downloads the text (pip install datasets); or {WIKITEXT_HELP}"
-        ) from error
+    datasets = require("datasets", "downloading without --data-dir", f"pip install datasets, or {WIKITEXT_HELP}")
     try:
         rows: Iterable[str] = datasets.load_dataset(*on_the_hub, split=split)["text"]
     except Exception as error:  # the network, the hub and the library raise many types

@@ -100,7 +100,7 @@ class LanguageTask(Task):
             raise DataError(f"the cached tokens of {texts.title} are from two tokenizers: remove them from the cache")
         least = corpora.CORPORA[recipe.task].words
         if train.words + train.lines < least:
-            raise DataError(f"{texts.train.paths[0]} is not {texts.title}: {train.words:,} words; task text takes any")
+            raise DataError(f"{texts.train.paths[0]} is not {texts.title}: {train.words:,} words; use task text")
         return train, heldout, f"{texts.title} ({tokenizing.words})"
 
     def _tokenizing(self, texts: corpora.Found, may_fetch: bool) -> Tokenizing:

@@ -14,26 +14,23 @@ sys.path.insert(0, str(HERE.parents[1]))
 
 from benchmarks.nlp.language_task import LanguageTask  # noqa: E402
 from benchmarks.nlp.tasks import TASKS  # noqa: E402
-from horovod_dpsgd.errors import UserError  # noqa: E402
-from horovod_dpsgd.terminal.command_line import OneLineParser, give_up  # noqa: E402
+from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error  # noqa: E402
 from horovod_dpsgd.training import recipe_file  # noqa: E402
 
 
+@exit_on_user_error()
 def main() -> None:
     parser = OneLineParser(description=__doc__)
     parser.add_argument("--recipe", metavar="NAME_OR_FILE", default="wikitext103")
     parser.add_argument("--data-dir", type=Path, metavar="DIR")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="as in train.py")
     args = parser.parse_args()
-    try:
-        overrides = recipe_file.parse_settings(args.set)
-        if args.data_dir is not None:
-            overrides["data_dir"] = args.data_dir
-        overrides["device"] = "cpu"  # tokenizing needs no GPU, whatever the recipe trains on
-        recipe = recipe_file.load(args.recipe, HERE / "recipes", overrides)
-        task = TASKS.get(recipe.task, LanguageTask)(recipe, True)  # LanguageTask refuses an unknown name
-    except UserError as error:
-        give_up(error)
+    overrides = recipe_file.parse_settings(args.set)
+    if args.data_dir is not None:
+        overrides["data_dir"] = args.data_dir
+    overrides["device"] = "cpu"  # tokenizing needs no GPU, whatever the recipe trains on
+    recipe = recipe_file.load(args.recipe, HERE / "recipes", overrides)
+    task = TASKS.get(recipe.task, LanguageTask)(recipe, True)  # LanguageTask refuses an unknown name
     sys.stdout.write(f"{task.data}\n")
 
 

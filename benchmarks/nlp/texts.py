@@ -17,7 +17,7 @@ from benchmarks.cache import fingerprint
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.system.files import sha256
-from horovod_dpsgd.terminal.installed import remedy
+from horovod_dpsgd.terminal.installed import remedy, require
 from horovod_dpsgd.terminal.progress import bar
 
 if TYPE_CHECKING:
@@ -123,10 +123,7 @@ class TableText(Table):
     """Parquet or Arrow files, as in data sets on the hub."""
 
     def rows(self, path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Sequence[Any]]]:
-        try:
-            import pyarrow
-        except ImportError as error:
-            raise DataError(f"{path} needs pyarrow to be read: {remedy('train', 'nlp')}") from error
+        pyarrow = require("pyarrow", str(path), remedy("train", "nlp"))
         try:
             rows = (row for batch in _batches(path, columns) for row in zip(*batch.to_pydict().values(), strict=True))
             yield from ((f"row {number}", row) for number, row in enumerate(rows, 1))

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -20,13 +20,13 @@ from benchmarks.nlp.texts import Part, Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.terminal.installed import require
 from horovod_dpsgd.terminal.progress import bar, say
 
 if TYPE_CHECKING:
     import tokenizers
 
 FORMAT = 2  # increase it when training on the same text gives another tokenizer
-HELP = "pip install 'tokenizers>=0.20,<1'"
 FILE = "tokenizer.json"
 UNKNOWN = "<unk>"  # stands for rare words in WikiText
 NEWLINE = "Ċ"  # "\n" in byte-level tokenizers
@@ -83,20 +83,6 @@ class Encoder:
         if ids:
             return ids
         raise DataError(f"the tokenizer has no token for the end of a line: neither a newline nor {LINE_ENDS}")
-
-
-class Tokenizing(Protocol):
-    """The choice of a tokenizer, before it is loaded or trained."""
-
-    @property
-    def words(self) -> str:
-        """Its description in results."""
-
-    def state(self) -> object:
-        """Return a fingerprint of the tokenizer and its sources. Its repr is hashed."""
-
-    def encoder(self) -> Encoder:
-        """Load or train the tokenizer. Raises DataError if something is missing or damaged."""
 
 
 @dataclass(frozen=True)
@@ -172,15 +158,10 @@ class Given:
 
     def _from_transformers(self) -> str:
         """Load a tokenizer in another format (vocab.txt, or vocab.json and merges.txt), or from the hub."""
-        try:
-            from transformers import AutoTokenizer
-        except ImportError as error:
-            raise DataError(
-                f"data_options.tokenizer: {self.place} is not a {FILE}; other formats need the transformers library"
-            ) from error
+        library = require("transformers", f"data_options.tokenizer: {self.place} is not a {FILE}, and so")
         local = not self.may_fetch or Path(self.place).is_dir()
         try:
-            tokenizer = AutoTokenizer.from_pretrained(self.place, use_fast=True, local_files_only=local)
+            tokenizer = library.AutoTokenizer.from_pretrained(self.place, use_fast=True, local_files_only=local)
             if len(tokenizer) <= len(tokenizer.all_special_ids):  # what transformers makes up if the files are missing
                 raise FileNotFoundError("it has no tokenizer files")
             return str(tokenizer.backend_tokenizer.to_str())
@@ -189,6 +170,11 @@ class Given:
                 f"data_options.tokenizer: {self.place} cannot be read ({error}); give a folder "
                 "that holds one, or train one: data_options.vocabulary"
             ) from error
+
+
+# The choice of a tokenizer, before it is loaded or trained. `words` describes it in results, and the repr of `state()`
+# is hashed for the cache. `encoder()` raises DataError if a file is missing or damaged.
+Tokenizing = TrainedHere | Given
 
 
 def for_transformers(tokenizing: Tokenizing) -> Any:
@@ -215,8 +201,4 @@ def _read(path: Path) -> tokenizers.Tokenizer:
 
 
 def _library() -> Any:
-    try:
-        import tokenizers
-    except ImportError as error:
-        raise DataError(f"tokenizing text needs the tokenizers library: {HELP}") from error
-    return tokenizers
+    return require("tokenizers", "tokenizing text", "pip install 'tokenizers>=0.20,<1'")

@@ -189,7 +189,7 @@ def run_all(jobs: list[Job], place: Place) -> Loaded:
     _keep([job for job in jobs if job.found(place) is not None], place)
     if failed:
         names = ", ".join(job.name for job in failed)
-        sys.exit(f"failed, for reasons above: {names} (the same command tries again, --report-only makes do without)")
+        sys.exit(f"failed, see above: {names} (repeat the command to retry, or report without them by --report-only)")
     return _load_all(jobs, place)
 
 

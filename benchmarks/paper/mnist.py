@@ -16,7 +16,7 @@ from benchmarks.paper import dead_units, periods, plots, tables
 from benchmarks.paper.cells import SSGD, Cell, Method, Net, file_name, on_topology, ssgd_star
 from benchmarks.paper.experiment import Experiment, Line, Outcomes, by_result
 from horovod_dpsgd.report import table
-from horovod_dpsgd.report.runs import Run, by_settings
+from horovod_dpsgd.report.runs import Run, by_settings, staleness_percent
 
 MLP = Net("mlp", "cv", "mnist")
 COMPLETE, ASYNCHRONOUS = on_topology("dpsgd", "complete"), on_topology("adpsgd", "matching")
@@ -113,23 +113,15 @@ def _of_variant(cell: Cell, runs: Sequence[Run]) -> Line:
 
 
 def _of_waiting(cell: Cell, runs: Sequence[Run]) -> Line:
+    staleness = " / ".join(f"{share:.0f}" for share in staleness_percent(runs, 3))
     shares = [run.result["steps_by_learner"][0] / run.result["steps"] for run in runs]
     return {
         "algorithm": cell.method.label,
         **_ends(runs),
         "consensus distance": table.median_and_range([run.number("consensus_distance") for run in runs]),
-        "staleness 0 / 1 / 2 / more, % of steps": _staleness([run.result for run in runs]),
+        "staleness 0 / 1 / 2 / more, % of steps": staleness or "-",
         "steps of learner 0 / mean of all": table.median_and_range(shares),
     }
-
-
-def _staleness(results: Sequence[dict]) -> str:
-    """Return the shares of steps by staleness, over all runs. DPSGD's is 1, or 0 for a learner without a partner."""
-    counts = [0, 0, 0, 0]
-    for result in results:
-        for changes, count in (result["staleness"] or {}).items():
-            counts[min(3, int(changes))] += count
-    return " / ".join(f"{100 * count / sum(counts):.0f}" for count in counts) if any(counts) else "-"
 
 
 EXPERIMENTS = [

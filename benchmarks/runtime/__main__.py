@@ -165,15 +165,15 @@ def _parser() -> RaisingParser:
     p = _command(commands, "predict", _predict, "step time and scaling efficiency of each algorithm")
     _measurements(p)
     p.add_argument("--model-bytes", type=shared_options.weights_size, default="98MB", help="(%(default)s, ResNet-50)")
-    p.add_argument("--compute", type=_positive, required=True, metavar="SECONDS", help="of a step of one learner alone")
+    p.add_argument("--compute", type=_positive, required=True, metavar="SECONDS", help="step time of a single learner")
     p.add_argument("--learners", type=numbers_of_learners, default="2..4096", help="default: %(default)s")
-    p.add_argument("--per-node", type=count, default=1, help="learners of a node (default: %(default)s)")
-    p.add_argument("--cores", type=count, help="or GPUs of a node (default: those of the measurements)")
-    p.add_argument("--link", metavar="NAME_OR_RATE", help="1gbit: as measured, if it was; or a rate")
-    p.add_argument("--latency", type=amount, default=2e-5, metavar="SECONDS", help="of a rate (%(default)s)")
-    p.add_argument("--jitter", type=amount, default=0.0, metavar="SIGMA", help="as of training")
+    p.add_argument("--per-node", type=count, default=1, help="learners per node (default: %(default)s)")
+    p.add_argument("--cores", type=count, help="cores or GPUs per node (default: as measured)")
+    p.add_argument("--link", metavar="NAME_OR_RATE", help="a measured link, or a bandwidth such as 25gbit")
+    p.add_argument("--latency", type=amount, default=2e-5, metavar="SECONDS", help="of that link (%(default)s)")
+    p.add_argument("--jitter", type=amount, default=0.0, metavar="SIGMA", help="random delays, as in train.py")
     p.add_argument(
-        "--topology", choices=[way.method for way in OTHER_WAYS], nargs="+", default=[], help="more of DPSGD"
+        "--topology", choices=[way.method for way in OTHER_WAYS], nargs="+", default=[], help="also predict these"
     )
     p.add_argument("--spare-core", action="store_true", help="as with GPUs: communication slows no computation")
     p = _command(commands, "validate", _validate, "the model beside every measurement")
@@ -200,7 +200,7 @@ def _command(
 
 
 def _measurements(p: argparse.ArgumentParser, required: bool = True) -> None:
-    p.add_argument("--measurements", type=Path, nargs="+", required=required, metavar="DIR", help="of JSON lines")
+    p.add_argument("--measurements", type=Path, nargs="+", required=required, metavar="DIR", help="with JSON lines")
 
 
 LIMITS = (

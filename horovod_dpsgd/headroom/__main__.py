@@ -1,15 +1,15 @@
-"""Would DPSGD help in your training? Ask by short runs of your script, with SSGD and with DPSGD.
+"""Would DPSGD help in your training? Find out with short runs of your script, with SSGD and with DPSGD.
 
     horovod-dpsgd headroom --launcher 'torchrun --nproc-per-node 4' train.py -- --data DIR
     horovod-dpsgd headroom --launcher 'mpirun --oversubscribe -np 16' cv -- --recipe cifar10-cpu --data-dir DIR
 
 SCRIPT is a training script with DistributedDataParallel or DecentralizedOptimizer in it, unchanged. The words after
 "--" are its arguments. Its runs end after --steps steps. They look for the largest stable learning rate under either
-algorithm, and compare the losses and the steps a second at the rate that the script has. Files that the script changes
-are restored after each run (limits: docs/headroom.md). The same command again resumes an interrupted search.
+algorithm, and compare loss and speed at the script's own learning rate. Files that the script changes
+are restored after each run (limits: docs/headroom.md). Repeat the command to resume an interrupted search.
 
 For a script that calls `horovod_dpsgd.training.main`, as this project's own do, the runs keep the recipe's warm-up, and
-hold the peak rate after it. --over batch then searches for the largest batch under linear scaling instead, --over
+then hold the peak learning rate. --over batch searches for the largest batch under linear scaling instead, --over
 warmup for the shortest warm-up.
 
 The results are written to headroom.json. horovod_dpsgd/headroom/judgement.py defines what is stable.
@@ -92,11 +92,11 @@ def _given() -> tuple[Inquiry, bool]:
     p.add_argument(
         "--launcher", required=True, metavar="WORDS", help="what starts the learners, as 'torchrun --nproc-per-node 4'"
     )
-    p.add_argument("--quick", action="store_true", help="a rough answer: one seed, and rates 4 times apart")
+    p.add_argument("--quick", action="store_true", help="a rough answer: one seed, values 4 times apart")
     p.add_argument("--over", choices=list(answer.WORDS), default="lr", help="the setting to vary (default: lr)")
-    p.add_argument("--steps", type=int, metavar="N", help="of a run (default: its warm-up, and 100 or more)")
-    p.add_argument("--seeds", type=int, metavar="N", help="at the limit (default: 3)")
-    p.add_argument("--factor", type=float, metavar="X", help="between values tried (default: 2)")
+    p.add_argument("--steps", type=int, metavar="N", help="per run (default: the warm-up plus 100 or more)")
+    p.add_argument("--seeds", type=int, metavar="N", help="seeds to confirm a limit (default: 3)")
+    p.add_argument("--factor", type=float, metavar="X", help="ratio between the values tried (default: 2)")
     p.add_argument("--rungs", type=int, metavar="N", help="values to try on each side of the script's (default: 6)")
     p.add_argument("--output", type=Path, default=Path("runs/headroom"), metavar="DIR", help="default: runs/headroom")
     p.add_argument("--dry-run", action="store_true", help="print the commands and stop")

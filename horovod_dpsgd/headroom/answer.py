@@ -20,8 +20,8 @@ HEADROOM = "headroom.json"
 NOTICEABLE = 0.02  # of the loss: smaller differences say little after so few steps
 FASTER = 1.1  # times as many steps a second
 WORDS = {  # by --over: the setting, a harder one, and its limit
-    "lr": ("rate", "larger rate", "largest stable learning rate"),
-    "batch": ("batch", "larger batch", "largest stable global batch"),
+    "lr": ("learning rate", "larger learning rate", "largest stable learning rate"),
+    "batch": ("batch size", "larger batch size", "largest stable global batch"),
     "warmup": ("warm-up", "shorter warm-up", "shortest stable warm-up (1 step is none)"),
 }
 
@@ -50,16 +50,16 @@ def advice(seen: Findings, over: str = "lr") -> tuple[str, str]:
     setting, harder, _ = WORDS[over]
     if not seen.learns:
         return "try", (
-            "No run's loss has fallen: give more --steps, and look into the logs. Of a loss that is not "
-            "meant to fall, as a GAN's, only full runs can tell."
+            "No run's loss has fallen: increase --steps, and check the logs. A loss that is not "
+            "meant to fall, such as a GAN's, can only be judged by full runs."
         )
     if dpsgd and not ssgd:
-        return "take", f"Take DPSGD: at the {setting} of your script it trains, and SSGD does not."
+        return "take", f"Use DPSGD: at the {setting} of your script it trains, and SSGD does not."
     if ssgd and not dpsgd:
-        return "leave", f"Do not take DPSGD: at the {setting} of your script SSGD trains, and DPSGD does not."
+        return "leave", f"Do not use DPSGD: at the {setting} of your script SSGD trains, and DPSGD does not."
     if not ssgd:
-        more = f" DPSGD stands a {harder} than SSGD." if seen.limits == "yes" else ""
-        return "try", f"Neither trains your script as it is. Try a smaller rate or a longer warm-up first.{more}"
+        more = f" DPSGD is stable with a {harder} than SSGD." if seen.limits == "yes" else ""
+        return "try", f"Neither trains your script as it is. Try a lower learning rate or a longer warm-up.{more}"
     is_worse, is_faster = seen.loss > NOTICEABLE, seen.speed is not None and seen.speed >= FASTER
     if seen.limits == "yes":
         return "try", (
@@ -67,15 +67,15 @@ def advice(seen: Findings, over: str = "lr") -> tuple[str, str]:
             "have there is no need for it."
         )
     if is_faster and not is_worse:
-        return "take", "Take DPSGD for its speed: it takes more steps a second, and each is worth as much."
+        return "take", "Use DPSGD for its speed: it runs more steps per second, and learns as much per step."
     if is_faster:
-        return "try", "Try DPSGD for its speed, by full runs: it takes more steps a second, but learns less in each."
+        return "try", "Try DPSGD for its speed, in full runs: it runs more steps per second, but learns less in each."
     if seen.loss < -NOTICEABLE:
-        return "try", "Try DPSGD by full runs: in the same number of steps its loss came out lower."
+        return "try", "Try DPSGD in full runs: its loss was lower after the same number of steps."
     if seen.limits == "perhaps":
-        return "try", f"DPSGD may stand a {harder}, but runs disagree: try more --seeds, or a smaller --factor."
+        return "try", f"DPSGD may allow a {harder}, but runs disagree: try more --seeds, or a smaller --factor."
     no_faster = "" if seen.speed is None else ", and is no faster"
-    return "leave", f"Do not take DPSGD: here it stands no {harder}{no_faster}."
+    return "leave", f"Do not use DPSGD: here it does not allow a {harder}{no_faster}."
 
 
 def give(search: Search) -> None:
@@ -84,7 +84,7 @@ def give(search: Search) -> None:
     verdict, reason = advice(seen, runs.inquiry.over)
     for algo in ALGORITHMS:  # the cause may be a fault of the script
         if words := next((run.gave_up for run in search.seen[algo][0].values() if run.gave_up), None):
-            reason += f' At your rate a run of {algo.upper()} stopped with "{words}".'
+            reason += f' At your learning rate a run of {algo.upper()} stopped with "{words}".'
     paragraph = f"{reason} {_certainty(search, asks_to_act=seen.learns and verdict != 'leave')}"
     values = asdict(runs.inquiry) | runs.facts | {
         "command": runs.inquiry.command(), "steps": runs.steps, "seeds": runs.seeds, "advice": verdict,
@@ -138,9 +138,9 @@ def _speed(search: Search) -> float | None:
 
 def _certainty(search: Search, asks_to_act: bool) -> str:
     runs, seeds = search.runs, len(search.runs.seeds)
-    basis = f"This rests on {runs.steps} steps a run, values {runs.inquiry.factor:g} times apart, and"
+    basis = f"This is based on {runs.steps} steps per run, values {runs.inquiry.factor:g} times apart, and"
     if seeds == 1:
-        again = " One seed may be chance: ask again with three, and without --quick, before you act on it."
+        again = " One seed may mislead: repeat with three, and without --quick, before you act on it."
         return f"{basis} 1 seed.{again if asks_to_act else ''}"
     may_fail = 100 * (1 - 0.05 ** (1 / seeds))  # if a share p of all seeds fails, n of n are stable with (1 - p)^n
     return f"{basis} {seeds} seeds. Where all are stable, up to {may_fail:.0f} % of others may fail (95 % confidence)."
@@ -168,7 +168,7 @@ def _column(search: Search, algo: str) -> dict[str, str]:
             best = min(rungs, key=losses.__getitem__)
             cells[f"lowest {name} loss"] = f"{losses[best]:.4g} at {at[best]}"
     if speeds := _speeds(search, algo):
-        cells["steps a second"] = f"{median(speeds):.3g}"
+        cells["steps per second"] = f"{median(speeds):.3g}"
     return cells
 
 

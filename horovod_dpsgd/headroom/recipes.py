@@ -53,7 +53,7 @@ class RecipeRuns(ShortRuns):
         self.steps = inquiry.steps or base.warmup + AFTER_WARMUP
         if self.steps <= base.warmup:
             raise UserError(f"--steps {self.steps}: the warm-up alone takes {base.warmup}")
-        say(f"{self.steps} steps a run, of which {base.warmup} are warm-up")
+        say(f"{self.steps} steps per run, of which {base.warmup} are warm-up")
         self.ladder = ladder(inquiry.over, base, self.steps, inquiry.factor, inquiry.rungs)
         self.values = {number: rung.value for number, rung in self.ladder.items()}
         self.seeds = [base.config["seed"] + number for number in range(inquiry.seeds)]
@@ -78,7 +78,7 @@ class RecipeRuns(ShortRuns):
         return of_recipe(self._run(name, self.command(name, algo, self.ladder[rung].words, seed, self.steps)))
 
     def remarks(self) -> list[str]:
-        remarks = ["The runs hold the peak rate. Stay one value inside a limit, or confirm it by a full run."]
+        remarks = ["The runs hold the peak learning rate. Stay one value inside a limit, or confirm it in a full run."]
         if self._rescales:
             remarks.append(f"The DPSGD runs used --set {RESCALE}=true. Add it to your full runs.")
         return remarks

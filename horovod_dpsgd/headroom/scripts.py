@@ -84,12 +84,12 @@ class ScriptRuns(ShortRuns):
     def remarks(self) -> list[str]:
         remarks, command = [], self.inquiry.command()
         if is_warming_up(self._first["rates"]):
-            remarks.append("The runs ended in the script's warm-up, and so these are its rates: give more --steps.")
+            remarks.append("The runs ended during the script's warm-up, below its peak rate: increase --steps.")
         if not self.is_speed_comparable:
             remarks.append("SSGD's gradients were sent after the backward pass: under DDP it would be faster.")
         if self._first.get("adopted"):
             line = LINE.replace(", rescale_updates=True", "") if self._first.get("refuses_rescaling") else LINE
-            remarks.append(f"To train by DPSGD, your script needs this line (docs/ddp.md):\n  {line}")
+            remarks.append(f"To train with DPSGD, your script needs this line (docs/ddp.md):\n  {line}")
         elif self._first.get("rescaled"):
             remarks.append("The DPSGD runs used rescale_updates=True. Add it to your script's options for DPSGD.")
         return [*remarks, f"To be sure, compare full runs of both:\n  {ALGO}=ssgd {command}\n  {command}"]
@@ -135,7 +135,7 @@ class ScriptRuns(ShortRuns):
 def _confirm(script: str) -> None:
     """Warn that a shell script's own commands are not undone. At a terminal, raise UserError unless the user agrees."""
     say(
-        f"{script} will be run some ten times. Files are restored only where Python changes them after importing "
+        f"{script} will be run about ten times. Files are restored only where Python changes them after importing "
         "horovod_dpsgd. Whatever else the script writes or removes stays so."
     )
     if sys.stdin and sys.stdin.isatty() and input("Continue? [y/N] ").strip().lower() not in ("y", "yes"):
@@ -156,7 +156,7 @@ def _has_diverged(losses: Sequence[float | None]) -> bool:
 def _check(first: dict[str, Any], has_ended: bool) -> None:
     """Raise UserError if the record of the first run shows that there is nothing to compare."""
     if all(loss is None for loss in first["losses"]):
-        raise UserError("no loss was seen: the script calls backward() on no single number, or it was never finite")
+        raise UserError("no loss was seen: the script never calls backward() on a scalar, or it was never finite")
     if not any(first["rates"]):
         raise UserError("no update had a learning rate: there is none to vary")
     if has_ended and len(first["losses"]) < FEWEST:

@@ -72,7 +72,7 @@ class Search:
         mean, seeds = fmean(self.runs.seconds), len(self.runs.seeds)
         fewest, most = (sum(max(0, limit - done) for done in made) for limit in (2 * seeds, 4 * seeds + 4))
         minutes = f"{fewest * mean / 60:.0f} to {most * mean / 60:.0f} minutes"
-        return f" ({mean:.0f} s a run; {fewest} to {most} runs to come, {minutes})"
+        return f" ({mean:.0f} s per run; {fewest} to {most} runs left, {minutes})"
 
 
 def helps(ssgd: Boundary, dpsgd: Boundary) -> str:

@@ -1,4 +1,4 @@
-"""What `headroom` and the learners of a trial tell each other."""
+"""The specification of a trial, which `headroom` passes to its learners, and their reports."""
 
 from __future__ import annotations
 

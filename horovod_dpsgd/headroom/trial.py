@@ -203,7 +203,7 @@ class Trial:
     def _adopt(self, optimizer: Optimizer) -> None:
         for earlier in self._adopted:
             if earlier.optimizer is optimizer:
-                self._refuse(f"several optimizers take turns at the same weights. {ADD_LINE}")
+                self._refuse(f"several optimizers update the same parameters. {ADD_LINE}")
             if held_by(earlier) <= held_by(optimizer):  # the script has replaced it, as after unfreezing layers
                 earlier.close()
         try:

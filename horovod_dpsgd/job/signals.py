@@ -161,7 +161,7 @@ class Rounds:
 
     def _finish(self) -> list[int]:
         assert self._arrived is not None
-        self._learners.wait_until(self._arrived, "a round of what signals have asked")
+        self._learners.wait_until(self._arrived, "the all-reduce of checkpoint requests")
         self._arrived = None
         numbers: list[int] = self._all.tolist()
         return numbers

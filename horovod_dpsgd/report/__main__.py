@@ -15,7 +15,7 @@ end_without("train", program="python -m horovod_dpsgd.report")
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import archive, runs, table
-from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
+from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error, give_up
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.run_log import RESULT
 
@@ -28,10 +28,8 @@ def main() -> None:
     p.add_argument("--figure", type=Path, metavar="FILE.png", help="draw the learning curves (PNG and SVG)")
     p.add_argument("--html", type=Path, metavar="FILE.html", help="tables and curves on one page, in one file")
     arguments = p.parse_args()
-    try:
+    with exit_on_user_error(p.prog):
         loaded = _load(arguments.folders)
-    except UserError as error:
-        give_up(error, p.prog)
     print(table.comparison(loaded, {"step ms": table.step_milliseconds}))
     sys.stdout.flush()
     try:
@@ -58,11 +56,11 @@ def _load(folders: Sequence[Path]) -> list[runs.Run]:
         (copies if is_copy else loaded).append(run)
     if without and not loaded:
         _, reason = without[0]
-        raise reason if len(without) == 1 else UserError(f"none of {len(without)} folders holds a run that ended")
+        raise reason if len(without) == 1 else UserError(f"none of {len(without)} folders holds a finished run")
     if without:
-        print("left out, no run has ended there:", *(str(folder) for folder, _ in without), file=sys.stderr)
+        print("skipped, without a finished run:", *(str(folder) for folder, _ in without), file=sys.stderr)
     if copies:
-        print("left out, copies of other runs:", *(str(run.folder) for run in copies), file=sys.stderr)
+        print("skipped, copies of other runs:", *(str(run.folder) for run in copies), file=sys.stderr)
     return loaded
 
 

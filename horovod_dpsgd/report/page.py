@@ -21,7 +21,7 @@ from markupsafe import Markup
 from horovod_dpsgd import __version__
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.compared import Comparison, Setting, short, written
-from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.report.runs import Run, staleness_percent
 from horovod_dpsgd.terminal.progress import bar
 
 if TYPE_CHECKING:
@@ -130,8 +130,8 @@ COLUMNS = (
     Column("held-out loss", lambda run: run.heldout_loss, _digits(4), lost=True),
     Column("step, ms", lambda run: 1e3 * run.step_seconds, _digits(3)),
     Column("exposed communi\u00adcation, ms", _of_result("exposed_communication_seconds_median", 1e3), _digits(2)),
-    Column("sent a step and learner", _of_result("bytes_sent_per_step"), _bytes),
-    Column("samples a second", _of_result("samples_per_second"), _digits(3)),
+    Column("sent per step and learner", _of_result("bytes_sent_per_step"), _bytes),
+    Column("samples per second", _of_result("samples_per_second"), _digits(3)),
 )
 
 
@@ -303,15 +303,8 @@ def _learners(compared: Comparison) -> dict[str, Any] | None:
 
 def _staleness(compared: Comparison) -> list[tuple[str, list[str]]]:
     """Return AD-PSGD's steps, in per cent, by how many averages came between gradient and update."""
-    rows = []
-    for setting in compared.settings:
-        counts = [0] * (STALENESS_SHOWN + 1)
-        for run in setting.runs:
-            for changes, count in (run.result.get("staleness") or {}).items():
-                counts[min(STALENESS_SHOWN, int(changes))] += count
-        if any(counts):
-            rows.append((setting.name, [f"{100 * count / sum(counts):.1f}" for count in counts]))
-    return rows
+    percents = ((setting.name, staleness_percent(setting.runs, STALENESS_SHOWN)) for setting in compared.settings)
+    return [(name, [f"{share:.1f}" for share in shares]) for name, shares in percents if shares]
 
 
 # ---- environment ----

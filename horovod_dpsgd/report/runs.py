@@ -103,20 +103,20 @@ class Run:
 def load(folder: Path) -> Run:
     """Read a run folder, on disk or in an archive.
 
-    Raises NoRun if it holds no run that ended, and UserError for damaged files.
+    Raises NoRun if it holds no finished run, and UserError for damaged files.
     """
     for name in (RESULT, METRICS):
         if not archive.has(folder / name):
-            raise NoRun(f"{folder} holds no run that ended: {name} is missing")
+            raise NoRun(f"{folder} holds no finished run: {name} is missing")
     result = _parsed(archive.text(folder / RESULT), str(folder / RESULT))
     if missing := [key for key in NEEDED if key not in result]:
-        raise NoRun(f"{folder / RESULT} is not of a training run: it lacks {', '.join(missing)}")
+        raise NoRun(f"{folder / RESULT} is not the result of a training run: it lacks {', '.join(missing)}")
     return Run(folder, result, _metrics(folder / METRICS))
 
 
 def _metrics(path: Path) -> list[dict[str, Any]]:
     """Return the whole lines of a run's metrics. What a power failure or an early copy has left after them, a part of a
-    line or NULs, is left out and spoken of."""
+    line or NULs, is skipped with a warning."""
     content = archive.read(path)
     kept = content.rstrip(b"\0") if content.endswith(bytes(4)) else content  # no text ends in four, in any encoding
     text = "".join(text_files.decoded(path, [kept]))
@@ -143,6 +143,15 @@ def by_settings(runs: Iterable[Run]) -> list[list[Run]]:
     for run in runs:
         groups.setdefault(run.settings, []).append(run)
     return list(groups.values())
+
+
+def staleness_percent(runs: Iterable[Run], most: int) -> list[float]:
+    """Return the per cent of AD-PSGD's steps with a staleness of 0, 1, ..., `most` or more; empty for other runs."""
+    counts = [0] * (most + 1)
+    for run in runs:
+        for staleness, count in (run.result.get("staleness") or {}).items():
+            counts[min(most, int(staleness))] += count
+    return [100 * count / sum(counts) for count in counts] if any(counts) else []
 
 
 def _number(value: float | None) -> float:

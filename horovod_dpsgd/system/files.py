@@ -27,18 +27,13 @@ def write_json(path: Path, values: Any) -> None:
     write_whole(path, json.dumps(json_numbers(values), indent=2) + "\n")
 
 
-def json_number(value: float | None) -> float | None:
-    """Return the number, or None for NaN and infinity, which JSON does not have."""
-    return value if not isinstance(value, float) or math.isfinite(value) else None
-
-
 def json_numbers(values: Any) -> Any:
-    """Apply `json_number` to all numbers in nested mappings and lists."""
+    """Replace NaN and infinity, which JSON does not have, by None, also in nested mappings and lists."""
     if isinstance(values, dict):
         return {key: json_numbers(value) for key, value in values.items()}
     if isinstance(values, list):
         return [json_numbers(value) for value in values]
-    return json_number(values)
+    return None if isinstance(values, float) and not math.isfinite(values) else values
 
 
 def sync(path: Path) -> None:

@@ -1,1 +1,1 @@
-"""What speaks to a person at a terminal: options, refusals in one line, and progress."""
+"""Command lines: option parsing, one-line errors, and progress bars."""

@@ -8,7 +8,8 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from fractions import Fraction
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
@@ -57,6 +58,15 @@ def give_up(reason: object, program: str | None = None, *, speaks: bool = True) 
     else:
         time.sleep(UNTIL_SAID)
     sys.exit(BAD_INPUT)
+
+
+@contextmanager
+def exit_on_user_error(program: str | None = None) -> Iterator[None]:
+    """Call `give_up` for a UserError in the block, or in the decorated function."""
+    try:
+        yield
+    except UserError as error:
+        give_up(error, program)
 
 
 def complain(reason: object, program: str | None = None) -> None:

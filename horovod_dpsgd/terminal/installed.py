@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from importlib import metadata
+from importlib import import_module, metadata
+from typing import Any
 
 from horovod_dpsgd.errors import MachineError, UserError
-from horovod_dpsgd.terminal.command_line import give_up
+from horovod_dpsgd.terminal.command_line import exit_on_user_error
 
 
 def check_extra(*extras: str) -> None:
@@ -36,10 +37,16 @@ def remedy(*extras: str) -> str:
 
 def end_without(*extras: str, program: str) -> None:
     """End this process with one line if packages of these extras are missing."""
-    try:
+    with exit_on_user_error(program):
         check_extra(*extras)
-    except UserError as error:
-        give_up(error, program)
+
+
+def require(module: str, needed_for: str, advice: str = "") -> Any:
+    """Import an optional library when it is needed. Raises UserError, with `advice` or pip's command, without it."""
+    try:
+        return import_module(module)
+    except ImportError as error:
+        raise UserError(f"{needed_for} needs the {module} library: {advice or f'pip install {module}'}") from error
 
 
 def _is_installed(name: str) -> bool:

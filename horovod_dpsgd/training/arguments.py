@@ -31,16 +31,16 @@ def parse(description: str, default_recipe: str, extras: Iterable[str] = ()) -> 
 
 def parser(description: str, default_recipe: str) -> RaisingParser:
     p = RaisingParser(description=description)
-    p.add_argument("--recipe", metavar="NAME_OR_FILE", help=f"default: {default_recipe}; of a resumed run, its own")
+    p.add_argument("--recipe", metavar="NAME_OR_FILE", help=f"default: {default_recipe}, or that of the resumed run")
     # What to run
     p.add_argument("--algo", choices=list(ALGORITHMS))
-    p.add_argument("--topology", choices=list(TOPOLOGIES), help=f"of {taking('topology')}")
+    p.add_argument("--topology", choices=list(TOPOLOGIES), help=f"who averages with whom, for {taking('topology')}")
     p.add_argument("--noise-std", type=float, metavar="STD", help=f"weight noise of {taking('noise_std')}")
     # Optimization
     p.add_argument("--optimizer", choices=OPTIMIZERS)
-    p.add_argument("--batch-size", type=int, metavar="N", help="global: of all learners together")
+    p.add_argument("--batch-size", type=int, metavar="N", help="global batch size, summed over all learners")
     p.add_argument("--lr", type=float, help="peak learning rate")
-    p.add_argument("--lr-scale", metavar="Kx", help="the same, as a multiple of base_lr (default: linear scaling)")
+    p.add_argument("--lr-scale", metavar="Kx", help="--lr as a multiple of base_lr (default: linear scaling)")
     p.add_argument("--warmup", type=int, metavar="STEPS", help="linear warm-up")
     p.add_argument("--epochs", type=float)
     p.add_argument("--max-steps", type=int, metavar="STEPS")
@@ -57,9 +57,9 @@ def parser(description: str, default_recipe: str) -> RaisingParser:
     p.add_argument("--synthetic", action="store_true", default=None, help="random data of the same shapes")
     p.add_argument("--device", choices=["cpu", "cuda"])
     p.add_argument("--amp", action="store_true", default=None, help="bfloat16 autocast")
-    p.add_argument("--slow-learner", metavar="RANK:FACTOR", help="slow one learner's computation down")
-    p.add_argument("--jitter", type=float, metavar="SIGMA", help="random delays: their mean, in times of computation")
-    p.add_argument("--stall-timeout", type=float, metavar="SECONDS", help="end the job if a learner waits so long")
+    p.add_argument("--slow-learner", metavar="RANK:FACTOR", help="make one learner a straggler")
+    p.add_argument("--jitter", type=float, metavar="SIGMA", help="mean random delay, relative to the compute time")
+    p.add_argument("--stall-timeout", type=float, metavar="SECONDS", help="abort if a learner waits this long")
     # Output
     p.add_argument("--output", type=Path, metavar="DIR", help="default: runs/TASK-ALGO-TIME")
     p.add_argument(
@@ -68,23 +68,23 @@ def parser(description: str, default_recipe: str) -> RaisingParser:
         const="run",
         choices=["run", "auto"],
         metavar="auto",
-        help="go on from the newest intact checkpoint in --output; auto: or start, if no run is there yet",
+        help="resume from the newest intact checkpoint in --output; auto: start a new run if there is none",
     )
     p.add_argument(
         "--resume-average",
         action="store_true",
-        help="with --resume: where another number of learners was saved, start all from the mean of those",
+        help="with --resume: if the number of learners has changed, start all from the mean of the saved ones",
     )
     p.add_argument("--eval-every", type=int, metavar="STEPS")
     p.add_argument("--log-every", type=int, metavar="STEPS")
     p.add_argument("--checkpoint-every", type=int, metavar="STEPS")
-    p.add_argument("--checkpoint-minutes", type=float, metavar="MINUTES", help="also when there was none for so long")
-    p.add_argument("--keep", type=int, metavar="N", help="only the N newest checkpoints (0: all)")
+    p.add_argument("--checkpoint-minutes", type=float, metavar="MINUTES", help="also save at this interval")
+    p.add_argument("--keep", type=int, metavar="N", help="keep the N newest checkpoints (0: all)")
     p.add_argument(
         "--diagnostics", action="store_true", default=None, help="measure the paper's noise and learning rate"
     )
     p.add_argument("--diagnostics-every", type=int, metavar="STEPS")
     p.add_argument(
-        "--diagnostics-samples", type=int, metavar="N", help="measure on so many random samples, with intervals"
+        "--diagnostics-samples", type=int, metavar="N", help="use N random samples, with confidence intervals"
     )
     return p

@@ -70,7 +70,7 @@ class Manifest:
                 if path.stat().st_size != size:
                     return f"{name} has {path.stat().st_size} bytes and not {size}"
                 if sha256(path) != digest:
-                    return f"{name} has another SHA-256 than when it was written"
+                    return f"{name} has changed since it was written (wrong SHA-256)"
             except OSError as error:
                 return f"{name}: {error.strerror}"
         return None
@@ -136,7 +136,7 @@ def newest(folder: Path, say: Callable[[str], None], learners: Learners | None =
         if not problems:
             return manifest
         if rank == 0:
-            say(f"checkpoint {candidate} is damaged and passed over: {problems[0]}")
+            say(f"checkpoint {candidate} is damaged and skipped: {problems[0]}")
     if candidates:
         raise DataError(f"none of the {len(candidates)} checkpoints in {folder} is intact")
     return None
@@ -269,7 +269,7 @@ def read(manifest: Manifest, rank: int) -> dict[str, Any]:
     except pickle.UnpicklingError as error:
         match = re.search(r"GLOBAL (\S+)", str(error))
         what = f"it asks for {match[1]}" if match else "it is damaged"
-        raise DataError(f"{path} is not opened: {what}, where tensors, numbers and text are expected") from error
+        raise DataError(f"{path} is not loaded: {what}, but only tensors, numbers and text are allowed") from error
     return state
 
 

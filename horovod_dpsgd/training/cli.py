@@ -36,15 +36,21 @@ from horovod_dpsgd.training.run_log import CONFIG, RESULT
 from horovod_dpsgd.training.task import Task
 
 TaskFactory = Callable[[Recipe, bool], Task]  # from a recipe; may it fetch data that is not there?
-INTERRUPTED_STATUS = 143  # 128 + SIGTERM, as shells report who ends by that signal
+INTERRUPTED_STATUS = 143  # 128 + SIGTERM, as shells report it
 SEEN_SECONDS = 10.0
 
 
 def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path, default_recipe: str) -> None:
-    """Run a training script's command line: read the recipe, start the learners, train, write the run folder.
+    """Run a training script: parse the command line, read the recipe, train, and write the run folder.
 
-    tasks: what makes each task, by the name that recipes have for it. A mistake of the user ends all learners with
-    status 2, and one of them says why in one line, before training starts.
+    On bad input all learners (ranks) exit with status 2 before training starts, and one of them prints the reason.
+
+    Args:
+        description: The text that `--help` begins with.
+        tasks: For each `task` name of the recipes, a callable that creates the `Task`. It receives the `Recipe`, and
+            whether this learner may download missing data, which one learner of each node does first.
+        recipe_folder: The folder in which `--recipe NAME` finds `NAME.yaml`.
+        default_recipe: The recipe to use without `--recipe`.
     """
     handler = logging.StreamHandler()
     handler.addFilter(_is_for_the_user)
@@ -89,7 +95,7 @@ def _prepare(
     others = manifest is not None and manifest.learners != learners.size
     if manifest and others and not args.resume_average:
         raise RecipeError(
-            f"{manifest.folder} is of {manifest.learners} learners, but there are {learners.size}: "
+            f"{manifest.folder} was saved by {manifest.learners} learners, but this job has {learners.size}: "
             "--resume-average starts them from the mean"
         )
     task = make_task(recipe, tasks[recipe.task], learners)
@@ -101,7 +107,7 @@ def _prepare(
             learners.patient().by_first(partial(model_folder.prepare, folder, task))
         if learners.rank == 0:
             print(
-                f"{folder}: the run has ended, after {steps} steps; nothing is left to do "
+                f"{folder}: the run has already ended, after {steps} steps "
                 "(--max-steps or --epochs trains longer, unless it has diverged)"
             )
         return None
@@ -137,18 +143,18 @@ def _announce(trainer: Trainer, manifest: checkpoint.Manifest | None, resume: st
         trainer.log.say("the first step compiles the model, which may take minutes")
     if manifest:
         mean = f", from the mean of {manifest.learners} learners" if manifest.learners != learners.size else ""
-        trainer.log.say(f"going on after step {trainer.step}{mean}")
+        trainer.log.say(f"resuming after step {trainer.step}{mean}")
         if (before := manifest.data.get("samples", task.samples)) != task.samples:
-            trainer.log.say(f"there are {task.samples:,} samples to train on, and there were {before:,}")
+            trainer.log.say(f"the training set now has {task.samples:,} samples instead of {before:,}")
     elif resume:
-        trainer.log.say("no checkpoint there: starting at step 0")
+        trainer.log.say("no checkpoint found: starting at step 0")
 
 
 def _check_length_and_data(manifest: checkpoint.Manifest, recipe: Recipe, task: Task) -> None:
-    """Raise UserError if a run of this recipe and task cannot go on from the checkpoint."""
+    """Raise UserError if a run of this recipe and task cannot resume from the checkpoint."""
     steps = recipe.total_steps(manifest.data.get("samples", task.samples))
     if manifest.step > steps:
-        raise RecipeError(f"{manifest.folder} is of a longer run than the {steps} steps that are asked for")
+        raise RecipeError(f"{manifest.folder} is beyond the {steps} steps of this run")
     if manifest.data and not task.continues(manifest.data):
         raise DataError(f"{manifest.folder} was trained on other data: {manifest.data}, and not {task.known_by()}")
 
@@ -178,9 +184,9 @@ def _recipe(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhe
     overrides = {name: value for name, value in vars(args).items() if value is not None and name not in options}
     overrides |= recipe_file.parse_settings(args.set)
     if args.resume_average and not args.resume:
-        raise RecipeError("--resume-average says how to --resume, which is not given")
+        raise RecipeError("--resume-average needs --resume")
     if args.resume and args.output is None:
-        raise RecipeError("--resume needs --output, the folder of the run to go on with")
+        raise RecipeError("--resume needs --output, the folder of the run to resume")
     nothing_there = args.resume == "auto" and not os.path.exists(args.output / CONFIG)
     if not args.resume or nothing_there:
         recipe = recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere)
@@ -190,7 +196,7 @@ def _recipe(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhe
         recipe = recipe_file.load(args.recipe or begun_with, recipe_folder, overrides, resumed=stored)
         check_resumable(stored, recipe)
     if args.topology and "topology" not in ALGORITHMS[recipe.algo].takes:
-        raise RecipeError(f"--topology is of {taking('topology')}: {recipe.algo} averages over all learners")
+        raise RecipeError(f"--topology applies to {taking('topology')}: {recipe.algo} averages over all learners")
     return recipe
 
 
@@ -199,7 +205,7 @@ def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool) -
     recipe.check_learners(size)
     folder = output or Path("runs") / f"{recipe.task}-{recipe.algo}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
     if os.path.exists(folder / CONFIG) and not resume:
-        raise RecipeError(f"{folder} already holds a run: give another --output, or --resume to go on with it")
+        raise RecipeError(f"{folder} already holds a run: give another --output, or --resume to continue it")
     try:
         folder.mkdir(parents=True, exist_ok=True)
         lock = os.open(folder / ".lock", os.O_RDWR | os.O_CREAT)  # closed, and free again, when the process ends
@@ -210,30 +216,30 @@ def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool) -
     except (BlockingIOError, PermissionError) as error:
         raise RecipeError(f"another job is writing to {folder}") from error
     except OSError as error:  # file systems without locks
-        say(f"{folder} cannot be locked ({error.strerror}): see to it that no other job writes there")
+        say(f"{folder} cannot be locked ({error.strerror}): make sure that no other job writes there")
     return folder
 
 
 def _check_shared(folder: Path, learners: Learners) -> None:
     """Raise RecipeError, on all learners, unless all see the same folder. Collective."""
-    sign = learners.by_first(partial(_put_sign, folder))
-    seen = learners.gather(_appears(sign))
+    marker = learners.by_first(partial(_write_marker, folder))
+    seen = learners.gather(_appears(marker))
     if learners.rank == 0:
-        sign.unlink()
+        marker.unlink()
     if not all(seen):
         raise RecipeError(
             f"{learners.hosts[seen.index(False)]} does not see {folder}: --output must be on a shared file system"
         )
 
 
-def _put_sign(folder: Path) -> Path:
+def _write_marker(folder: Path) -> Path:
     """Make a new file in the run folder. Raises RecipeError if that is not possible."""
-    sign = folder / f".seen-by-all-{secrets.token_hex(8)}"
+    marker = folder / f".seen-by-all-{secrets.token_hex(8)}"
     try:
-        sign.touch()
+        marker.touch()
     except OSError as error:
         raise RecipeError(f"cannot write to {folder}: {error.strerror}") from error
-    return sign
+    return marker
 
 
 def _appears(path: Path) -> bool:
@@ -271,7 +277,7 @@ def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:
 def _interruption(trainer: Trainer) -> str:
     return (
         f"interrupted by {trainer.interrupted} after step {trainer.step} of {trainer.total_steps}; "
-        f"go on with --output {trainer.folder} --resume"
+        f"resume with --output {trainer.folder} --resume"
     )
 
 

@@ -37,8 +37,8 @@ def check_consistency(learners: Learners, recipe: Recipe) -> None:
         if different:
             words = "; ".join(f"{name} {expected[name]}, there {its.get(name)}" for name in different)
             raise MachineError(
-                f"learner {rank} on {learners.hosts[rank]} runs something else than learner 0 on {learners.hosts[0]}, "
-                f"which has {words}: install the same on all hosts"
+                f"learner {rank} on {learners.hosts[rank]} differs from learner 0 on {learners.hosts[0]}, "
+                f"which has {words}: use the same code, recipe and packages on all hosts"
             )
 
 

@@ -41,7 +41,7 @@ SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between
 class Trainer:
     """One run of a recipe on a task, in `folder`. All methods are collective.
 
-    resume_from: the checkpoint to go on from. from_mean: start all learners from the mean of those of the checkpoint,
+    resume_from: the checkpoint to resume from. from_mean: start all learners from the mean of those of the checkpoint,
     of which there may be another number. requests: what signals ask, if somebody listens for them.
 
     step: how many steps all learners had done when they last synchronized.
@@ -92,7 +92,7 @@ class Trainer:
     def train(self) -> dict[str, Any] | None:
         """Train to the end, or until the run has diverged; return what `result.json` holds.
 
-        None if the run was interrupted: there is a checkpoint to go on from, and no result.
+        None if the run was interrupted: there is a checkpoint to resume from, and no result.
         """
         self._started = time.perf_counter()
         self.model.train()
@@ -236,14 +236,14 @@ class Trainer:
         # Log before a checkpoint, so that a run that resumes from it has nothing left to log
         if saves or at_end or self._due(self.recipe.log_every):
             self._log_interval()
-        if self.divergence.diverged:  # there is nothing to go on from
+        if self.divergence.diverged:  # a diverged run cannot be resumed
             return
         if self._due(self.recipe.eval_every) and not at_end:  # at the end it is done anyway
             self._evaluate()
         if saves:
             self._save_checkpoint()
         if request:
-            self.log.say(f"checkpoint after step {self.step}, as it was asked for")
+            self.log.say(f"checkpoint after step {self.step}, as requested")
         if request is Asked.END and not at_end:
             self.interrupted = next(filter(None, self.learners.gather(self._requests.by_signal)))
 
@@ -308,7 +308,7 @@ class Trainer:
         self.step = manifest.step
 
     def _result(self) -> dict[str, Any]:
-        """Evaluate the run, which has ended, and return what it has come to."""
+        """Evaluate the run, which has ended, and return its result."""
         seconds, heldout = self._seconds(), self._evaluate()
         by_learner = self._evaluate_own(heldout) if self.recipe.eval_own else None
         result = result_of(

@@ -45,7 +45,7 @@ def copy(run: Path, target: Path) -> tuple[Path, dict[str, str]]:
     if not (folder / TENSORS).exists():
         raise UserError(
             f"{run} has no {FOLDER}/{TENSORS}. Only LoRA runs and models of transformers become folders; for others "
-            f"give a .safetensors or .pt file. A run of an earlier version gets it by train ... --output {run} --resume"
+            f"give a .safetensors or .pt file. For an older run, train ... --output {run} --resume adds it"
         )
     adapter = (folder / ADAPTER_CONFIG).exists()
     if (target / ("config.json" if adapter else ADAPTER_CONFIG)).exists():

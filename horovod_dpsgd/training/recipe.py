@@ -35,7 +35,11 @@ Epoch = Annotated[float, Field(ge=0, le=1e6)]
 
 
 class Recipe(BaseModel):
-    """Every hyper-parameter of one run. The recipe files say where their numbers come from."""
+    """All hyperparameters of one run, as a pydantic model.
+
+    Its fields are the keys of a recipe's YAML file and of `--set`. Every run writes them, with their defaults, to its
+    `config.yaml`. Unknown keys and invalid combinations are rejected.
+    """
 
     model_config = ConfigDict(extra="forbid", allow_inf_nan=False, protected_namespaces=())
 
@@ -66,7 +70,7 @@ class Recipe(BaseModel):
 
     # By which optimizer
     optimizer: Literal["sgd", "adam", "adamw", "lamb"] = "sgd"
-    lr: float = Field(gt=0)  # the peak rate, after scaling and warm-up
+    lr: float = Field(gt=0)  # the peak learning rate, after scaling and warm-up
     base_lr: float | None = Field(None, gt=0)  # the rate at base_batch_size: where lr is not given, it follows from it
     base_batch_size: int | None = Field(None, gt=0)
     momentum: float = Field(0.0, ge=0, lt=1)
@@ -137,7 +141,7 @@ class Recipe(BaseModel):
         if ("noise_std" in algorithm.takes) != (self.noise_std > 0):
             raise ValueError(f"noise_std must be above 0 for {taking('noise_std')}, and belongs to no other algo")
         if self.diagnostics and algorithm.asynchronous:
-            raise ValueError(f"diagnostics need all learners at one step, where {self.algo}'s never are")
+            raise ValueError(f"diagnostics need synchronous steps, but {self.algo} is asynchronous")
         if self.compression != "none" and ("compression" not in algorithm.takes or TOPOLOGIES[self.topology].summed):
             summed = " and ".join(name for name, topology in TOPOLOGIES.items() if topology.summed)
             raise ValueError(f"compression is for algo {taking('compression')}, and topologies other than {summed}")
@@ -147,15 +151,15 @@ class Recipe(BaseModel):
             raise ValueError(f"power_sgd_rank is for algo {taking('power_sgd_rank')}")
         self._check_mixing(algorithm.takes)
         if self.mix_moments and self.optimizer == "sgd" and not self.momentum:
-            raise ValueError("mix_moments: sgd without momentum has none")
+            raise ValueError("mix_moments: sgd without momentum has no moments to mix")
         if (self.decay in ("steps", "exponential")) != bool(self.decay_epochs):
             raise ValueError("decay_epochs must be given for decay steps and exponential, and for no other")
         if self.decay == "exponential" and len(self.decay_epochs) > 1:
-            raise ValueError("decay exponential begins once: decay_epochs must be one number")
+            raise ValueError("decay exponential starts once: decay_epochs must be one number")
         if self.warmup and self.warmup_epochs:
             raise ValueError("warmup (steps) and warmup_epochs exclude each other")
         if self.warmup_from > self.lr and (self.warmup or self.warmup_epochs):
-            raise ValueError(f"warmup_from {self.warmup_from:g} is above lr {self.lr:g}: give a smaller one, as 0")
+            raise ValueError(f"warmup_from {self.warmup_from:g} is above lr {self.lr:g}: use a lower value, such as 0")
         for key in ("model_options", "data_options"):
             if not _is_json(getattr(self, key)):
                 raise ValueError(f"{key} must be numbers, strings, lists and mappings with string keys")
@@ -177,7 +181,7 @@ class Recipe(BaseModel):
         for key in (key for key in used if key not in takes):
             raise ValueError(f"{key} is for algo {taking(key)}")
         if self.mixing_delay >= self.local_steps:
-            raise ValueError(f"mixing_delay must be below local_steps, which are {self.local_steps}")
+            raise ValueError(f"mixing_delay must be below local_steps, which is {self.local_steps}")
         if self.outer_lr is not None and not self.mix_after_update:
             raise ValueError("outer_lr needs mix_after_update: true, as an outer step is made from updated weights")
 
@@ -206,17 +210,17 @@ class Recipe(BaseModel):
             unit = size * self.accumulate
             below, above = self.batch_size // unit * unit, -(-self.batch_size // unit) * unit
             raise RecipeError(
-                f"batch_size {self.batch_size} (global) is not divisible by {size} learners: take --batch-size "
+                f"batch_size {self.batch_size} (global) is not divisible by {size} learners: use --batch-size "
                 + (f"{below} or {above}" if below else f"{above}")
             )
         if self.diagnostics_samples is not None and self.diagnostics_samples < 2 * max(intervals.GROUPS, size):
             raise RecipeError(
-                f"diagnostics_samples {self.diagnostics_samples} are too few for an interval: "
-                f"{2 * max(intervals.GROUPS, size)} is the least for {size} learners"
+                f"diagnostics_samples {self.diagnostics_samples} is too small for a confidence interval: "
+                f"{size} learners need at least {2 * max(intervals.GROUPS, size)}"
             )
         if self.batch_size // size % self.accumulate:
             raise RecipeError(
-                f"accumulate {self.accumulate}: the {self.batch_size // size} samples of a learner cannot be cut so"
+                f"accumulate {self.accumulate} does not divide the {self.batch_size // size} samples of a learner"
             )
         if self.slow_learner and self.slow_rank_and_factor[0] >= size:
             raise RecipeError(f"slow_learner {self.slow_learner}: the ranks are 0 to {size - 1}")
@@ -269,7 +273,7 @@ def check_resumable(before: Recipe, now: Recipe) -> None:
     changed = [key for key, value in old.items() if new[key] != value]
     if changed:
         words = ", ".join(f"{key} {old[key]!r}, now {new[key]!r}" for key in changed)
-        raise RecipeError(f"the run cannot be resumed by another recipe: it was begun with {words}")
+        raise RecipeError(f"the run cannot be resumed with another recipe: it was started with {words}")
 
 
 def shaping(keys: Mapping[str, Any], free: Collection[str]) -> dict[str, Any]:

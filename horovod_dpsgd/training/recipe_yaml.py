@@ -33,7 +33,7 @@ class _Loader(yaml.SafeLoader):
         for key, _ in node.value:
             if isinstance(key, yaml.ScalarNode) and key.tag != f"{TAG}merge":
                 if (key.tag, key.value) in seen:
-                    problem = f"{key.value} is given twice: leave one"
+                    problem = f"{key.value} is given twice: remove one"
                     raise yaml.MarkedYAMLError(problem=problem, problem_mark=key.start_mark)
                 seen.add((key.tag, key.value))
         return node

@@ -1,4 +1,4 @@
-"""What a run has come to: the content of `result.json`."""
+"""The result of a run: the content of `result.json`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def result_of(
 ) -> dict[str, Any]:
     """Return the result of a run that has ended after `steps`. Collective.
 
-    heldout, by_learner: what the averaged model and the learners' own have come to.
+    heldout, by_learner: the scores of the averaged model and of the learners' own models.
     """
     learners = algorithm.learners
     step_seconds = learners.gather(median(measured.step_seconds))

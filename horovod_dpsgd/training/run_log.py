@@ -22,7 +22,7 @@ import numpy as np
 
 from horovod_dpsgd import __version__
 from horovod_dpsgd.job.connecting import connect
-from horovod_dpsgd.system.files import json_number, write_json, write_whole
+from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
 from horovod_dpsgd.terminal import progress
 from horovod_dpsgd.training.recipe import Recipe
 
@@ -85,8 +85,7 @@ class RunLog(SilentRunLog):
             yield bar.update
 
     def metrics(self, step: int, values: dict[str, float]) -> None:
-        line = {"step": step} | {name: json_number(value) for name, value in values.items()}
-        self._lines.write(json.dumps(line) + "\n")
+        self._lines.write(json.dumps({"step": step} | json_numbers(values)) + "\n")
         self._lines.flush()
         for name, value in values.items():
             self._events.add_scalar(name, value, step)

@@ -14,17 +14,27 @@ from torch import Tensor, nn
 from horovod_dpsgd.job.seeds import generator
 
 Batch = tuple[Tensor, ...]
+"""The tensors of a batch, such as inputs and labels. Their first dimension is that of the samples."""
 Order = Literal["random", "sequential"]
+"""The order of the training samples: reshuffled every epoch, or consecutive."""
 
 
 class Score(NamedTuple):
-    """Sums over a batch, to be added up over batches and learners."""
+    """Sums over a batch, which evaluation adds up over batches and learners.
 
-    loss: float  # the sum of the samples' losses, nats
+    Attributes:
+        loss: The sum of the samples' losses, in nats.
+        errors: The number of wrong predictions.
+        samples: The number of predictions.
+        groups: The same sums for each of `Task.groups`.
+        other_errors: The number of errors for each of `Task.other_errors`.
+    """
+
+    loss: float
     errors: float
     samples: float
-    groups: tuple[Score, ...] = ()  # the same for those samples that belong to each of the task's groups
-    other_errors: tuple[float, ...] = ()  # by the task's other kinds of error
+    groups: tuple[Score, ...] = ()
+    other_errors: tuple[float, ...] = ()
 
     @classmethod
     def of(cls, logits: Tensor, labels: Tensor) -> Score:
@@ -34,14 +44,19 @@ class Score(NamedTuple):
 
 
 class Task(ABC):
-    """One data set and loss. A new task is a subclass of this in `benchmarks/`.
+    """The data, model and loss of a training run. Subclass it, and set the first three attributes in `__init__`.
 
-    samples: the size of the training set. classes: K; the loss of a uniform guess is ln K. data: the data set's name,
-    as it stands beside results. heldout_samples: how many there are, to show how far an evaluation is (None: unknown).
-    network: the model in words, if the recipe's name for it is not enough. groups: names of kinds of held-out samples
-    that are also scored on their own. other_errors: names of errors that are counted too, such as "top5". order: of the
-    training samples, see `Sampler`. class_names: by class index, if the data have names. pretrained: whether the
-    model starts from pretrained weights.
+    Attributes:
+        samples: The size of the training set.
+        classes: The number of classes K. A uniform guess has the loss ln K.
+        data: The name of the data set in results.
+        heldout_samples: The size of the held-out set, for the progress bar; `None` if unknown.
+        network: A description of the model, if its name in the recipe is not enough.
+        groups: Names of subsets of the held-out samples that are also scored separately.
+        other_errors: Names of further errors to count, such as `"top5"`.
+        order: The order of the training samples.
+        class_names: The name of each class, by index, if the data have names.
+        pretrained: Whether the model starts from pretrained weights.
     """
 
     samples: int
@@ -85,7 +100,7 @@ class Task(ABC):
         return {"samples": self.samples, "loss of guessing": self.chance_loss}
 
     def continues(self, data: dict[str, float]) -> bool:
-        """Return whether a run that was trained on data of this fingerprint may go on with this task's data."""
+        """Return whether a run that was trained on data of this fingerprint may be resumed with this task's data."""
         return data == self.known_by()
 
     def heldout_figures(self, loss: float) -> dict[str, float]:
@@ -125,7 +140,7 @@ class Sampler:
     an epoch begins after the last sample of the one before.
 
     All learners together take the same samples whatever their number, each at most once an epoch, and a resumed run
-    goes on where it was. Samples that do not fill a global batch are left out for that epoch.
+    continues where it stopped. Samples that do not fill a global batch are left out for that epoch.
     """
 
     def __init__(self, samples: int, batch: int, parts: int, seed: int, order: Order = "random") -> None:

@@ -52,6 +52,6 @@ def test_when_a_host_is_lost_the_job_goes_on_without_it(loaded_python, tmp_path)
     words = [*restart, *start, *launch, "--output", str(run), "--resume", "auto", "--resume-average"]
     done = run_on_host1(words, timeout=HUNG, env={"FAULT": "kill-forward:1:25", "PYTHONPATH": str(REPOSITORY)})
     assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-4000:]
-    assert "host2 does not answer" in done.stderr
+    assert "host2 does not respond" in done.stderr
     ended = json.loads((run / "result.json").read_text())
     assert (ended["learners"], ended["steps"], ended["hosts"]) == (1, 40, ["host1"])

@@ -8,6 +8,7 @@ from torch import nn
 
 from benchmarks.cv.models.layers import Shape
 from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.terminal.installed import require
 
 PREFIX = "timm/"
 
@@ -16,7 +17,7 @@ def make(name: str, shape: Shape, options: dict[str, Any], pretrained: bool) -> 
     """Return a model of timm, which fits pretrained weights to the shape. Raises RecipeError if it cannot."""
     if shape.width != 1:
         raise RecipeError(f"model {name} is timm's and has a fixed width: leave width at 1, not {shape.width}")
-    timm, own_name = _timm(), name.removeprefix(PREFIX)
+    timm, own_name = require("timm", f"model {name}"), name.removeprefix(PREFIX)
     fixed = {"num_classes": shape.classes, "in_chans": shape.channels}
     try:
         if getattr(timm.get_pretrained_cfg(own_name), "fixed_input_size", False):
@@ -28,13 +29,5 @@ def make(name: str, shape: Shape, options: dict[str, Any], pretrained: bool) -> 
 
 def statistics(name: str) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Return the mean and the standard deviation by which pixels were normalised for the pretrained weights."""
-    config = _timm().get_pretrained_cfg(name.removeprefix(PREFIX))
+    config = require("timm", f"model {name}").get_pretrained_cfg(name.removeprefix(PREFIX))
     return config.mean, config.std
-
-
-def _timm() -> Any:
-    try:
-        import timm
-    except ImportError as error:
-        raise RecipeError(f"models {PREFIX}NAME need the timm library: pip install timm") from error
-    return timm

@@ -56,9 +56,9 @@ def conv_norm(
     return nn.Sequential(*layers, *([activation()] if activation else []))
 
 
-def norm_conv(inputs: int, outputs: int, kernel: int = 1, stride: int = 1) -> nn.Sequential:
+def norm_conv(inputs: int, outputs: int, kernel: int = 1) -> nn.Sequential:
     """Return BatchNorm, ReLU and convolution: the order of pre-activation networks."""
-    return nn.Sequential(nn.BatchNorm2d(inputs), relu(), conv(inputs, outputs, kernel, stride))
+    return nn.Sequential(nn.BatchNorm2d(inputs), relu(), conv(inputs, outputs, kernel))
 
 
 def halve() -> nn.Module:

@@ -17,11 +17,11 @@ from torch import Tensor, nn
 
 from benchmarks import lora
 from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.terminal.installed import require
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig
 
-HELP = "pip install 'transformers>=4.56,<6'"
 PREFIX = "hf:"  # of names and folders
 PAPER = {"n_embd": 410, "n_inner": 2100, "n_head": 10, "n_layer": 16}  # as in `transformer.Shape`
 USUAL_LENGTH = 512  # tokens that an encoder such as BERT takes
@@ -197,9 +197,6 @@ def _is_local(name: str, may_fetch: bool) -> bool:
 
 
 def _transformers() -> Any:
-    try:
-        import transformers
-    except ImportError as error:
-        raise RecipeError(f"models gpt2 and {PREFIX}NAME need the transformers library: {HELP}") from error
+    transformers = require("transformers", f"a model gpt2 or {PREFIX}NAME", "pip install 'transformers>=4.56,<6'")
     transformers.utils.logging.disable_progress_bar()
     return transformers
