@@ -1,7 +1,5 @@
 """A cache for downloaded and prepared data."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import logging

@@ -4,8 +4,6 @@ Signals that ask a job to save or to end come at any time. Until the training lo
 save, and a job that is asked to end ends as if it had saved.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

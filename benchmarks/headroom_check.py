@@ -8,8 +8,6 @@ are stable where the probe says stable, or none where it says that all fail (bot
 hours on a few cores. Existing runs are not repeated.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Sequence

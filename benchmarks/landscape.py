@@ -14,8 +14,6 @@ A solution is the mean of the learners' weights in a run's newest checkpoint. WH
 figure as PNG and SVG are written to --output. Repeating a command measures only the points that are missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Files that operating systems, storage devices and tools leave in data folders, and that are not data."""
 
-from __future__ import annotations
-
 LEFT = {  # in lower case
     "thumbs.db", "ehthumbs.db", "desktop.ini", "icon\r",  # views of Windows' and macOS' file managers
     "$recycle.bin", "recycler", "system volume information", "__macosx", "lost+found",

@@ -8,8 +8,6 @@ with a line per network, and the table are written to DIR. Repeating a command m
 missing.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from dataclasses import dataclass

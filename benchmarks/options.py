@@ -1,7 +1,5 @@
 """Option groups inside a recipe (`data_options`, `model_options`): a pydantic model for each, with one-line errors."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar

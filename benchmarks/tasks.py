@@ -1,7 +1,5 @@
 """The tasks of all benchmarks, by the name that a recipe has for them."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from horovod_dpsgd.errors import RecipeError

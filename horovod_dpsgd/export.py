@@ -11,8 +11,6 @@ checkpoint, or of that of a step. Integer buffers are learner 0's.
     model.load_state_dict(safetensors.torch.load_file("model.safetensors"))
 """
 
-from __future__ import annotations
-
 import io
 import sys
 from pathlib import Path

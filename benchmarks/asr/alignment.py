@@ -4,8 +4,6 @@ The states are the senones of the model in PyPI's `pocketsphinx`: about 5,100 ti
 three-state phone models. The paper's 32,000 states are of the same kind, and come from an aligner of IBM.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from itertools import product, repeat

@@ -10,8 +10,6 @@ Speech Commands     as torchaudio keeps it: WORD/SPEAKER_nohash_N.wav, testing_l
                     the words in a folder audio, as on Kaggle
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

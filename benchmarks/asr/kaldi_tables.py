@@ -1,7 +1,5 @@
 """Read Kaldi's text tables, which have a name and a value in each line (`text`, `utt2spk`, `wav.scp`)."""
 
-from __future__ import annotations
-
 import os
 import unicodedata
 from functools import cache

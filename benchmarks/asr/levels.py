@@ -1,7 +1,5 @@
 """Baselines for the held-out loss: guessing tied states by their frequencies in training."""
 
-from __future__ import annotations
-
 import numpy as np
 
 

@@ -7,8 +7,6 @@
 Comments begin with # or ;;;.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The paper's acoustic model (Section 4.2), which predicts the tied state of each frame of speech."""
 
-from __future__ import annotations
-
 from pydantic import Field
 from torch import Tensor, nn
 

@@ -4,8 +4,6 @@ Kaldi runs whatever a table says. Yet a table often comes with a corpus from els
 it starts programs that came with it.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

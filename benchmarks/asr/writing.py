@@ -1,7 +1,5 @@
 """Write prepared speech (the format of `prepared.py`), with only one utterance in memory at a time."""
 
-from __future__ import annotations
-
 import csv
 import hashlib
 import re

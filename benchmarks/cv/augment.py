@@ -1,7 +1,5 @@
 """Random crops and flips of small images, a whole batch at a time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

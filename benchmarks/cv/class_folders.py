@@ -1,7 +1,5 @@
 """Images on disk with one folder for each class: the layout of ImageNet and of torchvision's ImageFolder."""
 
-from __future__ import annotations
-
 import os
 import re
 import unicodedata

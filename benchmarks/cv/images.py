@@ -1,7 +1,5 @@
 """The interface of a set of labelled images, in memory or on disk, that returns batches."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The decoded images are a file in the cache folder, which every learner maps into
 the operating system's page cache, where they may stay from one run to the next.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import tempfile

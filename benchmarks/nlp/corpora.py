@@ -13,8 +13,6 @@ test in place of train; without them the end of the text is held out. All files 
 download from the Hugging Face hub or its cache puts them. A line is a paragraph or a sentence, and its end is a token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path

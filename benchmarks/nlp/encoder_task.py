@@ -1,7 +1,5 @@
 """Classification by a pretrained encoder such as BERT: the model, the loss and the options, for any kind of sample."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Classify labelled texts, such as reviews, by a pretrained encoder."""
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 

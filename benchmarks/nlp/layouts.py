@@ -1,7 +1,5 @@
 """Find the files of a text's training, validation and test part in a folder, in the layouts that `corpora` names."""
 
-from __future__ import annotations
-
 import filecmp
 import json
 import os

@@ -3,8 +3,6 @@
 --data-dir DIR holds train/CLASS.txt and valid/CLASS.txt for each class, directly or in a folder passages.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -3,8 +3,6 @@
 (In the paper's Table 5 it is 7.26, far below ln 28996 = 10.27.) All losses are in nats per token.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 

@@ -4,8 +4,6 @@ At the paper's scale: Switchboard on 16 GPUs, prepared from Kaldi's files. At CP
 `benchmarks/asr/prepare.py`, a narrow model, and 16 learners on any number of cores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """All experiments by name, and the table that `reproduce.py list` prints."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

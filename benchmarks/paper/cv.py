@@ -6,8 +6,6 @@ times the base batch, as the paper's 8,192 is. One network has a rough loss land
 the paper's AlexNet and VGG11. The others have smooth ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

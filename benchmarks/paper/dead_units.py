@@ -1,7 +1,5 @@
 """Dead ReLU units: no held-out image activates them, so that no gradient reaches them."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """An experiment is a row of a table: the cells that are trained at each scale, and the kind of its report."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -7,8 +7,6 @@ at which both algorithms train. Which networks the paper shows is in appendices 
 Runs need their checkpoints until they are measured. Reports need only the points that were measured.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial

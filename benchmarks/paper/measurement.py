@@ -1,7 +1,5 @@
 """Measurements of finished training runs. Each is kept as a file of points."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

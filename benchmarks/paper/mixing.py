@@ -18,8 +18,6 @@ A learner's own Adam divides by the noise of a small batch, so that its steps ar
 at lower rates shows whether shorter steps are enough.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

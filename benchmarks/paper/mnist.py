@@ -4,8 +4,6 @@ Beyond the paper: variants for what its text does not say, each of which changes
 not waiting for others costs accuracy.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

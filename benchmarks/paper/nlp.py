@@ -6,8 +6,6 @@ At the paper's scale: WikiText-103 and a transformer of 50 million weights on 16
 transformer, and 16 learners on any number of cores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Tables of what instruments measured during training: medians over a few periods."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 

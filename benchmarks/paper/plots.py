@@ -1,7 +1,5 @@
 """The paper's figures of curves over steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ A finished point is a line of JSON. Every learner appends to its own file, and a
 interrupted measurement continues with the results that exist, with any number of learners.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterator, Sequence

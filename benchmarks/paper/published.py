@@ -1,7 +1,5 @@
 """What the paper found, from published.yaml."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

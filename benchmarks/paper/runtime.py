@@ -9,8 +9,6 @@ Times are those of steps, without start-up and evaluation. They are only compara
 Table 6 (Appendix D) has the sizes of all networks, and the times of a step and an epoch with one learner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import product

@@ -1,7 +1,5 @@
 """The kinds of report that experiments share: where each algorithm stops converging, and its curves."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

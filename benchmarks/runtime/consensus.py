@@ -8,8 +8,6 @@ distance is the root of the mean over learners of |w_j - w_a|^2. Its square is a
 steps, and compared with that of `complete` in the same run, which averages all weights in every step.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

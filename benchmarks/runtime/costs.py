@@ -10,8 +10,6 @@ Rabenseifner and Gropp 2005:
 An exchange with one partner is one message with all the bytes, for any n.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Results of the model as Markdown tables: errors, mixing at scale, waiting under jitter, the spread of a delay."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

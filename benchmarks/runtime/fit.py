@@ -5,8 +5,6 @@ of predicted to measured times, because a microsecond matters for 1 KB and not f
 missing measurements are listed in the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

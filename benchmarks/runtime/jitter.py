@@ -6,8 +6,6 @@ All learners are on one node. They have few weights and sleep instead of computi
 time of communication is measured by steps without delays, and subtracted. The model draws its own random partners.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from importlib.util import find_spec

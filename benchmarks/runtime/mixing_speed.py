@@ -14,8 +14,6 @@ equal; a ring's eigenvalues are 1/3 + 2/3 cos(2 pi k/n); each dimension of a hyp
 `simulated_spread` checks them: it mixes noise with the topology's own matrices.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Figures of the model: step time and efficiency, predictions against measurements, and mixing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import cycle
 from typing import Any

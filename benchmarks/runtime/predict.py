@@ -1,7 +1,5 @@
 """Predict step time and scaling efficiency of each algorithm, and write them as a table and as CSV."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 

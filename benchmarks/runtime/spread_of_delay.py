@@ -15,8 +15,6 @@ a delay only if the partner did not become late by reading from this learner. It
 independent partners. Under SSGD all learners are D late at once, under AD-PSGD only the delayed learner is.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from benchmarks.runtime import idling

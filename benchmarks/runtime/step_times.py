@@ -9,8 +9,6 @@ b: slow-down of computation by Horovod's thread; o: share of an all-reduce that 
 backward pass. Waiting under jitter: idling.py.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from statistics import fmean
 

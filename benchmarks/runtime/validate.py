@@ -7,8 +7,6 @@ There are two predictions of each measurement:
   predicted from exchanges of other numbers of learners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import product

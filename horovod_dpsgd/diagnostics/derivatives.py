@@ -3,8 +3,6 @@
 They do not disturb training: `p.grad` is not changed, and its hooks are not called.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext

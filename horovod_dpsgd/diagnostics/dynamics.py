@@ -20,8 +20,6 @@ have the same Hessian, these products cancel the squares: Delta(2) is then of hi
 approximate it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice

@@ -8,8 +8,6 @@ The standard errors come from the jackknife (Tukey 1958): each quantity is compu
 This needs no second pass over the data.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterator, Sequence

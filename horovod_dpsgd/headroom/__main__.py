@@ -15,8 +15,6 @@ warmup for the shortest warm-up.
 The results are written to headroom.json. horovod_dpsgd/headroom/judgement.py defines what is stable.
 """
 
-from __future__ import annotations
-
 import ast
 import math
 import signal

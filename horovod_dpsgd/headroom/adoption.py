@@ -1,7 +1,5 @@
 """Wrap the optimizer of an unchanged DistributedDataParallel (DDP) script, which goes on calling the plain one."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable
 from types import MethodType

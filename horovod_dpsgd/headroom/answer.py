@@ -1,7 +1,5 @@
 """Would DPSGD help in this script? The answer to short runs of it: a few numbers, and a paragraph."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Mapping

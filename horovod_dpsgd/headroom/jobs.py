@@ -1,7 +1,5 @@
 """Start the runs that `headroom` needs, one after the other."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

@@ -3,8 +3,6 @@
 From rung to rung the learning rate or batch grows, or the warm-up shrinks, by the same factor. Rung 0 is the recipe's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Short runs of a script that calls `horovod_dpsgd.training.main`: its options set all that a run needs."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The losses, rates and times of a trial's steps, which its learners report to `headroom`."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

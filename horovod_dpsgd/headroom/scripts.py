@@ -1,7 +1,5 @@
 """Short runs of a script without a recipe. The learners start `runner`, which makes a trial of the script."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Search for the rung at which stability ends. Rungs are integers: 0 is the start, and larger ones are harder."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The specification of a trial, which `headroom` passes to its learners, and their reports."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import asdict, dataclass

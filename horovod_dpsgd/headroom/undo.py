@@ -5,8 +5,6 @@ Before a learner first changes a path, it makes an entry in a journal, with a co
 system. Other programs, and compiled code that opens files itself, raise no such events.
 """
 
-from __future__ import annotations
-
 import filecmp
 import hashlib
 import os

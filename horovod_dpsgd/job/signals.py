@@ -7,8 +7,6 @@ A signal may reach learners at different steps, or only one learner, but a check
 learners exchange their requests in rounds, and all act on them at the step where a round ends.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

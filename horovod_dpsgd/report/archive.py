@@ -3,8 +3,6 @@
 `zip -r DIR.zip DIR` packs such a folder, and `unzip DIR.zip` unpacks it. Runs are read from either.
 """
 
-from __future__ import annotations
-
 import zipfile
 import zlib
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """How runs differ: in the algorithm, in the conditions under which algorithms are compared, and in the seed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

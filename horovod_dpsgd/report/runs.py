@@ -1,7 +1,5 @@
 """Reading the results and metrics of run folders."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass

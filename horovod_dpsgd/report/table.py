@@ -1,7 +1,5 @@
 """Runs as a Markdown table, with median and range over the seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Literal
 

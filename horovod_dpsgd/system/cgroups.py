@@ -8,8 +8,6 @@ Version 2: https://docs.kernel.org/admin-guide/cgroup-v2.html
 Version 1: https://docs.kernel.org/scheduler/sched-bwc.html, https://docs.kernel.org/admin-guide/cgroup-v1/memory.html
 """
 
-from __future__ import annotations
-
 import math
 import os
 from pathlib import Path

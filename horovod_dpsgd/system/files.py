@@ -1,7 +1,5 @@
 """Write files atomically and durably: complete or not at all, even if the machine loses power."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

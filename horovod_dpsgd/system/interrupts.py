@@ -1,7 +1,5 @@
 """Hold back Ctrl-C and SIGTERM during work that must not be left half done."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The environment of learners that another program starts."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Describe this machine, for results."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Find the network interface by which other hosts reach this one. Only the routing table is read: nothing is sent."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

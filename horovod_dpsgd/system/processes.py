@@ -3,8 +3,6 @@
 This module does not import PyTorch, because `python -m horovod_dpsgd.restart` stays in memory for as long as a job.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import multiprocessing.util

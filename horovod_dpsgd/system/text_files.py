@@ -5,8 +5,6 @@ Windows or old Macs, and at nothing else: form feeds, U+0085 and U+2028 are part
 every line end, and no byte-order marks, not even those that `cat` leaves in the middle of joined files.
 """
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import zlib

@@ -1,7 +1,5 @@
 """Shared by all command lines: a user's mistake is one line, from one process of a job, and exit status 2."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -1,7 +1,5 @@
 """What is installed: where something is missing, one line says how to get it."""
 
-from __future__ import annotations
-
 import re
 from importlib import import_module, metadata
 from typing import Any

@@ -2,8 +2,6 @@
 
 Needs no PyTorch, so that --help and mistakes are answered at once."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable
 from pathlib import Path

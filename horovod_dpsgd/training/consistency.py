@@ -1,7 +1,5 @@
 """Checks that all learners have the same recipe, code and package versions before they train together."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """Slow learners on purpose, to test an algorithm: one learner by a factor, all learners by random delays."""
 
-from __future__ import annotations
-
 import math
 import time
 

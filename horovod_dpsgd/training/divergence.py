@@ -5,8 +5,6 @@ otherwise). A run whose loss never fell may only be slow. It goes on, and has di
 of the last steps decides, because single batches scatter around a limit.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

@@ -1,7 +1,5 @@
 """The paper's instruments in a training run: the dynamics of a step that is under way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import torch

@@ -1,7 +1,5 @@
 """What a learner notes of its steps: losses, and where the time went."""
 
-from __future__ import annotations
-
 import math
 import time
 from array import array

@@ -4,8 +4,6 @@ When a run starts, its task writes everything but the weights to RUN/export. So 
 base model.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

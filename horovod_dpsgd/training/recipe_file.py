@@ -1,7 +1,5 @@
 """Read a recipe from its YAML file, overridden by the command line."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from difflib import get_close_matches
 from pathlib import Path

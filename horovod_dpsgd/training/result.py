@@ -1,7 +1,5 @@
 """The result of a run: the content of `result.json`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -5,8 +5,6 @@
 Only rank 0 writes. The other learners have a `SilentRunLog`, so that the training loop need not ask for the rank.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import platform

@@ -1,7 +1,5 @@
 """Learning rate schedules: functions of the step, t = 0, 1, 2, ..."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Image models by name: `make("resnet18")`. Each architecture has a file; shared layers are in `layers`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

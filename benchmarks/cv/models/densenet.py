@@ -4,8 +4,6 @@ The layers are those of the ImageNet network (growth 32, bottlenecks, channels h
 form the stem is a 3x3 convolution of stride 1, without BatchNorm and max-pooling.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -11,8 +11,6 @@ block, and the first block has a 1x1 expansion although its factor is 1. The str
 that the last BatchNorm sees one value of each image.
 """
 
-from __future__ import annotations
-
 from torch import Tensor, nn
 
 from benchmarks.cv.models.layers import (

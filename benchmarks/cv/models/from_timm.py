@@ -1,7 +1,5 @@
 """Models of the timm library, by their names on the hub: timm/resnet18.a1_in1k. timm is imported only for them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

@@ -5,8 +5,6 @@ later Inception networks each convolution has a BatchNorm, and two 3x3 convoluti
 auxiliary classifiers and no dropout.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from torch import nn

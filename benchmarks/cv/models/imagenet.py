@@ -5,8 +5,6 @@ The paper has six: AlexNet in its one-column form (Krizhevsky 2014, arXiv 1404.5
 4 channels (Xie et al. 2016, arXiv 1611.05431); DenseNet-161 (Huang et al. 2016, arXiv 1608.06993).
 """
 
-from __future__ import annotations
-
 from pickle import UnpicklingError
 from typing import Any
 

@@ -4,8 +4,6 @@ Batch normalization: Ioffe and Szegedy 2015 (arXiv 1502.03167). Initial weights 
 says otherwise.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """A fully connected network for small images. On MNIST it is 784-50-50-10, that of the paper's Section 2.2."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Literal

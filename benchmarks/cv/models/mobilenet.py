@@ -4,8 +4,6 @@ The layers are those of the paper's Table 1. In this CIFAR form the stem has str
 reduced to 2 x 2.
 """
 
-from __future__ import annotations
-
 from torch import nn
 
 from benchmarks.cv.models.layers import Shape, conv_norm, network, pooled_head, stages

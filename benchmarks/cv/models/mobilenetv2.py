@@ -6,8 +6,6 @@ stride 1 has a shortcut, a 1x1 convolution with BatchNorm if the channels change
 expansion although its factor is 1.
 """
 
-from __future__ import annotations
-
 from torch import nn
 
 from benchmarks.cv.models.layers import Residual, Shape, conv_norm, network, pooled_head, shortcut, stages

@@ -1,7 +1,5 @@
 """Networks of plain convolutions and three linear layers, as VGG and AlexNet, and He's initialisation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

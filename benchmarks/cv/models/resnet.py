@@ -5,8 +5,6 @@ In this CIFAR form the stem is a 3x3 convolution of stride 1 without max-pooling
 of 16, 32 and 64 channels.)
 """
 
-from __future__ import annotations
-
 from torch import nn
 
 from benchmarks.cv.models.layers import Residual, Shape, conv_norm, network, pooled_head, shortcut, stages

@@ -5,8 +5,6 @@ of 4. Two differences follow from the known numbers of parameters: the stem is a
 output of a bottleneck has twice as many channels as its groups, not four times as many.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

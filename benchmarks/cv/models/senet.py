@@ -7,8 +7,6 @@ and the last sum is pooled without normalization. He et al. have it the other wa
 parameters, 11,260,354, fits only this form.
 """
 
-from __future__ import annotations
-
 from torch import Tensor, nn
 
 from benchmarks.cv.models.layers import (

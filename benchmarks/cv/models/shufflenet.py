@@ -5,8 +5,6 @@ without max-pooling (a 3x3 one would exceed the known numbers of parameters), an
 convolution too.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from torch import Tensor, nn

@@ -7,8 +7,6 @@ three linear layers. It has a quarter of the width (convolutions of 16 to 128 ch
 a CPU; width 4 gives the full width.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

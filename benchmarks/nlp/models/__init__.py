@@ -9,8 +9,6 @@ All have the option layer_norm_init: whether the gains of LayerNorms start at 1 
 weights ("normal", N(0, 0.02)). The tutorial has random gains, and this may be why it needs a warm-up.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Literal, NamedTuple
 

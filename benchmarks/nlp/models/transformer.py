@@ -9,8 +9,6 @@ path bypasses the LayerNorms:
 No LayerNorm follows the last layer. (`benchmarks.nlp.models` initialises the gains of the LayerNorms.)
 """
 
-from __future__ import annotations
-
 import torch
 from pydantic import Field
 from torch import Tensor, nn

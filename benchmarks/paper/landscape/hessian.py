@@ -5,8 +5,6 @@ The Hessian itself is not formed, only its products with vectors. `apply` below 
     with objective.hessian(w) as apply: ...
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

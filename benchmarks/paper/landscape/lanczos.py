@@ -1,7 +1,5 @@
 """The Lanczos iteration: approximate eigenvalues of a symmetric matrix A from its products with vectors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The loss of a model on fixed samples, as a function of its flat weights."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Base classes of the pictures of a loss landscape: points to measure, and a figure and a table of the results."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Points and directions are flat weights [numel]. The loss at a point is `objective.loss(origin + x * direction + ...)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -12,8 +12,6 @@ l and G are suprema over all points, and only some points can be measured, so me
 `local_smoothness` searches for the worst direction at w.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

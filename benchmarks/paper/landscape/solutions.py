@@ -1,7 +1,5 @@
 """Solutions of training runs in one loss landscape: the mean weights w_a of checkpoints, with the runs' own task."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The Hessian at solutions: its extreme eigenvalues, its trace, and the distribution of its eigenvalues."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The edge of stability: the largest learning rate at which SGD and DPSGD descend a quadratic loss."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

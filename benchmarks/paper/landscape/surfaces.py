@@ -1,7 +1,5 @@
 """The loss around solutions and between them, and the curvature around them (Appendix C, E.4, E.5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

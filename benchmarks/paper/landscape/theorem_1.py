@@ -1,7 +1,5 @@
 """How the spread of the learners' weights smooths the loss, at each checkpoint (Section 2.1)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from matplotlib.figure import Figure
