@@ -13,17 +13,7 @@ that the last BatchNorm sees one value of each image.
 
 from torch import Tensor, nn
 
-from benchmarks.cv.models.layers import (
-    Probability,
-    Residual,
-    Shape,
-    SqueezeExcite,
-    conv_norm,
-    network,
-    pooled_head,
-    shortcut,
-    stages,
-)
+from benchmarks.cv.models.layers import Probability, Residual, Shape, SqueezeExcite, conv_norm, shortcut, staged_network
 
 STEM = 32
 # Output channels, number of blocks, stride of the first, expansion factor, kernel size
@@ -71,13 +61,7 @@ def mbconv(inputs: int, outputs: int, stride: int, expansion: int, kernel: int) 
 
 def efficientnet_b0(shape: Shape, *, dropout: Probability = 0.2) -> nn.Module:
     """dropout: before the linear layer. There is no stochastic depth."""
-    stem = shape.scaled(STEM)
-    plan = [(shape.scaled(outputs), *more) for outputs, *more in PLAN]
-    return network(
-        stem=conv_norm(shape.channels, stem, kernel=3, activation=nn.SiLU),
-        body=stages(mbconv, stem, plan),
-        head=pooled_head(plan[-1][0], shape.classes, dropout),
-    )
+    return staged_network(shape, STEM, mbconv, PLAN, nn.SiLU, dropout)
 
 
 class Block2019(nn.Module):
@@ -100,10 +84,4 @@ class Block2019(nn.Module):
 
 
 def efficientnet_b0_2019(shape: Shape) -> nn.Module:
-    stem = shape.scaled(STEM)
-    plan = [(shape.scaled(outputs), *more) for outputs, *more in PLAN_2019]
-    return network(
-        stem=conv_norm(shape.channels, stem, kernel=3),
-        body=stages(Block2019, stem, plan),
-        head=pooled_head(plan[-1][0], shape.classes),
-    )
+    return staged_network(shape, STEM, Block2019, PLAN_2019)

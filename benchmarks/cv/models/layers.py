@@ -135,3 +135,21 @@ def pooled_head(features: int, classes: int, dropout: float = 0.0) -> nn.Sequent
 def network(**parts: nn.Module) -> nn.Sequential:
     """Return the named parts as a sequential network."""
     return nn.Sequential(OrderedDict(parts))
+
+
+def staged_network(
+    shape: Shape,
+    stem: int,
+    block: Callable[..., nn.Module],
+    plan: Iterable[tuple[Any, ...]],
+    activation: Activation = relu,
+    dropout: float = 0.0,
+) -> nn.Sequential:
+    """Return a 3x3 convolution to `stem` channels, `stages` of blocks and a pooled head. Channels are for width 1."""
+    stem = shape.scaled(stem)
+    plan = [(shape.scaled(outputs), *more) for outputs, *more in plan]
+    return network(
+        stem=conv_norm(shape.channels, stem, kernel=3, activation=activation),
+        body=stages(block, stem, plan),
+        head=pooled_head(plan[-1][0], shape.classes, dropout),
+    )

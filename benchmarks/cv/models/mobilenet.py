@@ -6,7 +6,7 @@ reduced to 2 x 2.
 
 from torch import nn
 
-from benchmarks.cv.models.layers import Shape, conv_norm, network, pooled_head, stages
+from benchmarks.cv.models.layers import Shape, conv_norm, staged_network
 
 # Output channels, number of blocks, stride of the first
 PLAN = [(64, 1, 1), (128, 1, 2), (128, 1, 1), (256, 1, 2), (256, 1, 1), (512, 1, 2), (512, 5, 1), (1024, 1, 2)]
@@ -20,10 +20,4 @@ def depthwise_separable(inputs: int, outputs: int, stride: int) -> nn.Module:
 
 
 def mobilenet(shape: Shape) -> nn.Module:
-    stem = shape.scaled(32)
-    plan = [(shape.scaled(outputs), count, stride) for outputs, count, stride in PLAN]
-    return network(
-        stem=conv_norm(shape.channels, stem, kernel=3),
-        body=stages(depthwise_separable, stem, plan),
-        head=pooled_head(plan[-1][0], shape.classes),
-    )
+    return staged_network(shape, 32, depthwise_separable, PLAN)

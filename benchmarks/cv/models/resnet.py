@@ -7,7 +7,10 @@ of 16, 32 and 64 channels.)
 
 from torch import nn
 
-from benchmarks.cv.models.layers import Residual, Shape, conv_norm, network, pooled_head, shortcut, stages
+from benchmarks.cv.models.layers import Residual, Shape, conv_norm, shortcut, staged_network
+
+# Output channels, number of blocks, stride of the first
+PLAN = [(64, 2, 1), (128, 2, 2), (256, 2, 2), (512, 2, 2)]
 
 
 def basic_block(inputs: int, outputs: int, stride: int) -> nn.Module:
@@ -19,9 +22,4 @@ def basic_block(inputs: int, outputs: int, stride: int) -> nn.Module:
 
 
 def resnet18(shape: Shape) -> nn.Module:
-    first, second, third, fourth = (shape.scaled(channels) for channels in (64, 128, 256, 512))
-    return network(
-        stem=conv_norm(shape.channels, first, kernel=3),
-        body=stages(basic_block, first, [(first, 2, 1), (second, 2, 2), (third, 2, 2), (fourth, 2, 2)]),
-        head=pooled_head(fourth, shape.classes),
-    )
+    return staged_network(shape, 64, basic_block, PLAN)

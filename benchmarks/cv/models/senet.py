@@ -9,17 +9,8 @@ parameters, 11,260,354, fits only this form.
 
 from torch import Tensor, nn
 
-from benchmarks.cv.models.layers import (
-    Shape,
-    SqueezeExcite,
-    conv,
-    conv_norm,
-    network,
-    norm_conv,
-    pooled_head,
-    relu,
-    stages,
-)
+from benchmarks.cv.models.layers import Shape, SqueezeExcite, conv, norm_conv, relu, staged_network
+from benchmarks.cv.models.resnet import PLAN
 
 REDUCTION = 16  # channels per squeezed channel: r in Hu et al., Section 3.2
 
@@ -44,9 +35,4 @@ class PreActivationBlock(nn.Module):
 
 
 def senet18(shape: Shape) -> nn.Module:
-    first, second, third, fourth = (shape.scaled(channels) for channels in (64, 128, 256, 512))
-    return network(
-        stem=conv_norm(shape.channels, first, kernel=3),
-        body=stages(PreActivationBlock, first, [(first, 2, 1), (second, 2, 2), (third, 2, 2), (fourth, 2, 2)]),
-        head=pooled_head(fourth, shape.classes),
-    )
+    return staged_network(shape, 64, PreActivationBlock, PLAN)
