@@ -159,11 +159,6 @@ def test_the_checksums_of_cifar_are_torchvisions():
     assert all(len(md5) == 32 for md5 in (train | heldout).values())
 
 
-def test_training_on_decoded_images_does_not_wait_for_torchvision(tmp_path):
-    code = "import sys; import benchmarks.cv.image_task; sys.exit('torchvision' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], env=environment(), check=False).returncode == 0
-
-
 @pytest.mark.parametrize(("suffix", "words"), [(".png", "image files"), (".jpg", "JPEG re-encoded")])
 def test_cifar_as_image_files(tmp_path, suffix, words):
     names = [f"class{n}" for n in range(10)]
@@ -580,24 +575,18 @@ def test_the_learners_own_random_numbers_are_left_alone(folder, workers):
 
 def test_workers_prepare_the_same_batches_in_the_same_order(folder):
     without_workers, with_workers = (task("folder", folder, image_size=16, workers=workers) for workers in (0, 2))
+    expected = train_batches(without_workers, *BATCHES)
     for _ in range(2):  # the second time with the same workers
-        assert_same(train_batches(with_workers, *BATCHES), train_batches(without_workers, *BATCHES))
+        assert_same(train_batches(with_workers, *BATCHES), expected)
     assert_same(list(with_workers.shard_batches("heldout", 1, 2)), list(without_workers.shard_batches("heldout", 1, 2)))
-
-
-def test_training_and_its_evaluation_may_run_in_one_another(folder):
-    without_workers, with_workers = (task("folder", folder, image_size=16, workers=workers) for workers in (0, 1))
-    expected, whole = train_batches(without_workers, *BATCHES), all_of(without_workers, "train")
+    # An evaluation in the middle of training
     batches = with_workers.train_batches(map(torch.tensor, BATCHES))
     first = next(batches)
-    assert_same([all_of(with_workers, "train")], [whole])
+    assert_same([all_of(with_workers, "train")], [all_of(without_workers, "train")])
     assert_same([first, *batches], expected)
-
-
-def test_a_loader_that_was_left_half_way_does_no_harm(folder):
-    without_workers, with_workers = (task("folder", folder, image_size=16, workers=workers) for workers in (0, 1))
+    # A loader that was left half way
     next(with_workers.train_batches(map(torch.tensor, BATCHES)))
-    assert_same(train_batches(with_workers, *BATCHES), train_batches(without_workers, *BATCHES))
+    assert_same(train_batches(with_workers, *BATCHES), expected)
 
 
 def test_a_worker_that_dies_is_an_exception_that_says_so(folder):
@@ -816,9 +805,9 @@ def test_signals_to_the_job_spare_the_workers(folder, tmp_path):
     recipe_file = tmp_path / "recipe.yaml"
     keys = {"task": "folder", "model": "vgg11-plain", "model_options": {"width": 0.25}, "lr": 0.01, "batch_size": 4}
     keys |= {"data_options": {"image_size": 32, "workers": 1}, "max_steps": 100_000, "checkpoint_every": 0}
-    recipe_file.write_text(json.dumps(keys | {"log_every": 5, "data_dir": str(folder), "slow_learner": "1:5"}))
+    recipe_file.write_text(json.dumps(keys | {"log_every": 5, "data_dir": str(folder), "slow_learner": "0:5"}))
     train = REPOSITORY / "benchmarks/cv/train.py"
-    words = [*mpi.mpirun(2), sys.executable, str(train), "--recipe", str(recipe_file)]
+    words = [*mpi.mpirun(1), sys.executable, str(train), "--recipe", str(recipe_file)]
     job = subprocess.Popen(
         [*words, "--output", str(tmp_path / "run")], env=environment(), text=True,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT,

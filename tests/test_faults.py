@@ -7,7 +7,6 @@ temporary files, so that the tests find what it leaves behind.
 import json
 import math
 import shutil
-import sys
 
 import pytest
 from conftest import REPOSITORY, mpi_library
@@ -22,8 +21,8 @@ pytestmark = [
 ]  # fmt: skip
 SOON = 120.0  # seconds; about ten on an idle machine
 SOAK = REPOSITORY / "tests/reliability/soak.py"
-# These test how the launcher ends learners, so it must start them itself
-AFRESH = ("killed in forward, DPSGD", "stopped (SIGSTOP), DPSGD")
+# This tests how the launcher ends learners, so it must start them itself. Each of them imports PyTorch
+AFRESH = "stopped (SIGSTOP), DPSGD"
 # Two are enough, as horovodrun becomes mpirun: one learner that is killed, and one that exits
 UNDER_HOROVODRUN = ("killed in the exchange, DPSGD", "an exception")
 
@@ -50,7 +49,8 @@ def check(fault: faults.Fault, outcome: faults.Outcome) -> None:
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 def test_under_mpirun(loaded_python, tmp_path, fault):
-    check(fault, faults.inject(fault, tmp_path, python=sys.executable if fault.name in AFRESH else loaded_python))
+    options = {"learners": 2} if fault.name == AFRESH else {"python": loaded_python}
+    check(fault, faults.inject(fault, tmp_path, **options))
 
 
 @pytest.mark.parametrize("name", UNDER_HOROVODRUN)
@@ -74,7 +74,7 @@ def test_sixteen_learners_on_few_cores_neither_stall_nor_grow(mpirun, tmp_path, 
 def test_stopped_learners_end_with_their_launcher(tmp_path):
     """A stopped learner cannot react to the end of mpirun, so the kernel has to kill it."""
     fault = next(fault for fault in FAULTS if fault.kind == "stop")
-    killed = faults.inject(fault, tmp_path, kill_launcher=True)
+    killed = faults.inject(fault, tmp_path, kill_launcher=True, learners=2)
     assert not [each for each in killed.left if each.startswith("process")]
     assert killed.seconds < STALL_SECONDS
 

@@ -28,7 +28,8 @@ def train(name: str, algo: str) -> None:
     if name in imagenet.PAPER:
         task = {"task": "imagenet", "model": name, "data_options": {"image_size": 64}}  # AlexNet needs 63 pixels
     else:
-        task = {"task": "cifar10", "model": name, "model_options": {"width": 0.25}}
+        task = {"task": "cifar10", "model": name, "model_options": {"width": 0.25}, "data_options": {"image_size": 16}}
+    task["eval_own"] = name in BY_ALL
     recipe = Recipe(
         **task, algo=algo, lr=1e-3, batch_size=2 * learners.size, max_steps=STEPS, synthetic=True, checkpoint_every=0
     )

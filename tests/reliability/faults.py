@@ -104,7 +104,7 @@ class Outcome:
 
 def inject(
     fault: Fault, folder: Path, horovodrun: bool = False, timeout: float = 600, kill_launcher: bool = False,
-    python: str = sys.executable,
+    python: str = sys.executable, learners: int = LEARNERS,
 ) -> Outcome:  # fmt: skip
     """Run a job in `folder` with the fault. Raises subprocess.TimeoutExpired if it does not end.
 
@@ -119,8 +119,8 @@ def inject(
     world = _world(fault, run, folder / "shm")
     # Launchers put their session folders into TMPDIR, where `_sessions` finds what remains.
     env = environment() | {"FAULT": f"{fault.kind}:1:{fault.at}", "TMPDIR": str(scratch), "OMP_NUM_THREADS": "1"}
-    hvd = ["horovodrun", "-np", str(LEARNERS), "-H", f"localhost:{LEARNERS}"]
-    words = [*world, *(hvd if horovodrun else mpirun(LEARNERS)), python, *command]
+    hvd = ["horovodrun", "-np", str(learners), "-H", f"localhost:{learners}"]
+    words = [*world, *(hvd if horovodrun else mpirun(learners)), python, *command]
     job = subprocess.Popen(
         words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=env, start_new_session=True
     )

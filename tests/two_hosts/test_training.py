@@ -14,23 +14,12 @@ TRAIN = str(REPOSITORY / "benchmarks/cv/train.py")
 
 
 @pytest.mark.parametrize("options", [["dpsgd", "--topology", "hierarchical"], ["adpsgd"], ["ssgd"]])
-def test_plain_horovodrun_trains_on_both_hosts(loaded_python, tmp_path, options):
-    # SSGD with the command of the README, the others with two learners on each host
-    python, n = ("python", 2) if options == ["ssgd"] else (loaded_python, 4)
+def test_every_algorithm_trains_on_both_hosts(loaded_python, tmp_path, options):
+    n, launcher = 4, ["mpirun", "-np", "4", *mpirun_hosts(), loaded_python]
+    if options == ["ssgd"]:  # as users type it. horovodrun takes seconds to probe the network, and then becomes mpirun
+        n, launcher = 2, ["horovodrun", "-np", "2", "-H", "host1:1,host2:1", "python"]
     short = ["--synthetic", "--max-steps", "30", "--output", str(tmp_path)]
-    line = [
-        "horovodrun",
-        "-np",
-        str(n),
-        "-H",
-        f"host1:{n // 2},host2:{n // 2}",
-        python,
-        TRAIN,
-        "--algo",
-        *options,
-        *short,
-    ]
-    done = run_on_host1(line, timeout=HUNG)
+    done = run_on_host1([*launcher, TRAIN, "--algo", *options, *short], timeout=HUNG)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     ended = json.loads((tmp_path / "result.json").read_text())
     assert ended["hosts"] == ["host1"] * (n // 2) + ["host2"] * (n // 2)
