@@ -116,7 +116,7 @@ def test_a_run_with_a_damaged_result_has_not_ended(tmp_path):
 def test_a_run_folder_that_takes_no_new_files_is_named(tmp_path):
     (tmp_path / "run").touch()  # root may write to a read-only folder, but not below a file
     with pytest.raises(RecipeError, match=f"^cannot write to {tmp_path}/run: "):
-        cli._put_sign(tmp_path / "run")
+        cli._write_marker(tmp_path / "run")
 
 
 def test_config_reloads_as_the_same_recipe(tmp_path):

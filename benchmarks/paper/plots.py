@@ -5,8 +5,8 @@ from typing import Any
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.transforms import ScaledTranslation
 
+from benchmarks.paper.landscape.drawing import legend_below
 from horovod_dpsgd.report import figures
 from horovod_dpsgd.report.compared import Comparison, Setting
 from horovod_dpsgd.report.figures import Panel, draw, legend_above, looks_of, median_curve, plt
@@ -101,15 +101,3 @@ def _draw_noise(axes: Axes, runs: Sequence[Run]) -> None:
     axes.set(xlabel="step", ylabel="noise strength", title=title)
     axes.set_yscale("log", nonpositive="mask")  # as estimates from a sample may be
     legend_below(axes)
-
-
-def legend_below(axes: Axes) -> None:
-    """Put a legend for these axes alone under the name of the x axis."""
-    lines = figures.named_lines([axes])
-    if lines:
-        below = axes.transAxes + ScaledTranslation(0, -0.5, axes.figure.dpi_scale_trans)  # inches
-        columns = figures.legend_columns(lines, axes.bbox.width / axes.figure.dpi)
-        axes.legend(
-            lines.values(), lines.keys(), loc="upper center", bbox_to_anchor=(0.5, 0), bbox_transform=below,
-            ncols=columns, frameon=False, fontsize="small",
-        )  # fmt: skip

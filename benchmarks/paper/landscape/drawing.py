@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from matplotlib.ticker import LogFormatterSciNotation, LogLocator
+from matplotlib.transforms import ScaledTranslation
 
 from benchmarks.paper.landscape import hessian
-from benchmarks.paper.plots import legend_below
 from horovod_dpsgd.report import figures
 from horovod_dpsgd.report.figures import plain, plt
 
@@ -137,6 +137,18 @@ def smoothing(runs: Mapping[str, Sequence[Point]], names: Names) -> Figure:
     legend_below(left)
     legend_below(right)
     return figure
+
+
+def legend_below(axes: Axes) -> None:
+    """Put a legend for these axes alone under the name of the x axis."""
+    lines = figures.named_lines([axes])
+    if lines:
+        below = axes.transAxes + ScaledTranslation(0, -0.5, axes.figure.dpi_scale_trans)  # inches
+        columns = figures.legend_columns(lines, axes.bbox.width / axes.figure.dpi)
+        axes.legend(
+            lines.values(), lines.keys(), loc="upper center", bbox_to_anchor=(0.5, 0), bbox_transform=below,
+            ncols=columns, frameon=False, fontsize="small",
+        )  # fmt: skip
 
 
 def surface(points: Sequence[Point], name: str) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
