@@ -30,7 +30,7 @@ from benchmarks import tasks
 from benchmarks.cv import image_task
 from benchmarks.timing import loops, measure, shared_options
 from benchmarks.timing.loops import BARE, OURS, Timed
-from benchmarks.timing.output import Output, duration
+from benchmarks.timing.output import Output, duration, with_quartiles
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
@@ -173,9 +173,8 @@ def _report(
         more = {f"{unit}_per_second": rate, "rate_of_bare": of_bare}
         more |= {"data_share": data_share} if name == OURS else {}
         output.row(loop=name, batch=batch, **values, **more)
-        low, high = values["ratio_quartiles"]
         spread = " - ".join(f"{batch * per_sample / took:,.0f}" for took in reversed(values["seconds_quartiles"]))
-        times_bare = f"{values['ratio']:.3f} ({low:.3f} - {high:.3f})"
+        times_bare = with_quartiles(values)
         rows.append([name, str(batch), duration(loop.median), times_bare, f"{rate:,.0f} ({spread})", f"{of_bare:.3f}"])
     output.table(("loop", "batch", "step", "x bare (quartiles)", f"{unit}/s (quartiles)", "of bare's"), rows)
     output.say(f"Making batches takes {data_share:.2%} of a step.")

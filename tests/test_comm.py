@@ -74,11 +74,11 @@ WRONG = [
     (exchange, "--turns 0", "argument --turns: '0' is not a whole number of 1 or more"),
     (exchange, "--budget nan", "argument --budget: 'nan' is not a number of 0 or more"),
     (exchange, "--topology torus", "argument --topology: invalid choice: 'torus' (choose from "),
-    (step_overhead, "--model nonsense", "argument --model: unknown model 'nonsense': gpt-small, mlp, or one of torch"),
+    (step_overhead, "--model nonsense", "argument --model: unknown model 'nonsense': gpt-small, mlp, mlp-large, or"),
     (
         step_overhead,
         "--compare --algos dpsgd,foo",
-        "argument --algos: unknown 'foo': choose from 'dpsgd', 'adpsgd', 'ssgd'",
+        "argument --algos: unknown 'foo': choose from 'floor', 'dpsgd', 'adpsgd', 'ssgd'",
     ),
     (step_overhead, "--compare --algos decent-dp", "decent-dp: decent-dp is not installed"),
     (step_overhead, "--compare --algos dpsgd,dpsgd", "argument --algos: 'dpsgd,dpsgd' has a name twice"),
@@ -213,16 +213,15 @@ def test_steps_are_reported_in_the_lines_of_horovods_benchmark(mpirun, algo):
 @pytest.mark.mpi
 def test_steps_of_every_algorithm_are_compared_with_local_ones_within_the_budget(tmp_path, mpirun):
     file = tmp_path / "out.jsonl"
-    algos = ["dpsgd", "adpsgd", "script", "dpsgd-gloo", "ssgd-gloo", "ddp"]
+    algos = ["floor", "dpsgd", "adpsgd", "script", "script-rescaled", "dpsgd-gloo", "ssgd-gloo", "ddp"]
     endless = ["--num-warmup-batches", 10**6, "--num-batches-per-iter", 10**6, "--num-iters", 10**6]
     command = ["--compare", "--model", "mlp", "--algos", ",".join(algos), *endless, "--budget", 0, "--output", file]
     told = mpirun(2, COMM / "step_overhead.py", *command).stderr
-    assert told.count(" to go") == 1
+    assert f"# measuring {', '.join(algos)}\n" in told, "all take turns with each other"
     for row, algo in zip(lines(file), algos, strict=True):
-        assert f"# {algo}: its steps, in turns with local ones, are done" in told
         assert row["algo"] == algo
         assert min(row["seconds"], row["ratio"], row["ratio_to_alone"], row["background_cost"]) > 0
-        assert row["turns"] == 3 and (row["exposed"] is None) == (algo == "ddp")
+        assert row["turns"] == 3 and (row["exposed"] is None) == (algo in ("floor", "ddp"))
 
 
 @pytest.mark.parametrize(
@@ -368,13 +367,13 @@ def test_committed_lines_are_begun_with_and_the_tables_made_of_them(tmp_path, mo
     monkeypatch.setattr(sys, "argv", [*command, "--only", "step-n2"])
     run_all.main()
     assert "step-n2: done before" in capsys.readouterr().out
-    assert "| 12.3 ms" in (raw.parent / "steps.md").read_text()
+    assert "| 1.230 " in (raw.parent / "steps.md").read_text()
     own = tmp_path / "runs" / "comm" / "step-n2.jsonl"
-    own.write_text(own.read_text().replace("0.0123", "0.0456"))  # a new measurement replaces the old one
+    own.write_text(own.read_text().replace("1.23", "4.56"))  # a new measurement replaces the old one
     (own.parent / "gone.jsonl").write_text("")  # of a measurement that is no longer made
     monkeypatch.setattr(sys, "argv", [*command, "--report"])
     run_all.main()
-    assert "| 45.6 ms" in (raw.parent / "steps.md").read_text()
+    assert "| 4.560 " in (raw.parent / "steps.md").read_text()
     assert [file.read_text() for file in raw.iterdir()] == [own.read_text()]
 
 
@@ -388,7 +387,7 @@ def test_steps_are_compared_with_local_ones_that_no_thread_slows_down():
         for line in report.steps({one: here, two: between}).splitlines()
     ]
     assert ["step by", "one node", "two hosts, 1gbit"] in rows
-    assert ["DPSGD, by MPI", "1.23", "1.45"] in rows
+    assert ["DPSGD, by MPI", "1.230 (1.000 - 2.000)", "1.45"] in rows
     assert ["SSGD: Horovod, by MPI", "1.45", "-"] in rows
     assert ["one without communication takes", "10 ms", "10 ms"] in rows
 

@@ -25,12 +25,11 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-import numpy as np
 import psutil
 
-from benchmarks.comm.methods import FLOOR, GET, HOROVOD, MPI_ALL_REDUCE, SEND, Gossip, Others, bytes_needed
+from benchmarks.comm.methods import FLOOR, GET, HOROVOD, MPI_ALL_REDUCE, SEND, Gossip, Others
 from benchmarks.timing import measure, shared_options
-from benchmarks.timing.output import Output, duration, size_name
+from benchmarks.timing.output import Output, duration, size_name, with_quartiles
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners
@@ -38,7 +37,7 @@ from horovod_dpsgd.job.learners import Learners
 SIZES = "1KB,4KB,16KB,64KB,256KB,1MB,4MB,16MB,44MB,64MB,256MB,512MB"  # 44 MB: the weights of a ResNet-18
 BYTES_A_TURN = 2**27  # so that small buffers are averaged several times per turn
 MOST_CALLS = 50
-HEADER = ("size", "method", "time", "quartiles", "x floor", "quartiles")
+COPIES, SHARED_COPIES = 10, 3  # of the weights, for all methods together, and how many of them are in shared memory
 
 
 def main() -> None:
@@ -52,7 +51,7 @@ def main() -> None:
     hardware.use_threads(learners)
     output = Output(args, "exchange", learners)
     stopwatch = measure.Stopwatch(learners, args.turns, args.budget)
-    sizes = _sizes_that_fit(args.sizes, args.compression != "none", learners, output)
+    sizes = [nbytes for nbytes in args.sizes if _fits(nbytes, learners, output)]
     _compare(sizes, stopwatch, output, {"topology": args.topology, "compression": args.compression})
     if args.no_horovod or not importlib.util.find_spec("horovod"):
         output.skip(HOROVOD, "left out by --no-horovod" if args.no_horovod else "Horovod is not installed")
@@ -83,14 +82,14 @@ def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output,
             values = times[name].row(times[FLOOR])
             if learners.nodes > 1:
                 values["sent"] = _bytes_sent(learners, method) / nbytes
-            if ours and method is gossip:  # its phases are those of this learner, with the warm-up
-                values |= {**ours, "phases": {phase: float(np.median(took)) for phase, took in gossip.phases.items()}}
+            if ours and method is gossip:
+                values |= ours
                 gossip.close()
             place = {"learners": learners.size, "nodes": learners.nodes, "polite": others.polite}
             output.row(method=name, bytes=nbytes, **place, **values)
-            rows.append([size_name(nbytes), name, *_cells(values)])
+            rows.append([size_name(nbytes), name, duration(values["seconds"]), with_quartiles(values)])
         others.close()
-    output.table(HEADER, rows)
+    output.table(("size", "method", "time", "x floor (quartiles)"), rows)
 
 
 def _bytes_sent(learners: Learners, method: measure.Contender) -> int:
@@ -106,27 +105,13 @@ def _bytes_sent(learners: Learners, method: measure.Contender) -> int:
     return sent_so_far() - before
 
 
-def _cells(values: dict) -> list[str]:
-    low, high = values["seconds_quartiles"]
-    ratio_low, ratio_high = values["ratio_quartiles"]
-    spread = f"{duration(low)} - {duration(high)}"
-    return [duration(values["seconds"]), spread, f"{values['ratio']:.2f}", f"{ratio_low:.2f} - {ratio_high:.2f}"]
-
-
-def _sizes_that_fit(sizes: Sequence[int], compressed: bool, learners: Learners, output: Output) -> list[int]:
-    """Return the sizes for which every host has enough memory, and record the others as skipped."""
-    memory, shared = psutil.virtual_memory().available, shutil.disk_usage("/dev/shm").free
-    hosts_here = learners.nodes if measure.on_one_machine(learners) else 1  # emulated hosts share the memory
-    fitting = []
-    for nbytes in sizes:
-        needed, needed_shared = (size * learners.local_size * hosts_here for size in bytes_needed(nbytes, compressed))
-        fits = needed <= 0.7 * memory and needed_shared <= 0.9 * shared
-        if all(learners.gather(fits)):
-            fitting.append(nbytes)
-        else:
-            gib = f"{needed / 2**30:.0f} GiB"
-            output.skip(size_name(nbytes), f"{learners.size} learners need {gib} for all methods at once")
-    return fitting
+def _fits(nbytes: int, learners: Learners, output: Output) -> bool:
+    """Return whether every host has enough memory for a size, and record it as skipped if not. Collective."""
+    is_shared = SHARED_COPIES * nbytes * learners.local_size <= 0.9 * shutil.disk_usage("/dev/shm").free
+    fits = measure.fits_in_memory(learners, COPIES * nbytes) and all(learners.gather(is_shared))
+    if not fits:
+        output.skip(size_name(nbytes), f"each learner needs {COPIES * nbytes / 2**30:.1f} GiB for all methods at once")
+    return fits
 
 
 if __name__ == "__main__":

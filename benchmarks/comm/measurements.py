@@ -12,7 +12,7 @@ from benchmarks.timing.output import REPOSITORY, Lines
 from benchmarks.two_hosts import netns
 
 EXCHANGE, STEP = "exchange.py", "step_overhead.py"
-PEER = "decent-dp"
+ALGOS, PEER = "floor,dpsgd,script,dpsgd-gloo,ssgd-gloo,ssgd", "decent-dp"
 FAST_LINK, SLOW_LINK = "1gbit", "100mbit"  # between emulated hosts, as for `tc`
 FEW_SIZES = ("--sizes", "1KB,1MB", "--turns", "3", "--budget", "5")
 SMALL_STEPS = ("--model", "squeezenet1_1", "--batch-size", "2", "--image-size", "64", "--num-iters", "3")
@@ -84,13 +84,7 @@ def jobs_between(hosts: str) -> list[Job]:
     ]
 
 
-def _steps(
-    name: str,
-    budget: int,
-    link: str | None = None,
-    algos: str = "dpsgd,script,dpsgd-gloo,ssgd-gloo,ssgd",
-    at_once: int = 2,
-) -> Job:
+def _steps(name: str, budget: int, link: str | None = None, algos: str = ALGOS, at_once: int = 2) -> Job:
     """Return a comparison of steps that take about a second on one core. at_once: steps of a turn."""
     options = ["--compare", "--algos", algos, "--model", "resnet18", "--batch-size", "16", "--image-size", "96"]
     options += ["--num-warmup-batches", "1", "--num-batches-per-iter", str(at_once), "--num-iters", "9"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from itertools import count
 from typing import TYPE_CHECKING
 
@@ -23,25 +22,16 @@ MPI_ALL_REDUCE = "MPI Iallreduce, then divide"
 
 
 class Gossip:
-    """This library's exchange, which always polls with a back-off. Constructor and `close` are collective.
-
-    phases: the seconds of each call.
-    """
+    """This library's exchange, which always polls with a back-off. Constructor and `close` are collective."""
 
     def __init__(self, learners: Learners, weights: torch.Tensor, graph: str, compression: str) -> None:
         self.name = shared_options.exchange_name(GOSSIP, graph, compression)
         parameters = FlatParameters(nn.ParameterList([weights.clone()]))
         made = topology.create(graph, learners.size, seed=1, node_of=learners.node_of)
         self.exchange = gossip.create(learners, parameters, made, compression != "none", ahead=True)
-        self.phases: dict[str, list[float]] = {"publish": [], "mix": []}
 
     def __call__(self) -> None:
-        start = time.perf_counter()
-        self.exchange.publish()
-        published = time.perf_counter()
-        self.exchange.mix()
-        self.phases["publish"].append(published - start)
-        self.phases["mix"].append(time.perf_counter() - published)
+        self.exchange.mix()  # publishes first
 
     def close(self) -> None:
         self.exchange.close()
@@ -107,11 +97,3 @@ class Others:
             self.learners.wait_until(request.Test, "an average by MPI")
         else:
             request.Wait()
-
-
-def bytes_needed(nbytes: int, compressed: bool = False) -> tuple[int, int]:
-    """Return the bytes that all methods together need per learner: memory, and how much of it is shared memory."""
-    shared = (2 + 1) * nbytes  # gossip's slots, the naive window
-    private = (3 + 2 * compressed) * nbytes  # compressed weights are published copies of private ones
-    temporary = 2 * nbytes  # the model before it moves into gossip's window, and a clone when it leaves the window
-    return shared + private + temporary, shared

@@ -6,14 +6,16 @@ from pathlib import Path
 
 from benchmarks.comm.measurements import EXCHANGE, STEP, Job
 from benchmarks.comm.methods import FLOOR
-from benchmarks.timing.output import Lines, Row, duration, size_name
+from benchmarks.timing.measure import has_thread
+from benchmarks.timing.output import Lines, Row, duration, size_name, with_quartiles
 from horovod_dpsgd.report import table
 
 Measured = dict[Job, Lines]
-NAMES = {  # of algorithms, in the order of the first table
+NAMES = {  # of algorithms, in the order of the table
+    "floor": "the floor: one copy of the weights, one mix",
     "dpsgd": "DPSGD, by MPI",
     "script": "DPSGD by `DecentralizedOptimizer`, by MPI",
-    "dpsgd-gloo": "DPSGD, by gloo",
+    "dpsgd-gloo": "DPSGD, by torch.distributed",
     "ssgd": "SSGD: Horovod, by MPI",
     "ssgd-gloo": "SSGD: DistributedDataParallel, by gloo",
     "decent-dp": "decent-dp, by gloo",
@@ -37,38 +39,22 @@ def write(measured: Measured, folder: Path) -> list[Path]:
 
 
 def steps(measured: Measured) -> str:
-    """Return a table of how much longer steps take than local ones, by place, and one with all that was measured."""
+    """Return a table of how much longer steps take than local ones: a row per algorithm, a column per network."""
     places = list(dict.fromkeys(job.place for job in measured))
     rows = [(job.place, row) for job, result in measured.items() for row in result.rows]
-    ratios = {(row["algo"], place): f"{over_local(row):.2f}" for place, row in rows}
+    ratios = {(row["algo"], place): over_local(row) for place, row in rows}
     known = [algo for algo in NAMES if any(row["algo"] == algo for _, row in rows)]
     summary = [[NAMES[algo], *(ratios.get((algo, place), "-") for place in places)] for algo in known]
     alone = {place: duration(row["local_alone"]) for place, row in reversed(rows)}  # the first of a place counts
     summary.append(["one without communication takes", *(alone[place] for place in places)])
-    header = ["between", "step by", "takes", "x local beside it (quartiles)", "x local alone", "not hidden"]
-    details = table.markdown(header, [[place, *_cells_of_step(row)] for place, row in rows])
-    return "\n\n".join([STEPS, table.markdown(["step by", *places], summary), DETAILS, details])
+    return "\n\n".join([STEPS, table.markdown(["step by", *places], summary)])
 
 
-def _cells_of_step(row: Row) -> list[str]:
-    low, high = row["ratio_quartiles"]
-    return [
-        NAMES[row["algo"]],
-        duration(row["seconds"]),
-        f"{row['ratio']:.3f} ({low:.3f} - {high:.3f})",
-        f"{row['ratio_to_alone']:.3f}",
-        "-" if row["exposed"] is None else duration(row["exposed"]),
-    ]
-
-
-def over_local(row: Row) -> float:
-    """Return how many times as long a step takes as a local one without any algorithm.
-
-    The local steps in turns with it tell that best, unless threads of the algorithm slow them down too: Horovod's, and
-    the progress engine between nodes.
-    """
-    has_threads = row["algo"] == "ssgd" or row["nodes"] > 1
-    return float(row["ratio_to_alone" if has_threads else "ratio"])
+def over_local(row: Row) -> str:
+    """Return the time of a step over that of a local one that no background thread slows down."""
+    if has_thread(row["algo"], row["nodes"]):
+        return f"{row['ratio_to_alone']:.2f}"
+    return with_quartiles(row)
 
 
 def exchange(measured: Measured) -> str:
@@ -82,11 +68,9 @@ def _exchange_of(job: Job, measured: Lines) -> str:
     lines = []
     for nbytes in dict.fromkeys(row["bytes"] for row in rows):
         row_of = {row["method"]: row for row in reversed(rows) if row["bytes"] == nbytes}  # the first of two floors
-        phases: dict[str, float] = next((row["phases"] for row in row_of.values() if "phases" in row), {})
-        cells = [_cell(row_of[name]) if name in row_of else "-" for name in names]
-        lines.append([size_name(nbytes), *cells, " + ".join(map(duration, phases.values()))])
+        lines.append([size_name(nbytes), *(_cell(row_of[name]) if name in row_of else "-" for name in names)])
     title = f"## {measured.about['learners']} learners, {job.place}"
-    return "\n\n".join([title, table.markdown(["size", *names, "gossip: copy + mix"], lines)])
+    return "\n\n".join([title, table.markdown(["size", *names], lines)])
 
 
 def _cell(row: Row) -> str:
@@ -121,17 +105,11 @@ def provenance(measured: Measured) -> str:
     )
 
 
-STEPS = "How many times as long a training step takes as one without communication:"
-DETAILS = (
-    "All that was measured. Steps take turns with local ones, which do not communicate (`beside it`). A time ends when "
-    "the last learner is done. Times are medians over the turns, and ratios are taken within each turn. `not hidden`: "
-    "the communication that a step waited for. Threads that an algorithm leaves running (Horovod's, and between hosts "
-    "the progress engine, which ends the last exchange of a turn) slow down the local steps beside it too. So there "
-    "the first table compares with local steps before and after the algorithm (`alone`). All use SGD with momentum and "
-    "torch's fused kernel."
+STEPS = (
+    "Step time divided by that of a local step, which does not communicate. With quartiles: the median of the ratios "
+    "within turns. Without: background threads run, so the local steps are those before and after the algorithm."
 )
 EXCHANGES = (
-    "Medians over the turns, and in brackets the ratio to the floor: `torch.lerp(a, b, 0.5, out=c)` in private memory, "
-    "by as many learners at the same time. Horovod was measured last, beside a floor of its own, as its background "
-    "thread disturbs the others. Between hosts `sends` is what a host sends over the network, in sizes of the buffer."
+    "Median time, and its ratio to the floor: one `torch.lerp` in private memory, by all learners at once. Horovod has "
+    "a floor of its own. `sends` is what a host sends over the network, in sizes of the buffer."
 )

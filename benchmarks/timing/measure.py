@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 
 from horovod_dpsgd.job.learners import Learners
 
@@ -74,8 +75,8 @@ class Stopwatch:
     ) -> dict[str, Times]:
         """Return the seconds per call of each contender. A turn is `calls` calls.
 
-        warm_up: untimed calls before the first turn; lead: the same in every turn, for contenders that begin in one
-        call what the next one waits for, and would have a start over the others.
+        warm_up: untimed calls before the first turn; lead: the same in every turn. They fill the cache, and let a
+        contender begin in one call what the next one waits for.
         """
         start = time.perf_counter()
         for contender in contenders.values():
@@ -120,6 +121,17 @@ def on_one_machine(learners: Learners) -> bool:
     """Return whether all learners run under one kernel, as emulated hosts do. Collective."""
     boots = learners.gather(Path("/proc/sys/kernel/random/boot_id").read_text())
     return len(set(boots)) == 1
+
+
+def fits_in_memory(learners: Learners, nbytes: int) -> bool:
+    """Return whether every learner can have `nbytes`, with a margin for activations. Collective."""
+    sharing = learners.size if on_one_machine(learners) else learners.local_size
+    return all(learners.gather(sharing * nbytes <= 0.7 * psutil.virtual_memory().available))
+
+
+def has_thread(algo: str, nodes: int) -> bool:
+    """Return whether an algorithm keeps a thread running, which slows down the local steps beside it too."""
+    return algo == "ssgd" or (nodes > 1 and algo != "floor")
 
 
 def crowded(learners: Learners) -> bool:

@@ -12,7 +12,8 @@ from torch.nn import functional as F
 
 VOCABULARY, CONTEXT, WIDTH, HEADS, LAYERS = 8192, 128, 256, 8, 6
 LANGUAGE_MODEL = "gpt-small"
-MLP, MLP_WIDTH = "mlp", 1024  # two layers, 2.1 million weights: for short steps
+MLPS = {"mlp": 1024, "mlp-large": 3240}  # by width: two layers with 2.1 and 21 million weights
+CHOICES = "gpt-small, mlp, mlp-large, or one of torchvision's"
 
 
 class LanguageModel(nn.Module):
@@ -61,15 +62,12 @@ class Workload:
 
     def make_model(self) -> nn.Module:
         torch.manual_seed(0)
-        return _maker(self.name)()
+        return maker(self.name)()
 
     def make_optimizer(self, weights: Iterable[Tensor]) -> torch.optim.Optimizer:
-        """Return SGD with torch's fused kernel, as a slower update would make communication look cheap.
-
-        The MLP stands for a user's script, and has AdamW as it comes.
-        """
-        if self.name == MLP:
-            return torch.optim.AdamW(weights, 1e-6)  # so slowly that gradients never become denormal numbers
+        """Return SGD, or AdamW for an MLP. Both are fused, as a slower update would make communication look cheap."""
+        if self.name in MLPS:
+            return torch.optim.AdamW(weights, 1e-6, fused=True)  # so slowly that gradients never become denormal
         return torch.optim.SGD(weights, 0.001, 0.9, fused=True)
 
     def loss(self, model: nn.Module) -> Tensor:
@@ -79,38 +77,30 @@ class Workload:
         return F.cross_entropy(outputs.flatten(0, -2), self.targets.flatten())
 
 
-def check(name: str) -> None:
-    """Raise ValueError if `make` does not know the name."""
-    _maker(name)
-
-
 def make(name: str, batch_size: int, image_size: int, seed: int) -> Workload:
-    """Return a workload by name: a model of torchvision, "gpt-small", "mlp", or "weights-only:" and one of these.
-
-    Raises ValueError for any other name.
-    """
+    """Return a workload: one of `CHOICES`, or "weights-only:" and one of these."""
     numbers = torch.Generator().manual_seed(seed)
     if name.removeprefix("weights-only:") == LANGUAGE_MODEL:
         tokens = torch.randint(0, VOCABULARY, (batch_size, CONTEXT + 1), generator=numbers)
         return Workload(name, tokens[:, :-1], tokens[:, 1:].contiguous(), "seq")
-    check(name)
-    shape = (MLP_WIDTH,) if name == MLP else (3, image_size, image_size)
+    shape = (MLPS[name],) if name in MLPS else (3, image_size, image_size)
     images = torch.randn(batch_size, *shape, generator=numbers)
     return Workload(name, images, torch.randint(0, 1000, (batch_size,), generator=numbers), "img")
 
 
-def _maker(name: str) -> Callable[[], nn.Module]:
+def maker(name: str) -> Callable[[], nn.Module]:
+    """Return what makes the model. Raises ValueError for an unknown name."""
     if name == LANGUAGE_MODEL:
         return LanguageModel
-    if name == MLP:
-        return lambda: nn.Sequential(nn.Linear(MLP_WIDTH, MLP_WIDTH), nn.ReLU(), nn.Linear(MLP_WIDTH, MLP_WIDTH))
+    if width := MLPS.get(name):
+        return lambda: nn.Sequential(nn.Linear(width, width), nn.ReLU(), nn.Linear(width, width))
     if name.startswith("weights-only:"):
-        inner = _maker(name.removeprefix("weights-only:"))
+        inner = maker(name.removeprefix("weights-only:"))
         return lambda: WeightsOnly(inner())
     from torchvision import models  # here, as importing it takes two seconds and most commands do not need it
 
     if name not in models.list_models(models):
-        raise ValueError(f"unknown model {name!r}: {LANGUAGE_MODEL}, {MLP}, or one of torchvision's")
+        raise ValueError(f"unknown model {name!r}: {CHOICES}")
     return partial(models.get_model, name, weights=None)
 
 
@@ -118,4 +108,4 @@ def _maker(name: str) -> Callable[[], nn.Module]:
 def parameter_bytes(name: str) -> int:
     """Return the size of a model's trainable parameters, without allocating them."""
     with torch.device("meta"):
-        return sum(p.numel() * p.element_size() for p in _maker(name)().parameters())
+        return sum(p.numel() * p.element_size() for p in maker(name)().parameters())

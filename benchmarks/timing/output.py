@@ -161,6 +161,11 @@ class Lines:
         return bool(self.about.get("nodes", 1) > 1)
 
 
+def with_quartiles(row: Row) -> str:
+    """Return the ratio of a `Times.row` as "1.021 (1.000 - 1.049)"."""
+    return "{:.3f} ({:.3f} - {:.3f})".format(row["ratio"], *row["ratio_quartiles"])
+
+
 def off_by(predicted: float, measured: float) -> str:
     """Return the relative error: "+10.0%" if the prediction is 10% too high."""
     return f"{100 * (predicted / measured - 1):+.1f}%"

@@ -83,7 +83,7 @@ def bits_per_second(link: str) -> float | None:
 
 def model(text: str) -> str:
     try:
-        models.check(text)
+        models.maker(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
     return text

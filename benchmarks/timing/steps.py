@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict
 
+import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.timing.models import Workload
@@ -31,6 +32,22 @@ class Steps:
 
     def close(self) -> None:
         return None
+
+
+class FloorSteps(Steps):
+    """Local steps with the least that DPSGD can add: one copy of the weights, and one mix."""
+
+    def __init__(self, workload: Workload) -> None:
+        super().__init__(workload)
+        self._weights = [p.detach() for p in self.model.parameters()]
+        self._copies = [p.clone() for p in self._weights]
+
+    def __call__(self) -> None:
+        self.optimizer.zero_grad()
+        torch._foreach_copy_(self._copies, self._weights)
+        self.workload.loss(self.model).backward()
+        torch._foreach_lerp_(self._weights, self._copies, 0.5)
+        self.optimizer.step()
 
 
 class AlgorithmSteps(Steps):
