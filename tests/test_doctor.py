@@ -195,14 +195,10 @@ def test_the_folder_behind_a_window() -> None:
     assert shared_memory.backing_folder(0x1, maps) == ""
 
 
-@pytest.mark.parametrize(
-    ("alone", "driven", "level", "words"),
-    [(2.7, 0.015, "ok", "needed: yes"), (0.002, 0.002, "ok", "needed: no"), (2.7, 2.6, "warn", "does not help")],
-)
-def test_whether_the_progress_engine_is_needed(alone: float, driven: float, level: str, words: str) -> None:
-    get, engine = findings.judge_message(0.01, alone, driven, 3.0)
-    assert get.level == engine.level == level and words in engine.detail
-    assert f"{1e3 * alone:.1f} ms without" in get.detail and f"{1e3 * driven:.1f} ms with it" in get.detail
+@pytest.mark.parametrize(("took", "level"), [(0.015, "ok"), (2.6, "warn")])
+def test_a_message_must_not_wait_for_its_sender(took: float, level: str) -> None:
+    found = findings.judge_message(took, 3.0)
+    assert found.level == level and f"4 MB in {1e3 * took:.1f} ms" in found.detail
 
 
 HOSTS = ["host1"] * 2 + ["host2"] * 2
@@ -279,13 +275,6 @@ def printed_findings(stdout: str) -> dict[str, tuple[str, str]]:
     return {title.strip(): (level, detail) for level, title, detail in lines}
 
 
-def message_seconds(found: dict[str, tuple[str, str]]) -> tuple[float, float]:
-    """Seconds for a message whose sender computes, without and with the progress engine."""
-    match = re.match(r"4 MB in ([\d.]+) ms without the progress engine, ([\d.]+) ms with it", found["message"][1])
-    assert match, found["message"]
-    return float(match[1]) / 1e3, float(match[2]) / 1e3
-
-
 @pytest.mark.mpi
 @pytest.mark.parametrize("n", [1, 2, 3])
 def test_one_host(mpirun, n: int) -> None:
@@ -305,7 +294,7 @@ def test_one_host(mpirun, n: int) -> None:
     else:
         built = r"built with(out)? MPI, with(out)? Gloo, with(out)? NCCL"
         assert re.search(f"{built}|cannot be imported", found["Horovod"][1])
-    assert found["message"][0] == "skip" and found["progress engine"][1].startswith("needed: no")
+    assert found["message"][0] == "skip"
     assert f"\n  mpirun -np {n} " in done.stdout and f"\n  horovodrun -np {n} -H localhost:{n} python" in done.stdout
     assert done.stdout.count("MPI library") == 1, "only one learner prints"
 
@@ -325,12 +314,10 @@ def test_under_torchrun_weights_are_exchanged_and_compared(torchrun) -> None:
 
 @pytest.mark.mpi
 def test_a_message_between_nodes_that_are_pretended(mpirun) -> None:
-    """On one host MPI may copy a message out of the sender's memory, so that it needs no progress engine."""
     done = mpirun(2, *DOCTOR, "--pretend-nodes")
     found = printed_findings(done.stdout)
-    message_seconds(found)
     assert found["AD-PSGD window"][0] == "ok"
-    assert found["message"][0] == found["progress engine"][0] == "ok"
+    assert found["message"][0] == "ok"
 
 
 @pytest.mark.mpi
@@ -422,8 +409,7 @@ def test_two_hosts_and_the_flags_given_for_them(loaded_python) -> None:
         assert done.returncode == 0, done.stdout + done.stderr
         assert found["learners"][1] == "4 on 2 hosts (host1:2,host2:2), 2 nodes"
         assert found["exchange"][0] == found["window"][0] == found["AD-PSGD window"][0] == "ok"
-        without, driven = message_seconds(found)
-        assert without > 3 * driven
+        assert found["message"][0] == "ok", "over TCP it needs the progress engine"
         recommended = next(line for line in done.stdout.splitlines() if line.startswith("  mpirun "))
         run = [*recommended.removesuffix(" TRAIN.py").split(), *DOCTOR, "--seconds", "1"]
     assert "--mca" in recommended or "-hosts" in recommended

@@ -11,6 +11,7 @@ from benchmarks.timing.output import Lines, Row, duration, size_name, with_quart
 from horovod_dpsgd.report import table
 
 Measured = dict[Job, Lines]
+TITLES = {STEP: "# A training step", EXCHANGE: "# One exchange of weights"}
 NAMES = {  # of algorithms, in the order of the table
     "floor": "the floor: one copy of the weights, one mix",
     "dpsgd": "DPSGD, by MPI",
@@ -25,17 +26,13 @@ NAMES = {  # of algorithms, in the order of the table
 def write(measured: Measured, folder: Path) -> list[Path]:
     """Write both files, and return their paths."""
     folder.mkdir(parents=True, exist_ok=True)
-    files = []
-    for name, title, script, text_of in (
-        ("steps", "A training step", STEP, steps),
-        ("exchange", "One exchange of weights", EXCHANGE, exchange),
-    ):
+    pages = {folder / "steps.md": (STEP, steps), folder / "exchange.md": (EXCHANGE, exchange)}
+    for file, (script, text_of) in pages.items():
         chosen = {job: result for job, result in measured.items() if job.script == script}
         done = {job: result for job, result in chosen.items() if result.rows}
-        parts = [f"# {title}", *([text_of(done), provenance(done)] if done else []), not_measured(chosen)]
-        files.append(folder / f"{name}.md")
-        files[-1].write_text("\n\n".join(part for part in parts if part) + "\n")
-    return files
+        parts = [TITLES[script], *([text_of(done), provenance(done)] if done else []), not_measured(chosen)]
+        file.write_text("\n\n".join(filter(None, parts)) + "\n")
+    return list(pages)
 
 
 def steps(measured: Measured) -> str:

@@ -1,10 +1,7 @@
 """Measure what communication adds to a training step and what one exchange of weights takes, and write tables.
 
     python benchmarks/comm/run.py                      # all that has not been measured yet: at most 20 minutes
-    python benchmarks/comm/run.py --list
     python benchmarks/comm/run.py --only 'exchange-*' --again
-    python benchmarks/comm/run.py --quick              # tiny sizes: does everything work?
-    python benchmarks/comm/run.py --report             # only write the tables again
     python benchmarks/comm/run.py --hosts node1:1,node2:1        # between two real hosts
 
 Measure on an idle machine. JSON lines go to runs/comm, tables to runs/comm/results, and copies of the lines to the
@@ -43,19 +40,10 @@ from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
 
-PACKAGES = (PEER, "loguru")  # installed by --install-peers
-
 
 def main() -> None:
     parser = _options()
     args = parser.parse_args()
-    try:
-        _measure(parser, args)
-    except UserError as error:
-        give_up(error)
-
-
-def _measure(parser: argparse.ArgumentParser, args: argparse.Namespace) -> None:
     jobs = jobs_between(args.hosts) if args.hosts else all_jobs()
     chosen = [job for job in jobs if not args.only or any(fnmatch.fnmatch(job.name, word) for word in args.only)]
     if not chosen:
@@ -68,8 +56,9 @@ def _measure(parser: argparse.ArgumentParser, args: argparse.Namespace) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     if not any(folder.glob("*.jsonl")):
         _copy_lines(jobs, results / "raw", folder)
-    if args.install_peers:
-        _install_peers(folder)
+    if args.install_peers:  # into a separate folder, as they are not part of the environment
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", str(folder / "peers")]
+        subprocess.run([*pip, PEER, "loguru"], check=True)
     failed = [] if args.report else [job.name for job in chosen if not _run(job, folder, args.quick, args.again)]
     measured = {job: load(job, folder) for job in jobs}
     written = report.write(measured, results)
@@ -87,10 +76,7 @@ def _copy_lines(jobs: Sequence[Job], source: Path, target: Path) -> None:
 
 
 def _run(job: Job, folder: Path, quick: bool, again: bool) -> bool:
-    """Run a job unless it has results, and return whether it did not fail.
-
-    Only complete results are kept; they replace earlier ones.
-    """
+    """Run a job unless it has results; return whether it did not fail. Only complete results replace old ones."""
     done_before = bool(load(job, folder).rows)
     if done_before and not again:
         print(f"{job.name}: done before", flush=True)
@@ -127,12 +113,6 @@ def _environment(folder: Path) -> dict[str, str]:
     return ours | {"PYTHONPATH": os.pathsep.join([ours["PYTHONPATH"], str((folder / "peers").resolve())])}
 
 
-def _install_peers(folder: Path) -> None:
-    """Install the peers into a separate folder, as they are not part of the environment."""
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", str(folder / "peers")]
-    subprocess.run([*pip, *PACKAGES], check=True)
-
-
 def _two_hosts(text: str) -> str:
     if re.fullmatch(r"[^,:\s]+(:1)?,[^,:\s]+(:1)?", text) is None:
         raise argparse.ArgumentTypeError(f"{text!r} is not two hosts with a learner each, such as node1:1,node2:1")
@@ -154,4 +134,7 @@ def _options() -> OneLineParser:
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except UserError as error:
+        give_up(error)

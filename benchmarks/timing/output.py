@@ -82,8 +82,8 @@ class Output:
 
     def _write(self, line: dict[str, Any]) -> None:
         if self._file:
-            self._file.write(json.dumps(_rounded(line)) + "\n")
-            self._file.flush()
+            rounded = json.loads(json.dumps(line), parse_float=lambda number: float(f"{float(number):.5g}"))
+            print(json.dumps(rounded), file=self._file, flush=True)
 
 
 def _about(learners: Learners, emulated: bool) -> dict[str, Any]:
@@ -116,17 +116,6 @@ def command(learners: int) -> str:
     if torch.distributed.is_torchelastic_launched():
         launcher = ["torchrun", "--nproc-per-node", os.environ["LOCAL_WORLD_SIZE"]]
     return shlex.join([*launcher, script, *words])
-
-
-def _rounded(value: Any) -> Any:
-    """Round numbers to five digits: no measurement is more precise."""
-    if isinstance(value, float):
-        return float(f"{value:.5g}")
-    if isinstance(value, dict):
-        return {key: _rounded(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_rounded(item) for item in value]
-    return value
 
 
 @dataclass(frozen=True)

@@ -27,17 +27,9 @@ def parser(description: str | None, turns: int | None = 9) -> OneLineParser:
     p.add_argument("--output", type=Path, metavar="FILE", help="JSON lines; default: the terminal alone")
     if turns is not None:
         p.add_argument("--turns", type=count, default=turns, help="repetitions, interleaved (default: %(default)s)")
-    p.add_argument(
-        "--budget",
-        type=amount,
-        default=60.0,
-        metavar="SECONDS",
-        help="time limit of a comparison, after at least three turns (default: %(default)s)",
-    )
+    words = "time limit of a comparison, after at least three turns (default: %(default)s)"
+    p.add_argument("--budget", type=amount, default=60.0, metavar="SECONDS", help=words)
     return p
-
-
-# Options of the gossip exchange
 
 
 def add_exchange(p: argparse.ArgumentParser, concerns: str = "the gossip exchange") -> None:
@@ -58,9 +50,6 @@ def exchange_name(what: str, topology: str, compression: str) -> str:
     """Return `what`, followed by topology and compression unless they are the defaults: "gossip exchange (ring)"."""
     words = [topology] + [compression] * (compression != "none")
     return what if words == [Matching.name] else f"{what} ({', '.join(words)})"
-
-
-# Types of values
 
 
 def weights_size(text: str) -> int:

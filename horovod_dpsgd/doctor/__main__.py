@@ -118,10 +118,9 @@ def try_out(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     model = args.model_size if is_given else bytes_of(DEFAULT_MODEL)
     report.add(*attempt(learners, "window", lambda: probes.check_window(learners, model, is_given)))
     if learners.nodes == 1:
-        reason = "one node: partners are read in place"
-        report.add(Finding("skip", "message", reason), Finding("ok", "progress engine", f"needed: no, {reason}"))
+        report.add(Finding("skip", "message", "one node: partners are read in shared memory"))
     elif "window" not in report.failed:
-        limit = TIME_LIMIT + 2 * args.seconds
+        limit = TIME_LIMIT + args.seconds
         report.add(*attempt(learners, "message", lambda: probes.check_message(learners, args.seconds), limit))
 
 

@@ -13,6 +13,9 @@ from horovod_dpsgd.gossip.shared_memory import advice
 
 MESSAGE_BYTES = 4 * 2**20  # the size of the message that shows whether messages progress
 WORLD_WINDOW = "AD-PSGD window"  # a finding's title
+# Open MPI's parameters. osc/rdma is far faster than osc/ucx (open-mpi/ompi#10573), but in version 4 only UCX works
+OVER_TCP = {"pml": "ob1", "osc": "^ucx"}
+OVER_TCP_BEFORE_5 = {"osc": "sm,ucx", "opal_common_ucx_tls": "any", "opal_common_ucx_devices": "any"}
 
 
 @dataclass(frozen=True)
@@ -151,10 +154,7 @@ def _numbered(library: str) -> tuple[str, tuple[int, ...], str]:
 
 
 def judge_counter(taken: Sequence[Sequence[int]], seconds: float) -> Finding:
-    """Judge whether each number of a shared counter went to one learner.
-
-    taken: the numbers that each learner got; seconds: the time to get one.
-    """
+    """Judge whether each number of a shared counter went to one learner. taken: by rank; seconds: per number."""
     numbers = sorted(chain.from_iterable(taken))
     if numbers != list(range(len(numbers))):
         return Finding("warn", WORLD_WINDOW, f"no --algo adpsgd here: a counter gave {numbers}, not each number once")
@@ -184,25 +184,12 @@ def judge_memory(model: int, is_fatal: bool, local: int, place: str, free: int) 
     return Finding("FAIL" if is_fatal else "warn", "shared memory", f"{words}: {advice(place)}")
 
 
-def judge_message(idle: float, alone: float, driven: float, seconds: float) -> list[Finding]:
-    """Judge whether messages progress while their sender computes.
-
-    idle, alone, driven: seconds of a message whose sender waits in MPI; computes; computes with a progress engine.
-    seconds: how long the sender computes.
-    """
-    words = (
-        f"{human(MESSAGE_BYTES)} in {1e3 * alone:.1f} ms without the progress engine, {1e3 * driven:.1f} ms with it,"
-    )
-    words += f" while the sender computes for {seconds:g} s; {1e3 * idle:.1f} ms from a sender that waits in MPI"
-    waited = seconds / 2  # a message that took longer has waited until its sender stopped computing
-    if driven > waited:
-        need = "does not help here: a step waits for its partner's whole forward and backward pass"
-    elif alone > waited:
-        need = "needed: yes, a message waits until its sender enters MPI; the engine starts by itself"
-    else:
-        need = "needed: no, a message ends while its sender computes; with several nodes the engine runs all the same"
-    level = "warn" if driven > waited else "ok"
-    return [Finding(level, "message", words), Finding(level, "progress engine", need)]
+def judge_message(took: float, computed: float) -> Finding:
+    """Judge whether messages progress while their sender computes, from the seconds of both."""
+    words = f"{human(MESSAGE_BYTES)} in {1e3 * took:.1f} ms, while the sender computes for {computed:g} s"
+    if took > computed / 2:  # it has waited until its sender stopped computing
+        return Finding("warn", "message", f"{words}: a step waits for its partner's whole forward and backward pass")
+    return Finding("ok", "message", words)
 
 
 def human(count: float) -> str:
@@ -222,40 +209,29 @@ def flags(library: str, hosts: Sequence[str], cores: int, env: Collection[str], 
 
     hosts: the host of each learner; cores: per learner; env: names of the variables that the other hosts need.
     """
-    family, version = parse_library(library)
+    family, numbers, _ = _numbered(library)
     slots, n = Counter(hosts), len(hosts)
-    several_hosts = len(slots) > 1
+    is_open_mpi, several_hosts = family == "Open MPI", len(slots) > 1
     on = places(slots) if several_hosts else f"localhost:{n}"
-    where, nodefile, plugin = f"-hosts {on}", "-f", "pmi2"
-    hints: list[str] = []
-    mpirun = f"mpirun -np {n} {where}"
-    parameters: dict[str, str] = {}
-    if family == "Open MPI":
-        if (
-            several_hosts and not rdma and int(version.split(".")[0]) < 5
-        ):  # only UCX works, which must be told to use TCP
-            parameters = {"osc": "sm,ucx", "opal_common_ucx_tls": "any", "opal_common_ucx_devices": "any"}
-        elif several_hosts and not rdma:  # over TCP osc/rdma is far faster than osc/ucx: open-mpi/ompi#10573
-            parameters = {"pml": "ob1", "osc": "^ucx"}
-        where, nodefile, plugin = f"-H {on}", "--hostfile", "pmix"
-        mpirun = f"mpirun -np {n} {where} --bind-to none --map-by slot" + " --allow-run-as-root" * root
-        mpirun += "".join(f" --mca {name} {value}" for name, value in parameters.items())
-        mpirun += "".join(f" -x {name}" for name in env) * several_hosts
-        hints += ["Software from environment modules: add -x LD_LIBRARY_PATH to mpirun."] * several_hosts
-        hints += ["Hosts on several networks: add --mca btl_tcp_if_include NETWORK/BITS."] * (
-            several_hosts and not rdma
-        )
+    where, nodefile, plugin = (f"-H {on}", "--hostfile", "pmix") if is_open_mpi else (f"-hosts {on}", "-f", "pmi2")
+    options = ["--bind-to none --map-by slot", *["--allow-run-as-root"] * root] if is_open_mpi else []
     hints = [
         f"Slurm: srun needs its plugin {plugin} (srun --mpi=list names it); mpirun in a batch script needs no {where}.",
         f'PBS (not tried there): mpirun with {nodefile} "$PBS_NODEFILE" instead of {where}.',
         "Apptainer (not tried): `apptainer exec IMAGE` before python, with the same MPI in the image as outside.",
-        *hints,
     ]
-    mca = " ".join(f"--mca {name} {value}" for name, value in parameters.items())
-    exported = "".join(f"OMPI_MCA_{name}={value} " for name, value in parameters.items())
-    arguments = f' --mpi-args="{mca}"' if mca else ""
+    mca = exported = ""
+    if is_open_mpi and several_hosts:
+        hints.append("Software from environment modules: add -x LD_LIBRARY_PATH to mpirun.")
+        if not rdma:
+            hints.append("Hosts on several networks: add --mca btl_tcp_if_include NETWORK/BITS.")
+            parameters = (OVER_TCP if numbers >= (5,) else OVER_TCP_BEFORE_5).items()
+            mca = " ".join(f"--mca {name} {value}" for name, value in parameters)
+            exported = "".join(f"OMPI_MCA_{name}={value} " for name, value in parameters)
+        options += filter(None, [mca, *(f"-x {name}" for name in env)])
+    arguments = mca and f' --mpi-args="{mca}"'
     commands = [
-        f"  {mpirun} python TRAIN.py",
+        f"  mpirun -np {n} {' '.join([where, *options])} python TRAIN.py",
         f"  horovodrun -np {n} -H {on}{arguments} python TRAIN.py",
         f"  {exported}srun --mpi={plugin} -N {len(slots)} -n {n} --cpus-per-task={cores} python TRAIN.py",
     ]

@@ -24,7 +24,6 @@ from horovod_dpsgd.gossip.shared_memory import MAPS, backing_folder, free_space
 from horovod_dpsgd.gossip.window import Window
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.shutdown import abort
-from horovod_dpsgd.job.waiting import wait_until
 from horovod_dpsgd.pytorch.devices import gpu_name
 from horovod_dpsgd.system import cgroups
 
@@ -91,38 +90,20 @@ def check_window(learners: Learners, model: int, is_asked_for: bool) -> list[Fin
 
 
 def check_message(learners: Learners, seconds: float) -> list[Finding]:
-    """Time a message from another node whose sender computes, without and with the progress engine."""
-    idle = time_message(learners, None, 0.0)
-    alone = time_message(learners, None, seconds)
-    engine = ProgressEngine(learners)
-    driven = time_message(learners, engine, seconds)
-    engine.close()
-    return findings.judge_message(idle, alone, driven, seconds)
-
-
-def time_message(learners: Learners, engine: ProgressEngine | None, seconds: float) -> float:
-    """Return the seconds that learner 0 needs to receive from a learner on another node, which computes meanwhile."""
-    sender = learners.node_of.index(1)
-    weights = torch.full((MESSAGE_BYTES // 4,), learners.rank + 1.0)
-    elapsed = 0.0
-
-    def start(outgoing: dict[int, torch.Tensor], incoming: dict[int, torch.Tensor]) -> Callable[[], bool]:
-        if engine:
-            return engine.submit(engine.messages.swap(outgoing, incoming, 0)).done
-        return (learners.world.Isend(weights.numpy(), 0) if outgoing else learners.world.Irecv(weights.numpy())).Test
-
+    """Time a message to learner 0 from a learner on another node, which computes for `seconds` meanwhile."""
+    engine, sender, elapsed = ProgressEngine(learners), learners.node_of.index(1), 0.0
+    weights = torch.zeros(MESSAGE_BYTES // 4)
     learners.barrier("the doctor's message")
     if learners.rank == sender:
-        sent = start({0: weights}, {})
+        engine.submit(engine.messages.swap({0: weights}, {}, 0))
         compute(seconds)
-        wait_until(sent, lambda: "for learner 0 to receive", 0)
     elif learners.rank == 0:
         time.sleep(HEAD_START)
-        began = time.perf_counter()
-        wait_until(start({}, {sender: weights}), lambda: f"for a message from learner {sender}", 0)
-        elapsed = time.perf_counter() - began
-    learners.barrier("the doctor's message")
-    return float(learners.broadcast(elapsed))
+        start = time.perf_counter()
+        learners.wait_until(engine.submit(engine.messages.swap({}, {sender: weights}, 0)).done, "the doctor's message")
+        elapsed = time.perf_counter() - start
+    engine.close()
+    return [findings.judge_message(learners.broadcast(elapsed), seconds)]
 
 
 def attempt_world_window(learners: Learners) -> list[Finding]:

@@ -37,10 +37,16 @@ class Piece(NamedTuple):
     padding: int
     strides: tuple[int, ...] | None
 
+    @classmethod
+    def of(cls, p: Tensor, first: int, size: int, strides: tuple[int, ...] | None) -> Piece:
+        """Return the piece for `size` elements of the flat buffer, of which the last may be padding."""
+        stop = min(first + size, p.numel())
+        return cls(p, first, stop, first + size - stop, strides)
+
     def weights(self) -> Tensor:
         """Return the piece as a view of the parameter: changing it changes the model."""
-        p = self.parameter
-        return in_memory_order(p)[self.start : self.stop] if self.strides is None else p.detach()
+        p = self.parameter.detach()
+        return p.as_strided((p.numel(),), (1,))[self.start : self.stop] if self.strides is None else p
 
 
 class Block:
@@ -103,7 +109,7 @@ class Blocks:
         uncut = [differing is not None for differing in strides]
         blocks: list[Block] = []
         for parts in cut(sizes, -(-self.size // line) * line, uncut):
-            pieces = [_piece(layout.parameters[index], first, size, strides[index]) for index, first, size in parts]
+            pieces = [Piece.of(layout.parameters[i], first, size, strides[i]) for i, first, size in parts]
             blocks.append(Block(blocks[-1].stop if blocks else 0, pieces))
         return blocks
 
@@ -135,14 +141,3 @@ def has_strides(p: Tensor, strides: tuple[int, ...]) -> bool:
     return all(
         stride == strides[dim] or size == 1 for dim, (stride, size) in enumerate(zip(p.stride(), p.shape, strict=True))
     )
-
-
-def in_memory_order(p: Tensor) -> Tensor:
-    """Return a flat view [numel] of a tensor whose memory has no gaps."""
-    return p.detach().as_strided((p.numel(),), (1,))
-
-
-def _piece(p: Tensor, first: int, size: int, strides: tuple[int, ...] | None) -> Piece:
-    """Return the piece for `size` elements of the flat buffer, of which the last may be padding."""
-    stop = min(first + size, p.numel())
-    return Piece(p, first, stop, first + size - stop, strides)

@@ -11,6 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 
 from torch import Tensor
 
@@ -23,28 +24,26 @@ AWAITED = 20e-6  # seconds between two polls while the learner does nothing but 
 
 
 class Pending:
-    """A job that was given to the progress engine. Its result is ready when `done` returns True.
-
-    awaited: whether the learner waits for the job, by calling `done`.
-    """
+    """A job that was given to the progress engine. awaited: whether the learner waits for it, by calling `done`."""
 
     def __init__(self, job: Job) -> None:
-        self.job = job
-        self.awaited = False
-        self._error: BaseException | None = None
-        self._finished = threading.Event()
+        self._job, self.awaited = job, False
+        self._outcome: Future[bool] = Future()
 
-    def finish(self, error: BaseException | None = None) -> None:
-        self._error = error
-        self._finished.set()
+    def advance(self) -> float | None:
+        """Continue the job; return the seconds until it wants to be continued, or None if it has ended."""
+        try:
+            return next(self._job)
+        except StopIteration:
+            self._outcome.set_result(True)
+        except BaseException as error:  # raised again in the learner's thread
+            self._outcome.set_exception(error)
+        return None
 
     @property
     def ended(self) -> bool:
         """Whether the job has ended. Raises the job's exception, if it raised one."""
-        ended = self._finished.is_set()  # read before the error, which is set first
-        if self._error is not None:
-            raise self._error
-        return ended
+        return self._outcome.done() and self._outcome.result()
 
     def done(self) -> bool:
         """Return `ended`, and let the engine poll more often, because the learner does nothing but wait."""
@@ -96,7 +95,7 @@ class ProgressEngine:
             while running or self._new or not self._closing:
                 while self._new:
                     running.append(self._new.popleft())
-                pauses = [_advance(pending) for pending in running]
+                pauses = [pending.advance() for pending in running]
                 running = [pending for pending, pause in zip(running, pauses, strict=True) if pause is not None]
                 quiet = self.messages.progress()
                 longest = AWAITED if any(pending.awaited for pending in running) else quiet
@@ -111,14 +110,3 @@ class ProgressEngine:
             time.sleep(seconds)
         elif self._wake.wait(seconds):
             self._wake.clear()
-
-
-def _advance(pending: Pending) -> float | None:
-    """Continue a job; return the seconds until it wants to be continued, or None if it has ended."""
-    try:
-        return next(pending.job)
-    except StopIteration:
-        pending.finish()
-    except BaseException as error:  # raised again in the learner's thread, by `Pending.ended`
-        pending.finish(error)
-    return None

@@ -48,7 +48,8 @@ class NodeExchange(Exchange):
         self._locals = learners.local_ranks
         self._segments = [segment(learners, rank, parameters.numel) for rank in range(learners.size)]
         self.start, self.stop = self._segments[learners.rank]
-        self.window = Window(learners, lambda rank: _area_sizes(learners, rank, parameters.numel), parameters.dtype)
+        sizes = [(parameters.numel, stop - start) for start, stop in self._segments]
+        self.window = Window(learners, sizes.__getitem__, parameters.dtype)
         self.window.touch()
         self._inbox = torch.zeros(self.stop - self.start, dtype=parameters.dtype, device="cpu")
         self._engine = ProgressEngine(learners) if learners.nodes > 1 else None
@@ -84,7 +85,7 @@ class NodeExchange(Exchange):
         exchange = self.topology.exchange(self._due)
         assert exchange is not None
         job = self._average(self._due, exchange)
-        self._done = self._engine.submit(job).done if self._engine else partial(_advance, job)
+        self._done = self._engine.submit(job).done if self._engine else lambda: next(job, None) is None
 
     def _wait_for_others(self) -> None:
         self._finish_job()
@@ -146,19 +147,9 @@ class NodeExchange(Exchange):
         self.learners.wait_for(self._done, lambda: self._nothing_from(self._waits_for))
 
 
-def _advance(job: Job) -> bool:
-    """Continue a job until it has to wait; return whether it has ended."""
-    return next(job, None) is None
-
-
 def segment(learners: Learners, rank: int, numel: int) -> tuple[int, int]:
     """Return the segment of `numel` elements that a learner averages for its node, as (start, stop)."""
     local_rank, local_size = learners.local_rank_of(rank), learners.node_of.count(learners.node_of[rank])
     units = -(-numel // SEGMENT_UNIT)
     start, stop = (units * end // local_size * SEGMENT_UNIT for end in (local_rank, local_rank + 1))
     return min(numel, start), min(numel, stop)
-
-
-def _area_sizes(learners: Learners, rank: int, numel: int) -> list[int]:
-    start, stop = segment(learners, rank, numel)
-    return [numel, stop - start]

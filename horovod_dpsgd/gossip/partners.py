@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import platform
 from collections.abc import Iterable
 from typing import Protocol
 
@@ -12,6 +14,10 @@ from horovod_dpsgd.gossip.blocks import Block
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
 
 RATE_BYTES = 64  # at the end of a message: the learning rate, and padding to a whole cache line
+# C's name of the flag that the processor raises at inf - inf. NumPy's warnings come from it too. 0: not known
+FE_INVALID = {"x86_64": 1, "aarch64": 1}.get(platform.machine(), 0)
+
+_libm = ctypes.CDLL(None)  # Python and PyTorch have loaded it
 
 
 class Observer(Protocol):
@@ -70,7 +76,23 @@ class PartnerExchange(Exchange):
         terms = {k: as_types_of(published, block.of(weights)) for k, weights in self._partner_weights.items()}
         terms[self.learners.rank] = published
         ranks = sorted(terms)  # a fixed order of summation, so that learners with equal rows get bitwise equal weights
-        mix_into(block.weights, [terms[k] for k in ranks], [self._row[k] for k in ranks])
+        shares = [self._row[k] for k in ranks]
+        # Each thread has its own flags
+        if published is block.weights and shares == [0.5, 0.5] and FE_INVALID and torch.get_num_threads() == 1:
+            if _halve_if_finite(block.weights, terms[ranks[0]], terms[ranks[1]]):
+                return
+            terms[self.learners.rank] = as_types_of(published, block.of(self._own))  # the weights may be spoiled
+        mix_into(block.weights, [terms[k] for k in ranks], shares)
+
+
+def _halve_if_finite(out: list[Tensor], ones: list[Tensor], others: list[Tensor]) -> bool:
+    """Try to average as `mix_into` does, without its pass that looks for infinities; return whether `out` is right."""
+    for mixed, one, other in zip(out, ones, others, strict=True):
+        _libm.feclearexcept(FE_INVALID)
+        torch.lerp(one, other, 0.5, out=mixed)
+        if _libm.fetestexcept(FE_INVALID):
+            return False
+    return True
 
 
 def _rate_in(message: Tensor) -> Tensor:

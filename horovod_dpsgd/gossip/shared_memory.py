@@ -81,40 +81,37 @@ class FileMemory(Memory):
     def __init__(self) -> None:
         self.parts = {}
         self._files: dict[int, IO[bytes]] = {}
+        self._semaphores: dict[int, ctypes.c_void_p] = {}
 
     def create(self, rank: int, nbytes: int) -> Address:
         """Create this learner's part. Raises OSError."""
-        descriptor, token = self._keep(rank, tempfile.TemporaryFile(dir=FOLDER)), os.urandom(16)  # noqa: SIM115
+        file = self._files[rank] = tempfile.TemporaryFile(dir=FOLDER)  # noqa: SIM115
+        descriptor, token = file.fileno(), os.urandom(16)
         os.posix_fallocate(descriptor, 0, nbytes)  # fails now if others have taken the space since the check
         os.pwrite(descriptor, token, TOKEN)
         os.lockf(descriptor, os.F_LOCK, 0)  # held until the process ends; forked workers do not inherit it
-        self.parts[rank] = np.frombuffer(mmap.mmap(descriptor, 0), np.uint8)
-        if _libc.sem_init(self._semaphore(rank), 1, 0):
+        self._map(rank)
+        if _libc.sem_init(self._semaphores[rank], 1, 0):
             raise OSError("processes cannot share a semaphore")
         return Address(f"/proc/{os.getpid()}/fd/{descriptor}", os.fstat(descriptor), token)
 
     def open(self, rank: int, address: Address) -> None:
         """Map another learner's part. Raises OSError."""
         if os.path.samestat(os.stat(address.path), address.stat):
-            descriptor = self._keep(rank, open(address.path, "r+b"))  # noqa: SIM115
-            if os.pread(descriptor, len(address.token), TOKEN) == address.token:
-                self.parts[rank] = np.frombuffer(mmap.mmap(descriptor, 0), np.uint8)
-                return
+            file = self._files[rank] = open(address.path, "r+b")  # noqa: SIM115
+            if os.pread(file.fileno(), len(address.token), TOKEN) == address.token:
+                return self._map(rank)
         raise OSError(f"{address.path} is not the file of learner {rank}")
 
-    def _keep(self, rank: int, file: IO[bytes]) -> int:
-        self._files[rank] = file
-        return file.fileno()
-
-    def _semaphore(self, rank: int) -> ctypes.c_void_p:
-        return ctypes.c_void_p(self.parts[rank].ctypes.data + SEMAPHORE)
+    def _map(self, rank: int) -> None:
+        self.parts[rank] = np.frombuffer(mmap.mmap(self._files[rank].fileno(), 0), np.uint8)
+        self._semaphores[rank] = ctypes.c_void_p(self.parts[rank].ctypes.data + SEMAPHORE)
 
     def fence(self, rank: int) -> None:
         # Python has no memory fence, and ARM reorders both reads and writes. POSIX guarantees that these two calls
         # synchronize memory: a release, then an acquire. Unlike a lock they never wait for a learner that has stopped
-        semaphore = self._semaphore(rank)
-        _libc.sem_post(semaphore)
-        _libc.sem_trywait(semaphore)
+        _libc.sem_post(self._semaphores[rank])
+        _libc.sem_trywait(self._semaphores[rank])
 
     def has_ended(self, rank: int) -> bool:
         try:
@@ -124,7 +121,7 @@ class FileMemory(Memory):
         return True
 
     def free(self) -> None:
-        super().free()
+        self.parts, self._semaphores = {}, {}
         for file in self._files.values():
             file.close()
 

@@ -150,10 +150,15 @@ class Learners(Placement):
         return f"{in_calls(dict(enumerate(places)))}: all learners must make the same calls, in the same order"
 
     def barrier(self, what: str = "a barrier") -> None:
+        """Wait until all learners have called this.
+
+        Args:
+            what: The name of the call in stall messages. It must be the same on all learners.
+        """
         self._meet(what)
 
     def sum(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Return the sum over learners, a new tensor of the same shape, dtype and device."""
+        """Return the sum of `tensor` over all learners, as a new tensor of the same shape, dtype and device."""
         too_short = tensor.dtype in (torch.float16, torch.bfloat16)  # MPI cannot add them
         result = tensor.detach().to("cpu", torch.float32 if too_short else tensor.dtype, copy=True).contiguous()
         if self.size > 1:
@@ -164,7 +169,7 @@ class Learners(Placement):
         return result.to(tensor)
 
     def mean(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Return the mean over learners, a new tensor of the same shape, dtype and device; float64 for integers."""
+        """Return the mean of `tensor` over all learners, like `sum`. The mean of integers is float64."""
         with self.inside("mean()"):
             if not tensor.is_floating_point():
                 return self.sum(tensor.double()).div_(self.size)
@@ -176,11 +181,17 @@ class Learners(Placement):
         return self.mean(torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors]))
 
     def mean_of(self, number: float) -> float:
+        """Return the mean of `number`, such as a loss, over all learners."""
         with self.inside("mean_of()"):
             return float(self.mean(torch.tensor([number], dtype=torch.float64, device="cpu")))
 
     def gather(self, thing: Any, what: str = "an all-gather") -> list[Any]:
-        """Return every learner's `thing`, any small picklable object, by rank. what: its name in stall messages."""
+        """Return a list of every learner's `thing`, by rank.
+
+        Args:
+            thing: Any small picklable object.
+            what: The name of the call in stall messages. It must be the same on all learners.
+        """
         data = packed(thing)
         longest = self._meet(what, len(data))
         return self.group.gather(data, lambda done: self.wait_until(done, what), longest)
@@ -205,7 +216,7 @@ class Learners(Placement):
         return cast(Result, outcome)
 
     def broadcast(self, thing: Any, root: int = 0) -> Any:
-        """Return the root's `thing`, any small picklable object, on every learner."""
+        """On every learner, return the `thing` of rank `root`: any small picklable object."""
         what = "a broadcast"
         data = packed(thing if self.rank == root else None)
         message = torch.zeros(self._meet(what, len(data)), dtype=torch.int64, device="cpu")

@@ -1,4 +1,4 @@
-"""What this library uses of PyTorch's inside, each in one place. A new release of PyTorch may change any of it."""
+"""The PyTorch internals that this library uses, each in one place. A new release of PyTorch may change any of them."""
 
 from __future__ import annotations
 
@@ -28,5 +28,5 @@ def changed(name: str, purpose: str) -> str:
     """Return the line that tells of a change inside PyTorch."""
     return (
         f"PyTorch {torch.__version__} has changed {name}, which horovod_dpsgd needs to {purpose}: "
-        "take a newer horovod_dpsgd, or an older PyTorch"
+        "use a newer horovod_dpsgd, or an older PyTorch"
     )

@@ -91,7 +91,7 @@ def synchronize(model: nn.Module) -> None:
 
 def _forget_graph(model: Any) -> None:
     """Make DDP's reducer anew. It takes the backward passes that it did not average for parts of the static graph."""
-    part = functools.partial(private, model, purpose="let DistributedDataParallel with a static graph go on")
+    part = functools.partial(private, model, purpose="let DistributedDataParallel with a static graph continue")
     hooks, model._comm_hooks = part("_comm_hooks"), []
     part("_remove_autograd_hooks")()
     parameters, are_sparse = part("_build_params_for_reducer")()

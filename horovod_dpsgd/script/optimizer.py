@@ -191,8 +191,9 @@ class DecentralizedOptimizer(Wrapper):
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients. If the script has skipped `step()` for them, first average without an update."""
         self.participant.discard_gradients()
-        takes_argument = len(inspect.signature(self.optimizer.zero_grad).parameters) > 0  # Apex's do not
-        self.optimizer.zero_grad(set_to_none) if takes_argument else self.optimizer.zero_grad()
+        reset = self.optimizer.zero_grad
+        is_pytorchs = getattr(reset, "__func__", None) is torch.optim.Optimizer.zero_grad  # `signature` is slow
+        reset(set_to_none) if is_pytorchs or inspect.signature(reset).parameters else reset()  # Apex's has no argument
 
     def _unscale(self) -> bool:
         """Under GradScaler a learner whose gradients have overflowed still averages, but leaves its update out."""

@@ -102,6 +102,25 @@ def check_the_compressed_mean(learners: Learners) -> None:
         torch.testing.assert_close(weights[0].detach(), mean, rtol=0, atol=0.05)
 
 
+def check_masks_in_pairs(learners: Learners) -> None:
+    """A mask stays, also in a later tensor of a block. One thread averages in another way."""
+    graph, results, before = topology.create("matching", learners.size, seed=1), [], torch.get_num_threads()
+    for threads in (1, 2):
+        torch.set_num_threads(threads)
+        problems.seed(learners.rank)
+        weights = torch.nn.ParameterList([torch.randn(size, device=problems.DEVICE) for size in (70, 50, 9)])
+        weights[1].data[40] = -torch.inf
+        everyone = learners.gather(problems.flat(weights))
+        expected = sum(share * everyone[k] for k, share in graph.row(0, learners.rank).items())
+        exchange = gossip.create(learners, FlatParameters(weights), graph)
+        exchange.mix()
+        exchange.close()
+        results.append(problems.flat(weights))
+        torch.testing.assert_close(results[-1], expected)
+    torch.set_num_threads(before)
+    assert torch.equal(*results)
+
+
 def check(learners: Learners) -> None:
     for kind, (make, tolerance, names) in EXCHANGES.items():
         if kind in ("copied late", "without memory") and problems.DEVICE != "cpu":
@@ -130,6 +149,7 @@ def check(learners: Learners) -> None:
             exchange.close()
             torch.testing.assert_close(problems.flat(net), expected, rtol=0, atol=tolerance)
     check_a_mask(learners)
+    check_masks_in_pairs(learners)
     check_the_compressed_mean(learners)
     if learners.rank == 0:
         print("kept")

@@ -7,7 +7,6 @@ import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import numpy as np
@@ -38,8 +37,9 @@ def parts(tensor: Tensor) -> list[np.ndarray]:
     return [part.numpy() for part in known.view(-1).split(LARGEST // known.itemsize)]
 
 
-def all_done(requests: Sequence[MPI.Request]) -> Done:
-    return lambda: all(request.Test() for request in requests)
+def all_done(requests: Sequence[MPI.Request], buffers: Sequence[object] = ()) -> Done:
+    """Return a test of all requests. It keeps `buffers` alive: mpi4py does not for collective operations."""
+    return lambda _kept=buffers: all(request.Test() for request in requests)
 
 
 class MPIMailbox(Mailbox):
@@ -88,15 +88,15 @@ class MPIGroup(Group):
         requests = [
             self.world.Iallreduce(source, result, operation) for source, result in zip(sources, results, strict=True)
         ]
-        return partial(_complete, requests, [*sources, *results])
+        return all_done(requests, [*sources, *results])
 
     def broadcast(self, tensor: Tensor, root: int) -> Done:
         pieces = parts(tensor.view(-1).view(torch.uint8))
-        return partial(_complete, [self.world.Ibcast(piece, root) for piece in pieces], pieces)
+        return all_done([self.world.Ibcast(piece, root) for piece in pieces], pieces)
 
     def all_to_all(self, out: Tensor, own: Tensor) -> Done:
         buffers = [tensor.view(torch.int16).numpy() for tensor in (own, out)]
-        return partial(_complete, [self.world.Ialltoall(*buffers)], buffers)
+        return all_done([self.world.Ialltoall(*buffers)], buffers)
 
     def duplicate(self) -> MPIGroup:
         duplicate = copy.copy(self)
@@ -120,13 +120,6 @@ class MPIGroup(Group):
         from mpi4py import MPI
 
         return MPI.Is_finalized() and not _sessions
-
-
-def _complete(requests: Sequence[MPI.Request], _buffers: Sequence[object]) -> bool:
-    """Return whether all requests are complete. mpi4py keeps no reference to their buffers, so the caller does."""
-    from mpi4py import MPI
-
-    return MPI.Request.Testall(requests)
 
 
 def everyone() -> MPIGroup:

@@ -36,6 +36,7 @@ ARRIVAL_SECONDS = 1800.0  # the time for all learners to arrive; PyTorch's own l
 LOOK_EVERY = 0.01  # seconds between looks into the store, which other learners ask too
 ENDING_SECONDS = 5.0  # in which a launcher ends all learners when one has failed
 KEPT = 4  # announcements of each learner
+ANNOUNCED = 2**32  # what an announcement adds to the count of messages, so that one look tells of both kinds
 ENDED = "ended"  # the store's key for who has ended last, and why
 
 
@@ -44,7 +45,7 @@ class StoreMailbox(Mailbox):
 
     def __init__(self, store: distributed.Store, rank: int, size: int) -> None:
         self._store, self._rank = store, rank
-        self._received = self._heard = 0
+        self._received = self._count = 0
         self._next_look = 0.0
         self._announced: deque[tuple[int, Any]] = deque(maxlen=KEPT)  # with their numbers
         self._last_of = dict.fromkeys(range(size), 0)  # the number of the last announcement received, by sender
@@ -55,37 +56,31 @@ class StoreMailbox(Mailbox):
         self._last_of[self._rank] += 1
         self._announced.append((self._last_of[self._rank], thing))
         self._store.set(f"from {self._rank}", pickle.dumps(self._announced).hex())
-        self._store.add("announcements", 1)
+        self._store.add("count", ANNOUNCED)
+
+    def send(self, thing: Any, rank: int) -> None:
+        number = self._store.add(f"{rank}", 1)
+        self._store.set(f"{rank}/{number}", pickle.dumps((self._rank, thing)).hex())
+        self._store.add("count", 1)
+
+    def receive(self) -> tuple[int, Any] | None:
+        if not self._news and time.perf_counter() >= self._next_look:
+            before, self._count = self._count, self._store.add("count", 0)  # every step pays for this round trip
+            if before // ANNOUNCED != self._count // ANNOUNCED:
+                self._read_announcements()
+            while before != self._count and self._store.check([key := f"{self._rank}/{self._received + 1}"]):
+                self._news.append(pickle.loads(bytes.fromhex(self._store.get(key).decode())))
+                self._store.delete_key(key)
+                self._received += 1
+            self._next_look = 0.0 if self._news else time.perf_counter() + LOOK_EVERY
+        return self._news.popleft() if self._news else None
 
     def _read_announcements(self) -> None:
-        heard, self._heard = self._heard, self._store.add("announcements", 0)
-        if heard == self._heard:
-            return
         for rank, data in enumerate(self._store.multi_get([f"from {rank}" for rank in self._last_of])):
             for number, thing in pickle.loads(bytes.fromhex(data.decode())):
                 if number > self._last_of[rank]:
                     self._last_of[rank] = number
                     self._news.append((rank, thing))
-
-    def send(self, thing: Any, rank: int) -> None:
-        number = self._store.add(f"{rank}", 1)
-        self._store.set(f"{rank}/{number}", pickle.dumps((self._rank, thing)).hex())
-
-    def receive(self) -> tuple[int, Any] | None:
-        key = f"{self._rank}/{self._received + 1}"
-        if not self._news and time.perf_counter() >= self._next_look:
-            self._read_announcements()
-        if self._news:
-            return self._news.popleft()
-        if time.perf_counter() < self._next_look:
-            return None
-        if not self._store.check([key]):
-            self._next_look = time.perf_counter() + LOOK_EVERY
-            return None
-        message: tuple[int, Any] = pickle.loads(bytes.fromhex(self._store.get(key).decode()))
-        self._store.delete_key(key)
-        self._received += 1
-        return message
 
     def close(self) -> None:
         """The store goes on serving others."""
