@@ -1,7 +1,9 @@
 """The mean of learners that are threads of this process. Learner k has multiples of 2**k, which shows who is in it."""
 
 import itertools
+import random
 import weakref
+from contextlib import suppress
 
 import pytest
 import torch
@@ -53,32 +55,47 @@ def test_learners_that_skip_the_call_or_have_another_size_are_left_out(caplog):
     assert "another size" in caplog.text and "this mean is without learners [2, 3]" in caplog.text
 
 
-@pytest.mark.parametrize(("last_round", "reached"), list(itertools.product(range(6), [[], [0], [0, 2, 3]])))
-def test_after_a_death_at_any_point_all_have_the_same_right_mean(monkeypatch, last_round, reached):
-    """The rounds are the roll call, two for each of two segments, and the roll call that confirms."""
-    rounds = itertools.count()
+def survivors_results(monkeypatch, learners, deaths):
+    """deaths: by place, the number of the round in which a learner dies, and whom its last message still reaches."""
+    rounds = {place: itertools.count() for place in deaths}
 
     def dying(network, kind, turn, messages):
-        if network is not job[1] or next(rounds) < last_round:
+        own = network.status.place
+        if own not in deaths or next(rounds[own]) < deaths[own][0]:
             return Round(network, kind, turn, messages)
         for place, peer in network.training().items():
-            if place in reached:
+            if place in deaths[own][1] and place in messages:
                 number = peer.post(Message(messages[place].header | {"tag": [kind, *turn]}, messages[place].payload))
                 until(lambda peer=peer, number=number: peer.has_sent(number))
         network.close()
         raise SystemExit
 
     def work(network):
-        try:
+        with suppress(SystemExit):
             return average(network)
-        except SystemExit:
-            return None
 
     monkeypatch.setattr(means, "Round", dying)
-    with Networks(4).add_training(4) as job:
-        first, dead, *others = together(work, job)
-    assert dead is None and is_right(first) and first.places in ([0, 2, 3], [0, 1, 2, 3])
+    with Networks(learners).add_training(learners) as job:
+        results = together(work, job)
+    return {place: result for place, result in enumerate(results) if result}
+
+
+@pytest.mark.parametrize(("last_round", "reached"), list(itertools.product(range(6), [[], [0], [0, 2, 3]])))
+def test_after_a_death_at_any_point_all_have_the_same_right_mean(monkeypatch, last_round, reached):
+    """The rounds are the roll call, two for each of two segments, and the roll call that confirms."""
+    first, *others = survivors_results(monkeypatch, 4, {1: (last_round, reached)}).values()
+    assert len(others) == 2 and is_right(first) and first.places in ([0, 2, 3], [0, 1, 2, 3])
     assert all(other.places == first.places and torch.equal(other.tensor, first.tensor) for other in others)
+
+
+def test_after_several_deaths_each_has_the_mean_that_it_reports(monkeypatch, soak):
+    for seed in range(500 if soak else 10):
+        draw = random.Random(seed)
+        deaths = {place: (draw.randrange(9), draw.sample(range(6), 3)) for place in draw.sample(range(6), 4)}
+        results = survivors_results(monkeypatch, 6, deaths)
+        assert len(results) >= 2 and all(place in each.places and is_right(each) for place, each in results.items()), (
+            seed
+        )
 
 
 def test_two_that_cannot_reach_each_other_say_whose_mean_they_have(monkeypatch):

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import socket
 import sys
 import time
@@ -226,6 +227,8 @@ def test_a_wrong_variable_is_one_line(monkeypatch, variables, line):
 def test_the_secret_is_read_without_its_newline_and_never_shown(tmp_path, job):
     (tmp_path / "secret").write_text(f"{SECRET}\n")
     assert options.read_secret(tmp_path / "secret") == SECRET and SECRET not in repr(job[0].options)
+    (tmp_path / "secret").write_bytes(b"\xff\0a")
+    assert os.fsencode(options.read_secret(tmp_path / "secret")) == b"\xffa"
 
 
 # The command `status`

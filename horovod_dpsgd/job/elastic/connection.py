@@ -22,6 +22,7 @@ from horovod_dpsgd.job.elastic.options import Address, family_of
 
 LARGE = 2**20  # bytes from which a worker moves them, in one call without the GIL
 SLICE = struct.pack("ll", 0, 250_000)  # a timeval, after which such a call returns with what it has moved
+IP_BIND_ADDRESS_NO_PORT = 24  # in `socket` from Python 3.12
 
 _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
@@ -33,7 +34,7 @@ class Connection:
     """
 
     def __init__(self, connection: socket.socket) -> None:
-        self._socket, self._reason = not_inherited(connection), "the connection was closed"
+        self._socket, self._reason = connection, "the connection was closed"
         self.silent = 0.0
         connection.settimeout(None)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, SLICE)
@@ -98,7 +99,8 @@ async def accept(listener: socket.socket) -> tuple[socket.socket, Any]:
     while True:
         await _until_ready(listener, is_reading=True)
         with suppress(BlockingIOError):
-            return listener.accept()
+            connection, origin = listener.accept()
+            return not_inherited(connection), origin
 
 
 async def connect(address: Address, timeout: float, source: str | None = None) -> socket.socket:
@@ -114,6 +116,8 @@ async def connect(address: Address, timeout: float, source: str | None = None) -
         connection.setblocking(False)
         try:
             if source and family == own_family:  # firewalls and routes may depend on it
+                with suppress(OSError):  # without it each closed call blocks a port for a minute
+                    connection.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, True)
                 connection.bind((source, 0))
             await asyncio.wait_for(loop.sock_connect(connection, target), timeout)
             return connection

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import hmac
 import json
+import os
 import secrets
 from typing import Any
 
@@ -38,7 +39,7 @@ class Handshake:
     """One side of the handshake. With an empty secret it admits whoever speaks the protocol."""
 
     def __init__(self, connection: Connection, secret: str, is_caller: bool) -> None:
-        self._connection, self._secret, self._is_caller = connection, secret.encode(errors="surrogateescape"), is_caller
+        self._connection, self._secret, self._is_caller = connection, os.fsencode(secret), is_caller
         self._own, self._other = (b"caller", b"listener") if is_caller else (b"listener", b"caller")
         self._nonces = b""
 

@@ -106,10 +106,7 @@ class _Call:
             if (came := swap(2 * number + 1, pieces)) is None:
                 return False
             came[self.place] = own
-            total = torch.zeros_like(own, dtype=torch.float64)
-            for place in counted:
-                total += came.pop(place)
-            own.copy_(total.div_(len(counted)))
+            _average_into(own, [came.pop(place) for place in counted])
             if (came := swap(2 * number + 2, dict.fromkeys(pieces, own))) is None:
                 return False
             for place in list(came):
@@ -135,3 +132,10 @@ class _Call:
         if self.counted:
             self.tensor.copy_(total.div_(len(self.counted)))
         return True
+
+
+def _average_into(result: Tensor, pieces: list[Tensor]) -> None:
+    """Sum in float64, in blocks that need little memory. `result` may be one of the pieces."""
+    size = SMALLEST_SEGMENT // len(pieces) + 1
+    for block, *blocks in zip(*(tensor.split(size) for tensor in (result, *pieces)), strict=True):
+        block.copy_(torch.stack(blocks).mean(0, dtype=torch.float64))

@@ -138,7 +138,7 @@ def read_secret(file: Path | None = None) -> str:
     if (file := file or _read("SECRET_FILE", Path)) is None:
         return ""
     try:
-        secret = os.fsdecode(file.read_bytes()).strip()
+        secret = os.fsdecode(file.read_bytes().replace(b"\0", b"")).strip()  # it is handed on in a variable
     except OSError as error:
         raise UserError(f"cannot read the secret in {file}: {error.strerror}") from None
     if not secret:
