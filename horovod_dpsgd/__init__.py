@@ -1,4 +1,4 @@
-"""Decentralized parallel SGD (not differential privacy) for PyTorch users of Horovod and MPI.
+"""Decentralized parallel SGD (not differential privacy) for PyTorch: ranks average weights instead of gradients.
 
     import horovod_dpsgd as dpsgd
 
@@ -49,22 +49,22 @@ def init() -> Learners:
 
 
 def rank() -> int:
-    """This learner's number, 0 to size() - 1. In an elastic job it is its place."""
+    """Return this learner's rank, from 0 to `size() - 1`. In an elastic job it is the place that it occupies."""
     return init().rank
 
 
 def size() -> int:
-    """The number of learners. In an elastic job it is the number of places."""
+    """Return the number of learners (the world size). In an elastic job it is the maximum number, `--places`."""
     return init().size
 
 
 def local_rank() -> int:
-    """This learner's number among those of its node."""
+    """Return this learner's rank among the learners on its host."""
     return init().local_rank
 
 
 def local_size() -> int:
-    """The number of learners on this one's node."""
+    """Return the number of learners on this host."""
     return init().local_size
 
 

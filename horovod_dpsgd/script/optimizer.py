@@ -43,43 +43,40 @@ ALGO = "DPSGD_ALGO"  # in the environment, so that scripts and frameworks can be
 
 
 class DecentralizedOptimizer(Wrapper):
-    """Wrap `optimizer`, which holds parameters of `model`, so that every `step()` is a step of DPSGD (eq. 2).
+    """Wrap an optimizer so that `step()` averages the weights with a partner, and then applies the local update.
 
-    `step()` averages the weights with this step's partners, then applies the wrapped optimizer's update. The model
-    stays an ordinary PyTorch model: its parameters keep their memory, and may be changed between steps in any way.
-    Partners read a copy of the weights. It is made when a forward pass begins, and travels until `step()`.
-    `zero_grad`, `param_groups`, step hooks, learning-rate schedulers and every attribute that this class lacks are the
-    wrapped optimizer's.
+    All learners (ranks) start from the weights, buffers and optimizer state that rank 0 has at the first step, or from
+    their mean if a closed optimizer has trained the model before. After that their weights differ, so evaluate and save
+    inside `averaged()`. Attributes that this class does not define are forwarded to the wrapped optimizer. With
+    `DPSGD_ALGO=ssgd` in rank 0's environment, gradients are averaged instead of weights, as under DDP.
 
-    topology: "matching" (one random partner a step, as in the paper), "ring", "random-ring", "complete", "exponential",
-        "hierarchical" (means of nodes), or a `Topology`.
-    seed: of a random topology; equal on all learners.
-    stall_timeout: seconds after which a learner that waits for another ends the job (0: never).
-    compression, local_steps, mixing_strength, mixing_delay, mix_after_update, outer_lr, outer_momentum: see `Mixing`.
-    mesh: for a model that `fully_shard` has divided: the mesh over its replicas, as mesh["replicate"] (see `sharded`).
-    asynchronous: AD-PSGD, in which no learner waits for another's step. Of the ways of mixing it takes local_steps.
-    rescale_updates: True gives Adam, AdamW and other optimizers that normalize their step the step size that they have
-        under DDP, so that DDP's learning rate can be kept. It does not change SGD. With False a step is exactly eq. 2;
-        so it is with None, but rank 0 then logs a hint if the optimizer would gain. Raises ValueError for an optimizer
-        that chooses its own step size.
+    The constructor and `step()` are collective: every learner must call them, in the same order.
 
-    All learners start from the weights, buffers, hyper-parameters and optimizer state that rank 0 has at the first
-    step. If a closed optimizer has trained the model before, they start from the mean of their weights.
+    Args:
+        optimizer: The optimizer to wrap. Only its parameters are exchanged, so several optimizers can share a model.
+        model: The model, with or without `DistributedDataParallel`, and already on its device.
+        topology: Who averages with whom: `"matching"` (one random partner per step), `"ring"`, `"random-ring"`,
+            `"exponential"`, `"complete"`, `"hierarchical"` (on CPUs only), or a `Topology`.
+        seed: The seed of a random topology. It must be the same on all learners.
+        stall_timeout: Abort the job if a learner waits this many seconds for another (default: 300). 0 waits forever.
+        compression: With `"bfloat16"`, the weights are rounded before they are sent. `"hierarchical"` refuses it.
+        local_steps: Average every this many steps, and send nothing in between.
+        mixing_strength: The fraction of the way that the weights move to the average, or a function of the step.
+        mix_after_update: Update first and average afterwards. The exchange then does not overlap with the computation.
+        outer_lr: The learning rate of an outer optimizer that runs after each exchange, as in DiLoCo. `None` disables
+            it. It implies `mix_after_update`.
+        outer_momentum: The Nesterov momentum of the outer optimizer.
+        asynchronous: Train with AD-PSGD, in which no learner waits for a straggler. It needs MPI or an elastic job. Of
+            the arguments that change the averaging, it supports only `topology` and `local_steps`.
+        mesh: For a model that is sharded with `fully_shard`, the mesh across its replicas, such as `mesh["replicate"]`.
+        mixing_delay: Send the weights this many steps before they are averaged. It must be less than `local_steps`.
+        rescale_updates: Give Adam and similar optimizers the step size that they have under DDP, so that you can keep
+            your learning rate. It has no effect on SGD. `None` is like `False`, but logs a hint if `True` would help.
 
-    With DPSGD_ALGO=ssgd in learner 0's environment gradients are averaged instead of weights, and the options of mixing
-    have no effect: a script that is otherwise the same trains by SSGD (`algorithms.ssgd`).
-
-    Weights differ between learners: evaluate and save inside `with optimizer.averaged():`, where the model holds their
-    mean. Only the parameters in `optimizer` are exchanged, so several optimizers can share one model.
-
-    On GPUs call `torch.cuda.set_device(horovod_dpsgd.local_rank() % torch.cuda.device_count())` before the model is
-    made.
-
-    Constructing, `step`, `join`, `averaged` and `close` are collective: every learner must call them equally often.
-    Raises ValueError for parameters that `FlatParameters` cannot hold, for models or topologies that differ between
-    learners, for a model or optimizer that works over the ranks by itself (`refusals`), and for a topology
-    that has no compressed exchange or (as "hierarchical") none on GPUs. Raises MachineError if there is too little
-    shared memory, or if several processes were started but MPI does not connect them.
+    Raises:
+        ValueError: If an argument is invalid, the learners' models or topologies differ, the model or optimizer
+            communicates between ranks itself, or `rescale_updates` does not support the optimizer.
+        MachineError: If the learners cannot connect, or `asynchronous` lacks MPI or shared memory.
     """
 
     def __init__(

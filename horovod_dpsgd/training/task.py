@@ -38,7 +38,7 @@ class Score(NamedTuple):
 
     @classmethod
     def of(cls, logits: Tensor, labels: Tensor) -> Score:
-        """Return the cross-entropy and the errors of logits [N, classes] for labels [N]."""
+        """Return the cross-entropy and the errors of `logits` [N, classes] for the class indices `labels` [N]."""
         loss = nn.functional.cross_entropy(logits.float(), labels, reduction="sum")
         return cls(float(loss), float((logits.argmax(1) != labels).sum()), len(labels))
 
@@ -72,45 +72,45 @@ class Task(ABC):
 
     @abstractmethod
     def make_model(self) -> nn.Module:
-        """Make the model. PyTorch's random state is the same on all learners before the call."""
+        """Create the model. PyTorch's random state is the same on all learners before the call."""
 
     @abstractmethod
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
-        """Yield a batch, augmented for training, for each tensor of sample numbers [B]."""
+        """Yield one augmented training batch for each element of `indices`, which is a 1-D tensor of sample indices."""
 
     @abstractmethod
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
-        """Yield every `shards`-th sample of "train" or "heldout" from `shard` on, in large batches, not augmented."""
+        """Yield unaugmented batches with every `shards`-th sample of `part` ("train" or "heldout") from `shard` on."""
 
     @abstractmethod
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """Return the mean loss over the batch, a scalar to differentiate."""
+        """Return the mean loss of `model` on a training `batch`, as a scalar tensor for `backward()`."""
 
     @abstractmethod
     def score(self, model: nn.Module, batch: Batch) -> Score:
-        """Return the batch's sums of losses and errors, for evaluation."""
+        """Return the summed losses and errors of `model` on an evaluation `batch`."""
 
     @property
     def chance_loss(self) -> float:
-        """The loss of guessing, at which diverged runs end: ln K, for a uniform guess, unless a task overrides it."""
+        """The loss at chance level, which is used to detect divergence. The default is ln K, for a uniform guess."""
         return math.log(self.classes)
 
     def known_by(self) -> dict[str, float]:
-        """Return the fingerprint of the data set, whatever folder it is in."""
+        """Return a fingerprint of the data set that does not depend on its location. Checkpoints store it."""
         return {"samples": self.samples, "loss of guessing": self.chance_loss}
 
     def continues(self, data: dict[str, float]) -> bool:
-        """Return whether a run that was trained on data of this fingerprint may be resumed with this task's data."""
+        """Return whether a run whose checkpoint has the fingerprint `data` may be resumed with this task's data."""
         return data == self.known_by()
 
     def heldout_figures(self, loss: float) -> dict[str, float]:
-        """Return further figures that follow from the mean held-out loss, such as perplexity."""
+        """Return further metrics that follow from the mean held-out `loss`, such as perplexity."""
         return {}
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
-        """Write what `from_pretrained` needs besides the weights, and return the state dict's key for each of these.
+        """Write the files that `from_pretrained` needs for `model`, except its weights, to `folder`.
 
-        By default the model has no such form, and nothing is written.
+        Return a mapping from each exported weight's name to its key in the state dict. The default writes nothing.
         """
         return {}
 
