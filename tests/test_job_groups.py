@@ -51,6 +51,17 @@ def test_an_announcement_is_written_once_and_heard_by_all_others():
     assert first.receive() is None
 
 
+def test_a_learner_can_finish_its_step_after_the_host_of_the_store_has_ended():
+    server = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True)
+    mailbox = torch_distributed.StoreMailbox(torch.distributed.TCPStore("127.0.0.1", server.port), 1, 2)
+    torch_distributed.StoreMailbox(server, 0, 2).send("last words", 1)
+    assert mailbox.receive() == (0, "last words") and not mailbox.is_lost
+    del server
+    assert mailbox.receive() is None and mailbox.is_lost
+    mailbox.send("too late", 0)
+    mailbox.announce("too late", [0])
+
+
 def test_gpus_are_told_apart_without_a_uuid(monkeypatch):
     """PyTorch 2.4 has none."""
     monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)

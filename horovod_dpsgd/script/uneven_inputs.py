@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.waiting import PeerLost
 
 
 class Joining:
@@ -49,7 +50,11 @@ class Joining:
 
         def has_news() -> bool:
             self._read()
-            return most() != own or self._joined.keys() == others
+            if most() != own or self._joined.keys() == others:
+                return True
+            if self._mailbox.is_lost:
+                raise PeerLost("the store of torch.distributed does not answer")
+            return False
 
         while True:
             own = self._begun()

@@ -20,6 +20,8 @@ Done = Callable[[], bool]
 class Mailbox(ABC):
     """Small messages to single learners. Those of one sender arrive in the order in which they were sent."""
 
+    is_lost = False  # whether the process that kept the messages has ended: no more arrive
+
     @abstractmethod
     def send(self, thing: Any, rank: int) -> None:
         """Send any small picklable object; return at once."""

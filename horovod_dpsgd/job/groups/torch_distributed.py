@@ -15,7 +15,7 @@ import socket
 import time
 import uuid
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -55,25 +55,37 @@ class StoreMailbox(Mailbox):
     def announce(self, thing: Any, ranks: Iterable[int]) -> None:
         self._last_of[self._rank] += 1
         self._announced.append((self._last_of[self._rank], thing))
-        self._store.set(f"from {self._rank}", pickle.dumps(self._announced).hex())
-        self._store.add("count", ANNOUNCED)
+        self._use_store(lambda: self._publish(f"from {self._rank}", self._announced, ANNOUNCED))
 
     def send(self, thing: Any, rank: int) -> None:
-        number = self._store.add(f"{rank}", 1)
-        self._store.set(f"{rank}/{number}", pickle.dumps((self._rank, thing)).hex())
-        self._store.add("count", 1)
+        self._use_store(lambda: self._publish(f"{rank}/{self._store.add(f'{rank}', 1)}", (self._rank, thing), 1))
 
     def receive(self) -> tuple[int, Any] | None:
         if not self._news and time.perf_counter() >= self._next_look:
-            before, self._count = self._count, self._store.add("count", 0)  # every step pays for this round trip
-            if before // ANNOUNCED != self._count // ANNOUNCED:
-                self._read_announcements()
-            while before != self._count and self._store.check([key := f"{self._rank}/{self._received + 1}"]):
-                self._news.append(pickle.loads(bytes.fromhex(self._store.get(key).decode())))
-                self._store.delete_key(key)
-                self._received += 1
+            self._use_store(self._look)
             self._next_look = 0.0 if self._news else time.perf_counter() + LOOK_EVERY
         return self._news.popleft() if self._news else None
+
+    def _use_store(self, work: Callable[[], None]) -> None:
+        """Rank 0 may host the store, and end after its last step while others still have to finish theirs."""
+        try:
+            if not self.is_lost:
+                work()
+        except distributed.DistNetworkError:
+            self.is_lost = True
+
+    def _publish(self, key: str, thing: Any, count: int) -> None:
+        self._store.set(key, pickle.dumps(thing).hex())
+        self._store.add("count", count)
+
+    def _look(self) -> None:
+        before, self._count = self._count, self._store.add("count", 0)  # every step pays for this round trip
+        if before // ANNOUNCED != self._count // ANNOUNCED:
+            self._read_announcements()
+        while before != self._count and self._store.check([key := f"{self._rank}/{self._received + 1}"]):
+            self._news.append(pickle.loads(bytes.fromhex(self._store.get(key).decode())))
+            self._store.delete_key(key)
+            self._received += 1
 
     def _read_announcements(self) -> None:
         for rank, data in enumerate(self._store.multi_get([f"from {rank}" for rank in self._last_of])):
@@ -141,8 +153,9 @@ class TorchGroup(Group):
     def lost(self, error: RuntimeError) -> RuntimeError:
         # A launcher ends all learners if one has failed. So wait for that: then only the one that has failed says why
         time.sleep(ENDING_SECONDS)
-        if self.notices.check([ENDED]):
-            return RuntimeError(self.notices.get(ENDED).decode())
+        with suppress(distributed.DistNetworkError):  # the store may have ended with rank 0
+            if self.notices.check([ENDED]):
+                return RuntimeError(self.notices.get(ENDED).decode())
         return RuntimeError(f"another learner has ended, or cannot be reached any more: {error}")
 
     def duplicate(self) -> TorchGroup:
