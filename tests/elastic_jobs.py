@@ -39,6 +39,11 @@ class Job:
     def write(self, name, content=""):
         write_whole(self.folder / name, str(content))
 
+    def order(self, name, content=""):
+        """Writes an order, and waits until a learner has taken it."""
+        self.write(name, content)
+        self.until(lambda: not (self.folder / name).exists())
+
     @property
     def log(self):
         return (self.folder / "log").read_text()

@@ -155,7 +155,8 @@ def test_what_cannot_work_says_so(loaded_python):
 def test_a_script_that_fails_is_given_up(tmp_path, status, starts):
     (tmp_path / "train.py").write_text(f"import sys; print(*sys.argv[1:]); sys.exit({status})")
     words = ["--learners", "1", "--max-restarts", "2", str(tmp_path / "train.py"), "--learners", "7"]
-    assert run([sys.executable, *COMMAND, *words], HUNG, status).stdout == "--learners 7\n" * starts
+    done = run([sys.executable, *COMMAND, *words], HUNG, status or 1)
+    assert done.stdout == "--learners 7\n" * starts and ("without joining the job" in done.stderr) == (status == 0)
 
 
 @pytest.mark.parametrize(

@@ -1,31 +1,111 @@
+import itertools
+
 import pytest
+from torch.utils.data import DataLoader, DistributedSampler
 
-from horovod_dpsgd.script.epochs import epochs
-
-
-def walk(step, jumps=(), steps_a_batch=1, length=4):
-    """Returns the batches of three epochs, each after its number. jumps: where the job's step goes from some steps."""
-    seen, now = "", [step]
-    for epoch, batches in epochs(3, "abcd", length, lambda: int(now[0])):
-        seen += str(epoch)
-        for batch in batches:
-            seen += batch
-            now[0] = dict(jumps).get(now[0], now[0]) + steps_a_batch
-    return seen
+from horovod_dpsgd.script.epochs import Epochs
+from horovod_dpsgd.script.progress import Progress, progress_in
 
 
-def test_a_learner_begins_where_the_job_is():
-    assert [walk(0), walk(6), walk(12)] == ["0abcd1abcd2abcd", "1ab2abcd", ""]
+class Learner:
+    """Counts steps as an optimizer does. states: what it could have saved or handed over, by step."""
+
+    def __init__(self, size=1, state=None):
+        self.step, self.progress, self.states = 0, Progress(size), {}
+        if state:
+            self.load(state)
+
+    def load(self, state):
+        self.step = state[0]
+        self.progress.load_state_dict(state[1])
+
+    def train(self, loader, steps=None, accumulate=1, jumps=(), count=3, begin_epoch=lambda epoch: None):
+        """Returns the epochs' numbers, each followed by its batches. jumps: the states to load in some steps."""
+        seen = []
+        for epoch, batches in Epochs(loader, steps, self.progress, lambda: self.step).until(count, lambda step: None):
+            seen.append(str(epoch))
+            begin_epoch(epoch)
+            for number, batch in enumerate(batches, 1):
+                seen.append(batch)
+                if number % accumulate == 0:
+                    if self.step in jumps:
+                        self.load(jumps[self.step])
+                    self.states[self.step] = self.step, self.progress.state_dict()
+                    self.step += 1
+                    self.progress.note_step(1)
+        return seen
+
+
+class Stream:
+    def __iter__(self):
+        return iter("abcdefgh")
+
+
+@pytest.mark.parametrize(
+    ("make", "steps", "accumulate", "whole", "from_step_5"),
+    [
+        (lambda: "abcd", None, 1, "0abcd1abcd2abcd", "1bcd2abcd"),
+        (lambda: "abcd", 2, 2, "0abcd1abcd2abcd", "2cd"),
+        (lambda: "abc", 4, 1, "0abca1abca2abca", "1bca2abca"),
+        (Stream, 3, 2, "0abcdef1abcdef2abcdef", "1ef2abcdef"),
+        (lambda: itertools.cycle("abcdefg"), 3, 1, "0abc1def2gab", "1f2gab"),
+    ],
+    ids=["plain", "accumulated", "short loader", "stream", "iterator"],
+)
+def test_a_learner_reads_on_where_the_job_is(make, steps, accumulate, whole, from_step_5):
+    first = Learner()
+    assert "".join(first.train(make(), steps, accumulate)) == whole
+    assert "".join(Learner(state=first.states[5]).train(make(), steps, accumulate)) == from_step_5
 
 
 def test_after_a_jump_an_epoch_ends_where_that_of_the_others_does():
-    assert walk(0, jumps={2: 5}) == "0abcda2abcd"
+    others = Learner()
+    others.train("abcd")
+    assert "".join(Learner().train("abcd", jumps={0: others.states[2]})) == "0ad1abcd2abcd"
+    assert "".join(Learner().train("abcd", jumps={2: others.states[5]})) == "0abccd2abcd"
 
 
-def test_gradients_may_be_accumulated():
-    assert walk(0, steps_a_batch=0.5, length=2) == "0abcd1abcd2abcd"
+class Samples(list):
+    """Counts how many are loaded."""
+
+    loaded = 0
+
+    def __getitem__(self, index):
+        self.loaded += 1
+        return index
+
+
+def shuffled(size, rank, batch_size, state=None, jumps=()):
+    """Returns a learner, what it sees of three epochs of 48 samples, and how many samples it loads."""
+    learner, samples = Learner(size, state), Samples(range(48))
+    sampler = DistributedSampler(samples, size, rank)
+    loader = DataLoader(samples, batch_size, sampler=sampler, collate_fn=list)
+    return learner, learner.train(loader, jumps=jumps, begin_epoch=sampler.set_epoch), samples.loaded
+
+
+@pytest.mark.parametrize(("size", "batch_size"), [(2, 2), (4, 2), (1, 2), (4, 1)])
+def test_with_any_number_of_learners_just_the_rest_is_trained(size, batch_size):
+    before = [shuffled(2, rank, 2) for rank in range(2)]
+    after = [shuffled(size, rank, batch_size, before[0][0].states[16]) for rank in range(size)]  # a third of epoch 1
+    seen = [sample for _, batches, _ in before for batch in batches[14:18] for sample in batch]
+    for _, batches, loaded in after:
+        assert [epoch for epoch in batches if isinstance(epoch, str)] == ["1", "2"] and loaded == (32 + 48) / size
+        seen += [sample for batch in batches[1 : batches.index("2")] for sample in batch]
+    assert sorted(seen) == list(range(48))
+
+
+def test_a_jump_into_another_epoch_shuffles_as_the_others_do():
+    others, expected, _ = shuffled(2, 0, 2)
+    assert shuffled(2, 0, 2, jumps={3: others.states[16]})[1][5:] == expected[19:]
+
+
+def test_a_state_of_version_0_1_gives_the_position_by_its_step(caplog):
+    old = 6, progress_in({"step": 6, "saved_by": "learner 0 of 2, topology matching, seed 0"})
+    assert old[1]["batches"] == 12
+    assert "".join(Learner(2, old).train("abcd")) == "1cd2abcd" and not caplog.text
+    assert Learner(4, old).train("abcd") and "does not record its epoch" in caplog.text
 
 
 def test_a_loop_without_steps_is_an_error():
     with pytest.raises(RuntimeError, match="no step was taken in epoch 0"):
-        walk(0, steps_a_batch=0)
+        Learner().train("abcd", accumulate=5)

@@ -4,8 +4,9 @@
     horovod-dpsgd elastic --places 16 --meet host1:29400 --learners 8 train.py   # on each host, at any time
 
 A learner that is killed (SIGKILL, SIGTERM) is always replaced, one that fails up to --max-restarts times in a row, and
-one that refuses its arguments (status 2) never. When one ends with status 0 the job has ended, and the command waits
-for the others. Its status is 0 unless one has failed for good. SIGTERM and SIGINT end the learners of this host.
+one that exits with status 2 never. When one ends with status 0 the job has ended, and the command waits for the others.
+The command's status is 0 only if the job has reached its end. It forwards SIGUSR1 to the learners of this host. It also
+forwards SIGTERM and SIGUSR2 (and SIGINT, as SIGTERM), and then waits until they have saved and exited.
 """
 
 from __future__ import annotations
@@ -28,63 +29,84 @@ from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.elastic import options
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.system.processes import end_with_parent
-from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, count, count_from_zero
+from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount, count, count_from_zero
 
 PROGRAM = "horovod-dpsgd elastic"
 PORTS = range(15000, 30000)  # below those that Linux gives to outgoing connections
 KILLED = (-signal.SIGKILL, -signal.SIGTERM)
 HEALTHY_AFTER = 600.0  # seconds of life, after which earlier failures are forgotten
-GRACE = 30.0  # seconds between SIGTERM and SIGKILL
+STOPPING = {signal.SIGTERM: signal.SIGTERM, signal.SIGINT: signal.SIGTERM, signal.SIGUSR2: signal.SIGUSR2}  # sent as
 
 
 class Slot:
-    """One learner of this host, and those that replace it."""
+    """One learner of this host, and those that replace it.
 
-    def __init__(self, command: list[str], environment: dict[str, str]) -> None:
-        self._command, self._environment = command, environment
+    record: a file that the learner creates when it joins the job, and that gets its exit status.
+    """
+
+    def __init__(self, command: list[str], environment: dict[str, str], folder: Path) -> None:
+        self._command, self._environment, self._folder = command, environment, folder
         self._failures = 0
         self.start()
 
     def start(self) -> None:
-        self._started = time.monotonic()
-        self.process = subprocess.Popen(self._command, env=self._environment, preexec_fn=end_with_parent)
+        self._started, self._was_warned, self.record = time.monotonic(), False, self._folder / uuid.uuid4().hex
+        environment = self._environment | {"DPSGD_RECORD": str(self.record)}
+        self.process = subprocess.Popen(self._command, env=environment, preexec_fn=_prepare_learner)
+
+    def warn(self) -> None:
+        self._was_warned = True
+        self.process.send_signal(signal.SIGUSR1)
 
     def may_restart(self, max_restarts: int) -> bool:
         """Count the end of the process; return whether another one should follow."""
+        status = self.process.returncode
         if time.monotonic() - self._started > HEALTHY_AFTER:
             self._failures = 0
-        self._failures += self.process.returncode not in KILLED
-        return self.process.returncode != BAD_INPUT and self._failures <= max_restarts
+        self._failures += status not in KILLED
+        has_obeyed = self._was_warned and status > 128  # its own handler has saved, and exited as if by a signal
+        return status != BAD_INPUT and not has_obeyed and self._failures <= max_restarts
+
+
+def _prepare_learner() -> None:
+    end_with_parent()
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # or it would kill a learner that has no handler yet
 
 
 def main() -> int:
-    args = _arguments()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda number, _frame: sys.exit(128 + number))
+    args, heard = _arguments(), []
+    for number in (*STOPPING, signal.SIGUSR1):
+        signal.signal(number, lambda number, _frame: heard.append(signal.Signals(number)))
     with tempfile.TemporaryDirectory(prefix="dpsgd-elastic-") as folder:
         done, command = Path(folder) / "done", [sys.executable, str(args.script), *args.arguments]
-        slots = [Slot(command, _environment(args, index, done)) for index in range(args.learners)]
-        try:
-            return supervise(slots, done, args.max_restarts)
-        finally:
-            _end([slot.process for slot in slots])
+        slots = [Slot(command, _environment(args, index, done), done.parent) for index in range(args.learners)]
+        return supervise(slots, done, heard, args)
 
 
-def supervise(slots: list[Slot], done: Path, max_restarts: int) -> int:
-    """Replace learners until the job has ended, or all are given up. Returns the command's exit status."""
+def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: argparse.Namespace) -> int:
+    """Replace learners until the job has ended, or all are given up. heard: signals. Returns the exit status."""
     running, failure = list(slots), 0
     while running:
         time.sleep(0.05)
+        while heard:
+            if (number := heard.pop(0)) in STOPPING:
+                _stop([slot.process for slot in running], STOPPING[number], args.grace)
+                return 128 + number
+            for slot in running:
+                slot.warn()
         for slot in [slot for slot in running if slot.process.poll() is not None]:
-            status = slot.process.returncode
+            pid, status, has_joined = slot.process.pid, slot.process.returncode, slot.record.exists()
+            slot.record.write_text(str(status))
             if status == 0:
                 done.touch()
                 running.remove(slot)
+                if not has_joined:
+                    failure = 1
+                    _say(f"process {pid} ended without joining the job: it has not trained by a DecentralizedOptimizer")
                 continue
-            restarts = not done.exists() and slot.may_restart(max_restarts)
+            restarts = not done.exists() and slot.may_restart(args.max_restarts)
             how = f"by signal {-status}" if status < 0 else f"with status {status}"
-            what = "a new learner starts" if restarts else "it is not replaced"
-            print(f"{PROGRAM}: process {slot.process.pid} ended {how}: {what}", file=sys.stderr, flush=True)
+            _say(f"process {pid} ended {how}: {'a new learner starts' if restarts else 'it is not replaced'}")
             if restarts:
                 slot.start()
                 continue
@@ -94,15 +116,21 @@ def supervise(slots: list[Slot], done: Path, max_restarts: int) -> int:
     return failure
 
 
-def _end(processes: list[subprocess.Popen[bytes]]) -> None:
-    deadline = time.monotonic() + GRACE
+def _stop(processes: list[subprocess.Popen[bytes]], number: int, grace: float) -> None:
+    deadline = time.monotonic() + grace
     for process in processes:
-        process.terminate()
+        process.send_signal(number)
+        process.send_signal(signal.SIGCONT)  # a suspended one would never end
     for process in processes:
         try:
-            process.wait(deadline - time.monotonic())
+            process.wait(deadline - time.monotonic() if grace else None)
         except subprocess.TimeoutExpired:
+            _say(f"process {process.pid} is killed: it has not ended within --grace")
             process.kill()
+
+
+def _say(line: str) -> None:
+    print(f"{PROGRAM}: {line}", file=sys.stderr, flush=True)
 
 
 def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, str]:
@@ -117,6 +145,7 @@ def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, 
         "DPSGD_PLACES": args.places,
         "DPSGD_PLACE": index if args.places == args.learners else "",
         "DPSGD_MIN_LEARNERS": args.min_learners or args.learners,
+        "DPSGD_QUORUM": args.quorum or os.environ.get("DPSGD_QUORUM", ""),
         "DPSGD_SILENCE": args.silence,
         "DPSGD_DONE": done,
         "LOCAL_RANK": index,
@@ -146,16 +175,18 @@ def _arguments() -> argparse.Namespace:
     add("--ports", type=options.ports, metavar="FIRST-LAST", help="one for each learner of this host (default: any)")
     add("--job", default="", metavar="NAME", help="learners of another name are not let in (default: that of --meet)")
     add("--min-learners", type=count, metavar="N", help="that it takes to begin the job (default: --learners)")
+    add("--quorum", type=count, metavar="N", help="fewer learners than this wait, and then fail (default: 1)")
     add("--silence", type=options.silence, default=options.SILENCE, metavar="SECONDS",
         help="after which a learner counts as dead (default: %(default)s)")  # fmt: skip
     add("--max-restarts", type=count_from_zero, default=3, metavar="N", help="default: %(default)s")
+    add("--grace", type=amount, default=0, metavar="SECONDS", help="from SIGTERM to SIGKILL (default: no limit)")
     add("script", type=Path)
     add("arguments", nargs=argparse.REMAINDER, help="of the script").required = False
     args = p.parse_args()
     if args.meet and not args.places:
         p.error("--meet needs --places: the most learners on all hosts together")
     args.places = args.places or args.learners
-    if (most := max(args.learners, args.min_learners or 0)) > args.places:
+    if (most := max(args.learners, args.min_learners or 0, args.quorum or 0)) > args.places:
         p.error(f"{most} learners do not fit into {args.places} places")
     if not args.meet and (args.listen or args.advertise or args.places > args.learners):
         p.error("--listen, --advertise and more --places than --learners are for several hosts, which need --meet")

@@ -38,7 +38,8 @@ class ElasticExchange(PartnerExchange):
         self._row = dict(self.topology.row(self._due, self.learners.rank))
         if self.observer is not None:
             self._rate(self._message).fill_(self.observer.rate)
-        self._swap = Swap(self._network, WEIGHTS, [self._due], self._message, self._row)
+        partners = self._row if self.learners.membership.health.check([self._buffer(self._due)]) else {}
+        self._swap = Swap(self._network, WEIGHTS, [self._due], self._message, partners)
 
     def settle(self) -> None:
         if self._swap:

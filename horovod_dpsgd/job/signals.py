@@ -7,7 +7,9 @@ A signal may reach learners at different steps, or only one learner, but a check
 learners exchange their requests in rounds, and all act on them at the step where a round ends.
 """
 
+import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -96,6 +98,43 @@ class Requests:
         if SIGNALS[heard] is Asked.END:
             self.by_signal = self.by_signal or heard.name
             signal.signal(heard, self._outside[heard])
+
+
+class DeferredSignals(Requests):
+    """Requests in a script: each signal takes its usual effect once a checkpoint is saved. SIGUSR1 has none by default.
+
+    A second SIGTERM does not cut the save short, because a scheduler and a launcher may both send one.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.heard: set[signal.Signals] = set()
+        self._pid = os.getpid()
+
+    def _hear(self, number: int, _frame: FrameType | None) -> None:
+        heard = signal.Signals(number)
+        if os.getpid() != self._pid or (heard is signal.SIGINT and heard in self.heard):  # a fork saves nothing
+            self._act(heard)
+        else:
+            self._asked = max(self._asked, SIGNALS[heard])
+            self.heard.add(heard)
+
+    def deliver(self, must_end: bool = False) -> None:
+        """Call it after a save. must_end: whether another learner of a fixed group was told to end."""
+        heard, self.heard, self._asked = self.heard, set(), Asked.NOTHING
+        if must_end and heard <= {signal.SIGUSR1}:
+            heard.add(signal.SIGTERM)
+        for number in heard:
+            self._act(number)
+
+    def _act(self, number: signal.Signals) -> None:
+        handler = self._outside[number]
+        if callable(handler):
+            handler(number, None)
+        elif handler != signal.SIG_IGN and SIGNALS[number] is Asked.END:
+            sys.stdout.flush()
+            signal.signal(number, signal.SIG_DFL)
+            os.kill(os.getpid(), number)
 
 
 class Pace:

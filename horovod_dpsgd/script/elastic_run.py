@@ -8,9 +8,11 @@ which is a small message, and only from then on is it waited for.
 from __future__ import annotations
 
 import logging
+import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -20,15 +22,19 @@ from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.job.elastic.learners import connect, refuse
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.job.elastic.state import pack
+from horovod_dpsgd.job.signals import Asked, DeferredSignals
+from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.script import mean
 from horovod_dpsgd.script.participant import Participant
-from horovod_dpsgd.script.run import Run
+from horovod_dpsgd.script.progress import progress_in
+from horovod_dpsgd.script.run import OF_THE_DATA, Run
 from horovod_dpsgd.script.state_sync import DECENTRALIZED
 
 log = logging.getLogger(__name__)
 
 WHOLE, PROGRESS = "whole", "progress"  # the parts of a state that a learner can ask for
 STALE = 20  # exchanges: weights that have missed more would set the job back, and are replaced
+NOTICE = 2  # steps from a signal to its checkpoint: a partner may have begun the next step already
 
 
 class ElasticRun(Run):
@@ -43,7 +49,10 @@ class ElasticRun(Run):
         self._membership = connect().membership
         self._network = self._membership.network
         self._network.stall_timeout = self.algorithm.learners.stall_timeout
+        self._standing, self._health = self._membership.standing, self._membership.health
+        self._standing.slack = self._stale = STALE * self.algorithm.topology.local_steps
         self._layout = _layout(self.algorithm)
+        self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
 
     @property
     def step(self) -> int:
@@ -53,39 +62,77 @@ class ElasticRun(Run):
     @property
     def is_first(self) -> bool:
         self._enter()
-        return self._membership.is_first
+        return self._standing.is_first()
 
     @contextmanager
     def averaged(self, *others: mean.Weights) -> Iterator[None]:
         self._enter()
+        self._health.check(*self._tensors())
         with super().averaged(*others), self._network.busy():
             yield
 
-    def load_optimizer(self, state: dict[str, Any]) -> None:
-        """Once this learner has joined, the step stays that of the job."""
-        if self._network.status.stage != Stage.STARTING and DECENTRALIZED in state:
-            state = state | {DECENTRALIZED: state[DECENTRALIZED] | {"step": self.algorithm.step}}
-        super().load_optimizer(state)
-
     def require_fixed_group(self, what: str, instead: str) -> None:
         refuse(what, instead)
+
+    def load_optimizer(self, state: dict[str, Any], is_for_all: bool = False) -> None:
+        """Once this learner has joined, the job's step stays, unless a script that is still starting loads a later."""
+        stage, saved = self._network.status.stage, state.get(DECENTRALIZED)
+        if stage == Stage.STARTING or saved is None:
+            super().load_optimizer(state)
+            return
+        job = {"step": self.algorithm.step, "progress": self.progress.state_dict()}
+        slack = self._stale if stage == Stage.JOINING else 0
+        if self.progress.own_steps == 0 and _is_ahead(saved["step"], progress_in(saved)["batches"], job, slack):
+            super().load_optimizer(state)
+            self._start_from_own()
+            self._membership.resume_job(self.algorithm.step)
+            self._standing.note_present()
+        else:
+            super().load_optimizer(state | {DECENTRALIZED: saved | job})
+
+    def note_checkpoint(self, path: Path) -> None:
+        self._network.note(checkpoint={"step": self.algorithm.step, "path": str(path), "time": time.time()})
+
+    @contextmanager
+    def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
+        """A learner that has got a signal names a step. One that hears of it too late is left out of that mean."""
+
+        def asked(last: int, step: int) -> Asked:
+            named = [self._network.status.save_at, *(peer.status.save_at for peer in self._network.training().values())]
+            soonest = min((at for at in named if at > last), default=None)
+            if signals.heard and named[0] <= last:
+                self._network.announce(save_at=soonest or step + NOTICE)
+            return Asked.SAVE if soonest and soonest <= step else Asked.NOTHING
+
+        yield asked
+
+    # Around each step
 
     def prepare_step(self) -> bool:
         membership = self._membership
         keeps_weights = not self._enter()
         if not keeps_weights and self._network.status.stage == Stage.JOINING:
             log.warning("the script counts its own steps: use optimizer.steps_taken or optimizer.epochs()")
-        if self.participant.usage.steps == 0:
+        if self.progress.own_steps == 0:
             self._check_registered()
         keeps_weights &= super().prepare_step()
         membership.check_place()
-        if self._network.status.stage == Stage.JOINING or membership.is_behind(self.algorithm.topology.local_steps):
-            keeps_weights &= self._catch_up()
+        self._standing.check()
+        if not (self._network.status.is_healthy or any(p.status.is_healthy for p in self._network.training().values())):
+            self._health.accept(*self._tensors())  # there is no better state
+        elif (needs_state := self._needs_state()) or self._is_behind():
+            keeps_weights &= self._catch_up(needs_state)
         return keeps_weights
 
     def begin_step(self) -> None:
+        super().begin_step()
         self._membership.begin_step(self.algorithm.step)
         self._membership.hand_over(self._state)
+
+    def end_step(self) -> None:
+        super().end_step()
+        self._network.note(step=self.algorithm.step)
+        self._standing.note_present()
 
     # Joining
 
@@ -93,74 +140,107 @@ class ElasticRun(Run):
         """At first use, after the script has loaded its checkpoint. Returns whether the learner got other weights."""
         if self._network.status.stage != Stage.STARTING:
             return False
-        state = self._membership.first_state(super().step, WHOLE)
-        if state is None:
-            self.participant.agree()
+        membership, step = self._membership, super().step
+        state = membership.first_state(step, WHOLE)
+        keeps_own = state is None or _is_ahead(step, self.progress.batches, state, self._stale)
+        if keeps_own:
+            self._check_layout(state)
+            self._start_from_own()
         else:
             self._take_over(state)
-        if state is None or state.get("is_beginning"):
-            self._membership.begin_job(self.algorithm.step, lambda part: self._state(part) | {"is_beginning": True})
+        if state is not None and keeps_own:
+            membership.resume_job(self.algorithm.step)
+        elif state is None or state.get("is_beginning"):
+            membership.begin_job(self.algorithm.step, lambda part: self._state(part) | {"is_beginning": True})
         else:
+            self._weights_taken = checksum(self.algorithm.parameters.parameters)
             self._network.announce(stage=Stage.JOINING, step=self.algorithm.step)
-        return state is not None
+        self._standing.note_present()
+        return not keeps_own
 
-    def _catch_up(self) -> bool:
+    def _start_from_own(self) -> None:
+        self.participant.agree()
+        self._health.accept(*self._tensors())
+        self._weights_taken = None
+
+    def _is_behind(self) -> bool:
+        is_joining = self._network.status.stage == Stage.JOINING
+        return is_joining or self._membership.is_behind(self.algorithm.topology.local_steps)
+
+    def _needs_state(self) -> bool:
+        """A new learner's script may have loaded its old checkpoint over the weights that it got from the job."""
+        taken, self._weights_taken = self._weights_taken, None
+        has_loaded = taken is not None and taken != checksum(self.algorithm.parameters.parameters)
+        return has_loaded or not self._network.status.is_healthy or self._membership.is_outdated()
+
+    def _catch_up(self, needs_state: bool) -> bool:
         """Go to the job's step, or stay if all others have died. Returns whether this learner has kept its weights."""
         self._network.announce(stage=Stage.JOINING)
         algorithm, fetch = self.algorithm, self._membership.fetch
         progress = fetch(PROGRESS)
-        is_stale = progress and progress["step"] > algorithm.step + STALE * algorithm.topology.local_steps
-        keeps_weights = True
-        if is_stale and (state := fetch(WHOLE)) and state["step"] > algorithm.step:
-            self._take_over(state)
-            keeps_weights = False
+        while needs_state and progress and progress["step"] < algorithm.step:  # no learner's step may go back
             progress = fetch(PROGRESS)
+        keeps_weights = True
+        is_stale = progress and (needs_state or progress["step"] > algorithm.step + self._stale)
+        if is_stale and (state := fetch(WHOLE)) and state["step"] >= algorithm.step:
+            self._take_over(state)
+            keeps_weights, progress = False, fetch(PROGRESS)
         if progress and progress["step"] >= algorithm.step:
             self._go_to(progress)
         log.warning("learner %d joins the job at step %d", self._membership.place, algorithm.step)
+        self._has_jumped = True  # it is too late for a checkpoint at this step
         self._membership.begin_step(algorithm.step)
         return keeps_weights
 
-    @property
-    def _groups(self) -> list[dict[str, Any]]:
-        return self.algorithm.optimizer.param_groups
+    def _tensors(self) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        return list(self.algorithm.parameters.parameters), list(self.algorithm.model.buffers())
 
     def _state(self, part: str) -> dict[str, Any]:
-        progress = {
+        groups = self.algorithm.optimizer.param_groups
+        state = {
             "step": self.algorithm.step,
-            "groups": [{key: value for key, value in group.items() if key != "params"} for group in self._groups],
-            "registered": [thing.state_dict() for thing in self.registered],
+            "progress": self.progress.state_dict(),
+            "groups": [{key: value for key, value in group.items() if key != "params"} for group in groups],
+            "registered": self.registered_states(),
         }
-        if part == PROGRESS:
-            return progress
-        return progress | {"layout": self._layout, "optimizer": self.optimizer_state()}
+        return state if part == PROGRESS else state | {"layout": self._layout, "optimizer": self.optimizer_state()}
+
+    def _check_layout(self, state: dict[str, Any] | None) -> None:
+        for what, own in self._layout.items():
+            if state is not None and state["layout"][what] != own:
+                raise ModelError(f"the {what} of learner {self._membership.place} is not that of the job")
 
     @torch.inference_mode(False)  # the first use may be in an evaluation, whose tensors cannot be trained
     def _take_over(self, state: dict[str, Any]) -> None:
-        for what, own in self._layout.items():
-            if state["layout"][what] != own:
-                raise ModelError(f"the {what} of learner {self._membership.place} is not that of the job")
+        self._check_layout(state)
         super().load_optimizer(state["optimizer"])
-        self.participant.agree()
+        self._start_from_own()
         self._go_to(state)
 
-    def _go_to(self, progress: dict[str, Any]) -> None:
+    def _go_to(self, state: dict[str, Any]) -> None:
         own = self.algorithm.own_state()  # an outer optimizer's, which `go_on` resets
         own.pop("published", None)
-        self.algorithm.go_on(progress["step"])
+        self.algorithm.go_on(state["step"])
         self.algorithm.load_own_state(own)
         self.participant.note_new_exchange()
-        for group, values in zip(self._groups, progress["groups"], strict=True):
+        self.progress.load_state_dict(state["progress"])
+        for group, values in zip(self.algorithm.optimizer.param_groups, state["groups"], strict=True):
             group.update(values)
-        # What the script registers after it has asked for the step gets its state in the first step
-        for thing, state in zip(self.registered, progress["registered"], strict=False):
-            thing.load_state_dict(state)
+        self.load_registered(state["registered"])
 
     def _check_registered(self) -> None:
         """Find mistakes in the first step that would otherwise show after the first death."""
         pack(self._state(PROGRESS))
-        if "initial_lr" in self._groups[0] and not any(hasattr(thing, "optimizer") for thing in self.registered):
+        has_schedule = "initial_lr" in self.algorithm.optimizer.param_groups[0]
+        if has_schedule and not any(hasattr(thing, "optimizer") for thing in self.registered):
             log.warning("a new learner would begin the schedule anew: call optimizer.register_state(scheduler)")
+        if not self.progress.epoch_steps and any(isinstance(thing, OF_THE_DATA) for thing in self.registered):
+            log.warning("a registered loader is not handed over: iterate by optimizer.epochs() to resume in its data")
+
+
+def _is_ahead(step: int, batches: int, job: dict[str, Any], slack: int) -> bool:
+    """A learner that was cut off and ran on alone has more steps than the job, but less training."""
+    return bool(step > job["step"] + slack and batches > job["progress"]["batches"])
 
 
 def check_options(topology: object, asynchronous: bool, is_sharded: bool, algorithm: str | None) -> None:

@@ -1,34 +1,91 @@
-"""Epochs that follow the job's steps: a learner that resumes, or joins an elastic job, begins where the job is."""
+"""Epochs that follow the job's step: a learner that resumes, or joins an elastic job, reads on where the job is."""
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
+from contextlib import suppress
+from itertools import islice
+from typing import Any
 
-Batch = TypeVar("Batch")
+from torch.utils.data import DataLoader, IterableDataset
 
-
-def epochs(
-    count: int, loader: Iterable[Batch], length: int, steps_taken: Callable[[], int]
-) -> Iterator[tuple[int, Iterator[Batch]]]:
-    """See `DecentralizedOptimizer.epochs`. length: the steps of an epoch."""
-    if length < 1:
-        raise ValueError(f"an epoch needs at least one step, not {length}")
-    while (start := steps_taken()) < count * length:
-        yield start // length, _batches(loader, length, steps_taken)
-        if steps_taken() == start:
-            raise RuntimeError(f"no step was taken in epoch {start // length}, so it would never end")
+from horovod_dpsgd.script.progress import Progress
 
 
-def _batches(loader: Iterable[Batch], length: int, steps_taken: Callable[[], int]) -> Iterator[Batch]:
-    """Yield batches until the job is at the end of an epoch.
+class Epochs:
+    """See `DecentralizedOptimizer.epochs`. steps: of an epoch, or None for len(loader). step: returns the job's."""
 
-    A learner that has skipped an end goes on to the next, so that it evaluates and steps its scheduler with the others.
-    """
-    start, before = steps_taken(), None
-    while steps_taken() != before:  # else the loader is used up, or the script takes no steps
-        before = steps_taken()
-        for batch in loader:
-            yield batch
-            if steps_taken() != start and steps_taken() % length == 0:
+    def __init__(self, loader: Any, steps: int | None, progress: Progress, step: Callable[[], int]) -> None:
+        self._loader, self._progress, self._step = loader, progress, step
+        self._steps = self._batches = len(loader) if steps is None else steps
+        if self._steps < 1:
+            raise ValueError(f"an epoch needs at least one step, not {self._steps}")
+        with suppress(TypeError):  # a stream has no length
+            self._batches = len(loader) or self._steps
+        self._is_one_pass = isinstance(loader, Iterator)  # each epoch continues where the last one has stopped
+
+    def _position(self) -> int:
+        return self._progress.position(self._step(), self._steps, self._batches)
+
+    def until(self, count: int, stop_at: Callable[[int], None]) -> Iterator[tuple[int, Iterator[Any]]]:
+        """Yield what is left of `count` epochs. stop_at: is told the step at which each of them ends."""
+        while (epoch := self._position() // self._steps) < count:
+            before = self._position(), self._progress.own_steps
+            stop_at((epoch + 1) * self._steps - self._progress.offset)
+            yield epoch, self._rest_of_epoch()
+            if (self._position(), self._progress.own_steps) == before:
+                raise RuntimeError(f"no step was taken in epoch {epoch}, so it would never end")
+
+    def _rest_of_epoch(self) -> Iterator[Any]:
+        """Yield batches until the job is at the end of an epoch.
+
+        A learner that has jumped over an end continues to the next, to evaluate and step its scheduler with the others.
+        """
+        progress, start = self._progress, self._position()
+        from_beginning = start % self._steps == 0
+        while True:
+            own_steps = progress.own_steps
+            if from_beginning and not self._is_one_pass:
+                progress.read = -progress.pending
+            for batch in self._one_pass():
+                yield batch
+                if (position := self._position()) != start and position % self._steps == 0:
+                    return
+            if from_beginning and progress.own_steps == own_steps:  # the loader is empty, or the script takes no steps
                 return
+            from_beginning = True
+
+    def _one_pass(self) -> Iterator[Any]:
+        """Yield the loader's batches from the job's position, which jumps when this learner catches up."""
+        progress, loader = self._progress, self._loader
+        epoch, batches = self._position() // self._steps, None
+        while True:
+            wanted, epoch_before, epoch = progress.read + progress.pending, epoch, self._position() // self._steps
+            if epoch != epoch_before and hasattr(getattr(loader, "sampler", None), "set_epoch"):
+                loader.sampler.set_epoch(epoch)  # the script does not see this epoch begin
+            is_elsewhere = wanted < progress.taken or (wanted > progress.taken and _can_seek(loader))
+            if self._is_one_pass:
+                batches = loader
+            elif batches is None or is_elsewhere or epoch != epoch_before:
+                progress.taken = wanted if _can_seek(loader) else 0
+                batches = iter(_without_first(progress.taken, loader))
+            try:
+                batch = next(islice(batches, max(0, wanted - progress.taken), None))
+            except StopIteration:
+                return
+            progress.taken, progress.pending = max(wanted, progress.taken) + 1, progress.pending + 1
+            yield batch
+
+
+def _can_seek(loader: Any) -> bool:
+    """Return whether batches can be skipped by their indices, without loading them."""
+    is_plain = type(loader) is DataLoader and not isinstance(loader.dataset, IterableDataset)
+    return is_plain and loader.batch_sampler is not None
+
+
+def _without_first(count: int, loader: Any) -> Iterable[Any]:
+    rest: Iterable[Any] = copy.copy(loader) if count else loader
+    if count:  # DataLoader refuses these assignments
+        vars(rest).update(batch_sampler=islice(loader.batch_sampler, count, None), persistent_workers=False)
+    return rest

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
@@ -29,7 +30,8 @@ from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.pytorch import ddp, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import elastic_run, lifetime, mean, state_sync
-from horovod_dpsgd.script.epochs import epochs
+from horovod_dpsgd.script.checkpoint import Checkpoint
+from horovod_dpsgd.script.epochs import Epochs
 from horovod_dpsgd.script.participant import Participant, attend
 from horovod_dpsgd.script.run import Run
 from horovod_dpsgd.script.validation import LocalUpdates, check_arguments
@@ -231,12 +233,16 @@ class DecentralizedOptimizer(Wrapper):
         return self._run.step
 
     def epochs(self, count: int, loader: Any, steps: int | None = None) -> Iterator[tuple[int, Iterator[Any]]]:
-        """Yield (epoch, batches) for what is left of `count` epochs after `steps_taken`.
+        """Yield `(epoch, batches)` for the epochs that are left, also after a change in the number of learners.
 
-        steps: of an epoch, equal on all learners; by default len(loader). In the middle of an epoch a learner takes the
-        loader's first batches.
+        A learner that resumes or joins inside an epoch skips the batches before that point.
+
+        Args:
+            count: The number of epochs of the whole run.
+            loader: This learner's batches: a `DataLoader` or any other iterable.
+            steps: The steps of an epoch, equal on all learners. By default `len(loader)`.
         """
-        return epochs(count, loader, len(loader) if steps is None else steps, lambda: self.steps_taken)
+        return Epochs(loader, steps, self._run.progress, lambda: self.steps_taken).until(count, self._run.stop_at)
 
     @property
     def is_first(self) -> bool:
@@ -244,19 +250,35 @@ class DecentralizedOptimizer(Wrapper):
         return self._run.is_first
 
     def register_state(self, *things: Any) -> None:
-        """Name what a new learner of an elastic job takes over, too: a scheduler, a GradScaler, a moving average.
+        """Add objects to what `checkpointing` saves, and to what a new learner of an elastic job takes over.
 
-        A fixed group has no new learners. Raises TypeError for a thing without `state_dict` and `load_state_dict`.
+        Args:
+            *things: Objects with `state_dict` and `load_state_dict`: a scheduler, a `GradScaler`, a moving average.
         """
         for thing in things:
             self._run.register(thing)
 
+    def checkpointing(self, folder: str | os.PathLike[str], every: int) -> AbstractContextManager[None]:
+        """Resume from the checkpoint in `folder`, and keep it up to date while the `with` block trains. Collective.
+
+        It holds the mean of the learners' weights, the optimizer's state and all that is registered. It is also saved
+        at the end of the block, and on SIGTERM, SIGINT, SIGUSR1 and SIGUSR2, which then have their usual effect.
+
+        Args:
+            folder: A folder for this run alone. It is created if needed.
+            every: The number of steps between two checkpoints.
+        """
+        if self.participant.refresh is not _nothing:
+            raise ValueError("checkpointing() cannot save a sharded model: use torch.distributed.checkpoint")
+        return Checkpoint(self._run, Path(folder), every).kept()
+
     def averaged(self, *others: mean.Weights) -> AbstractContextManager[None]:
         """Inside the block the model holds the mean of all learners' weights and BatchNorm statistics. Collective.
 
-        others: more to average, such as a moving average of the weights: modules, tensors, and lists or dictionaries of
-        them. Changes that the block makes to weights and buffers are undone. The others wait without a time limit for a
-        learner that is inside.
+        Changes to weights and buffers in the block are undone. Others wait without a time limit for a learner in it.
+
+        Args:
+            *others: More to average, such as a moving average: modules, tensors, and lists or dictionaries of them.
         """
         return self._run.averaged(*others)
 

@@ -1,24 +1,42 @@
-"""A learner's part in the training run: where the run stands, and what happens around each step.
+"""A learner's part in the training run: where the run stands, its state, and what happens around each step.
 
 `Run` is that of a fixed group. `elastic_run.ElasticRun` adds what it takes to join a job that is running.
 """
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 from typing import Any
 
-from horovod_dpsgd.script import mean
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from horovod_dpsgd.job.elastic.state import pack, unpack
+from horovod_dpsgd.job.signals import Asked, DeferredSignals, Rounds
+from horovod_dpsgd.script import mean, schedule_free
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.state_sync import DECENTRALIZED
+from horovod_dpsgd.script.warnings import log
+
+OF_THE_DATA = (DataLoader, Dataset, Sampler)  # their states are each learner's own: a copy would repeat its batches
 
 
 class Run:
-    """registered: the objects given to `register_state`."""
+    """The state of a run beyond the optimizer's, and the hooks that `Participant` calls in every step.
+
+    registered: the objects given to `register_state`.
+    on_step: if set, it is called when a step begins, with the job's step at the last call and now.
+    """
 
     def __init__(self, participant: Participant) -> None:
         self.participant, self.algorithm = participant, participant.algorithm
+        self.progress = participant.agreement.progress
         self.registered: list[Any] = []
+        self.on_step: Callable[[int, int], None] | None = None
+        self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
+        self._last_step = 0
+        self._has_jumped = True  # the step is not the successor of the last
         participant.attach(self)
 
     @property
@@ -29,15 +47,35 @@ class Run:
     def is_first(self) -> bool:
         return self.participant.job.rank == 0
 
-    def register(self, thing: Any) -> None:
-        if not (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
-            raise TypeError(
-                f"register_state() needs state_dict() and load_state_dict(): {type(thing).__name__} lacks them"
-            )
-        self.registered.append(thing)
-
     def averaged(self, *others: mean.Weights) -> AbstractContextManager[None]:
         return mean.averaged(self.participant, others)
+
+    def require_fixed_group(self, what: str, instead: str) -> None:
+        """Raise MachineError in an elastic job."""
+
+    def stop_at(self, step: int) -> None:
+        """Let no step of an asynchronous job jump over `step`."""
+
+    # The state
+
+    def register(self, thing: Any) -> None:
+        if not (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
+            raise TypeError(f"a {type(thing).__name__} has no state_dict() and load_state_dict() to register it by")
+        self.registered.append(thing)
+        if self._unclaimed:
+            self._load_into(thing, self._unclaimed.pop(0))
+
+    def registered_states(self) -> list[Any]:
+        return [None if isinstance(thing, OF_THE_DATA) else thing.state_dict() for thing in self.registered]
+
+    def load_registered(self, states: list[Any]) -> None:
+        for thing, state in zip(self.registered, states, strict=False):
+            self._load_into(thing, state)
+        self._unclaimed = states[len(self.registered) :]
+
+    def _load_into(self, thing: Any, state: Any) -> None:
+        if not isinstance(thing, OF_THE_DATA):
+            thing.load_state_dict(state)
 
     def optimizer_state(self) -> dict[str, Any]:
         self.participant.usage.note_checkpoint()
@@ -45,21 +83,55 @@ class Run:
         state[DECENTRALIZED]["changes"] = self.participant.timing.state()
         return state
 
-    def load_optimizer(self, state: dict[str, Any]) -> None:
+    def load_optimizer(self, state: dict[str, Any], is_for_all: bool = False) -> None:
         self.participant.refresh()
-        self.participant.agreement.load_state_dict(state)
+        self.participant.agreement.load_state_dict(state, is_for_all)
+        self._has_jumped = True
         if "changes" in (own := state.get(DECENTRALIZED, {})):
             self.participant.timing.load_state(own["changes"])
 
-    def require_fixed_group(self, what: str, instead: str) -> None:
-        """Raise MachineError in an elastic job."""
+    # For `checkpoint.Checkpoint`
+
+    def checkpoint(self) -> dict[str, Any]:
+        """Return the state, without NumPy's numbers, which schedulers leave and `weights_only` cannot load."""
+        state = self.optimizer_state()
+        state["param_groups"], registered = unpack(pack([state["param_groups"], self.registered_states()]))
+        return {"optimizer": state, "registered": registered}
+
+    def load_checkpoint(self, state: dict[str, Any]) -> None:
+        """Collective."""
+        optimizer: Any = self.algorithm.optimizer
+        was_training = schedule_free.is_training(optimizer)
+        self.load_optimizer(state["optimizer"], is_for_all=True)
+        self.load_registered(state["registered"])
+        if was_training:  # it was saved at its evaluation weights
+            optimizer.train()
+
+    def note_checkpoint(self, path: Path) -> None:
+        """Called on the learner that has written one."""
+
+    @contextmanager
+    def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
+        """Yield a function like `on_step`, which returns what any learner's signals ask for at this step."""
+        rounds = Rounds(self.algorithm.learners, signals)
+        yield lambda _last, step: rounds.asked(step)
+        rounds.close()
+
+    # Around each step
 
     def prepare_step(self) -> bool:
         """Get the state that this step starts from. Returns False if that has replaced this learner's weights."""
+        if self._unclaimed:
+            log.warning("the loaded state has %d more objects than register_state() was given", len(self._unclaimed))
+            self._unclaimed = []
         return self.participant.agree()
 
     def begin_step(self) -> None:
         """Called before the weights are mixed. The script has then stepped its schedulers as often as the optimizer."""
+        last = self.algorithm.step if self._has_jumped else self._last_step
+        self._last_step, self._has_jumped = self.algorithm.step, False
+        if self.on_step:
+            self.on_step(last, self.algorithm.step)
 
     def end_step(self) -> None:
-        """Called after the update."""
+        self.progress.note_step((self.algorithm.step - self._last_step) * self.algorithm.learners.count_training())

@@ -22,6 +22,7 @@ from horovod_dpsgd.parameters import checksum, running_statistics
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
 from horovod_dpsgd.script.frozen_weights import Contents, dtypes
+from horovod_dpsgd.script.progress import Progress, progress_in
 from horovod_dpsgd.script.warnings import log
 
 DECENTRALIZED = "decentralized"  # the key of DPSGD's own state in a PyTorch state dict
@@ -87,6 +88,7 @@ class Loaded(NamedTuple):
     step: int | None = None
     weights: int = 0
     weights_may_differ: bool = False
+    progress: dict[str, int] | None = None
 
 
 class Agreement:
@@ -102,6 +104,7 @@ class Agreement:
         self._contents = Contents(algorithm)
         learners, topology = algorithm.learners, algorithm.topology
         mixing = f"{topology.name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
+        self.progress = Progress(learners.size)
         self._is_elastic = learners.permanent is not learners  # there any learner resumes from the state of any other
         self._loaded = Loaded(f"learner {learners.permanent.rank} of {learners.size}, topology {mixing}")
 
@@ -114,7 +117,7 @@ class Agreement:
         """Return the optimizer's state dict, with this learner's weights and step under the key `DECENTRALIZED`."""
         algorithm = self.algorithm
         state = {"step": algorithm.step, "saved_by": self._loaded.name} | self._contents.save(whole=self._is_elastic)
-        state["beside"] = self._beside_the_model()
+        state |= {"beside": self._beside_the_model(), "progress": self.progress.state_dict()}
         plain = algorithm.optimizer.state_dict()
         state["fingerprint"] = _fingerprint(plain)
         return copy_state(plain | {DECENTRALIZED: state | algorithm.own_state()})
@@ -124,12 +127,17 @@ class Agreement:
         of_model = {id(p) for p in self.algorithm.model.parameters()}
         return [p.detach() for p in self.algorithm.held_parameters() if id(p) not in of_model]
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load such a state dict, or a plain optimizer's. `reach` then tells the other learners."""
+    def load_state_dict(self, state: dict[str, Any], is_for_all: bool = False) -> None:
+        """Load such a state dict, or a plain optimizer's. `reach` then tells the other learners.
+
+        is_for_all: whether every learner takes it for its own, with the weights in it.
+        """
         if "saved_by" in state and "optimizer" in state:  # format 1: the optimizer's state has a key
             state = state["optimizer"] | {DECENTRALIZED: state}
         own_state = state.get(DECENTRALIZED, {})
-        if own_state and self._is_elastic:
+        if own_state:
+            self.progress.load_state_dict(progress_in(own_state))
+        if own_state and (is_for_all or self._is_elastic):
             own_state = own_state | {"saved_by": self._loaded.name}
         plain = copy_state({k: v for k, v in state.items() if k != DECENTRALIZED})
         if "fingerprint" in own_state and own_state["fingerprint"] != _fingerprint(plain):
@@ -169,7 +177,9 @@ class Agreement:
         """
         algorithm = self.algorithm
         weights = checksum(algorithm.named_weights().values())
-        loaded = self._loaded._replace(weights=weights, weights_may_differ=self.weights_may_differ)
+        loaded = self._loaded._replace(
+            weights=weights, weights_may_differ=self.weights_may_differ, progress=self.progress.state_dict()
+        )
         everyone: list[Loaded] = algorithm.learners.permanent.gather(loaded)
         self.is_reached, self.weights_may_differ, self._loaded = True, True, Loaded(self._loaded.name)
         first = everyone[0]
@@ -189,6 +199,7 @@ class Agreement:
             for peer in everyone:
                 if not first.loaded or (peer.loaded and peer.saved_by != first.saved_by):
                     raise ValueError(f"the state of {peer.saved_by or 'a plain optimizer'} was given to {peer.name}")
+            self.progress.load_state_dict(first.progress or {})
         differ = not first.weights_may_differ and any(peer.weights != first.weights for peer in everyone)
         if differ:
             algorithm.broadcast_weights()

@@ -2,28 +2,33 @@
 
     PLACE.json    written by the learner: how it is       PLACE.WHERE   makes it die there, or sleep so many seconds
     last          the step at which the job ends          PLACE.result  written at the end: the mean's weights
+    cut           a place that the others cannot reach    PLACE.do      one of `ACTS`, to do before the next step
+
+With the keyword `every` the library keeps the checkpoint, in the folder `kept`.
 
 It fits a linear function. Every learner starts from other weights, and checks its learning rate in every step.
 """
 
-import functools
 import json
 import os
 import signal
 import sys
 import threading
 import time
+from contextlib import nullcontext, suppress
+from functools import cache, partial
 from pathlib import Path
 
 import torch
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.job.elastic.link import PREFIX, PROTOCOL, Link
+from horovod_dpsgd.job.elastic.network import Network
 
 folder, keywords = Path(sys.argv[1]), json.loads(sys.argv[2])
 place = dpsgd.rank()
 # pathlib interns names. New paths in every step make Python copy its table of them, which looks like a leak of 8 MB
-file = functools.cache(folder.joinpath)
+file = cache(folder.joinpath)
 
 
 def fault(where, last_words=lambda: None):
@@ -46,8 +51,45 @@ def send(link, message, whole=Link.send):
     return whole(link, message)
 
 
-def write(name, save):
-    save(file(str(os.getpid())))
+def is_cut_off(peer):
+    with suppress(FileNotFoundError):
+        return int(file("cut").read_text()) in (place, peer.status.place)
+    return False
+
+
+def keep(network, peer, whole=Network._keep):
+    return peer.close() if is_cut_off(peer) else whole(network, peer)
+
+
+def save(state, path, whole=torch.save):
+    fault("save", lambda: path.write_text("half a file"))
+    whole(state, path)
+
+
+def leave():
+    raise SystemExit(143)
+
+
+ACTS = {
+    "nan": lambda: model.weight.data[1234].fill_(torch.nan),
+    "huge": lambda: model.weight.data[1234, 5].fill_(1e30),
+    "sys.exit(0)": lambda: sys.exit(0),
+    "sys.exit(143)": lambda: sys.exit(143),
+    "SystemExit(143)": leave,
+}
+
+
+def act():
+    for peer in filter(is_cut_off, dpsgd.init().membership.network.training().values()):
+        peer.link.interrupt()
+    if file(f"{place}.do").exists():
+        name = file(f"{place}.do").read_text()
+        file(f"{place}.do").unlink()
+        ACTS[name]()
+
+
+def write(name, store):
+    store(file(str(os.getpid())))
     file(str(os.getpid())).rename(file(name))
 
 
@@ -55,7 +97,8 @@ def rate(step):
     return 1 + 0.1 * (step % 7)
 
 
-Link.send = send
+Link.send, Network._keep, torch.save = send, keep, save
+every = keywords.pop("every", None)
 torch.manual_seed(os.getpid())
 model = torch.nn.Linear(keywords.pop("inputs", 8), 2000)
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.05, momentum=0.5), model, **keywords)
@@ -68,29 +111,32 @@ if file(f"{place}.pt").exists():
     for thing, state in zip((optimizer, scheduler), torch.load(file(f"{place}.pt")), strict=True):
         thing.load_state_dict(state)
 
-news = {"pid": os.getpid(), "began": optimizer.steps_taken, "own_steps": 0, "worst": 0.0}
-while optimizer.steps_taken < int(file("last").read_text()):
-    inputs = torch.randn(32, 8)
-    optimizer.zero_grad()
-    loss = (model(inputs) - inputs.sum(1, keepdim=True)).square().mean()
-    (2000 * loss).backward()
-    optimizer.step()
-    scheduler.step()
-    step = optimizer.steps_taken
-    assert optimizer.param_groups[0]["lr"] == 0.05 * rate(step)
-    news["own_steps"] += 1
-    if step > 50:
-        news["worst"] = max(news["worst"], loss.item())
-    if step % 10 == 0:
-        with optimizer.averaged():
-            present = dpsgd.init().mean(torch.eye(dpsgd.size())[place]).nonzero().flatten().tolist()
-            if optimizer.is_first:  # a file for each place, as on hosts without a common disk
-                write(f"{place}.pt", lambda path: torch.save([optimizer.state_dict(), scheduler.state_dict()], path))
-        news |= {"step": step, "present": present, "threads": threading.active_count()}
-        news["files"] = len(os.listdir("/proc/self/fd"))
-        news["memory"] = int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-        write(f"{place}.json", lambda path, news=news: path.write_text(json.dumps(news)))
-    time.sleep(0.005)  # leaves the cores to other tests
+with optimizer.checkpointing(file("kept"), every) if every else nullcontext():
+    news = {"pid": os.getpid(), "began": optimizer.steps_taken, "own_steps": 0, "worst": 0.0}
+    while optimizer.steps_taken < int(file("last").read_text()):
+        act()
+        inputs = torch.randn(32, 8)
+        optimizer.zero_grad()
+        loss = (model(inputs) - inputs.sum(1, keepdim=True)).square().mean()
+        (2000 * loss).backward()
+        optimizer.step()
+        scheduler.step()
+        step = optimizer.steps_taken
+        assert optimizer.param_groups[0]["lr"] == 0.05 * rate(step)
+        news["own_steps"] += 1
+        if step > 50 and loss < 1e9:  # else one of `ACTS` has spoilt this learner's weights
+            news["worst"] = max(news["worst"], loss.item())
+        if step % 10 == 0:
+            with optimizer.averaged():
+                present = dpsgd.init().mean(torch.eye(dpsgd.size())[place]).nonzero().flatten().tolist()
+                if optimizer.is_first and not every:  # a file for each place, as on hosts without a common disk
+                    write(f"{place}.pt", partial(torch.save, [optimizer.state_dict(), scheduler.state_dict()]))
+            news |= {"step": step, "present": present, "threads": threading.active_count()}
+            news["files"] = len(os.listdir("/proc/self/fd"))
+            news["memory"] = int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            write(f"{place}.json", lambda path, news=news: path.write_text(json.dumps(news)))
+        time.sleep(0.005)  # leaves the cores to other tests
 
 with optimizer.averaged():
+    fault("end")
     write(f"{place}.result", lambda path: path.write_text(json.dumps([optimizer.is_first, model.weight[0].tolist()])))

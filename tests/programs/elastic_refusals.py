@@ -32,3 +32,6 @@ refused("MPI", lambda: dpsgd.init().world)
 refused("fixed group", connect)
 torch.optim.lr_scheduler.StepLR(optimizer, 1)
 optimizer.step()
+optimizer.checkpointing("never entered", 10)
+with pytest.raises(RuntimeError, match="nothing would be saved"):
+    optimizer.step()

@@ -17,6 +17,7 @@ from horovod_dpsgd.job.elastic.mean import mean
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.options import Options
+from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.whereabouts import Whereabouts
@@ -56,8 +57,17 @@ class ElasticLearners(Learners):
         return self.flat_mean([tensor.detach()], dtype).view(tensor.shape).to(tensor.device)
 
     def flat_mean(self, tensors: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
-        result = mean(self.membership.network, lambda: torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors]))
-        self.membership.note_present(result.places)
+        membership, status = self.membership, self.membership.network.status
+
+        def flatten() -> Tensor:
+            return torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors])
+
+        if status.stage == Stage.STARTING:
+            return torch.tensor(membership.early_mean(flatten().tolist()), dtype=dtype, device="cpu")
+        result = mean(membership.network, flatten, counts=status.is_healthy)
+        if not result.places:  # nobody is healthy, so there is nobody to protect
+            result = mean(membership.network, flatten)
+        membership.standing.note_present(result.places)
         return result.tensor
 
     def _meet(self, what: str, number: int = 0) -> NoReturn:
@@ -82,7 +92,8 @@ def connect() -> ElasticLearners:
             options.meet[0],
         )
     membership = Membership(Network(options))
-    processes.at_orderly_exit(membership.network.leave)
+    membership.standing.watch_exit()
+    processes.at_orderly_exit(membership.standing.leave)
     group, nodes = Alone(), tuple(range(options.places))  # no two learners share memory
     whereabouts = Whereabouts(group.mailbox(), 0, [group.host])
     hosts = tuple(group.host if place == membership.place else "unknown" for place in nodes)

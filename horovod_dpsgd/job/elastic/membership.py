@@ -1,22 +1,26 @@
 """How a learner becomes part of a job: it takes a place, and then the state of a learner that trains.
 
-If nobody trains, the learner with the newest checkpoint begins the job. The job's step is the median of its learners'
-steps. After a network partition those behind it take over a state as newcomers do, and those ahead of it wait. So no
+If nobody trains, the learner with the newest checkpoint begins the job, and if one comes later with a checkpoint that
+is ahead of the job, all resume from that. Otherwise the job's step is the median of its learners' steps.
+After a network partition those behind it take over a state as newcomers do, and those ahead of it wait. So no
 learner's step goes back, and one that ran on alone does not make the others skip theirs.
 """
 
 from __future__ import annotations
 
 import logging
-import sys
+import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
+from horovod_dpsgd.job.elastic.standing import LeftOver, Standing
 from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.elastic.swap import MEAN, WEIGHTS, advance
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
@@ -25,20 +29,33 @@ log = logging.getLogger(__name__)
 
 LOOK_AROUND = 3 * HEARTBEAT  # seconds in which the learners of a job that runs call at a door that has just opened
 REQUEST, REPLY = ("request",), ("reply",)  # tags
+EARLY_NUMBERS = 1024  # in all means before the job begins. Every heartbeat carries them, for later learners
 
 
 class Membership:
     """This learner's part in a job. Where it waits to join, it exits with status 0 if the job has ended.
 
-    is_first: whether it had the lowest place of those that trained, at its last step or mean.
+    mean_turn: returns the turn of the means that follow a step (see `swap`).
     Raises StallError if the others cannot be found, and MachineError if the place that was asked for is taken.
     """
 
     def __init__(self, network: Network) -> None:
         self.network, self.options = network, network.options
         self._started = time.monotonic()
+        self.standing, self.health = Standing(network), Health(network)
+        self.mean_turn: Callable[[int], int] = lambda step: step
         self.place = self._take_place()
-        self.is_first = False
+
+    @property
+    def is_first(self) -> bool:
+        """For messages. What writes a result asks `standing`."""
+        return self.network.status.is_first
+
+    def _note_joined(self) -> None:
+        """Tell the command that the script has come to the job, by a file in which it then notes the exit status."""
+        if record := os.environ.get("DPSGD_RECORD"):
+            Path(record).touch()
+            self.network.note(record=record)
 
     # A place
 
@@ -91,8 +108,39 @@ class Membership:
 
     # The job's state
 
+    def early_mean(self, numbers: list[float]) -> list[float]:
+        """Return a mean before the job has begun. The lowest place computes it; later learners get the same result."""
+        network, means = self.network, list(self.network.status.means)
+        if sum(map(len, [*means, numbers])) > EARLY_NUMBERS:
+            raise MachineError(f"before it has begun, an elastic job averages at most {EARLY_NUMBERS} numbers in all")
+
+        def results() -> list[list[float]]:
+            return [other.means[len(means)] for other in self._others() if len(other.means) > len(means)]
+
+        def callers() -> list[Status]:
+            return [status for status in self._placed() if status.stage == Stage.STARTING]
+
+        def why_not_known() -> str | None:
+            if results():
+                return None
+            for status in callers():
+                if status.offer is None or len(status.means) < len(means) or (status.place or 0) < self.place:
+                    return f"learner {status.place} has not taken its part in a mean"
+            return None if network.training() else self._why_too_few() or self._why_not_connected()
+
+        with network.changed:
+            network.announce(offer=numbers)
+            self._wait_while(why_not_known)
+            offers = results()[:1] or [status.offer or [] for status in callers()]
+            if any(len(offer) != len(numbers) for offer in offers):
+                raise MachineError("learners average tensors of different sizes: all must make the same calls")
+            mean = [sum(column) / len(offers) for column in zip(*offers, strict=True)]
+            network.announce(offer=None, means=[*means, mean])
+        return mean
+
     def first_state(self, step: int, part: str) -> Any:
         """Return a part of the job's state, or None if this learner is to begin the job. step: of its checkpoint."""
+        self._note_joined()
         self.network.announce(stage=Stage.READY, step=step)
         while True:
             with self.network.changed:
@@ -102,11 +150,18 @@ class Membership:
             if (state := self.fetch(part)) is not None:
                 return state
 
+    def _placed(self) -> list[Status]:
+        return [status for status in (self.network.status, *self._others()) if status.place is not None]
+
+    def _why_too_few(self) -> str | None:
+        least, there = max(self.options.min_learners, self.options.quorum), len(self._placed())
+        return f"the job begins with {least} learners, and has {there}" if there < least else None
+
     def _why_not_begin(self) -> str | None:
         self.check_place()
-        placed = [status for status in (self.network.status, *self._others()) if status.place is not None]
-        if len(placed) < self.options.min_learners:
-            return f"the job begins with {self.options.min_learners} learners, and has {len(placed)}"
+        if reason := self._why_too_few():
+            return reason
+        placed = self._placed()
         if late := [status.place for status in placed if status.stage != Stage.READY]:
             return f"learner {late[0]} has not come to its first step"
         first = min(placed, key=lambda status: (-status.step, status.place))
@@ -122,25 +177,32 @@ class Membership:
         while not have_all():
             self.network.wait_for(lambda: have_all() or self._asking(), lambda: "others take over the first weights")
             self.hand_over(state_of)
-        self.note_present(self.network.training())
+
+    def resume_job(self, step: int) -> None:
+        """Train from a checkpoint that is ahead of the job. The others take this learner's state over."""
+        log.warning("learner %d has a checkpoint that is ahead of the job: all resume from step %d", self.place, step)
+        self.network.note(resumed=step)
+        self._train_from(step)
+
+    def _resumed(self) -> int:
+        return max((peer.status.resumed for peer in self.network.training().values()), default=0)
+
+    def is_outdated(self) -> bool:
+        """Return whether another learner has resumed from a checkpoint that is ahead of this one."""
+        return self._resumed() > self.network.status.step
 
     def begin_step(self, step: int) -> None:
         """Take part in `step`, and no more in the means before it."""
         with self.network.changed:
-            advance(self.network, MEAN, [step + 1, 0, 0])
+            advance(self.network, MEAN, [self.mean_turn(step + 1), 0, 0])
             if self.network.status.stage != Stage.TRAINING:
                 self._train_from(step)
             self.network.note(step=step)
-            if not self.network.has_seen_end:  # or all would be first in turn, as those before them end
-                self.note_present(self.network.training())
 
     def _train_from(self, step: int) -> None:
         advance(self.network, WEIGHTS, [step - 1])
-        advance(self.network, MEAN, [step, 0, 0])
+        advance(self.network, MEAN, [self.mean_turn(step), 0, 0])
         self.network.announce(stage=Stage.TRAINING, step=step)
-
-    def note_present(self, places: Iterable[int]) -> None:
-        self.is_first = self.network.status.stage == Stage.TRAINING and all(self.place <= place for place in places)
 
     def is_behind(self, slack: int) -> bool:
         """Return whether this learner has just found lost ones again, and the job is more than `slack` steps ahead."""
@@ -156,6 +218,8 @@ class Membership:
     def fetch(self, part: str) -> Any:
         """Return a part of the state of a learner at the job's step; None if nobody trains."""
         while peers := sorted(self.network.training().values(), key=lambda peer: peer.status.step):
+            peers = [peer for peer in peers if peer.status.step >= self._resumed()] or peers
+            peers = [peer for peer in peers if peer.status.is_healthy] or peers
             if reply := self._ask(peers[len(peers) // 2], part):
                 return unpack(Message(reply.header["state"], reply.payload))
         self._exit_if_ended()
@@ -191,7 +255,8 @@ class Membership:
         self.network.wait_for(is_over, lambda: f"the learner at {self.network.address}: {reason()}", timeout)
 
     def _exit_if_ended(self) -> None:
-        done = self.options.done
-        if not self.network.training() and (self.network.has_seen_end or (done and done.exists())):
+        has_ended = self.network.has_seen_end or any(other.stage == Stage.FINISHED for other in self._others())
+        if not self.network.training() and (has_ended or self.standing.is_done()):
+            self._note_joined()
             log.warning("the job has ended before the learner at %s could join it", self.network.address)
-            sys.exit(0)
+            raise LeftOver(0)

@@ -34,6 +34,7 @@ class Network(Mesh):
 
     has_reunited: whether a link to a learner that trains was made while this one trained.
     has_seen_end: whether the last learner to stop training came to the end of its script.
+    was_suspended: whether this process has stood still for so long that others may have dropped it.
     handlers: by the first word of a tag, a function that gets such messages instead of the peer's inbox. It runs on the
         network's thread with `changed` held, so it may post an answer but must not wait.
     spare: payloads that were used. Receiving into new memory would cost a page fault for every page.
@@ -42,7 +43,8 @@ class Network(Mesh):
 
     def __init__(self, options: Options) -> None:
         super().__init__(options)
-        self.has_reunited = self.has_seen_end = False
+        self.has_reunited = self.has_seen_end = self.was_suspended = False
+        self._awake_at = time.clock_gettime(time.CLOCK_BOOTTIME)
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
         self.stall_timeout = 0.0
@@ -64,6 +66,11 @@ class Network(Mesh):
         with self.changed:
             self.status = self.status._replace(**changes)
             self._last_active = time.monotonic()
+
+    def note_awake(self) -> None:
+        with self.changed:
+            before, self._awake_at = self._awake_at, time.clock_gettime(time.CLOCK_BOOTTIME)  # it counts hibernation
+            self.was_suspended |= self._awake_at - before > self.options.silence - 2 * HEARTBEAT
 
     def announce(self, **changes: Any) -> None:
         """Change this learner's status, and tell the others at once."""
@@ -142,6 +149,7 @@ class Network(Mesh):
     async def _beat(self) -> None:
         while True:
             with self.changed:
+                self.note_awake()
                 self._note_progress()
                 self._tell(*self.peers.values())
                 self._drop_silent()
@@ -254,7 +262,7 @@ class Network(Mesh):
                 peer.inbox[tag] = message
             else:
                 trained, peer.status = peer.trains, Status.parse(message.header["status"])
-                self.has_seen_end |= trained and peer.status.stage == Stage.ENDED
+                self.has_seen_end |= trained and peer.status.stage == Stage.FINISHED
                 if peer.trains and not trained:
                     self._tell(peer)  # which turns it need not wait for
         background.notify_soon(self.changed)

@@ -40,6 +40,7 @@ class Options:
     job: a name. Learners of another name, or of another number of places, are not let in.
     places: how many learners there can be. place: this one's; None for the lowest that is free.
     min_learners: how many it takes to begin a job. One is enough to go on with it.
+    quorum: with fewer learners than this a part of the job waits, and then fails.
     silence: seconds without a byte from a learner, after which it counts as dead.
     done: a file that exists once the job has ended, so that a latecomer does not begin it again.
     advertise: the name or address at which others reach this learner, if not `listen`. ports: it listens on one.
@@ -57,6 +58,7 @@ class Options:
     advertise: str | None = None
     ports: range = ANY_PORT
     secret: str = field(default="", repr=False)
+    quorum: int = 1
 
     @classmethod
     def from_environment(cls) -> Options:
@@ -67,8 +69,10 @@ class Options:
         place, least = _read("PLACE", count_from_zero), _read("MIN_LEARNERS", count, places)
         if place is not None and place >= places:
             raise UserError(f"DPSGD_PLACE is {place}, but the places are 0 to {places - 1}")
-        if least > places:
-            raise UserError(f"DPSGD_MIN_LEARNERS is {least}, but there are only {places} places")
+        quorum = _read("QUORUM", count, 1)
+        for name, wanted in (("MIN_LEARNERS", least), ("QUORUM", quorum)):
+            if wanted > places:
+                raise UserError(f"DPSGD_{name} is {wanted}, but there are only {places} places")
         advertise, own_ports = _read("ADVERTISE", host), _read("PORTS", ports, ANY_PORT)
         check_ports(own_ports, meet, 1)
         return cls(
@@ -83,6 +87,7 @@ class Options:
             advertise=advertise,
             ports=own_ports,
             secret=read_secret(),
+            quorum=quorum,
         )
 
 

@@ -19,7 +19,8 @@ class Stage(IntEnum):
     READY = 1  # it waits for the job to begin, or for its state
     JOINING = 2  # it has weights, but is not at the job's step
     TRAINING = 3  # only these learners are waited for
-    ENDED = 4
+    ENDED = 4  # the others hang up
+    FINISHED = 5  # before ENDED: its script has ended well, and it waits for that of the first learner
 
 
 class Status(NamedTuple):
@@ -32,6 +33,9 @@ class Status(NamedTuple):
     checkpoint: the last one that it knows of, as {"step": ..., "path": ..., "time": seconds since the epoch}.
     batches: in an asynchronous job, how many were trained at each place.
     compute: the median seconds of its steps, without waiting.
+    is_first, is_healthy: see `standing` and `health`. record: the file in which the command notes its exit status.
+    resumed: the step of its checkpoint, if that was ahead of the job. save_at: the step at which it asks for one.
+    means: the results of the means before the job began. offer: its numbers for the next of them.
     """
 
     born: int
@@ -46,6 +50,13 @@ class Status(NamedTuple):
     host: str = ""
     waits_for: Sequence[int] = ()
     speed: float | None = None
+    is_first: bool = False
+    is_healthy: bool = True
+    record: str = ""
+    resumed: int = 0
+    save_at: int = 0
+    means: Sequence[list[float]] = ()
+    offer: list[float] | None = None
 
     @classmethod
     def parse(cls, fields: Any) -> Status:

@@ -1,0 +1,163 @@
+"""Whether this learner is the one that writes, whether it may train on, and whether its exit is the end of the job.
+
+A script that ends with status 0 announces that it has finished. If others train on far beyond that step, either it has
+left early or they have missed an early stop. Nobody can tell which, so they fail rather than overwrite a result.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NoReturn
+
+from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
+from horovod_dpsgd.job.elastic.peer import Peer, Stage
+from horovod_dpsgd.job.waiting import StallError
+from horovod_dpsgd.terminal.command_line import BAD_INPUT
+
+log = logging.getLogger(__name__)
+
+
+class LeftOver(SystemExit):
+    """Ends a learner for which the job has no more use."""
+
+
+class Standing:
+    """slack: the steps that a learner may take beyond another's end, as in a script that stops by the clock."""
+
+    def __init__(self, network: Network) -> None:
+        self._network, self._options = network, network.options
+        self.slack = 0
+        self._known: dict[int, Peer] = {}  # by place, the last learner that has trained there with this one
+        self._is_failing = self._is_out = False
+
+    def watch_exit(self) -> None:
+        """Note the status that the script gives to `sys.exit`: exit handlers cannot see it."""
+        plain_exit = sys.exit
+
+        def noting_exit(status: Any = None) -> NoReturn:
+            if threading.current_thread() is threading.main_thread():
+                self._is_failing = status not in (None, 0)
+            plain_exit(status)
+
+        sys.exit = noting_exit
+
+    # Who writes
+
+    def note_present(self, places: Iterable[int] | None = None) -> None:
+        """After a step or a mean: decide who is first. places: those in the mean; by default all that train."""
+        own, training = self._network.status, self._network.training()
+        self._known |= training
+        self._is_failing = False  # the script has caught its SystemExit
+        if places is None:
+            statuses = [own, *(peer.status for peer in training.values())]
+            is_lowest = min(statuses, key=lambda status: (not status.is_healthy, status.place)) is own
+        else:
+            is_lowest = own.place == min(places, default=None)
+        self._network.note(is_first=is_lowest and own.stage == Stage.TRAINING and not self._has_first_finished())
+
+    def is_first(self) -> bool:
+        """Return whether this learner may write now. It may have been suspended or cut off since `note_present`."""
+        if self._is_out:
+            return False
+        self.check()
+        network, own = self._network, self._network.status
+        is_behind = network.has_reunited and any(peer.status.step > own.step for peer in network.training().values())
+        return own.is_first and not is_behind
+
+    def _finished(self) -> list[Peer]:
+        return [peer for peer in self._known.values() if peer.status.stage >= Stage.ENDED]
+
+    def _has_first_finished(self) -> bool:
+        return any(peer.status.is_first for peer in self._finished())
+
+    # Whether to train on
+
+    def check(self) -> None:
+        """Wait for the quorum. Exit if there is none, or if this learner is left over from a job that has ended."""
+        network, step, quorum = self._network, self._network.status.step, self._options.quorum
+        network.note_awake()
+        if network.was_suspended:
+            network.was_suspended = False
+            self._check_after_suspension()
+        for peer in self._finished():
+            if step > peer.status.step + self.slack and self._has_ended_well(peer):
+                self._give_up(
+                    f"learner {peer.status.place} ended with status 0 at step {peer.status.step}, but this one trains "
+                    "on. A script that leaves early must exit with another status. For early stopping, give its "
+                    "counters to register_state(), so that new learners stop with the others"
+                )
+        if quorum > 1 and not self._finished():
+            reason = f"it is cut off with fewer learners than the quorum of {quorum}"
+            self._wait_or_give_up(lambda: self._count_linked() >= quorum, reason, network.stall_timeout)
+
+    def _count_linked(self) -> int:
+        """Newcomers count too: they get their state in this learner's next step."""
+        with self._network.changed:
+            statuses = [self._network.status, *(peer.status for peer in self._network.peers.values())]
+        return len({status.place for status in statuses if status.stage >= Stage.READY} - {None})
+
+    def _check_after_suspension(self) -> None:
+        time.sleep(2 * HEARTBEAT)  # until the links that others have closed are noticed
+        if any(peer.is_lost for peer in self._known.values()) and not self._finished():
+            reason = "it was suspended, and the others are gone: the job may have ended"
+            self._wait_or_give_up(lambda: self._network.peers, reason, self._options.silence)
+
+    def _wait_or_give_up(self, done: Callable[[], object], reason: str, timeout: float) -> None:
+        with suppress(StallError):
+            describe = f"learner {self._network.status.place} waits: {reason}"
+            self._network.wait_for(lambda: done() or self.is_done(), lambda: describe, timeout)
+        if not done():
+            self._give_up(*(("the job has ended without it", 0) if self.is_done() else (reason,)))
+
+    def is_done(self) -> bool:
+        """Return whether the supervisor says that the job has ended."""
+        return self._options.done is not None and self._options.done.exists()
+
+    def _has_ended_well(self, peer: Peer) -> bool:
+        """A script that raises SystemExit itself has announced an end, whatever its status. The command knows it."""
+        status = ""
+        with suppress(OSError):  # it ran on another host, or under another supervisor
+            while peer.status.record and not (status := Path(peer.status.record).read_text()):
+                self._network.note()  # this learner does not hang
+                time.sleep(HEARTBEAT / 5)
+        if status in ("", "0"):
+            return True
+        self._known = {place: other for place, other in self._known.items() if other is not peer}
+        return False
+
+    def _give_up(self, reason: str, status: int = BAD_INPUT) -> NoReturn:
+        """By default exit with the status after which the command starts no replacement."""
+        self._is_out = True
+        log.error("learner %d stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
+        raise LeftOver(status)
+
+    # The end
+
+    def leave(self) -> None:
+        """At exit: tell the others of the end, and fail if the first learner, who writes the result, is lost before."""
+        network, own = self._network, self._network.status
+        if self._is_failing or self._is_out:
+            return  # to the others this is a death
+
+        def is_decided() -> bool:
+            steps = [peer.status.step for peer in network.training().values()]
+            return own.is_first or self._has_first_finished() or not steps or max(steps) > own.step + self.slack
+
+        if own.stage == Stage.TRAINING:
+            with network.changed:
+                self._known |= network.training()
+                network.announce(stage=Stage.FINISHED)
+                network.changed.wait_for(is_decided)
+                is_lost = not (own.is_first or self._has_first_finished() or network.training())
+            if is_lost:
+                log.error("learner %d fails: the first learner was lost before it could save the result", own.place)
+                sys.stdout.flush()
+                os._exit(1)  # an exit handler has no other way to change the status
+        network.leave()

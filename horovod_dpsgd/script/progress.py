@@ -1,0 +1,59 @@
+"""How far a run has come, in terms that stay valid when it resumes with another number of learners."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from horovod_dpsgd.script.warnings import log
+
+SAVED = ("batches", "size", "epoch_steps", "epoch_batches", "offset", "read")
+
+
+class Progress:
+    """The part of the optimizer's state that counts training and data.
+
+    batches: the steps of all learners together. Of two states, the one with more has seen more training.
+    size, epoch_steps, epoch_batches: the number of learners, and the length that an epoch has with so many.
+    offset: added to the step, it gives the position in the epochs. It is 0 unless `size` has changed.
+    read: the batches of the current pass over the loader that finished steps have used.
+    pending, taken, own_steps: not saved. The batches that this process has drawn since its last step, and in its
+        current pass; and its steps.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._learners = self.size = size
+        self.batches = self.epoch_steps = self.epoch_batches = self.offset = self.read = 0
+        self.pending = self.taken = self.own_steps = 0
+
+    def state_dict(self) -> dict[str, int]:
+        return {name: getattr(self, name) for name in SAVED}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        vars(self).update({name: state[name] for name in SAVED})
+
+    def note_step(self, batches: int) -> None:
+        """batches: how many all learners have trained on in this step."""
+        self.batches += batches
+        self.read, self.pending, self.own_steps = self.read + self.pending, 0, self.own_steps + 1
+
+    def position(self, step: int, epoch_steps: int, epoch_batches: int) -> int:
+        """Return how many steps into epochs of this length the run is."""
+        if not self.epoch_steps:  # no position in the data was saved
+            self.read = step % epoch_steps * max(1, epoch_batches // epoch_steps)
+            if step and self.size != self._learners:
+                log.warning(
+                    "the checkpoint of %d learners does not record its epoch: assuming that an epoch had %d steps, too",
+                    self.size, epoch_steps,
+                )  # fmt: skip
+        elif self.size != self._learners:
+            self.offset = (step + self.offset) * epoch_steps // self.epoch_steps - step
+            self.read = self.read * epoch_batches // self.epoch_batches
+        self.size, self.epoch_steps, self.epoch_batches = self._learners, epoch_steps, epoch_batches
+        return step + self.offset
+
+
+def progress_in(state: dict[str, Any]) -> dict[str, int]:
+    """Return the progress in the "decentralized" part of an optimizer's state. Version 0.1 saved only the step."""
+    size = int(state["saved_by"].split()[3].rstrip(","))  # "learner 0 of 4, topology ..."
+    old = Progress(size).state_dict() | {"batches": state["step"] * size}
+    return dict(state.get("progress", old))

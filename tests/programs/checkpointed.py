@@ -1,0 +1,65 @@
+"""Trains six epochs under `checkpointing`, in any kind of job: checkpointed.py FOLDER STEP=EVENT ...
+
+An event is a signal that the last learner sends to itself, "fail" (by an early exit), "nan", "full" (the disk) or
+"same" (the batches). It happens once. Each learner prints the samples of its steps.
+"""
+
+import os
+import signal
+import sys
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
+
+import horovod_dpsgd as dpsgd
+
+
+class OwnOrder(DistributedSampler):
+    """Its state is one learner's, and must not reach another."""
+
+    def state_dict(self):
+        return {"rank": self.rank}
+
+    def load_state_dict(self, state):
+        self.rank = state["rank"]
+
+
+folder, events = Path(sys.argv[1]), dict(word.split("=") for word in sys.argv[2:])
+centre = dpsgd.init().mean_of(dpsgd.rank())
+assert centre == (dpsgd.size() - 1) / 2
+torch.manual_seed(0)
+model = torch.nn.Linear(1, 1)
+optimizer = dpsgd.DecentralizedOptimizer(torch.optim.Adam(model.parameters(), 0.1), model, rescale_updates=False)
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: np.cos(epoch / 6))
+sampler = OwnOrder(range(48), dpsgd.size(), 0 if "same" in events.values() else dpsgd.rank())
+optimizer.register_state(sampler)
+assert optimizer.is_first == (dpsgd.rank() == 0)  # which joins an elastic job before anything is loaded
+
+with optimizer.checkpointing(folder, every=5):
+    optimizer.register_state(scheduler)
+    for epoch, batches in optimizer.epochs(6, DataLoader(range(48), 2, sampler=sampler)):
+        sampler.set_epoch(epoch)
+        assert scheduler.last_epoch == epoch
+        for samples in batches:
+            step = optimizer.steps_taken
+            event = None if (folder / str(step)).exists() else events.get(str(step))
+            if event == "nan":
+                model.bias.data.fill_(torch.nan)
+            elif event == "full":
+                mock.patch("torch.save", side_effect=OSError("No space left")).start()
+            elif event and event != "same" and dpsgd.rank() == dpsgd.size() - 1:
+                (folder / str(step)).touch()
+                if event == "fail":
+                    sys.exit(0)
+                for _ in range(2):
+                    signal.raise_signal(getattr(signal, event))
+            optimizer.zero_grad()
+            (model(samples[:, None] / 48) - 1).square().mean().backward()
+            optimizer.step()
+            os.write(1, f"step {step} epoch {epoch} samples {samples.tolist()}\n".encode())
+        scheduler.step()
+with optimizer.averaged():
+    os.write(1, f"mean {model.bias.item()}\n".encode())

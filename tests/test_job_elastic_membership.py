@@ -1,0 +1,86 @@
+"""Health, the quorum and early means, with learners as threads. Whole jobs are in test_elastic_result.py."""
+
+import math
+
+import pytest
+import torch
+from elastic_networks import Networks, in_thread, together, until
+
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic.health import Health
+from horovod_dpsgd.job.elastic.membership import Membership
+from horovod_dpsgd.job.elastic.peer import Stage
+from horovod_dpsgd.job.elastic.standing import Standing
+
+
+@pytest.mark.parametrize(
+    ("values", "buffer", "is_healthy"),
+    [
+        ([50.0], 1e9, True),
+        ([1e30], 0, False),
+        ([-1e4], 0, False),
+        ([30, 900], 0, False),
+        ([math.nan], 0, False),
+        ([math.inf], 0, False),
+        ([0.1], math.nan, False),
+    ],
+)
+def test_one_bad_number_is_noticed_beside_a_mask(values, buffer, is_healthy, caplog):
+    weights = torch.full((100_000,), 0.1)
+    weights[:10] = -math.inf
+    with Networks(1) as networks:
+        health = Health(networks.add_training(1)[0])
+        health.accept([weights], [torch.zeros(2)])
+        for weights[54_321] in values:
+            health.check([weights], [torch.tensor([0.0, buffer])])
+        assert networks[0].status.is_healthy == is_healthy == health.check([weights[:100]])
+        health.accept([weights], [])
+        assert networks[0].status.is_healthy != math.isnan(values[-1])
+    assert caplog.text.count("left out of averages") == 1 - is_healthy
+
+
+def test_a_part_without_the_quorum_waits_and_then_fails(caplog):
+    with Networks(3, quorum=2) as networks:
+        first, second = networks.add_training(2)
+        standing = Standing(first)
+        standing.note_present()
+        assert standing.is_first()
+        second.close()
+        until(lambda: not first.peers)
+        answer = in_thread(standing.is_first)
+        until(lambda: first.status.waited > 0)
+        networks.add().announce(place=2, stage=Stage.READY)
+        assert answer.result(60)
+        networks[2].close()
+        until(lambda: not first.peers)
+        first.stall_timeout = 0.1
+        with pytest.raises(SystemExit, match="2"):
+            standing.is_first()
+        assert not standing.is_first() and "quorum of 2" in caplog.text
+
+
+def test_a_learner_that_wakes_up_alone_is_not_first(caplog):
+    with Networks(2, silence=2) as networks:
+        sleeper, other = networks.add_training(2)
+        standing = Standing(sleeper)
+        standing.note_present()
+        other.close()
+        sleeper.was_suspended = True
+        with pytest.raises(SystemExit, match="2"):
+            standing.is_first()
+    assert "it was suspended" in caplog.text
+
+
+def test_a_mean_before_the_job_begins_is_the_same_for_later_learners():
+    def means(member):
+        return member.early_mean([10.0 * member.place, 1.0]) + member.early_mean([member.place])
+
+    with Networks(3) as networks:
+        members = together(Membership, [networks.add(place=place) for place in range(3)])
+        assert together(means, members) == [[10, 1, 1]] * 3
+        networks[2].close()
+        until(lambda: len(networks[0].peers) == len(networks[1].peers) == 1)
+        late = Membership(networks.add(place=2))
+        assert means(late) == [10, 1, 1]
+        with pytest.raises(MachineError, match="at most 1024"):
+            late.early_mean([0.0] * 1024)
