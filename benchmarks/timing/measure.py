@@ -51,6 +51,7 @@ class Times:
         if floor is not None:
             ratios = self.slowest / floor.slowest
             row |= {"ratio": float(np.median(ratios)), "ratio_quartiles": _quartiles(ratios)}
+            row["ratio_of_sums"] = float(self.slowest.sum() / floor.slowest.sum())  # a median hides rare costs
         return row
 
 
