@@ -36,7 +36,7 @@ def job(monkeypatch):
 def answer_to(address, data):
     """Returns all that a learner says before it hangs up."""
     said = b""
-    with socket.create_connection(address, HUNG) as caller, suppress(ConnectionResetError):
+    with socket.create_connection(address, HUNG) as caller:
         caller.sendall(data)
         while more := caller.recv(4096):
             said += more

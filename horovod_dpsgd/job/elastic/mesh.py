@@ -93,14 +93,16 @@ class Mesh(ABC):
             self._strangers.append(link)
             if len(self._strangers) > MOST_STRANGERS:
                 self._strangers[-MOST_STRANGERS - 1].interrupt()
+            peer = None
             try:
                 with link.within(PATIENCE):
                     peer = await self._greet_caller(link)
             except Refused as error:
-                self._warn_once((origin[0], type(error)), f"a caller from {origin[0]} is refused: {error}")
-                return
+                self._warn_once(origin[0], f"a caller from {origin[0]} is refused: {error}")
             finally:
                 self._strangers.remove(link)
+                if not peer:
+                    link.interrupt()  # closing with unread bytes would look like a crash to the caller
             if peer:
                 await self._keep(peer)
 
