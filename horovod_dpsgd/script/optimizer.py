@@ -136,9 +136,9 @@ class DecentralizedOptimizer(Wrapper):
 
     @never_compiled
     def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
-        """Take one step of DPSGD; return the result of `closure`, if given. Raises RuntimeError after `close`.
+        """Average the weights, then apply the wrapped optimizer's update. Return the result of `closure`. Collective.
 
-        Other arguments go to the wrapped optimizer's `step`. torch.compile leaves this method uncompiled.
+        `*args` and `**kwargs` are passed to the wrapped optimizer. Raises `RuntimeError` after `close()`.
         """
         if callable(closure):
             return self._step_by(closure, *args, **kwargs)
@@ -188,7 +188,7 @@ class DecentralizedOptimizer(Wrapper):
 
     @never_compiled
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Reset the gradients. If the script has skipped `step()` for them, first average without an update."""
+        """Reset the gradients, with `set_to_none` as in PyTorch. If `step()` was skipped for them, average first."""
         self.participant.discard_gradients()
         reset = self.optimizer.zero_grad
         is_pytorchs = getattr(reset, "__func__", None) is torch.optim.Optimizer.zero_grad  # `signature` is slow
@@ -200,19 +200,17 @@ class DecentralizedOptimizer(Wrapper):
         return not self.has_overflowed
 
     def publish(self) -> None:
-        """Let partners read the weights from now on, unless they can already.
+        """Start sending this step's weights to the partners, unless that has already happened.
 
-        A script that changes its weights during every forward pass can call it after the change. The exchange is then
-        hidden behind the backward pass, and not left to `step()`. The call does nothing for 20 exchanges after the
-        script has changed weights that were published already.
+        If your script changes the weights in every forward pass, call it after the change, so that the transfer
+        overlaps with the backward pass. If weights change after they were published, it is ignored for 20 exchanges.
         """
         self.participant.publish_if_safe()
 
     def join(self) -> None:
-        """Keep averaging with the learners that still have batches; return when none has any left. Collective.
+        """Keep averaging with the learners that still have batches, and return when all are done. Collective.
 
-        Call it after the last batch of an epoch, like `hvd.join()`, if learners have unequal numbers of batches. The
-        other optimizers of the model go on averaging, too.
+        With uneven inputs, call it after the last batch of each epoch. One call covers all optimizers of the model.
         """
         self._run.require_fixed_group("join()", "count the job's steps, by optimizer.steps_taken or optimizer.epochs()")
         with self._inside("join()"):
@@ -229,7 +227,7 @@ class DecentralizedOptimizer(Wrapper):
 
     @property
     def steps_taken(self) -> int:
-        """The steps of the job so far, with those before a checkpoint that this learner has loaded."""
+        """The number of steps that the job has taken, including those before a loaded checkpoint."""
         return self._run.step
 
     def epochs(self, count: int, loader: Any, steps: int | None = None) -> Iterator[tuple[int, Iterator[Any]]]:
@@ -246,7 +244,7 @@ class DecentralizedOptimizer(Wrapper):
 
     @property
     def is_first(self) -> bool:
-        """Whether this learner is the one to print and save: rank 0, or in an elastic job the lowest that trains."""
+        """Whether this learner should log and save: rank 0, or in an elastic job the lowest rank that is training."""
         return self._run.is_first
 
     def register_state(self, *things: Any) -> None:
@@ -283,16 +281,16 @@ class DecentralizedOptimizer(Wrapper):
         return self._run.averaged(*others)
 
     def consensus_distance(self) -> float:
-        """Return how far the learners' weights are from their mean: sqrt(mean_j |w_j - w_a|^2). Collective.
+        """Return the root mean square distance of the learners' weights from their mean. Collective.
 
-        It takes an all-reduce of this optimizer's weights. Of a sharded model it is that of this process's shards.
+        It costs an all-reduce of this optimizer's weights. For a sharded model it covers only this process's shards.
         """
         self.participant.refresh()
         with self.algorithm.learners.inside("consensus_distance()"):
             return averaging.consensus_distance(self.algorithm)
 
     def close(self) -> None:
-        """Leave the exchange; the model keeps this learner's weights. Called at exit, if not before. Collective."""
+        """Stop averaging and free the buffers. The model keeps this learner's weights. Collective; runs at exit."""
         if not self.participant.is_closed:
             if not self.participant.job.has_ended:
                 self.participant.discard_gradients()
@@ -302,13 +300,12 @@ class DecentralizedOptimizer(Wrapper):
                 ddp.synchronize(self.participant.usage.outermost)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the wrapped optimizer's state, in PyTorch's format: a plain optimizer can load it too.
+        """Return the wrapped optimizer's state, plus this learner's weights and step under the key `"decentralized"`.
 
-        The key "decentralized" adds this learner's weights and the step of the topology. To resume exactly, save the
-        state on every learner, and load on each its own.
+        To resume exactly, save it on every learner. A plain PyTorch optimizer can load it too.
 
-        `torch.distributed.checkpoint` takes each tensor from another rank. So it gets learner 0's state on all of them,
-        and its call is collective, unless rank 0 alone makes it.
+        `torch.distributed.checkpoint` saves each tensor from a different rank, so it gets rank 0's state on all ranks.
+        Its call is collective, unless only rank 0 makes it.
         """
         participant = self.participant
         participant.refresh()
@@ -323,10 +320,10 @@ class DecentralizedOptimizer(Wrapper):
         return self._run.optimizer_state()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load a state saved by this class or by a plain optimizer. Raises RuntimeError after `close`.
+        """Load a `state_dict` from this class, with its weights, or from a plain optimizer.
 
-        If every learner loads its own state, all resume exactly. If all load the same one, or rank 0 alone loads one
-        before the first step, all resume from rank 0's. Any other combination raises ValueError at the next step.
+        If every learner loads its own state, all resume exactly. If all load the same one, or only rank 0 loads one
+        before the first step, all resume from rank 0's. Any other combination raises `ValueError` at the next step.
         """
         with self._inside("load_state_dict()"):
             self._run.load_optimizer(state_dict)

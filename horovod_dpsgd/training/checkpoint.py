@@ -120,7 +120,7 @@ def save(
 
 
 def newest(folder: Path, say: Callable[[str], None], learners: Learners | None = None) -> Manifest | None:
-    """Return the newest undamaged checkpoint in `folder`, or None if there is none. Collective, if learners are given.
+    """Return the newest undamaged checkpoint in `folder`, or None if there is none. Collective if given `learners`.
 
     Every learner checks a part of the files. `say` gets a line for each damaged checkpoint. Raises DataError, on all
     learners, if every checkpoint is damaged.
@@ -172,7 +172,7 @@ def load_mean(manifest: Manifest, learners: Learners) -> dict[str, Any]:
 
 
 def mean_model(manifest: Manifest) -> dict[str, torch.Tensor]:
-    """Return the averaged model's state dict: means of floating-point entries, and learner 0's other entries."""
+    """Return the mean model of the checkpoint `manifest` as a state dict. Integer entries are rank 0's."""
     return _mean_of(manifest, lambda state: state["algorithm"]["model"])
 
 
