@@ -1,8 +1,9 @@
-"""The README's example for learners that come and go: the numbered lines are what differs from three_lines.py.
+"""The README's example of fault-tolerant training: the numbered lines are what differs from three_lines.py.
 
-    horovod-dpsgd elastic --learners 4 examples/elastic.py [EPOCHS]
+    horovod-dpsgd elastic --learners 4 examples/elastic.py [EPOCHS [FOLDER]]
 
-With 3000 epochs there is time to kill some learners. mpirun and torchrun start the same script in a fixed group.
+With 3000 epochs there is time to kill some learners, or to stop the job and resume it with another number of them.
+Delete the folder to start again. mpirun and torchrun start the same script in a fixed group.
 """
 
 import sys
@@ -27,14 +28,16 @@ optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, rescale_updates=True)
 sampler = DistributedSampler(data, num_replicas=dpsgd.size(), rank=dpsgd.rank())
 loader = DataLoader(data, batch_size=50, sampler=sampler)
 epochs = int(sys.argv[1]) if len(sys.argv) > 1 else 30
+folder = sys.argv[2] if len(sys.argv) > 2 else "runs/elastic"
 
-for epoch, batches in optimizer.epochs(epochs, loader):  # 1: a new learner begins where the others are
-    sampler.set_epoch(epoch)
-    for inputs, targets in batches:  # 2
-        optimizer.zero_grad()
-        loss = torch.nn.functional.cross_entropy(model(inputs), targets)
-        loss.backward()
-        optimizer.step()
+with optimizer.checkpointing(folder, every=500):  # 1: resumes, saves, and saves on SIGTERM
+    for epoch, batches in optimizer.epochs(epochs, loader):  # 2: a new learner begins where the others are
+        sampler.set_epoch(epoch)
+        for inputs, targets in batches:
+            optimizer.zero_grad()
+            loss = torch.nn.functional.cross_entropy(model(inputs), targets)
+            loss.backward()
+            optimizer.step()
 
 with optimizer.averaged():  # the learners' weights differ: judge their mean
     accuracy = (model(points).argmax(1) == label).float().mean()

@@ -49,8 +49,8 @@ def test_a_state_that_cannot_be_saved_leaves_the_last_one_and_fails_the_run(load
 
 
 def test_a_signal_has_its_usual_effect_after_the_save(loaded_python, tmp_path):
-    done = run([loaded_python, SCRIPT, str(tmp_path), "0=SIGTERM"], HUNG, -signal.SIGTERM)
-    assert saved(tmp_path)["step"] == done.stdout.count("step") == 2
+    done = run([loaded_python, SCRIPT, str(tmp_path), "5=SIGTERM"], HUNG, -signal.SIGTERM)
+    assert saved(tmp_path)["step"] == done.stdout.count("step") < 12 and "worker" not in done.stderr
     next(tmp_path.glob("checkpoint*")).write_text("damaged")
     assert "cannot be loaded" in run([loaded_python, SCRIPT, str(tmp_path)], HUNG, 1).stderr
 

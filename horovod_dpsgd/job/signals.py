@@ -44,6 +44,7 @@ SIGNALS = {
     signal.SIGTERM: Asked.END,
     signal.SIGINT: Asked.END,
 }
+ENDING = {signal.SIGTERM, signal.SIGINT}
 
 
 class Requests:
@@ -109,11 +110,18 @@ class DeferredSignals(Requests):
     def __init__(self) -> None:
         super().__init__()
         self.heard: set[signal.Signals] = set()
-        self._pid = os.getpid()
+        os.register_at_fork(after_in_child=self._after_fork)
+
+    def _after_fork(self) -> None:
+        if signal.getsignal(signal.SIGTERM) == self._hear:
+            for number, handler in self._outside.items():
+                signal.signal(number, handler)
+            signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
+            threading.Thread(target=_spare_loader_worker, args=[os.getppid()], daemon=True).start()
 
     def _hear(self, number: int, _frame: FrameType | None) -> None:
         heard = signal.Signals(number)
-        if os.getpid() != self._pid or (heard is signal.SIGINT and heard in self.heard):  # a fork saves nothing
+        if heard is signal.SIGINT and heard in self.heard:
             self._act(heard)
         else:
             self._asked = max(self._asked, SIGNALS[heard])
@@ -135,6 +143,18 @@ class DeferredSignals(Requests):
             sys.stdout.flush()
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)
+
+
+def _spare_loader_worker(learner: int) -> None:
+    """torchrun, Slurm and Ctrl-C also signal a DataLoader's workers, whose death would end the learner unsaved."""
+    while True:
+        heard = signal.sigwaitinfo(ENDING)
+        if torch.utils.data.get_worker_info() is None:  # any other child gets the signal after all
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING)
+            signal.raise_signal(heard.si_signo)
+            signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
+        elif heard.si_pid == learner:  # its loader ends it. Without a learner it ends by itself
+            os._exit(0)
 
 
 class Pace:

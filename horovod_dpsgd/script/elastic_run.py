@@ -147,6 +147,8 @@ class ElasticRun(Run):
             self._check_layout(state)
             self._start_from_own()
         else:
+            if step > state["step"] + self._stale:
+                log.warning("the checkpoint of step %d is not used: the job has seen more training", step)
             self._take_over(state)
         if state is not None and keeps_own:
             membership.resume_job(self.algorithm.step)

@@ -1,11 +1,12 @@
 """Trains six epochs under `checkpointing`, in any kind of job: checkpointed.py FOLDER STEP=EVENT ...
 
-An event is a signal that the last learner sends to itself, "fail" (by an early exit), "nan", "full" (the disk) or
+An event is a signal to the last learner and its worker, "fail" (by an early exit), "nan", "full" (the disk) or
 "same" (the batches). It happens once. Each learner prints the samples of its steps.
 """
 
+import multiprocessing
 import os
-import signal
+import subprocess
 import sys
 from pathlib import Path
 from unittest import mock
@@ -38,9 +39,10 @@ sampler = OwnOrder(range(48), dpsgd.size(), 0 if "same" in events.values() else 
 optimizer.register_state(sampler)
 assert optimizer.is_first == (dpsgd.rank() == 0)  # which joins an elastic job before anything is loaded
 
+loader = DataLoader(range(48), 2, sampler=sampler, num_workers=int("SIGTERM" in events.values()))
 with optimizer.checkpointing(folder, every=5):
     optimizer.register_state(scheduler)
-    for epoch, batches in optimizer.epochs(6, DataLoader(range(48), 2, sampler=sampler)):
+    for epoch, batches in optimizer.epochs(6, loader):
         sampler.set_epoch(epoch)
         assert scheduler.last_epoch == epoch
         for samples in batches:
@@ -54,8 +56,8 @@ with optimizer.checkpointing(folder, every=5):
                 (folder / str(step)).touch()
                 if event == "fail":
                     sys.exit(0)
-                for _ in range(2):
-                    signal.raise_signal(getattr(signal, event))
+                for pid in (*(worker.pid for worker in multiprocessing.active_children()), os.getpid(), os.getpid()):
+                    subprocess.run(["sh", "-c", f"kill -s {event[3:]} {pid}"], check=True)  # as a scheduler does
             optimizer.zero_grad()
             (model(samples[:, None] / 48) - 1).square().mean().backward()
             optimizer.step()

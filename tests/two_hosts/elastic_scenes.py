@@ -49,7 +49,7 @@ def cut(job, seconds):
 
 def example(job, hosts):
     """The example's four learners are killed one after the other."""
-    job.script = lambda: ["examples/elastic.py", "1000"]
+    job.script = lambda: ["examples/elastic.py", "1000", str(job.folder / "kept")]
     for before in [[], host2()][:hosts]:
         job.start(*MEET, "--places", 4, "--learners", 4 // hosts, "--min-learners", 4, before=before)
 
