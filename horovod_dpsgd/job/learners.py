@@ -177,7 +177,7 @@ class Learners(Placement):
             return self.sum(tensor.to(wide)).div_(self.size).to(tensor.dtype)
 
     def flat_mean(self, tensors: Sequence[torch.Tensor], dtype: torch.dtype) -> torch.Tensor:
-        """Return the mean over learners of all elements of `tensors`, as one vector of `dtype` in main memory."""
+        """Return the mean over learners of all elements of `tensors`, as one vector in main memory. dtype: of sums."""
         return self.mean(torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors]))
 
     def mean_of(self, number: float) -> float:

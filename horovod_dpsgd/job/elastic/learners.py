@@ -58,6 +58,8 @@ class ElasticLearners(Learners):
 
     def flat_mean(self, tensors: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
         membership, status = self.membership, self.membership.network.status
+        if all(t.is_floating_point() for t in tensors):  # sums are in float64 anyway, so 16-bit weights travel as such
+            dtype = functools.reduce(torch.promote_types, (t.dtype for t in tensors))
 
         def flatten() -> Tensor:
             return torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors])

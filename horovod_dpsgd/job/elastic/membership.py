@@ -144,7 +144,7 @@ class Membership:
         self.network.announce(stage=Stage.READY, step=step)
         while True:
             with self.network.changed:
-                self._wait_while(lambda: None if self.network.training() else self._why_not_begin())
+                self._wait_while(lambda: self._why_not_fetch() if self.network.training() else self._why_not_begin())
                 if not self.network.training():
                     return None
             if (state := self.fetch(part)) is not None:
@@ -156,6 +156,21 @@ class Membership:
     def _why_too_few(self) -> str | None:
         least, there = max(self.options.min_learners, self.options.quorum), len(self._placed())
         return f"the job begins with {least} learners, and has {there}" if there < least else None
+
+    def _parent(self) -> Peer | None:
+        """Return the nearest learner above this one in a binary tree of the places, along which states spread."""
+        with self.network.changed:
+            peers = [peer for peer in self.network.peers.values() if peer.status.stage in (Stage.READY, Stage.TRAINING)]
+        by_place, place = {peer.status.place: peer for peer in peers}, self.place
+        while place:
+            place = (place - 1) // 2
+            if place in by_place:
+                return by_place[place]
+        return None
+
+    def _why_not_fetch(self) -> str | None:
+        parent = self._parent()
+        return f"{parent} gets the state first" if parent and not parent.trains else None
 
     def _why_not_begin(self) -> str | None:
         self.check_place()
@@ -220,7 +235,10 @@ class Membership:
         while peers := sorted(self.network.training().values(), key=lambda peer: peer.status.step):
             peers = [peer for peer in peers if peer.status.step >= self._resumed()] or peers
             peers = [peer for peer in peers if peer.status.is_healthy] or peers
-            if reply := self._ask(peers[len(peers) // 2], part):
+            donor, parent = peers[len(peers) // 2], self._parent()
+            if parent and parent in peers and parent.status.step == donor.status.step:
+                donor = parent
+            if reply := self._ask(donor, part):
                 return unpack(Message(reply.header["state"], reply.payload))
         self._exit_if_ended()
         return None
