@@ -29,8 +29,6 @@ with Job(*sys.argv[1:]) as job:
 
     output("scancel", "--batch", "--signal=USR2", "1_1")  # as before the time limit
     job.until_together(1 - leaving)
-    job.until(lambda: "JobState=PENDING" in output("scontrol", "show", "job", "1_1"))
-    output("scontrol", "update", "job=1_1", "StartTime=now")
     after = job.until_together(0, 1, gone=[gone])
     assert before - {gone} == {after[1 - leaving]["pid"]} and after[leaving]["began"] > 50
 

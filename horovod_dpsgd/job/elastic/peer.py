@@ -48,7 +48,7 @@ class Status(NamedTuple):
     batches: Sequence[int] = ()
     compute: float = 0.0
     host: str = ""
-    waits_for: Sequence[int] = ()
+    waits_for: Sequence[int | None] = ()
     speed: float | None = None
     is_first: bool = False
     is_healthy: bool = True
