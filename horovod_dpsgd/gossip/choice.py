@@ -39,8 +39,7 @@ def create(
     for a delay that is not below the topology's local steps.
     """
     check_fit(topology, compressed, delay)
-    is_all = isinstance(topology.graph, Complete) and learners.size > 2
-    kind = CompressedAllReduceExchange if compressed and is_all else _kind(learners, parameters, topology)
+    kind = _kind(learners, parameters, topology, compressed)
     try:
         return kind(learners, parameters, topology, compressed, ahead, delay)
     except NoSharedMemory:  # the next one can do without, and says so
@@ -55,12 +54,14 @@ def check_fit(topology: Topology, compressed: bool, delay: int) -> None:
         raise ValueError(f"topology {topology.name} exchanges no compressed weights: choose one with few partners")
 
 
-def _kind(learners: Learners, parameters: FlatParameters, topology: Topology) -> type[Exchange]:
+def _kind(learners: Learners, parameters: FlatParameters, topology: Topology, compressed: bool) -> type[Exchange]:
     graph, everyone = topology.graph, isinstance(topology.graph, Complete)
     if isinstance(graph, Hierarchical):
         return NodeExchange
     if isinstance(learners, ElasticLearners):
         return ElasticExchange
+    if everyone and compressed and learners.size > 2:
+        return CompressedAllReduceExchange
     if not learners.group.uses_mpi:
         if everyone and learners.size > 2:
             return AllReduceExchange
