@@ -13,25 +13,36 @@ import numpy as np
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.report import figures
 
-NAMES = {"elastic": "DPSGD, elastic", "ddp": "DDP, restarted by torchrun", "torchft": "torchft"}
-STYLES = {"elastic": figures.STYLES["dpsgd"], "ddp": figures.STYLES["ssgd"], "torchft": figures.STYLES["ssgd-star"]}
+NAMES = {
+    "asynchronous": "DPSGD, elastic and asynchronous",
+    "torchrun": "DPSGD, a fixed group without faults",
+    "elastic": "DPSGD, elastic",
+    "ddp": "DDP, restarted by torchrun",
+    "torchft": "torchft",
+    "diloco": "torchft's DiLoCo",
+}
+STYLES = {"asynchronous": "adpsgd", "elastic": "dpsgd", "ddp": "ssgd", "torchft": "ssgd-star", "diloco": "ssgd-lamb"}
 Runs = dict[str, list[dict[str, Any]]]  # by method, in the order of seeds
 
 
 def report(folder: Path) -> str:
-    """Draw deaths.png, and return the tables in Markdown. Raises DataError if nothing was measured."""
+    """Draw the figures, and return the tables in Markdown. Raises DataError if nothing was measured."""
     tables = []
-    if runs := _read(folder / "deaths.jsonl"):
-        _draw(runs, folder / "deaths.png")
+    if runs := runs_of(folder, "deaths"):
+        _draw(runs, "step", "steps of the job", folder / "deaths.png")
         tables.append(_deaths(runs))
-    if runs := _read(folder / "cost.jsonl"):
+    if runs := runs_of(folder, "stragglers"):
+        _draw(runs, "batches", "batches of all learners", folder / "stragglers.png")
+        tables.append(_stragglers(runs))
+    if runs := runs_of(folder, "cost"):
         tables.append(_cost(runs))
     if not tables:
-        raise DataError(f"{folder} has neither deaths.jsonl nor cost.jsonl")
+        raise DataError(f"{folder} holds no measurement")
     return "\n\n".join(tables)
 
 
-def _read(path: Path) -> Runs:
+def runs_of(folder: Path, what: str) -> Runs:
+    path = folder / f"{what}.jsonl"
     runs: Runs = defaultdict(list)
     for run in map(json.loads, path.read_text().splitlines() if path.exists() else []):
         runs[run["method"]].append(run)
@@ -48,6 +59,16 @@ def _deaths(runs: Runs) -> str:
     return "\n".join(lines)
 
 
+def _stragglers(runs: Runs) -> str:
+    lines = ["| | seconds | work done, % | batches | final loss |", "|---|---|---|---|---|"]
+    for method, seeds in runs.items():
+        share = _spread([100 * run["share"] for run in seeds if "share" in run], 1)
+        batches, loss = _spread([run["batches"][-1] for run in seeds], 0), _spread([r["final_loss"] for r in seeds], 3)
+        seconds = len(seeds[0]["batches"]) if share else ""
+        lines.append(f"| {NAMES[method]} | {seconds} | {share} | {batches} | {loss} |")
+    return "\n".join(lines)
+
+
 def _cost(runs: Runs) -> str:
     lines = ["| model | elastic, ms a step | over torchrun's | over mpirun's |", "|---|---|---|---|"]
     for model in dict.fromkeys(run["model"] for run in runs["elastic"]):
@@ -61,14 +82,15 @@ def _spread(values: Sequence[Any], digits: int) -> str:
     return f"{np.median(values):.{digits}f} ({min(values):.{digits}f} - {max(values):.{digits}f})" if values else ""
 
 
-def _draw(runs: Runs, path: Path) -> None:
+def _draw(runs: Runs, progress: str, progress_label: str, path: Path) -> None:
+    runs = {method: seeds for method, seeds in runs.items() if method in STYLES}
     figure, grid = figures.panels(2, (5.0, 3.6))
-    for axes, key, label in zip(grid, ("loss", "step"), ("training loss", "steps of the job"), strict=True):
+    for axes, key, label in zip(grid, ("loss", progress), ("training loss", progress_label), strict=True):
         for method, seeds in runs.items():
             for run in seeds:
-                values = np.array(run[key], dtype=float)
-                axes.plot(np.arange(len(values)) + 1, values, linewidth=1, label=NAMES[method], **STYLES[method])
-        for at in runs["elastic"][0]["kills"]:
+                values, style = np.array(run[key], dtype=float), figures.STYLES[STYLES[method]]
+                axes.plot(np.arange(len(values)) + 1, values, linewidth=1, label=NAMES[method], **style)
+        for at in {at for seeds in runs.values() for at in seeds[0]["kills"]}:
             axes.axvline(at, color="grey", linestyle=":", label="a learner is killed")
         axes.set(xlabel="seconds", ylabel=label, yscale="log" if key == "loss" else "linear")
     figures.legend_above(figure, grid)
