@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 
@@ -16,7 +16,12 @@ DRAWN_AT_ONCE = 64  # steps' permutations, or partners
 
 
 class Topology(ABC):
-    """Mixing matrices T_t for `size` learners, t = 0, 1, 2, ...; n = `size` below."""
+    """Mixing matrices T_t for the steps t = 0, 1, 2, ... A subclass defines `name` and `row`.
+
+    Args:
+        size: the number of learners, n.
+        seed: of random matrices. It must be equal on all learners.
+    """
 
     name: str
     relabelled = False  # whether T_t is one fixed matrix whose learners are permuted at random
@@ -31,7 +36,12 @@ class Topology(ABC):
 
     @abstractmethod
     def row(self, step: int, rank: int) -> dict[int, float]:
-        """Return the nonzero entries T_t[rank, k] by learner k, `rank` included. They add up to 1."""
+        """Return the nonzero entries T_t[rank, k] by learner k, `rank` included. They add up to 1.
+
+        Args:
+            step: t.
+            rank: the learner whose row it is.
+        """
 
     @property
     def graph(self) -> Topology:
@@ -305,6 +315,34 @@ class Lazy(Topology):
 def lazy(graph: Topology, local_steps: int, strength: float | Callable[[int], float]) -> Topology:
     """Return `graph` itself if every step mixes fully, else a `Lazy` topology around it."""
     return graph if local_steps == 1 == strength else Lazy(graph, local_steps, strength)
+
+
+class Present(Topology):
+    """A topology over those of `size` places that have a learner. With all of them it is the topology itself.
+
+    places: those places, in order.
+    """
+
+    def __init__(self, graph: Topology) -> None:
+        super().__init__(graph.size, graph.seed)
+        self.name, self.summed, self._kind = graph.name, graph.summed, type(graph)
+        self.places = list(range(graph.size))
+
+    @property
+    def period(self) -> int:
+        return self._kind(len(self.places), self.seed).period
+
+    def row(self, step: int, rank: int) -> dict[int, float]:
+        if rank not in self.places:
+            return {rank: 1.0}
+        row = self._kind(len(self.places), self.seed).row(step, self.places.index(rank))
+        return {self.places[k]: share for k, share in row.items()}
+
+
+def restrict(topology: Topology, places: Iterable[int]) -> None:
+    """Choose partners among `places` from now on. A user's own topology keeps its matrices."""
+    if isinstance(topology.graph, Present):
+        topology.graph.places = sorted(places)
 
 
 TOPOLOGIES: dict[str, type[Topology]] = {

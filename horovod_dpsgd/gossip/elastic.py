@@ -1,18 +1,29 @@
 """The exchange of an elastic job: mix with those partners that are there.
 
-The topology's matrices are those of all places. If nothing comes from place k, T[j,k] is added to T[j,j]. The matrix
-stays symmetric and doubly stochastic among the living, so mixing keeps the mean of their weights.
+Each learner draws its partners among those that it sees training. After a death or a join learners may disagree on
+that for a step. If nothing comes from place k, T[j,k] is added to T[j,j], so mixing still keeps the mean of a pair.
 """
 
 from __future__ import annotations
+
+import logging
+import statistics
+import time
 
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.partners import PartnerExchange
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.job.elastic.network import Network
+from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.job.elastic.swap import WEIGHTS, Swap
+from horovod_dpsgd.topology import restrict
 
+log = logging.getLogger(__name__)
+
+TIMED = 20  # exchanges. The median of their times is not moved by an evaluation or a checkpoint
+SLOWER, LATER = 1.5, 0.02  # a straggler takes so many times as long as most learners, and so many seconds longer
 RATE_BYTES = 8  # a message begins with the sender's learning rate, for the observer
 
 
@@ -27,6 +38,11 @@ class ElasticExchange(PartnerExchange):
         self._network = self.learners.membership.network
         self._swap: Swap | None = None
         self._received: dict[int, Tensor] = {}
+        self._peers: dict[int, Peer] = {}
+        self._stragglers = Stragglers(self._network, self.topology.local_steps)
+
+    def _exchanges_at(self, step: int) -> bool:
+        return self.topology.exchange(step) is not None  # also without a partner: others may take this one for theirs
 
     def _buffer(self, step: int) -> Tensor:
         return self._message[self._offset :]
@@ -35,6 +51,10 @@ class ElasticExchange(PartnerExchange):
         return message[: self._offset].view(torch.float64)
 
     def _start(self) -> None:
+        # One that has left counts for the steps that it took part in, as it did for the learners that were quicker
+        peers = (self._peers | self._network.training()).items()
+        self._peers = {k: peer for k, peer in peers if peer.trains or peer.status.sent.get(WEIGHTS, []) >= [self._due]}
+        restrict(self.topology, {self.learners.rank, *self._peers})
         self._row = dict(self.topology.row(self._due, self.learners.rank))
         if self.observer is not None:
             self._rate(self._message).fill_(self.observer.rate)
@@ -46,7 +66,9 @@ class ElasticExchange(PartnerExchange):
             self._received, self._swap = self._swap.wait(), None
 
     def _wait_for_others(self) -> None:
+        self._stragglers.begin_wait(may_warn=self.learners.membership.is_first)
         self.settle()
+        self._stragglers.end_wait()
         device = self.parameters.device
         self._partner_weights = {k: message[self._offset :].to(device) for k, message in self._received.items()}
         if self.observer is not None and self.learners.rank == 0:
@@ -55,7 +77,43 @@ class ElasticExchange(PartnerExchange):
                 self.observer.rates(k, self._rate(self._received[k]).item())
         self._row[self.learners.rank] = sum(share for k, share in self._row.items() if k not in self._received)
 
+    def _mix_arrived(self) -> None:
+        if self._partner_weights:
+            super()._mix_arrived()
+
     def _end(self) -> None:
         with self._network.changed:
             self._network.spare.extend(weights.view(torch.uint8) for weights in self._received.values())
         self._received = {}
+
+
+class Stragglers:
+    """Names a learner that slows the job down, once. Waiting spreads to all, so the time between waits counts."""
+
+    def __init__(self, network: Network, local_steps: int) -> None:
+        self._network, self._local_steps = network, local_steps
+        self._seconds: list[float] = []
+        self._named: set[str] = set()
+        self.end_wait()
+
+    def end_wait(self) -> None:
+        self._since = time.perf_counter()
+
+    def begin_wait(self, may_warn: bool) -> None:
+        self._seconds.append((time.perf_counter() - self._since) / self._local_steps)
+        if len(self._seconds) < TIMED:
+            return
+        self._network.note(compute=statistics.median(self._seconds))
+        self._seconds.clear()
+        own = self._network.status
+        times = {str(peer): peer.status.compute for peer in self._network.training().values() if peer.status.compute}
+        times[f"learner {own.place}"] = own.compute
+        usual = statistics.median_low(times.values())
+        for name, seconds in times.items():
+            if may_warn and name not in self._named and seconds > max(SLOWER * usual, usual + LATER):
+                self._named.add(name)
+                log.warning(
+                    "%s is a straggler: its step takes %.2g s instead of %.2g s, and all learners wait for it. Pass "
+                    "asynchronous=True to DecentralizedOptimizer, or stop that learner",
+                    name, seconds, usual,
+                )  # fmt: skip

@@ -245,12 +245,10 @@ def _is_ahead(step: int, batches: int, job: dict[str, Any], slack: int) -> bool:
     return bool(step > job["step"] + slack and batches > job["progress"]["batches"])
 
 
-def check_options(topology: object, asynchronous: bool, is_sharded: bool, algorithm: str | None) -> None:
+def check_options(topology: object, is_sharded: bool, algorithm: str | None) -> None:
     """Raise MachineError for what needs a fixed group. algorithm: the value of DPSGD_ALGO."""
     if getattr(topology, "name", topology) == "hierarchical":
         refuse("the topology hierarchical", "use matching")
-    if asynchronous:
-        refuse("AD-PSGD (asynchronous=True)")
     if is_sharded:
         refuse("a sharded model (mesh)")
     if algorithm not in (None, "", "dpsgd"):

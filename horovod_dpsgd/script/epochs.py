@@ -32,12 +32,11 @@ class Epochs:
         """Yield what is left of `count` epochs. stop_at: is told the step at which each of them ends."""
         while (epoch := self._position() // self._steps) < count:
             before = self._position(), self._progress.own_steps
-            stop_at((epoch + 1) * self._steps - self._progress.offset)
-            yield epoch, self._rest_of_epoch()
+            yield epoch, self._rest_of_epoch(stop_at)
             if (self._position(), self._progress.own_steps) == before:
                 raise RuntimeError(f"no step was taken in epoch {epoch}, so it would never end")
 
-    def _rest_of_epoch(self) -> Iterator[Any]:
+    def _rest_of_epoch(self, stop_at: Callable[[int], None]) -> Iterator[Any]:
         """Yield batches until the job is at the end of an epoch.
 
         A learner that has jumped over an end continues to the next, to evaluate and step its scheduler with the others.
@@ -49,6 +48,7 @@ class Epochs:
             if from_beginning and not self._is_one_pass:
                 progress.read = -progress.pending
             for batch in self._one_pass():
+                stop_at((self._position() // self._steps + 1) * self._steps - progress.offset)
                 yield batch
                 if (position := self._position()) != start and position % self._steps == 0:
                     return

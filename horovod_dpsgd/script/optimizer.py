@@ -21,6 +21,7 @@ from horovod_dpsgd.algorithms.adaptable import Adaptable, is_of_pytorch
 from horovod_dpsgd.algorithms.adpsgd import ADPSGD
 from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.algorithms.elastic_adpsgd import ElasticADPSGD
 from horovod_dpsgd.algorithms.gradients import AfterBackward
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job import connecting
@@ -30,6 +31,7 @@ from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.pytorch import ddp, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import elastic_run, lifetime, mean, state_sync
+from horovod_dpsgd.script.asynchronous_run import AsynchronousRun
 from horovod_dpsgd.script.checkpoint import Checkpoint
 from horovod_dpsgd.script.epochs import Epochs
 from horovod_dpsgd.script.participant import Participant, attend
@@ -37,6 +39,7 @@ from horovod_dpsgd.script.run import Run
 from horovod_dpsgd.script.validation import LocalUpdates, check_arguments
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.script.wrapper import Wrapper
+from horovod_dpsgd.system import processes
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -106,7 +109,7 @@ class DecentralizedOptimizer(Wrapper):
             raise ValueError(f"rescale_updates must be True or False, not {rescale_updates!r}")
         job = learners = replace(connecting.connect_any(), stall_timeout=stall_timeout)
         if is_elastic := isinstance(job, ElasticLearners):
-            elastic_run.check_options(topology, asynchronous, mesh is not None, os.environ.get(ALGO))
+            elastic_run.check_options(topology, mesh is not None, os.environ.get(ALGO))
         check_arguments(optimizer, model, is_sharded=mesh is not None)
         super().__init__(optimizer)
         scaler.ask_for_every_step(self)
@@ -127,7 +130,8 @@ class DecentralizedOptimizer(Wrapper):
             if not was_trained:
                 state_sync.broadcast_state(self.algorithm)
             self.participant = Participant(self.algorithm, model, job.group, refresh)
-        self._run = (elastic_run.ElasticRun if is_elastic else Run)(self.participant)
+        elastic = AsynchronousRun if asynchronous else elastic_run.ElasticRun
+        self._run = (elastic if is_elastic else Run)(self.participant)
         lifetime.close_at_exit(job.group)
         process_groups.forget_addresses()  # of groups that the script has made since the learners were connected
         may_send = mesh is not None or learners.size == 1 or isinstance(self.algorithm, SSGD)
@@ -340,8 +344,10 @@ def _choose_algorithm(job: Learners, asynchronous: bool) -> Callable[..., Adapta
     name = job.broadcast(os.environ.get(ALGO))
     if name not in (None, "", "ssgd", "dpsgd"):
         raise ValueError(f"{ALGO} is {name!r}: ssgd averages gradients, dpsgd does what the script says")
+    if name != "ssgd" and asynchronous:
+        return ElasticADPSGD if processes.is_elastic() else ADPSGD
     if name != "ssgd":
-        return ADPSGD if asynchronous else DPSGD
+        return DPSGD
     if job.rank == 0:  # the word may be left over from another run
         log.warning("%s=ssgd is set: gradients are averaged, and no weights", ALGO)
     return partial(SSGD, way=AfterBackward)
@@ -354,4 +360,5 @@ def _nothing() -> None:
 def _topology(chosen: str | topology.Topology, learners: Learners, seed: int) -> topology.Topology:
     if isinstance(chosen, topology.Topology):
         return chosen
-    return topology.create(chosen, learners.size, seed, learners.node_of)
+    graph = topology.create(chosen, learners.size, seed, learners.node_of)
+    return topology.Present(graph) if processes.is_elastic() else graph

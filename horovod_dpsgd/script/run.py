@@ -133,5 +133,8 @@ class Run:
         if self.on_step:
             self.on_step(last, self.algorithm.step)
 
+    def _batches_of_step(self) -> int:
+        return self.algorithm.learners.count_training()
+
     def end_step(self) -> None:
-        self.progress.note_step((self.algorithm.step - self._last_step) * self.algorithm.learners.count_training())
+        self.progress.note_step((self.algorithm.step - self._last_step) * self._batches_of_step())
