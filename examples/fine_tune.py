@@ -2,6 +2,7 @@
 
     pip install transformers accelerate peft
     torchrun --standalone --nproc-per-node 2 examples/fine_tune.py TEXT_FILE
+    horovod-dpsgd elastic --learners 2 examples/fine_tune.py TEXT_FILE    # trains on when a learner is killed
 
 The saved adapter is the mean of the learners' adapters. peft.AutoPeftModelForCausalLM.from_pretrained(FOLDER) loads it.
 """

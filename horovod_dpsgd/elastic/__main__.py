@@ -111,6 +111,9 @@ def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: 
                 slot.start()
                 continue
             running.remove(slot)
+            is_for_ddp = args.script.is_file() and b"init_process_group(" in args.script.read_bytes()
+            if status == 1 and is_for_ddp and not (has_joined or running):
+                _say("an elastic job has no process group: use DecentralizedOptimizer, not DDP (docs/stragglers.md)")
             if status not in KILLED:
                 failure = status if status > 0 else 128 - status
     return failure

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -25,13 +25,16 @@ from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils import DistributedType
 from torch import nn
+from torch.utils.data import SequentialSampler
 
 from horovod_dpsgd.integrations import process_group
+from horovod_dpsgd.integrations.elastic_accelerate import TrainingLoader, isolate
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
 from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.validation import check_arguments
+from horovod_dpsgd.system import processes
 
 OPTIONS = inspect.signature(DecentralizedOptimizer).parameters.keys() - {"optimizer", "model"}
 DIVIDE_THE_MODEL = (DistributedType.DEEPSPEED, DistributedType.FSDP, DistributedType.MEGATRON_LM)
@@ -47,10 +50,12 @@ class _Prepared(AcceleratedOptimizer):
 class DecentralizedAccelerator(Accelerator):
     """An `Accelerator` that prepares optimizers for DPSGD, and does not wrap models in DistributedDataParallel.
 
-    It takes the arguments of `Accelerator`, and those of `DecentralizedOptimizer` except optimizer and model.
-
     `save_state`, `save_model` and `get_state_dict` give the mean of the learners' weights. Like `averaged`, they are
     collective: every learner must call them.
+
+    Args:
+        *args: those of `Accelerator`.
+        **kwargs: those of `Accelerator`, and those of `DecentralizedOptimizer` except `optimizer` and `model`.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -58,28 +63,71 @@ class DecentralizedAccelerator(Accelerator):
         super().__init__(*args, **{name: value for name, value in kwargs.items() if name not in OPTIONS})
         self.decentralize({name: value for name, value in kwargs.items() if name in OPTIONS})
 
-    def decentralize(self, options: Mapping[str, Any]) -> None:
+    def decentralize(self, options: Mapping[str, Any], trainer_accumulates: int | None = None) -> None:
         """Set the options of DecentralizedOptimizer. Raises ValueError if accelerate is set up to divide the model.
 
         Call it also after you change the class of an existing `Accelerator` to this one.
+
+        Args:
+            options: the arguments of `DecentralizedOptimizer`, except `optimizer` and `model`.
+            trainer_accumulates: the batches of a step, if `Trainer` runs the loop and accumulates their gradients.
         """
         if self.distributed_type in DIVIDE_THE_MODEL:
             raise ValueError(f"{self.distributed_type.value} divides the model; in DPSGD each learner has a whole one")
         self.options = options
         self.mean = Mean()
+        self._is_elastic, self._trainer_accumulates = processes.is_elastic(), trainer_accumulates
+        self.awaits_training_loader = trainer_accumulates is None
+        self._training_loader: TrainingLoader | None = None
+        if self._is_elastic:
+            isolate(self)
+
+    @property
+    def steps_accumulated(self) -> int:
+        """The batches of an optimizer step."""
+        return self._trainer_accumulates or self.gradient_accumulation_steps
 
     def averaged(self, *others: Weights) -> AbstractContextManager[None]:
-        """Inside the block the prepared models, and `others`, hold the mean of all learners. Collective."""
+        """Inside the block the prepared models, and `others`, hold the mean of all learners. Collective.
+
+        Args:
+            *others: more to average, as for `DecentralizedOptimizer.averaged`.
+        """
         return self.mean.on(*others)
 
     # Preparing
 
     def prepare(self, *args: Any, device_placement: list[bool] | None = None) -> Any:
         """As in `Accelerator`, but models are prepared first: an optimizer needs its model on the final device."""
-        order = sorted(range(len(args)), key=lambda index: not isinstance(args[index], nn.Module))
+        order = sorted(range(len(args)), key=lambda index: self._priority(args[index]))
         placement = device_placement and [device_placement[index] for index in order]
         prepared = super().prepare(*(args[index] for index in order), device_placement=placement)
         return tuple(prepared[order.index(index)] for index in range(len(args))) if len(args) > 1 else prepared
+
+    def _priority(self, thing: object) -> int:
+        """In an elastic job the first loader is taken for that of training, so a shuffled one comes before others."""
+        is_in_order = isinstance(getattr(thing, "sampler", None), SequentialSampler)
+        return 0 if isinstance(thing, nn.Module) else 2 if self._is_elastic and is_in_order else 1
+
+    def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
+        """As in `Accelerator`. An elastic job gathers nothing, so it divides only the training data."""
+        if not self._is_elastic:
+            return super().prepare_data_loader(data_loader, *args, **kwargs)
+        is_training, self.awaits_training_loader = self.awaits_training_loader, False
+        places = self.state.num_processes
+        self.state.num_processes = places if is_training else 1
+        loader = super().prepare_data_loader(data_loader, *args, **kwargs)
+        self.state.num_processes = places
+        if is_training and isinstance(data_loader.dataset, Sized):
+            loader = self._training_loader = TrainingLoader(loader, self, None if self._trainer_accumulates else 0)
+        return loader
+
+    def prepare_scheduler(self, scheduler: Any) -> Any:
+        """As in `Accelerator`. A new learner of an elastic job takes over its state."""
+        prepared = super().prepare_scheduler(scheduler)
+        if self.mean.optimizers and prepared is not scheduler:
+            self.mean.optimizers[0].register_state(scheduler)
+        return prepared
 
     def prepare_model(
         self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
@@ -98,6 +146,7 @@ class DecentralizedAccelerator(Accelerator):
         optimizer.load_state_dict(optimizer.state_dict())  # moves its state to the device of the model
         wrapped = DecentralizedOptimizer(optimizer, model, **self.options)
         wrapped.participant.check.rates_may_differ = self.scaler is not None  # each has overflows of its own
+        wrapped.register_state(*filter(None, [self.scaler]))
         self.mean.optimizers.append(wrapped)
         prepared = super().prepare_optimizer(wrapped, device_placement=False)
         prepared.__class__ = _Prepared
@@ -136,6 +185,8 @@ class DecentralizedAccelerator(Accelerator):
         super().load_state(*args, **kwargs)
         hook.remove()
         self.load_own(folders[0])
+        if (loader := self._training_loader) is not None:  # the script goes on with that epoch
+            loader.passes = self.mean.optimizers[0].participant.agreement.step // loader.steps
 
     def save_own(self, folder: str | Path) -> None:
         """Save this learner's weights and optimizer state. Those of learner 0 are in the checkpoint itself."""

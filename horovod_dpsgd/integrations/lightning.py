@@ -26,9 +26,11 @@ from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.integrations import process_group
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
+from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.pytorch import scaler
 from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
+from horovod_dpsgd.system import processes
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -82,15 +84,21 @@ class Environment(LightningEnvironment):
 class DecentralizedStrategy(DDPStrategy):
     """Lightning's DDPStrategy without DistributedDataParallel: each learner trains its own model.
 
-    options: the arguments of `DecentralizedOptimizer`, except optimizer and model.
-
     Every process that the launcher starts is a learner. The Trainer's `devices` and `num_nodes` do not change that.
+
+    Args:
+        **options: the arguments of `DecentralizedOptimizer`, except `optimizer` and `model`.
+
+    Raises:
+        MachineError: in an elastic job.
     """
 
     def __new__(cls, *_args: Any, **options: Any) -> DecentralizedStrategy:
         return object.__new__(_with_base(cls, _package().strategies.DDPStrategy))
 
     def __init__(self, **options: Any) -> None:
+        if processes.is_elastic():
+            refuse("Lightning", "use Trainer, accelerate or a loop of your own (docs/stragglers.md)")
         process_group.imitate_torchrun()
         environments = import_module(".plugins.environments", _package().__name__)
         super().__init__(cluster_environment=_with_base(Environment, environments.LightningEnvironment)())
@@ -169,7 +177,11 @@ class DecentralizedStrategy(DDPStrategy):
     # Evaluation. Callbacks save checkpoints at its end, before `on_validation_end`
 
     def averaged(self, *others: Weights) -> AbstractContextManager[None]:
-        """Inside the block the module, and `others`, hold the mean of all learners. Collective."""
+        """Inside the block the module, and `others`, hold the mean of all learners. Collective.
+
+        Args:
+            *others: more to average, as for `DecentralizedOptimizer.averaged`.
+        """
         return self.mean.on(*others)
 
     def on_validation_start(self) -> None:

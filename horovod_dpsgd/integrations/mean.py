@@ -9,11 +9,13 @@ from torch import nn
 
 from horovod_dpsgd.algorithms.averaging import average_, averaged, restored
 from horovod_dpsgd.integrations import hook_changes
-from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.connecting import connect_any
+from horovod_dpsgd.parameters import running_statistics
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.mean import Weights, modules_and_tensors
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.state_sync import start_from_mean
+from horovod_dpsgd.system import processes
 
 
 class Mean:
@@ -67,7 +69,7 @@ class Mean:
         if self.optimizers:
             return self.optimizers[0].averaged(*others)
         modules, tensors = modules_and_tensors(others)  # after training they still differ
-        return averaged(tensors, modules, connect())
+        return averaged(tensors, modules, connect_any())
 
     @contextmanager
     def off(self) -> Iterator[None]:
@@ -91,6 +93,9 @@ class Mean:
         for optimizer in self.optimizers:
             algorithm = optimizer.algorithm
             optimizer.close()
+            if processes.is_elastic():  # which cannot gather, to see what differs
+                average_([*algorithm.exchanged(), *running_statistics(algorithm.model)], algorithm.learners)
+                continue
             start_from_mean(algorithm.model, algorithm.learners)
             of_model = set(algorithm.model.parameters())  # the optimizer may also train a loss function
             average_([p for p in algorithm.exchanged() if p not in of_model], algorithm.learners)

@@ -7,7 +7,7 @@ import os
 import torch
 from torch import distributed
 
-from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.connecting import connect_any
 from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
 from horovod_dpsgd.job.hardware import use_threads
 from horovod_dpsgd.job.learners import Learners
@@ -22,7 +22,10 @@ def imitate_torchrun() -> None:
     """
     if processes.learner_above() is not None:
         return
-    learners = connect()
+    learners = connect_any()
+    if processes.is_elastic():
+        _start_group_of_one(learners)
+        return
     rank, size = learners.rank, learners.size
     if size == 1:
         return
@@ -47,6 +50,15 @@ def imitate_torchrun() -> None:
     store = own_store or distributed.TCPStore(host, port, size)
     distributed.init_process_group(_backend(learners), store=store, rank=rank, world_size=size)
     processes.at_orderly_exit(_end)
+
+
+def _start_group_of_one(learners: Learners) -> None:
+    """With such a group frameworks choose the GPU by LOCAL_RANK, and look for no other process."""
+    os.environ |= {"LOCAL_RANK": str(learners.local_rank), "MASTER_ADDR": "127.0.0.1"}
+    if not distributed.is_initialized():
+        backend = "nccl" if torch.cuda.is_available() else "gloo"
+        distributed.init_process_group(backend, store=distributed.HashStore(), rank=0, world_size=1)
+        processes.at_orderly_exit(_end)
 
 
 def _backend(learners: Learners) -> str:

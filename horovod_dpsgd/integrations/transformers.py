@@ -20,7 +20,9 @@ from transformers import Trainer, TrainerCallback
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations import process_group
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
+from horovod_dpsgd.integrations.elastic_trainer import ElasticTrainer
 from horovod_dpsgd.integrations.mean import Mean
+from horovod_dpsgd.system import processes
 
 AnyTrainer = TypeVar("AnyTrainer", bound=Trainer)
 
@@ -28,12 +30,14 @@ AnyTrainer = TypeVar("AnyTrainer", bound=Trainer)
 def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]:
     """Return a subclass of `trainer` (Trainer or a subclass of it) that trains by DPSGD. Collective.
 
-    options: the arguments of `DecentralizedOptimizer`, except optimizer and model.
+    Call it before you create `TrainingArguments`: they look for other processes.
 
-    Call it before you create TrainingArguments: they look for other processes.
+    Args:
+        trainer: the class to derive from.
+        **options: the arguments of `DecentralizedOptimizer`, except `optimizer` and `model`.
     """
     process_group.imitate_torchrun()
-    bases = (_Decentralized, trainer)
+    bases = (_Decentralized, ElasticTrainer, trainer) if processes.is_elastic() else (_Decentralized, trainer)
     return cast("type[AnyTrainer]", type(f"Decentralized{trainer.__name__}", bases, {"dpsgd_options": options}))
 
 
@@ -54,13 +58,13 @@ class _Decentralized(Trainer):
 
     def create_accelerator_and_postprocess(self) -> None:
         """Called when a trainer is created. Raises ValueError if its arguments were created too early."""
-        if self.args.world_size != dpsgd.size():
+        if self.args.world_size != dpsgd.size() and not processes.is_elastic():
             raise ValueError("make TrainingArguments after decentralized(Trainer): these do not see the other learners")
         # Each learner counts its own tokens. With this option all would wait for their sum in every step
         self.args.average_tokens_across_devices = False
         super().create_accelerator_and_postprocess()
         self.accelerator.__class__ = DecentralizedAccelerator  # Trainer has no option for another accelerator
-        self.accelerator.decentralize(self.dpsgd_options)
+        self.accelerator.decentralize(self.dpsgd_options, self.args.gradient_accumulation_steps)
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train, then end DPSGD: the model holds the mean of the learners, or the best checkpoint."""

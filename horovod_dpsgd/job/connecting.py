@@ -36,8 +36,8 @@ def connect() -> Learners:
         )
     if processes.is_elastic():
         raise MachineError(
-            "this needs a fixed group of learners, but DPSGD_MEET is set: elastic jobs are for training loops of your "
-            "own, with horovod_dpsgd.DecentralizedOptimizer (docs/elastic.md)"
+            "this needs a fixed group of learners, but DPSGD_MEET is set: elastic jobs are for Trainer, accelerate and "
+            "training loops with horovod_dpsgd.DecentralizedOptimizer (docs/elastic.md)"
         )
     if _connect.cache_info().currsize and _is_outdated(_connect()):
         _connect.cache_clear()

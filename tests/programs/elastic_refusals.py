@@ -1,5 +1,7 @@
 """What needs a fixed group says so in an elastic job."""
 
+import importlib
+
 import pytest
 import torch
 
@@ -20,7 +22,9 @@ def refused(words, call, *arguments, **keywords):
 
 
 refused("hierarchical", wrap, topology="hierarchical")
-refused("AD-PSGD", wrap, asynchronous=True)
+importlib.reload(dpsgd)  # the server of `preloaded` has imported it outside the job
+with pytest.raises(MachineError, match="remove init_process_group"):
+    torch.distributed.init_process_group("gloo")
 refused("sharded", wrap, mesh=object())
 optimizer = wrap()
 refused("a second", wrap)

@@ -1,0 +1,67 @@
+"""Elastic jobs with empty places and slow learners, and under frameworks."""
+
+import json
+import sys
+from importlib.util import find_spec
+
+import pytest
+import torch
+from conftest import HUNG, PROGRAMS, run
+from safetensors.torch import load_file
+
+from horovod_dpsgd.elastic.__main__ import free_address
+
+pytestmark = pytest.mark.mpi
+
+
+def elastic(python, learners, places, script, *arguments, restarts=0):
+    options = f"--learners {learners} --places {places} --meet {free_address()} --max-restarts {restarts}".split()
+    return run([python, "-m", "horovod_dpsgd.elastic", *options, str(PROGRAMS / script), *map(str, arguments)], HUNG, 0)
+
+
+def written(folder, *places):
+    return [json.loads((folder / f"{place}.json").read_text()) for place in places]
+
+
+def test_two_learners_in_many_places_average_in_every_step_and_the_slow_one_is_named(loaded_python):
+    done = elastic(loaded_python, 2, 64, "elastic_straggler.py")
+    assert done.stdout == "distance 0.500\n" * 2
+    (warning,) = (line for line in done.stderr.splitlines() if "is a straggler" in line)
+    assert warning.startswith("learner 1 ")
+
+
+def test_asynchronous_learners_follow_the_progress_of_all(loaded_python, tmp_path):
+    elastic(loaded_python, 3, 4, "elastic_speeds.py", tmp_path)
+    fast, slow = written(tmp_path, 0, 2)
+    batches = [len((tmp_path / f"{place}.batches").read_text()) for place in range(3)]
+    assert 4 * 151 <= sum(batches) < 4 * 151 + 100  # news of others' batches may come late
+    assert 0 in fast["advances"] and max(slow["advances"]) > 1
+    assert fast["epochs"] == slow["epochs"] == [[30, 1, 1], [60, 2, 1], [90, 3, 1], [120, 4, 1]]
+    assert fast["mean"] == slow["mean"] == pytest.approx([1] * 8, abs=1e-3) and fast["distance"] < 1e-3
+    (saved,) = (tmp_path / "checkpoint").iterdir()
+    assert torch.load(saved)["model"]["weight"][0].tolist() == pytest.approx(fast["mean"], abs=1e-5)
+    assert (fast["is_first"], slow["is_first"]) == (True, False)
+
+
+@pytest.mark.parametrize(("name", "way"), [("accelerate", []), ("transformers", ["asynchronous"])])
+def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_path, name, way):
+    if not find_spec(name):
+        pytest.skip(f"{name} is not installed")
+    elastic(loaded_python, 2, 2, "elastic_frameworks.py", name, tmp_path, *way, restarts=1)
+    new, old = written(tmp_path, 0, 1)
+    for learner in (new, old):
+        assert (learner["step"], learner["evaluated"]) == (60, 40) and learner["rate"] < 0.01
+    assert (new["is_main"], old["is_main"]) == (True, False)
+    assert 0 < len(new["samples"]) < 4 * 60 and len(set(old["samples"][:16])) == 16
+    assert new["weights"] == old["weights"] == load_file(tmp_path / "model.safetensors")["weight"].tolist()
+    torch.testing.assert_close(torch.tensor(new["weights"]), torch.ones(1, 4), atol=0.1, rtol=0)
+    if name == "transformers":
+        assert {path.parent.name for path in tmp_path.glob("*/optimizer.pt")} == {
+            f"checkpoint-{step}" for step in (15, 30, 45, 60)
+        }
+
+
+def test_a_script_for_ddp_is_told_what_to_change(tmp_path):
+    (tmp_path / "train.py").write_text("import os; os.environ['RANK']; init_process_group()")
+    done = run([sys.executable, "-m", "horovod_dpsgd.elastic", "--learners=2", str(tmp_path / "train.py")], HUNG, 1)
+    assert "no process group" in done.stderr.splitlines()[-1]
