@@ -16,11 +16,11 @@ DRAWN_AT_ONCE = 64  # steps' permutations, or partners
 
 
 class Topology(ABC):
-    """Mixing matrices T_t for the steps t = 0, 1, 2, ... A subclass defines `name` and `row`.
+    """Who averages with whom: a symmetric, doubly stochastic matrix T_t for each step t. Define `name` and `row`.
 
     Args:
-        size: the number of learners, n.
-        seed: of random matrices. It must be equal on all learners.
+        size: The number of learners, n.
+        seed: The seed of random matrices. It must be the same on all learners.
     """
 
     name: str
@@ -74,7 +74,7 @@ class Topology(ABC):
         return partners[int(drawn * len(partners))]
 
     def matrix(self, step: int) -> np.ndarray:
-        """Return T_t as an array [n, n]."""
+        """Return the mixing matrix of `step`, as an array [n, n]."""
         matrix = np.zeros((self.size, self.size))
         for rank in range(self.size):
             for k, weight in self.row(step, rank).items():

@@ -1,5 +1,6 @@
 """The Markdown files: links resolve, and the pages that list something are complete."""
 
+import ast
 import re
 from functools import cache
 from pathlib import Path
@@ -39,6 +40,38 @@ def test_every_recipe_key_is_described():
     first_column = re.findall(r"^\|.*?\|", prose(REPOSITORY / "docs/recipe-keys.md"), re.MULTILINE)
     described = re.findall(r"`(\w+)`", "".join(first_column))
     assert set(described) == {*Recipe.model_fields, "lr_scale", "synthetic_lr"}
+
+
+def definition(module: str, name: str) -> ast.AST:
+    """Finds a name in the source, as the site does: importing the frameworks would take long."""
+    path = REPOSITORY / module.replace(".", "/")
+    tree = ast.parse((path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text())
+    if (path / f"{name}.py").exists():
+        return ast.parse((path / f"{name}.py").read_text())
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom) and any(alias.name == name for alias in node.names):
+            return definition(node.module, name)
+    return next(node for node in tree.body if getattr(node, "name", None) == name)
+
+
+def test_the_reference_describes_every_argument():
+    text = (REPOSITORY / "docs/reference.md").read_text()
+    entries = re.findall(r"^::: (\S+)\.(\w+)\n(?: +options:\n +members: \[(.*)])?", text, re.MULTILINE)
+    missing = []
+    for module, name, members in entries:
+        node = definition(module, name)
+        for function in [node] if isinstance(node, ast.FunctionDef) else node.body:
+            if not isinstance(function, ast.FunctionDef):
+                continue
+            is_listed = function.name in members.split(", ") if members else not function.name.startswith("_")
+            if is_listed or function.name == "__init__":
+                docstring = ast.get_docstring(node if function.name == "__init__" else function) or ""
+                arguments = {a.arg for a in ast.walk(function.args) if isinstance(a, ast.arg)} - {"self", "cls"}
+                described = re.findall(r"^    \**(\w+):", docstring.partition("Args:")[2], re.MULTILINE)
+                described += re.findall(r"`\**(\w+)`", docstring) if len(arguments) <= 3 else []  # in a sentence
+                missing += [f"{name}.{function.name}: {argument}" for argument in arguments - set(described)]
+                missing += [f"{name}.{function.name}: no docstring"] * (not docstring)
+    assert entries and not missing, "\n".join(missing)
 
 
 def test_the_changelog_begins_with_this_version():
