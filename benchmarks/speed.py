@@ -169,7 +169,7 @@ def _report(
     for name, loop in times.items():
         values = loop.row(times[BARE])
         rate = batch * per_sample / loop.median
-        of_bare = times[BARE].ratio_to(loop)
+        of_bare = times[BARE].row(loop)["ratio"]
         more = {f"{unit}_per_second": rate, "rate_of_bare": of_bare}
         more |= {"data_share": data_share} if name == OURS else {}
         output.row(loop=name, batch=batch, **values, **more)

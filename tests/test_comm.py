@@ -138,7 +138,7 @@ def test_every_option_of_gossip_is_that_of_the_exchange_that_is_timed():
         method()
         assert (type(method.exchange), method.name, method.exchange.topology.name) == (kind, name, topology)
         assert getattr(method.exchange, "compressed", False) == (compression != "none")
-        method.close()
+        method.exchange.close()
 
 
 # Programs

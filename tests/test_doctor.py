@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import re
-import shutil
 import sys
 from types import SimpleNamespace
 
@@ -18,7 +17,6 @@ from horovod_dpsgd.doctor import __main__ as command
 from horovod_dpsgd.doctor import findings, probes
 from horovod_dpsgd.doctor.findings import Facts
 from horovod_dpsgd.gossip import shared_memory
-from horovod_dpsgd.terminal.command_line import bytes_of
 
 OPEN_MPI_5 = "Open MPI v5.0.11, package: Open MPI user@localhost Distribution, ident: 5.0.11, repo rev: v5.0.11rc1\0"
 OPEN_MPI_418 = "Open MPI v4.1.8, package: Open MPI user@localhost Distribution, ident: 4.1.8, repo rev: v4.1.8\0"
@@ -170,16 +168,15 @@ def test_sizes_for_people(count: int, text: str) -> None:
     assert findings.human(count) == text
 
 
-def test_shared_memory_holds_two_slots_a_learner() -> None:
-    exactly = 2 * 98 * 2**20 * 8
-    enough = findings.judge_memory(98 * 2**20, True, 8, "/dev/shm", exactly)
-    assert (enough.level, enough.detail) == ("ok", "2 copies x 98 MB x 8 = 1.53 GB per node; 1.53 GB free in /dev/shm")
-    too_little = findings.judge_memory(98 * 2**20, True, 8, "/dev/shm", exactly - 1)
-    assert too_little.level == "FAIL" and "enlarge /dev/shm" in too_little.detail
-    assert findings.judge_memory(98 * 2**20, False, 8, "/dev/shm", exactly - 1).level == "warn", (
-        "messages would do"
-    )
-    assert "enlarge" not in findings.judge_memory(98 * 2**20, True, 1, "", 0).detail, "private memory is in no folder"
+@pytest.mark.parametrize(("model", "level"), [(500, "ok"), (501, "warn"), (5001, "FAIL")])
+def test_shared_memory_holds_two_copies_per_learner(monkeypatch, learners, model: int, level: str) -> None:
+    """Where only shared memory is lacking, messages would do."""
+    free = 1000 if learners.group.uses_mpi else 2000
+    monkeypatch.setattr(shared_memory, "free_space", lambda _: (free, "/dev/shm"))
+    monkeypatch.setattr(probes, "free_space", lambda _: (10_000, ""))
+    found = probes.check_memory(learners, model, True)
+    assert found.level == level and ("enlarge /dev/shm" in found.detail) == (level != "ok")
+    assert probes.check_memory(learners, model, False).level != "FAIL", "the user did not ask for this size"
 
 
 def test_the_folder_behind_a_window() -> None:
@@ -285,10 +282,7 @@ def test_one_host(mpirun, n: int) -> None:
     assert found["window"][0] == found["AD-PSGD window"][0] == "ok"
     assert f" {10 * n} numbers, each taken by one learner" in found["AD-PSGD window"][1]
     assert n == 1 or found["exchange"] == ("ok", "by shared memory: 6 steps equal eq. 2")
-    assert found["shared memory"][1].startswith(f"2 copies x 507 MB x {n} = ")
-    if n > 1:  # the folder comes from the memory's mapping, the free space from the system
-        match = re.search(r"; ([\d.]+ [KMGT]B) free in (.+?)(:|$)", found["shared memory"][1])
-        assert match and bytes_of(match[1]) <= 1.1 * shutil.disk_usage(match[2]).free
+    assert re.search("2 copies of 507 MB|slower messages", found["shared memory"][1])
     if importlib.util.find_spec("horovod") is None:
         assert found["Horovod"][0] == "warn" and "not installed" in found["Horovod"][1]
     else:
@@ -324,7 +318,7 @@ def test_a_message_between_nodes_that_are_pretended(mpirun) -> None:
 def test_a_model_that_does_not_fit_fails(mpirun) -> None:
     done = mpirun(2, *DOCTOR, "--model-size", "100TB", status=1)
     level, detail = printed_findings(done.stdout)["shared memory"]
-    assert level == "FAIL" and "2 copies x 100 TB x 2 = 400 TB" in detail
+    assert level == "FAIL" and "need 4.4e+08 MB of shared memory" in detail
     assert "Flags to use on this cluster" in done.stdout
     assert "Traceback" not in done.stderr
 

@@ -1,7 +1,6 @@
 """Time one exchange of weights by this library and by other methods, compared with the floor: three memory passes.
 
     mpirun -np 2 python benchmarks/comm/exchange.py
-    mpirun -np 4 --oversubscribe python benchmarks/comm/exchange.py --sizes 1MB,44MB --turns 15
     python -m benchmarks.two_hosts --rate 1gbit \\
         mpirun -np 2 -H host1:1,host2:1 python benchmarks/comm/exchange.py
     mpirun -np 4 --oversubscribe python benchmarks/comm/exchange.py --topology ring --compression bfloat16
@@ -84,7 +83,7 @@ def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output,
                 values["sent"] = _bytes_sent(learners, method) / nbytes
             if ours and method is gossip:
                 values |= ours
-                gossip.close()
+                gossip.exchange.close()
             place = {"learners": learners.size, "nodes": learners.nodes, "polite": others.polite}
             output.row(method=name, bytes=nbytes, **place, **values)
             rows.append([size_name(nbytes), name, duration(values["seconds"]), with_quartiles(values)])

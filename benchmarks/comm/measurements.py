@@ -77,11 +77,8 @@ def all_jobs() -> list[Job]:
 
 def jobs_between(hosts: str) -> list[Job]:
     """Return the jobs for emulated hosts as jobs for two real hosts, with the network they have."""
-    return [
-        replace(job, name=job.name.removesuffix(f"-{FAST_LINK}"), link=None, hosts=hosts)
-        for job in all_jobs()
-        if job.link == FAST_LINK
-    ]
+    fast = (job for job in all_jobs() if job.link == FAST_LINK)
+    return [replace(job, name=job.name.removesuffix(f"-{FAST_LINK}"), link=None, hosts=hosts) for job in fast]
 
 
 def _steps(name: str, budget: int, link: str | None = None, algos: str = ALGOS, at_once: int = 2) -> Job:

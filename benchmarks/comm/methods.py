@@ -22,7 +22,7 @@ MPI_ALL_REDUCE = "MPI Iallreduce, then divide"
 
 
 class Gossip:
-    """This library's exchange, which always polls with a back-off. Constructor and `close` are collective."""
+    """This library's exchange, which always polls with a back-off. Creating it is collective."""
 
     def __init__(self, learners: Learners, weights: torch.Tensor, graph: str, compression: str) -> None:
         self.name = shared_options.exchange_name(GOSSIP, graph, compression)
@@ -32,9 +32,6 @@ class Gossip:
 
     def __call__(self) -> None:
         self.exchange.mix()  # publishes first
-
-    def close(self) -> None:
-        self.exchange.close()
 
 
 class Others:

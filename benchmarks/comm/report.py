@@ -88,16 +88,12 @@ def provenance(measured: Measured) -> str:
     """Return commands, machine, code and versions, as Markdown."""
     turns = sorted({row["turns"] for result in measured.values() for row in result.rows})
     commands = "\n".join(f"    {result.about.get('typed') or job.shown()}" for job, result in measured.items())
-    machines, dates, commits = (
-        "; ".join(sorted({str(result.about[key]) for result in measured.values()}))
-        for key in ("machine", "date", "git")
-    )
-    versions = {
-        ", ".join(f"{name} {number}" for name, number in run.about["versions"].items()) for run in measured.values()
-    }
+    runs = [result.about for result in measured.values()]
+    machine, dates, commits = ("; ".join(sorted({str(run[key]) for run in runs})) for key in ("machine", "date", "git"))
+    versions = {", ".join(f"{name} {number}" for name, number in run["versions"].items()) for run in runs}
     return (
         f"Commands (all by `python benchmarks/comm/run.py`):\n\n{commands}\n\n"
-        f"{turns[0]} to {turns[-1]} turns. Machine: {machines}. Measured {dates}. Code: {commits}.\n"
+        f"{turns[0]} to {turns[-1]} turns. Machine: {machine}. Measured {dates}. Code: {commits}.\n"
         f"Versions: {'; '.join(sorted(versions))}."
     )
 

@@ -67,10 +67,7 @@ def main() -> None:
     workload = models.make(args.model, args.batch_size, args.image_size, seed=learners.rank)
     output.say(f"Model: {args.model}\nBatch size: {args.batch_size}\nNumber of CPUs: {learners.size}")
     output.say(f"Threads per learner: {threads}")
-    if args.compare:
-        _compare(args, workload, learners, output)
-    else:
-        _synthetic_benchmark(args, workload, learners, output)
+    (_compare if args.compare else _synthetic_benchmark)(args, workload, learners, output)
     output.close()
 
 
@@ -94,8 +91,7 @@ def _synthetic_benchmark(args: argparse.Namespace, workload: Workload, learners:
         speeds.append(workload.samples * args.num_batches_per_iter / (time.perf_counter() - start))
         output.say(f"Iter #{number}: {speeds[-1]:.1f} {workload.unit}/sec per CPU")
     mean, spread = float(np.mean(speeds)), 1.96 * float(np.std(speeds))
-    unit = f"{workload.unit.capitalize()}/sec"
-    output.say(f"{unit} per CPU: {mean:.1f} +-{spread:.1f}")
+    output.say(f"{workload.unit.capitalize()}/sec per CPU: {mean:.1f} +-{spread:.1f}")
     size = learners.size
     output.say(f"Total {workload.unit}/sec on {size} CPU(s): {size * mean:.1f} +-{size * spread:.1f}")
     by = {"algo": args.algo, **_exchange_of(args.algo, args)}

@@ -41,10 +41,6 @@ class Times:
     def median(self) -> float:
         return float(np.median(self.slowest))
 
-    def ratio_to(self, other: Times) -> float:
-        """Return the median over the turns of this time divided by the other."""
-        return float(np.median(self.slowest / other.slowest))
-
     def row(self, floor: Times | None = None) -> dict[str, Any]:
         """Return median and quartiles of the seconds, and of the ratio to the floor, for a line of output."""
         row = {"seconds": self.median, "seconds_quartiles": _quartiles(self.slowest), "turns": len(self.slowest)}
@@ -88,8 +84,10 @@ class Stopwatch:
     def in_turns(self, contenders: Mapping[str, Callable[[], float]], start: float) -> dict[str, Times]:
         """Return the seconds that contenders report of themselves. start: of the budget, by `time.perf_counter`."""
         turns: list[list[float]] = []
-        while len(turns) < self.turns and not (len(turns) >= LEAST_TURNS and self._spent(start)):
+        while len(turns) < self.turns:
             turns.append([contender() for contender in contenders.values()])
+            if len(turns) >= LEAST_TURNS and self.learners.broadcast(time.perf_counter() - start > self.budget):
+                break
         everyone = np.array(self.learners.gather(turns))
         return {name: Times(everyone[:, :, column]) for column, name in enumerate(contenders)}
 
@@ -113,9 +111,6 @@ class Stopwatch:
         now = time.perf_counter()
         time.sleep(max(0.0, start - now))
         return max(start, now)  # over a slow link the message may be late
-
-    def _spent(self, start: float) -> bool:
-        return bool(self.learners.broadcast(time.perf_counter() - start > self.budget))
 
 
 def on_one_machine(learners: Learners) -> bool:

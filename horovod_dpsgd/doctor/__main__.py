@@ -114,9 +114,9 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
 
 def try_out(learners: Learners, args: argparse.Namespace, report: Report) -> None:
     """Try a window, and with several nodes a message. Collective."""
-    is_given = args.model_size is not None
-    model = args.model_size if is_given else bytes_of(DEFAULT_MODEL)
-    report.add(*attempt(learners, "window", lambda: probes.check_window(learners, model, is_given)))
+    report.add(*attempt(learners, "window", lambda: probes.check_window(learners)))
+    if not report.failed:
+        report.add(probes.check_memory(learners, args.model_size or bytes_of(DEFAULT_MODEL), bool(args.model_size)))
     if learners.nodes == 1:
         report.add(Finding("skip", "message", "one node: partners are read in shared memory"))
     elif "window" not in report.failed:

@@ -9,8 +9,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
-from horovod_dpsgd.gossip.shared_memory import advice
-
 MESSAGE_BYTES = 4 * 2**20  # the size of the message that shows whether messages progress
 WORLD_WINDOW = "AD-PSGD window"  # a finding's title
 # Open MPI's parameters. osc/rdma is far faster than osc/ucx (open-mpi/ompi#10573), but in version 4 only UCX works
@@ -168,20 +166,6 @@ def judge_threads(level: str, nodes: int) -> Finding:
     words = f"{level}, but the progress engine and Horovod call MPI from their own threads, which needs multiple:"
     words += " unset MPI4PY_RC_THREAD_LEVEL and mpi4py.rc.thread_level; if they are, this MPI was built without threads"
     return Finding("FAIL" if nodes > 1 else "warn", "thread level", words)
-
-
-def judge_memory(model: int, is_fatal: bool, local: int, place: str, free: int) -> Finding:
-    """Judge whether the shared memory of a node suffices: two copies of the weights for each of its learners.
-
-    model: bytes of the weights; is_fatal: whether the user gave this size, and messages would not fit either; local:
-    learners of the node; place: the folder or limit that has `free` bytes.
-    """
-    need = 2 * model * local
-    words = f"2 copies x {human(model)} x {local} = {human(need)} per node; {human(free)} free in {place or 'memory'}"
-    if need <= free:
-        return Finding("ok", "shared memory", words)
-    words += "" if is_fatal else ", so slower messages would be used"
-    return Finding("FAIL" if is_fatal else "warn", "shared memory", f"{words}: {advice(place)}")
 
 
 def judge_message(took: float, computed: float) -> Finding:

@@ -20,7 +20,7 @@ from horovod_dpsgd.doctor import findings
 from horovod_dpsgd.doctor.findings import MESSAGE_BYTES, WORLD_WINDOW, Facts, Finding
 from horovod_dpsgd.gossip.counter import SharedCounter
 from horovod_dpsgd.gossip.engine import ProgressEngine
-from horovod_dpsgd.gossip.shared_memory import MAPS, backing_folder, free_space
+from horovod_dpsgd.gossip.shared_memory import MAPS, free_space, lack_of_space
 from horovod_dpsgd.gossip.window import Window
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.shutdown import abort
@@ -71,22 +71,25 @@ def attempt(
     except CallError:  # others have made another call in `work`, and waited there for this learner
         abort(f"{title}: {problem}")
     timer.cancel()
-    return (
-        [Finding(level, title, f"{problems[0]} ({len(problems)} of {learners.size} learners)")] if problems else results
-    )
+    if problems:
+        return [Finding(level, title, f"{problems[0]} ({len(problems)} of {learners.size} learners)")]
+    return results
 
 
-def check_window(learners: Learners, model: int, is_asked_for: bool) -> list[Finding]:
-    """Create a small window, and check whether one for `model` bytes of weights would fit."""
+def check_window(learners: Learners) -> list[Finding]:
     start = time.perf_counter()
-    window = Window(learners, lambda _: [1024], torch.float32)
-    made = Finding("ok", "window", f"node-shared memory, in {1e3 * (time.perf_counter() - start):.1f} ms")
-    free, place = free_space(backing_folder(window.areas[0].data_ptr(), MAPS.read_text()))
-    window.free()
-    local = learners.local_size
-    is_fatal = is_asked_for and 2 * model * local > free_space("")[0]  # messages need memory too
-    _, *tightest = min(learners.gather((free / local, is_fatal, local, place, free)))
-    return [made, findings.judge_memory(model, *tightest)]
+    Window(learners, lambda _: [1024], torch.float32).free()
+    return [Finding("ok", "window", f"node-shared memory, in {1e3 * (time.perf_counter() - start):.1f} ms")]
+
+
+def check_memory(learners: Learners, model: int, is_asked_for: bool) -> Finding:
+    """Check that shared memory holds two copies of `model` bytes of weights for each learner of a node."""
+    is_fatal = is_asked_for and 2 * model * learners.local_size > free_space("")[0]  # messages need memory too
+    is_fatal, problem = max(learners.gather((is_fatal, lack_of_space(learners, 2 * model))))
+    if not problem:
+        return Finding("ok", "shared memory", f"has room for 2 copies of {findings.human(model)} per learner")
+    consequence = "" if is_fatal else "; slower messages would be used"
+    return Finding("FAIL" if is_fatal else "warn", "shared memory", f"the learners {problem}{consequence}")
 
 
 def check_message(learners: Learners, seconds: float) -> list[Finding]:

@@ -49,9 +49,8 @@ class PairAveraging:
         self.learners = learners
         self.parameters = parameters
         self.window = Window(learners, lambda _: [parameters.numel], parameters.dtype)
-        self.shared = self.window.areas[0]
+        self.shared = self.window.areas[0].zero_()  # copies skip the padding
         self._last: Tensor | None = None if ahead else parameters.zeros()  # w_j at the end of the last step
-        self._on_gpu = parameters.device.type != "cpu"
         self.staleness: Counter[int] = Counter()
         self.skipped = 0
         self.exposed_seconds = 0.0
@@ -69,10 +68,9 @@ class PairAveraging:
         """Start or restart at `step` with the model's current weights. Collective. Call `settle` before."""
         self.parameters.gather(out=self.shared)
         self.step = step
-        self.window.post(AVERAGES, 0)
         self._averages_at_copy = 0  # the value of `averages` when w_j was copied from x_j
         self._save_last()
-        self.learners.barrier("the start of the exchange")
+        self.window.reset({AVERAGES: 0})
 
     def begin(self, partner: int | None) -> None:
         """Set the partner of this step, or None. If it is on another node, ask it for an average; return at once."""
@@ -93,7 +91,7 @@ class PairAveraging:
         """
         partner = self._partner
         near = partner if partner is not None and self.learners.shares_memory_with(partner) else None
-        if self._on_gpu:  # finish the backward pass first, so that the locks are not held for it
+        if self.parameters.device.type != "cpu":  # the locks must not be held during the backward pass
             torch.cuda.current_stream(self.parameters.device).synchronize()
         answer = self._take_answer()
         start = time.perf_counter()
@@ -130,7 +128,7 @@ class PairAveraging:
             return
         answer = None
         if self._pending is not None:
-            self.learners.wait_for(self._pending.done, self._no_answer)
+            self.learners.wait_for(self._pending.done, lambda: f"{self._here()}: no answer from learner {self._asked}")
             answer = self._take_answer()
             assert answer is not None
         with self._locked({self.learners.rank}):
@@ -247,13 +245,8 @@ class PairAveraging:
         while not self.window.try_lock(self.learners.rank):
             yield MOVING
 
-    # Stall messages
-
     def _is_locked(self, rank: int) -> str:
         return f"{self._here()}: learner {self.window.holder(rank)} has locked learner {rank}'s weights"
-
-    def _no_answer(self) -> str:
-        return f"{self._here()}: learner {self._asked} has not answered"
 
     def _here(self) -> str:
         return f"learner {self.learners.rank}, step {self.step}"

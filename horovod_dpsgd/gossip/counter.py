@@ -30,11 +30,9 @@ class SharedCounter:
     def take(self) -> int:
         one, taken = np.ones(1, np.int64), np.empty(1, np.int64)
         request = self._window.Rget_accumulate(one, taken, 0, op=self._add)
-        self._learners.wait_for(request.Test, self._unanswered)
+        line = f"learner {self._learners.rank} waits for learner 0, which has the counter of batches"
+        self._learners.wait_for(request.Test, lambda: line)
         return int(taken[0])
-
-    def _unanswered(self) -> str:
-        return f"learner {self._learners.rank} waits for learner 0, which has the counter of batches"
 
     def free(self) -> None:
         self._window.Unlock_all()

@@ -62,7 +62,7 @@ class NodeExchange(Exchange):
 
     def settle(self) -> None:
         self.publish()  # or the others would wait for this learner's weights
-        self._finish_job()
+        self.learners.wait_for(self._done, lambda: self._nothing_from(self._waits_for))
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         """Return the bytes that learners of this node read from this one, and that it sends to another node."""
@@ -88,7 +88,7 @@ class NodeExchange(Exchange):
         self._done = self._engine.submit(job).done if self._engine else lambda: next(job, None) is None
 
     def _wait_for_others(self) -> None:
-        self._finish_job()
+        self.settle()  # the progress engine does 1 and 2; without an engine they are done here
         for k in self._locals:
             has_mixed = partial(self.window.has_reached, k, MIXED, self.step + 1)
             self.learners.wait_for(has_mixed, partial(self._nothing_from, [k]))
@@ -141,10 +141,6 @@ class NodeExchange(Exchange):
             if low < high and self.learners.node_of[rank] == node:
                 overlaps[rank] = slice(low - self.start, high - self.start)
         return overlaps
-
-    def _finish_job(self) -> None:
-        """Wait until the progress engine has done 1 and 2; without an engine, do them here."""
-        self.learners.wait_for(self._done, lambda: self._nothing_from(self._waits_for))
 
 
 def segment(learners: Learners, rank: int, numel: int) -> tuple[int, int]:

@@ -42,7 +42,8 @@ class MainMemoryExchange(PartnerExchange):
     def _allocate(self) -> None:
         learners, parameters = self.learners, self.parameters
         size = parameters.numel + RATE_BYTES // self._dtype.itemsize
-        self.window = Window(learners, lambda _: [size] * 2, self._dtype, is_required=False)
+        areas = min(2, learners.local_size)  # messages need only one: their step ends when they are sent
+        self.window = Window(learners, lambda _: [size] * areas, self._dtype, is_required=False)
         if self.window.problem and learners.rank == 0 and not MainMemoryExchange._has_told_of_messages:
             MainMemoryExchange._has_told_of_messages = True
             log.warning("weights are exchanged by messages, which is slower, because %s", self.window.problem)
@@ -51,10 +52,10 @@ class MainMemoryExchange(PartnerExchange):
         self._staging = staging(parameters.device)
         self._on_device = None if self._staging.at_once else parameters.zeros().to(self._dtype)
         self._inboxes: list[Tensor] = []
-        if len(self.window.ranks) > 1:
+        if learners.size > 1:
             self.window.touch()
-        if learners.size > 1 and parameters.device.type == "cuda":
-            self.window.pin()
+            if parameters.device.type == "cuda":
+                self.window.pin()
 
     def restart(self, step: int) -> None:
         super().restart(step)
@@ -81,8 +82,7 @@ class MainMemoryExchange(PartnerExchange):
     # Publishing
 
     def _area(self, rank: int, step: int) -> Tensor:
-        """Return a learner's weights and learning rate. Messages need one area: their step ends when they are sent."""
-        return self.window.area(rank, step % 2 if len(self.window.ranks) > 1 else 0)
+        return self.window.area(rank, step % len(self.window.areas))
 
     def _buffer(self, step: int) -> Tensor:
         for old in [old for old in self._readers if old <= step - 2]:

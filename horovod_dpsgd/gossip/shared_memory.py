@@ -11,7 +11,7 @@ import os
 import re
 import tempfile
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO, NamedTuple, cast
 
 import numpy as np
 
@@ -55,7 +55,7 @@ class MPIMemory(Memory):
         info.Free()
         self.window.Lock_all()
         self.parts = {
-            rank: np.frombuffer(memoryview(self.window.Shared_query(local_rank)[0]), np.uint8)
+            rank: np.frombuffer(cast(memoryview, self.window.Shared_query(local_rank)[0]), np.uint8)
             for local_rank, rank in enumerate(learners.local_ranks)
         }
 
@@ -131,7 +131,12 @@ def allocate(learners: Learners, nbytes: int) -> tuple[Memory, str]:
 
     The learners of such a node get private memory.
     """
-    memory, problem = (_by_mpi if learners.group.uses_mpi else _by_files)(learners, nbytes)
+    memory: Memory | None = None
+    problem = lack_of_space(learners, nbytes)
+    if not learners.group.uses_mpi:
+        memory, problem = _by_files(learners, nbytes, problem)
+    elif not problem:  # else Open MPI 5.0.11 fails on one learner and leaves the others in the call; MPICH says nothing
+        memory = MPIMemory(learners, nbytes)
     problems = learners.gather(problem and f"the learners on {learners.hosts[learners.rank]} {problem}")
     if memory and any(problems[rank] for rank in learners.local_ranks):
         memory.free()
@@ -139,17 +144,7 @@ def allocate(learners: Learners, nbytes: int) -> tuple[Memory, str]:
     return memory or Memory(learners, nbytes), next(filter(None, problems), "")
 
 
-def _by_mpi(learners: Learners, nbytes: int) -> tuple[Memory | None, str]:
-    # Without space Open MPI 5.0.11 fails on one learner and leaves the others in the call, and MPICH says nothing
-    trial = MPIMemory(learners, mmap.PAGESIZE)  # shows in which folder MPI puts windows
-    folder = backing_folder(trial.parts[learners.rank].ctypes.data, MAPS.read_text())
-    trial.free()
-    problem = _lack_of_space(learners, nbytes, folder)
-    return None if problem else MPIMemory(learners, nbytes), problem
-
-
-def _by_files(learners: Learners, nbytes: int) -> tuple[Memory | None, str]:
-    problem = _lack_of_space(learners, nbytes, FOLDER, leaves_half=True)
+def _by_files(learners: Learners, nbytes: int, problem: str) -> tuple[Memory | None, str]:
     memory, address, is_alone = FileMemory(), None, learners.local_size == 1
     try:
         address = None if problem or is_alone else memory.create(learners.rank, nbytes)
@@ -165,18 +160,23 @@ def _by_files(learners: Learners, nbytes: int) -> tuple[Memory | None, str]:
     return (None, "") if is_alone else (memory, problem)
 
 
-def _lack_of_space(learners: Learners, nbytes: int, folder: str, leaves_half: bool = False) -> str:
-    """Return "" if `nbytes` of each of this node's learners fit, or else what is lacking. Collective.
-
-    leaves_half: a script that worked with messages must not fail because its DataLoader finds no shared memory.
-    """
+def lack_of_space(learners: Learners, nbytes: int) -> str:
+    """Return "" if `nbytes` of each of this node's learners fit into shared memory, else what lacks. Collective."""
+    # Without MPI a script could do with messages, and must not fail because its DataLoader finds no shared memory
+    folder, share, reserve = FOLDER, 0.5, ", half of which is left to data loaders"
+    if learners.group.uses_mpi:
+        trial = MPIMemory(learners, mmap.PAGESIZE)  # shows in which folder MPI puts windows
+        folder, share, reserve = backing_folder(trial.parts[learners.rank].ctypes.data, MAPS.read_text()), 1, ""
+        trial.free()
     sizes, spaces = zip(*learners.gather_on_node((nbytes, free_space(folder))), strict=True)
     needed, (free, limit) = sum(sizes), min(spaces)
-    if needed <= (free / 2 if leaves_half else free):
+    if needed <= share * free:
         return ""
+    remedies = {CGROUP: ", or ask for more memory (docker: --memory, Slurm: --mem)", "": ""}
+    remedy = remedies.get(limit, f", or enlarge {limit} (docker: --shm-size)")
     return (
-        f"need {needed / 1e6:.3g} MB of shared memory, and {limit or 'it'} has {free / 1e6:.3g} MB free"
-        f"{', half of which is left to data loaders' * leaves_half}: {advice(limit)}"
+        f"need {needed / 1e6:.3g} MB of shared memory, and {limit or 'it'} has {free / 1e6:.3g} MB free{reserve}: "
+        f"start fewer learners per node{remedy}"
     )
 
 
@@ -204,10 +204,3 @@ def free_space(folder: str) -> tuple[int, str]:
         free = min(free, disk.f_bavail * disk.f_frsize)
     share = cgroups.free_memory()
     return (int(share), CGROUP) if share < free else (free, folder)
-
-
-def advice(limit: str) -> str:
-    """Return what to do if a folder, CGROUP or "" (the machine) has too little memory."""
-    if limit == CGROUP:
-        return "start fewer learners per node, or ask for more memory (docker: --memory, Slurm: --mem)"
-    return "start fewer learners per node" + (limit and f", or enlarge {limit} (docker: --shm-size)")

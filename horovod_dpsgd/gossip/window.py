@@ -57,7 +57,7 @@ class Window:
         self.areas = self._areas[learners.rank]
 
     def touch(self) -> None:
-        """Allocate this learner's pages now, so that the free-space check of the next window counts them."""
+        """Zero this learner's areas. Copies skip the padding, and the next free-space check must count the pages."""
         for area in self.areas:
             area.zero_()
 

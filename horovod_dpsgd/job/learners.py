@@ -50,17 +50,14 @@ class Learners(Placement):
     @property
     def world(self) -> MPI.Intracomm:
         """MPI's communicator of all learners, for what only MPI can do. Raises MachineError where MPI is not used."""
-        return self._mpi.world
+        self.check_mpi("this")
+        return cast("MPIGroup", self.group).world
 
     @property
     def node(self) -> MPI.Intracomm:
         """MPI's communicator of the learners that share memory with this one. Raises MachineError like `world`."""
-        return self._mpi.local
-
-    @property
-    def _mpi(self) -> MPIGroup:
         self.check_mpi("this")
-        return cast("MPIGroup", self.group)
+        return cast("MPIGroup", self.group).local
 
     def check_mpi(self, what: str) -> None:
         """Raise MachineError, which says that `what` needs MPI, if another library connects the learners."""

@@ -1,5 +1,6 @@
 """Mixing without training, by every exchange: the mixing matrices multiply the weights, and their mean stays."""
 
+import ctypes
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -16,6 +17,7 @@ from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 
+ctypes.CDLL(None).mallopt(-6, 128)  # M_PERTURB: memory that nobody has written holds huge numbers
 mpi.LARGEST = 100  # bytes, so that weights travel in several messages
 BFLOAT16 = 2.0**-8  # the largest relative error of rounding to bfloat16
 

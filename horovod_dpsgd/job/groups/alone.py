@@ -18,9 +18,6 @@ class NoMail(Mailbox):
     def receive(self) -> None:
         return None
 
-    def close(self) -> None:
-        """Nothing is held."""
-
 
 class Alone(Group):
     name, rank, size, node, has_ended = "none: one learner", 0, 1, 0, False
@@ -44,9 +41,6 @@ class Alone(Group):
 
     def mailbox(self) -> NoMail:
         return NoMail()
-
-    def free(self) -> None:
-        """Nothing is held."""
 
     def abort(self, reason: str) -> NoReturn:
         os._exit(1)

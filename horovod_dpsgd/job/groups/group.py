@@ -35,9 +35,9 @@ class Mailbox(ABC):
     def receive(self) -> tuple[int, Any] | None:
         """Return the next message and the rank of its sender, as (rank, thing); None if there is none now."""
 
-    @abstractmethod
     def close(self) -> None:
         """Give the mailbox up. Collective."""
+        return None
 
 
 class Group(ABC):
@@ -79,9 +79,9 @@ class Group(ABC):
     def mailbox(self) -> Mailbox:
         """Return a new mailbox. Collective."""
 
-    @abstractmethod
     def free(self) -> None:
         """Give a duplicate up. Collective."""
+        return None
 
     @abstractmethod
     def abort(self, reason: str) -> NoReturn:

@@ -7,6 +7,7 @@ import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import numpy as np
@@ -39,7 +40,7 @@ def parts(tensor: Tensor) -> list[np.ndarray]:
 
 def all_done(requests: Sequence[MPI.Request], buffers: Sequence[object] = ()) -> Done:
     """Return a test of all requests. It keeps `buffers` alive: mpi4py does not for collective operations."""
-    return lambda _kept=buffers: all(request.Test() for request in requests)
+    return partial(lambda _kept: all(request.Test() for request in requests), buffers)
 
 
 class MPIMailbox(Mailbox):

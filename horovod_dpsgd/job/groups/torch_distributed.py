@@ -94,9 +94,6 @@ class StoreMailbox(Mailbox):
                     self._last_of[rank] = number
                     self._news.append((rank, thing))
 
-    def close(self) -> None:
-        """The store goes on serving others."""
-
 
 class TorchGroup(Group):
     """Learners that meet in a store, under keys that nobody has used before. Making one is collective.
