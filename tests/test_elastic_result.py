@@ -113,24 +113,31 @@ def test_a_learner_that_fails_is_replaced_and_one_that_ends_early_fails_the_job(
     assert "learner 0 ended with status 0" in job.log and not list(job.folder.glob("*.result"))
 
 
-def test_the_job_resumes_from_a_newer_checkpoint_that_comes_late(job):
-    job.write("last", 60)
-    job.start("--learners", 1, every=1000)
-    assert job.commands.pop().wait(PATIENCE) == 0
-    path = next(job.folder.glob("kept/*"))
-    state = torch.load(path, weights_only=True)
-    state["optimizer"]["decentralized"]["step"] = state["registered"][0]["last_epoch"] = 700_060
-    state["optimizer"]["decentralized"]["progress"]["batches"] = 700_060
-    path.unlink()
+def test_a_death_after_an_unannounced_exit_is_no_success(job):
+    job.start("--learners", 2)
+    job.until_together(0, 1)
+    job.order("0.do", "os._exit(0)")
+    job.until_together(1)
+    job.signal(signal.SIGKILL, 1)
+    job.until(lambda: job.commands[0].poll() or "a new learner" in job.log)  # if the command has seen both at once
 
-    job.write("last", 10**9)
+
+def test_the_job_resumes_from_a_newer_checkpoint_that_comes_late(job):
     options = ["--learners", 1, "--places", 2, "--meet", free_address()]
-    job.start(*options, every=10**6)
+    job.start(*options)
     running = job.until_together(0)[0]["pid"]
-    torch.save(state, path)
-    job.start(*options, every=10**6)
+    optimizer, scheduler = torch.load(job.folder / "0.pt")
+    own = optimizer["decentralized"]
+    own["step"] = own["progress"]["batches"] = scheduler["last_epoch"] = 700_060
+    torch.save([optimizer, scheduler], job.folder / "1.pt")
+    job.start(*options)
     job.until(lambda: job.news(0)["step"] > 700_060)
     assert job.until_together(0, 1)[0]["pid"] == running and "ahead of the job" in job.log
+
+    job.order("1.do", "exit(0) on SIGTERM")  # a host that is preempted does not end the job
+    job.commands[1].terminate()
+    step = job.until_together(0)[0]["step"]
+    job.until(lambda: job.news(0)["step"] > step + 30)
 
 
 SAVES_SLOWLY = """

@@ -71,6 +71,24 @@ def test_a_learner_that_wakes_up_alone_is_not_first(caplog):
     assert "it was suspended" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("place", "other_step", "other_end", "doubt"),
+    [(1, 0, "finishes", None), (0, 0, "dies", None), (1, 0, "dies", "first learner"), (0, 5, "dies", "trained on")],
+)
+def test_an_end_counts_unless_a_death_leaves_it_in_doubt(place, other_step, other_end, doubt):
+    with Networks(2) as networks:
+        own, other = networks.add_training(2)[place], networks[1 - place]
+        standing = Standing(own)
+        standing.slack = 20
+        standing.note_present()
+        answer = in_thread(standing._finish)
+        until(lambda: not other.training())
+        other.announce(step=other_step, is_first=place == 1)
+        until(lambda: own.training()[1 - place].status.step == other_step)
+        other.announce(stage=Stage.FINISHED) if other_end == "finishes" else other.close()
+        assert doubt in answer.result(60) if doubt else answer.result(60) is None
+
+
 def test_a_mean_before_the_job_begins_is_the_same_for_later_learners():
     def means(member):
         return member.early_mean([10.0 * member.place, 1.0]) + member.early_mean([member.place])

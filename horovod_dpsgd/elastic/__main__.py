@@ -41,7 +41,8 @@ STOPPING = {signal.SIGTERM: signal.SIGTERM, signal.SIGINT: signal.SIGTERM, signa
 class Slot:
     """One learner of this host, and those that replace it.
 
-    record: a file that the learner creates when it joins the job, and that gets its exit status.
+    record: a file that the learner creates when it joins the job, and that gets its exit status. The learner
+        creates another beside it when it has agreed on the end with the others.
     """
 
     def __init__(self, command: list[str], environment: dict[str, str], folder: Path) -> None:
@@ -85,12 +86,12 @@ def main() -> int:
 
 def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: argparse.Namespace) -> int:
     """Replace learners until the job has ended, or all are given up. heard: signals. Returns the exit status."""
-    running, failure = list(slots), 0
+    running, failure, has_finished = list(slots), 0, False
     while running:
         time.sleep(0.05)
         while heard:
             if (number := heard.pop(0)) in STOPPING:
-                _stop([slot.process for slot in running], STOPPING[number], args.grace)
+                _stop(running, STOPPING[number], args.grace)
                 return 128 + number
             for slot in running:
                 slot.warn()
@@ -100,6 +101,7 @@ def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: 
             if status == 0:
                 done.touch()
                 running.remove(slot)
+                has_finished |= slot.record.with_suffix(".finished").exists()  # not after os._exit(0)
                 if not has_joined:
                     failure = 1
                     _say(f"process {pid} ended without joining the job: it has not trained by a DecentralizedOptimizer")
@@ -114,17 +116,18 @@ def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: 
             is_for_ddp = args.script.is_file() and b"init_process_group(" in args.script.read_bytes()
             if status == 1 and is_for_ddp and not (has_joined or running):
                 _say("an elastic job has no process group: use DecentralizedOptimizer, not DDP (docs/stragglers.md)")
-            if status not in KILLED:
+            if status not in KILLED or not has_finished:
                 failure = status if status > 0 else 128 - status
     return failure
 
 
-def _stop(processes: list[subprocess.Popen[bytes]], number: int, grace: float) -> None:
+def _stop(slots: list[Slot], number: int, grace: float) -> None:
     deadline = time.monotonic() + grace
-    for process in processes:
-        process.send_signal(number)
-        process.send_signal(signal.SIGCONT)  # a suspended one would never end
-    for process in processes:
+    for slot in slots:
+        slot.record.write_text(str(128 + number))  # if its handler exits with 0, other hosts must still train on
+        slot.process.send_signal(number)
+        slot.process.send_signal(signal.SIGCONT)  # a suspended one would never end
+    for process in (slot.process for slot in slots):
         try:
             process.wait(deadline - time.monotonic() if grace else None)
         except subprocess.TimeoutExpired:

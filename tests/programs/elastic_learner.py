@@ -74,6 +74,8 @@ ACTS = {
     "nan": lambda: model.weight.data[1234].fill_(torch.nan),
     "huge": lambda: model.weight.data[1234, 5].fill_(1e30),
     "sys.exit(0)": lambda: sys.exit(0),
+    "exit(0) on SIGTERM": lambda: signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)),
+    "os._exit(0)": lambda: os._exit(0),
     "sys.exit(143)": lambda: sys.exit(143),
     "SystemExit(143)": leave,
 }

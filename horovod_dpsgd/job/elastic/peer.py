@@ -20,7 +20,7 @@ class Stage(IntEnum):
     JOINING = 2  # it has weights, but is not at the job's step
     TRAINING = 3  # only these learners are waited for
     ENDED = 4  # the others hang up
-    FINISHED = 5  # before ENDED: its script has ended well, and it waits for that of the first learner
+    FINISHED = 5  # before ENDED: its script has ended well, and it waits for those of the others
 
 
 class Status(NamedTuple):

@@ -141,23 +141,32 @@ class Standing:
     # The end
 
     def leave(self) -> None:
-        """At exit: tell the others of the end, and fail if the first learner, who writes the result, is lost before."""
+        """At exit: tell the others of the end, and fail if a death leaves it in doubt."""
         network, own = self._network, self._network.status
-        if self._is_failing or self._is_out:
+        was_stopped = own.record and Path(own.record).read_text()  # by a signal to the command
+        if self._is_failing or self._is_out or was_stopped:
             return  # to the others this is a death
-
-        def is_decided() -> bool:
-            steps = [peer.status.step for peer in network.training().values()]
-            return own.is_first or self._has_first_finished() or not steps or max(steps) > own.step + self.slack
-
-        if own.stage == Stage.TRAINING:
-            with network.changed:
-                self._known |= network.training()
-                network.announce(stage=Stage.FINISHED)
-                network.changed.wait_for(is_decided)
-                is_lost = not (own.is_first or self._has_first_finished() or network.training())
-            if is_lost:
-                log.error("learner %d fails: the first learner was lost before it could save the result", own.place)
-                sys.stdout.flush()
-                os._exit(1)  # an exit handler has no other way to change the status
+        if own.stage == Stage.TRAINING and (doubt := self._finish()):
+            log.error("learner %d fails: %s", own.place, doubt)
+            sys.stdout.flush()
+            os._exit(1)  # an exit handler has no other way to change the status
+        if own.record:
+            Path(own.record).with_suffix(".finished").touch()
         network.leave()
+
+    def _finish(self) -> str | None:
+        """Wait until the others have finished too, or train on so far that they will fail. Returns what went wrong."""
+        network, own = self._network, self._network.status
+        with network.changed:
+            training = network.training()
+            self._known |= training
+            network.announce(stage=Stage.FINISHED)
+            while network.training():
+                if any(peer.status.step > own.step + self.slack for peer in network.training().values()):
+                    return None
+                network.changed.wait()
+        if not (own.is_first or self._has_first_finished()):
+            return "the first learner was lost before it could save the result"
+        if any(peer.status.stage == Stage.TRAINING and peer.status.step > own.step for peer in training.values()):
+            return f"it has ended at step {own.step}, but another learner trained on until it was lost"
+        return None
