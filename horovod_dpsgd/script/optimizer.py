@@ -17,34 +17,27 @@ from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import ALGORITHMS, Settings, averaging
-from horovod_dpsgd.algorithms.adaptable import Adaptable, is_of_pytorch
-from horovod_dpsgd.algorithms.adpsgd import ADPSGD
+from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.base import copy_state
-from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.elastic_adpsgd import ElasticADPSGD
-from horovod_dpsgd.algorithms.gradients import AfterBackward
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job import connecting
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
-from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
+from horovod_dpsgd.job.learners import STALL_TIMEOUT
 from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.pytorch import ddp, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import elastic_run, lifetime, mean, state_sync
 from horovod_dpsgd.script.asynchronous_run import AsynchronousRun
 from horovod_dpsgd.script.checkpoint import Checkpoint
+from horovod_dpsgd.script.choice import ALGO, choose_algorithm, choose_topology
 from horovod_dpsgd.script.epochs import Epochs
 from horovod_dpsgd.script.participant import Participant, attend
 from horovod_dpsgd.script.run import Run
 from horovod_dpsgd.script.validation import LocalUpdates, check_arguments
-from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.script.wrapper import Wrapper
-from horovod_dpsgd.system import processes
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
-
-ALGO = "DPSGD_ALGO"  # in the environment, so that scripts and frameworks can be compared unchanged: "ssgd"
 
 
 class DecentralizedOptimizer(Wrapper):
@@ -121,10 +114,10 @@ class DecentralizedOptimizer(Wrapper):
             learners, optimizer, module, refresh = sharded.replica(job, optimizer, module, mesh)
         with job.inside("DecentralizedOptimizer()"), learners.inside("DecentralizedOptimizer()"):
             lifetime.before_new_optimizer(job, module)
-            make = _choose_algorithm(job.permanent, asynchronous)
+            make = choose_algorithm(job.permanent, asynchronous)
             learners = replace(learners, while_waiting=partial(attend, job.group))
             was_trained = state_sync.start_from_mean(module, learners.permanent)
-            graph = _topology(topology, learners, seed)
+            graph = choose_topology(topology, learners, seed)
             settings = Settings.of(graph, mixing, ahead=False, rescale_updates=rescale_updates)
             self.algorithm = make(optimizer, module, learners, settings)
             if not was_trained:
@@ -339,26 +332,5 @@ class DecentralizedOptimizer(Wrapper):
         return self.algorithm.learners.inside(call)
 
 
-def _choose_algorithm(job: Learners, asynchronous: bool) -> Callable[..., Adaptable]:
-    """Return the algorithm that learner 0's environment asks for, or else the script's. Collective."""
-    name = job.broadcast(os.environ.get(ALGO))
-    if name not in (None, "", "ssgd", "dpsgd"):
-        raise ValueError(f"{ALGO} is {name!r}: ssgd averages gradients, dpsgd does what the script says")
-    if name != "ssgd" and asynchronous:
-        return ElasticADPSGD if processes.is_elastic() else ADPSGD
-    if name != "ssgd":
-        return DPSGD
-    if job.rank == 0:  # the word may be left over from another run
-        log.warning("%s=ssgd is set: gradients are averaged, and no weights", ALGO)
-    return partial(SSGD, way=AfterBackward)
-
-
 def _nothing() -> None:
     """Stands for `Shards.refresh` where a learner has a whole model."""
-
-
-def _topology(chosen: str | topology.Topology, learners: Learners, seed: int) -> topology.Topology:
-    if isinstance(chosen, topology.Topology):
-        return chosen
-    graph = topology.create(chosen, learners.size, seed, learners.node_of)
-    return topology.Present(graph) if processes.is_elastic() else graph

@@ -1,0 +1,39 @@
+"""Choose the algorithm and the topology of a `DecentralizedOptimizer`."""
+
+import os
+from collections.abc import Callable
+from functools import partial
+
+from horovod_dpsgd import topology
+from horovod_dpsgd.algorithms.adaptable import Adaptable
+from horovod_dpsgd.algorithms.adpsgd import ADPSGD
+from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.algorithms.elastic_adpsgd import ElasticADPSGD
+from horovod_dpsgd.algorithms.gradients import AfterBackward
+from horovod_dpsgd.algorithms.ssgd import SSGD
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.script.warnings import log
+from horovod_dpsgd.system import processes
+
+ALGO = "DPSGD_ALGO"  # in the environment, so that scripts and frameworks can be compared unchanged: "ssgd"
+
+
+def choose_algorithm(job: Learners, asynchronous: bool) -> Callable[..., Adaptable]:
+    """Return the algorithm that learner 0's environment asks for, or else the script's. Collective."""
+    name = job.broadcast(os.environ.get(ALGO))
+    if name not in (None, "", "ssgd", "dpsgd"):
+        raise ValueError(f"{ALGO} is {name!r}: ssgd averages gradients, dpsgd does what the script says")
+    if name != "ssgd" and asynchronous:
+        return ElasticADPSGD if processes.is_elastic() else ADPSGD
+    if name != "ssgd":
+        return DPSGD
+    if job.rank == 0:  # the word may be left over from another run
+        log.warning("%s=ssgd is set: gradients are averaged, and no weights", ALGO)
+    return partial(SSGD, way=AfterBackward)
+
+
+def choose_topology(chosen: str | topology.Topology, learners: Learners, seed: int) -> topology.Topology:
+    if isinstance(chosen, topology.Topology):
+        return chosen
+    graph = topology.create(chosen, learners.size, seed, learners.node_of)
+    return topology.Present(graph) if processes.is_elastic() else graph
