@@ -57,8 +57,8 @@ class DecentralizedOptimizer(Wrapper):
             `"exponential"`, `"complete"`, `"hierarchical"` (on CPUs only), or a `Topology`.
         seed: The seed of a random topology. It must be the same on all learners.
         stall_timeout: Abort the job if a learner waits this many seconds for another (default: 300). 0 waits forever.
-        compression: With `"bfloat16"`, the weights are rounded before they are sent. `"hierarchical"` refuses it.
-        local_steps: Average every this many steps, and send nothing in between.
+        compression: With `"bfloat16"`, the weights are rounded before they are sent. Not for `"hierarchical"`.
+        local_steps: The number of steps per exchange. Nothing is sent in between.
         mixing_strength: The fraction of the way that the weights move to the average, or a function of the step.
         mix_after_update: Update first and average afterwards. The exchange then does not overlap with the computation.
         outer_lr: The learning rate of an outer optimizer that runs after each exchange, as in DiLoCo. `None` disables
