@@ -4,7 +4,6 @@ import math
 
 import pytest
 
-from horovod_dpsgd.doctor import findings
 from horovod_dpsgd.gossip import shared_memory
 from horovod_dpsgd.system import cgroups
 
@@ -31,11 +30,11 @@ MEMORY_LIMITS = {  # each allows 100 KB; 70 KB are in use, 20 KB of them by cach
 
 
 @pytest.mark.parametrize("case", MEMORY_LIMITS)
-def test_shared_memory_counts_to_the_limit_of_the_job(set_cgroups, case):
+def test_shared_memory_counts_to_the_limit_of_the_job(learners, set_cgroups, case):
     set_cgroups(*MEMORY_LIMITS[case])
     assert shared_memory.free_space("/dev/shm") == (50 * KB, shared_memory.CGROUP)
-    detail = findings.judge_memory(30 * KB, True, 1, shared_memory.CGROUP, 50 * KB).detail
-    assert "50 KB free in the job's share of memory (cgroup)" in detail and "Slurm: --mem" in detail
+    problem = shared_memory.lack_of_space(learners, 60 * KB)
+    assert "the job's share of memory (cgroup) has 0.0512 MB free" in problem and "Slurm: --mem" in problem
 
 
 def test_without_a_limit_the_folder_counts(set_cgroups):
