@@ -17,11 +17,16 @@ BEST = ("best_metric", "best_global_step", "best_model_checkpoint")  # of Traine
 class ElasticTrainer(Trainer):
     """A mixin, after that of `decentralized`."""
 
+    def train(self, *args: Any, **kwargs: Any) -> Any:
+        self.accelerator.awaits_training_loader = True  # also if a subclass makes that loader
+        return super().train(*args, **kwargs)
+
     def get_train_dataloader(self) -> Any:
         self.accelerator.awaits_training_loader = True
         return super().get_train_dataloader()
 
     def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:
+        self.accelerator.awaits_training_loader = False
         _, steps_per_epoch, *others = super().set_initial_training_values(*args, **kwargs)
         self._flow, callbacks = _JobFlow(self, steps_per_epoch), self.callback_handler.callbacks
         callbacks[:] = [self._flow if isinstance(each, DefaultFlowCallback) else each for each in callbacks]

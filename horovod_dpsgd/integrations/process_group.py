@@ -23,15 +23,15 @@ def imitate_torchrun() -> None:
     if processes.learner_above() is not None:
         return
     learners = connect_any()
-    if processes.is_elastic():
-        _start_group_of_one(learners)
-        return
     rank, size = learners.rank, learners.size
-    if size == 1:
+    if size == 1 and not processes.is_elastic():
         return
     if not torch.cuda.is_available():
         os.environ["ACCELERATE_USE_CPU"] = "true"  # or accelerate takes a learner without a GPU for the only process
         os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # not "cpu:0", by which transformers 4 cannot load a checkpoint
+    if processes.is_elastic():
+        _start_group_of_one(learners)
+        return
     learners.group.make_default()
     if distributed.is_initialized():
         return
