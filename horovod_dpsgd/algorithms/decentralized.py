@@ -19,6 +19,7 @@ from horovod_dpsgd.algorithms.aliases import find_aliases
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.gossip import Exchange, PairAveraging
+from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.pytorch import ddp
@@ -33,7 +34,7 @@ class Decentralized(Adaptable):
     """
 
     topology: Topology
-    exchange: Exchange | PairAveraging
+    exchange: Exchange | PairAveraging | ElasticPairs
 
     def __init__(
         self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners, settings: Settings
@@ -111,7 +112,7 @@ class Decentralized(Adaptable):
         self.exchange.restart(self.step)
 
     @abstractmethod
-    def make_exchange(self) -> Exchange | PairAveraging:
+    def make_exchange(self) -> Exchange | PairAveraging | ElasticPairs:
         """Return the exchange for `parameters`. All other attributes are set before. Collective."""
 
     @contextmanager

@@ -58,7 +58,8 @@ class ElasticADPSGD(Decentralized):
         network = self.learners.membership.network
         with network.changed:
             before, self._peers = self._peers, tuple(network.peers.values())  # one that has ended since has news, too
-            known = [each.status.batches for each in (network, *before, *self._peers) if each.status.batches]
+            statuses = [network.status, *(peer.status for peer in before + self._peers)]
+            known = [status.batches for status in statuses if status.batches]
             batches = [max(counts) for counts in zip(*known, strict=True)] or [self.step] * self.learners.size
             batches[self.learners.rank] += 1
             network.note(batches=batches)

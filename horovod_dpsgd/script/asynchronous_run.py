@@ -45,9 +45,9 @@ class AsynchronousRun(ElasticRun):
 
         A learner leaves a meeting out if it trains on although it has passed the step at which others wait.
         """
-        turn = 0
-        for each in (self._network, *self._network.training().values()):
-            last, calls, *_ = each.status.sent.get(MEAN, [0, 0])
-            is_over = each is self._network or each.status.step < self.algorithm.step
+        turn, own = 0, self._network.status
+        for status in (own, *(peer.status for peer in self._network.training().values())):
+            last, calls, *_ = status.sent.get(MEAN, [0, 0])
+            is_over = status is own or status.step < self.algorithm.step
             turn = max(turn, last + (calls > 0 and is_over))
         return turn
