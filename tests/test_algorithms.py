@@ -34,7 +34,7 @@ def test_dpsgd_matches_equation_2(mpirun, placements):
 
 
 def test_dpsgd_matches_equation_2_without_mpi(torchrun):
-    assert torchrun(3, PROGRAMS / "dpsgd_matches_reference.py").stdout.count("equal") == 7
+    assert torchrun(3, PROGRAMS / "dpsgd_matches_reference.py").stdout.count("equal") == 8
 
 
 def test_variants_of_dpsgd_match_their_equations(mpirun):
