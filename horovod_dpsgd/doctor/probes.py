@@ -78,7 +78,7 @@ def attempt(
 
 def check_window(learners: Learners) -> list[Finding]:
     start = time.perf_counter()
-    Window(learners, lambda _: [1024], torch.float32).free()
+    Window(learners, lambda _: [1024], torch.float32).free(learners)
     return [Finding("ok", "window", f"node-shared memory, in {1e3 * (time.perf_counter() - start):.1f} ms")]
 
 

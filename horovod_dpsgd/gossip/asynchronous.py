@@ -155,7 +155,7 @@ class PairAveraging:
         if self._engine:
             self.learners.wait_for(self._service.done, lambda: "the service of averages does not end")
             self._engine.close()
-        self.window.free()
+        self.window.free(self.learners)
 
     def _save_last(self) -> None:
         if self._last is not None:

@@ -75,7 +75,7 @@ class NodeExchange(Exchange):
         return (remote if between_nodes else local + remote) * self.parameters.dtype.itemsize
 
     def _free(self) -> None:
-        self.window.free()
+        self.window.free(self.learners)
 
     def _buffer(self, step: int) -> Tensor:
         return self.window.areas[WEIGHTS]  # this step begins only when all have mixed the last one's weights

@@ -77,7 +77,7 @@ class MainMemoryExchange(PartnerExchange):
 
     def _free(self) -> None:
         self._partner_weights, self._received, self._inboxes = {}, {}, []
-        self.window.free()
+        self.window.free(self.learners)
 
     # Publishing
 

@@ -47,7 +47,7 @@ class Window:
         self._memory, self.problem = allocate(learners, HEADER_BYTES + sum(sizes_of(learners.rank)) * dtype.itemsize)
         self._pinned: list[int] = []
         if self.problem and is_required:
-            self.free()
+            self.free(learners)
             raise NoSharedMemory(self.problem)
         parts = self._memory.parts
         self.ranks = set(parts)
@@ -151,10 +151,10 @@ class Window:
         holder = int(self._counters[rank][LOCK])
         return holder - 1 if holder else None
 
-    def free(self) -> None:
-        """Free the memory. The areas must not be used afterwards."""
-        if self.learners.group.uses_mpi:  # MPI would wait for the others without a stall message
-            self.learners.barrier("the end of the exchange")
+    def free(self, learners: Learners) -> None:
+        """Free the memory; the areas must not be used afterwards. `learners` has the timeout, which differs at exit."""
+        if learners.group.uses_mpi:  # MPI would wait for the others without a stall message
+            learners.barrier("the end of the exchange")
         for address in self._pinned:
             torch.cuda.cudart().cudaHostUnregister(address)
         self._counters, self._areas, self.areas = {}, {}, []  # a file's memory goes with the last view of it

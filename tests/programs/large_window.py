@@ -21,7 +21,7 @@ for area in range(2):
         found = window.area(other, area)[place : place + 1000]
         assert torch.equal(found, expected), (area, place, found[0], expected[0])
 learners.barrier()
-window.free()
+window.free(window.learners)
 del window
 embedding = torch.zeros(2**31 + 4096, dtype=torch.uint8)
 embedding[-1] = learners.rank + 7

@@ -31,6 +31,6 @@ learners.barrier()
 counted = window.counters(learners.rank)[0]
 assert counted == sum(each[learners.rank] for each in learners.gather(taken)), counted
 learners.barrier()
-window.free()
+window.free(window.learners)
 if learners.rank == 0:
     print("kept")
