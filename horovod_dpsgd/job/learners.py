@@ -182,7 +182,7 @@ class Learners(Placement):
         with self.inside("mean_of()"):
             return float(self.mean(torch.tensor([number], dtype=torch.float64, device="cpu")))
 
-    def gather(self, thing: Any, what: str = "an all-gather") -> list[Any]:
+    def gather(self, thing: Any, what: str = "a gathering") -> list[Any]:
         """Return a list of every learner's `thing`, by rank.
 
         Args:

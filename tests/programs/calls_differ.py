@@ -33,7 +33,7 @@ for one, other, words in (
     (
         lambda: learners.gather(1),
         lambda: learners.broadcast(1),
-        "learner 0 is in an all-gather, learner 1 in a broadcast",
+        "learner 0 is in a gathering, learner 1 in a broadcast",
     ),
     (
         lambda: learners.sum(torch.ones(2)),
