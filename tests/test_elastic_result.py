@@ -81,7 +81,7 @@ def test_the_saved_result_survives_any_mix_of_faults(job, soak):
             step, command = job.news(0)["step"], job.commands.pop()
             command.terminate()
             assert command.wait(PATIENCE) == 128 + signal.SIGTERM
-            assert (last := saved(job))[0] > step
+            assert (last := saved(job))[0] >= step  # equal if a periodic save was due
     job.finish(*places)
     assert saved(job)[0] == int((job.folder / "last").read_text())
     assert "have jumped to" in job.log and "are not finite" in job.log
