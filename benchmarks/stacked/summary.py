@@ -122,7 +122,7 @@ def _sortable(value: str) -> tuple[float, str]:
 
 # ---- figure ----
 
-AXES = {"lr": "learning rate", "warmup": "warm-up, steps", "batch_size": "global batch"}
+AXES = {"lr": "learning rate", "warmup": "warm-up steps", "batch_size": "global batch"}
 TOO_FAR_APART = 3  # ratio of the largest to the smallest loss in a panel, above which its axis is logarithmic
 
 
@@ -137,7 +137,7 @@ def level(text: str) -> tuple[str, float]:
 def figure(cells: Cells, over: str, levels: Sequence[tuple[str, float]] = ()) -> Figure:
     by_panel: dict[str, Cells] = defaultdict(dict)
     for varied, row in cells.items():
-        by_panel[", ".join(f"{key} {value}" for key, value in varied if key != over)][varied] = row
+        by_panel[", ".join(f"{AXES.get(key, key)}: {value}" for key, value in varied if key != over)][varied] = row
     drawing, panels = figures.panels(len(by_panel))
     for axes, (title, of_panel) in zip(panels, by_panel.items(), strict=True):
         _draw(axes, of_panel, over)
