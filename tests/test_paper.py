@@ -217,6 +217,13 @@ def test_the_stored_runs_give_the_stored_report(name, reproduced, tmp_path):
     assert drawn and all((tmp_path / file).stat().st_size > 5000 for file in drawn)
 
 
+def test_the_stored_runs_over_a_slow_link_give_the_stored_table(tmp_path):
+    experiment, stored = EXPERIMENTS["slow-links-novels"], REPOSITORY / "results/slow-links"
+    loaded = launch.those_there(experiment.jobs("cpu", range(3)), launch.Place(tmp_path, (), keep=stored / "raw"))
+    table = experiment.report("cpu", loaded, tmp_path)
+    assert "| DiLoCo " in table and (stored / "slow-links-novels.md").read_text().startswith(table)
+
+
 def test_the_stored_runs_of_fine_tuning_are_those_of_todays_recipes(tmp_path):
     name = "pretrained-encoder"
     experiment, stored = EXPERIMENTS[name], REPOSITORY / "results/pretrained"
