@@ -31,7 +31,7 @@ SITE = *.md CITATION.cff LICENSE benchmarks docs examples horovod_dpsgd hostfile
 
 help:
 	@echo "make env    build .venv with PyTorch, MPI and Horovod; then: . .venv/bin/activate"
-	@echo "make demo   make env, then compare SSGD and DPSGD in a short experiment"
+	@echo "make demo   make env, then compare SSGD and DPSGD over the learning rate"
 	@echo "make check  make env, then the linters and the tests that start no learners"
 	@echo "make test   make env, then the linters and all tests"
 	@echo "make test-torch TORCH=2.4.0   the library's tests with this PyTorch (default: the newest), in .venv-torch"
@@ -47,8 +47,15 @@ help:
 env:
 	@$(PYTHON) tools/bootstrap.py $(if $(MPI),--mpi $(MPI)) $(MORE)
 
+# The README's figure with one seed and half the steps. The text is Python's standard library, which needs no download.
 demo: env
-	$(IN_VENV) python benchmarks/reproduce.py first-comparison --demo --together 6
+	mkdir -p runs/demo && rm -f runs/demo/losses.jsonl
+	$(IN_VENV) cat "$$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"/*.py > runs/demo/train.txt
+	$(IN_VENV) python -m benchmarks.stacked --recipe benchmarks/nlp/recipes/novels-cpu.yaml --device cpu \
+	    --data-dir runs/demo --set task=text --set max_steps=200 --set warmup=50 --set eval_every=0 --at-once 1 \
+	    --vary lr=0.0015,0.004,0.012 --vary 'algo=ssgd,dpsgd rescale_updates=true' --output runs/demo/losses.jsonl
+	$(IN_VENV) python -m benchmarks.stacked.summary runs/demo/losses.jsonl --figure runs/demo/losses.png
+	@echo "The table has held-out losses. The figure is runs/demo/losses.png"
 
 test: MORE = --for-tests
 test: env lint
