@@ -13,7 +13,7 @@ import time
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.partners import PartnerExchange
+from horovod_dpsgd.gossip.partners import RATE_BYTES, PartnerExchange
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer
@@ -24,7 +24,6 @@ log = logging.getLogger(__name__)
 
 TIMED = 20  # exchanges. The median of their times is not moved by an evaluation or a checkpoint
 SLOWER, LATER = 1.5, 0.02  # a straggler takes so many times as long as most learners, and so many seconds longer
-RATE_BYTES = 8  # a message begins with the sender's learning rate, for the observer
 
 
 class ElasticExchange(PartnerExchange):
@@ -33,8 +32,8 @@ class ElasticExchange(PartnerExchange):
     learners: ElasticLearners
 
     def _allocate(self) -> None:
-        self._offset = RATE_BYTES // self._dtype.itemsize
-        self._message = torch.zeros(self._offset + self.parameters.numel, dtype=self._dtype, device="cpu")
+        size = self.parameters.numel + RATE_BYTES // self._dtype.itemsize
+        self._message = torch.zeros(size, dtype=self._dtype, device="cpu")
         self._network = self.learners.membership.network
         self._swap: Swap | None = None
         self._received: dict[int, Tensor] = {}
@@ -45,10 +44,7 @@ class ElasticExchange(PartnerExchange):
         return self.topology.exchange(step) is not None  # also without a partner: others may take this one for theirs
 
     def _buffer(self, step: int) -> Tensor:
-        return self._message[self._offset :]
-
-    def _rate(self, message: Tensor) -> Tensor:
-        return message[: self._offset].view(torch.float64)
+        return self._message[: self.parameters.numel]
 
     def _start(self) -> None:
         # One that has left counts for the steps that it took part in, as it did for the learners that were quicker
@@ -56,8 +52,7 @@ class ElasticExchange(PartnerExchange):
         self._peers = {k: peer for k, peer in peers if peer.trains or peer.status.sent.get(WEIGHTS, []) >= [self._due]}
         restrict(self.topology, {self.learners.rank, *self._peers})
         self._row = dict(self.topology.row(self._due, self.learners.rank))
-        if self.observer is not None:
-            self._rate(self._message).fill_(self.observer.rate)
+        self._write_rate(self._message)
         partners = self._row if self.learners.membership.health.check([self._buffer(self._due)]) else {}
         self._swap = Swap(self._network, WEIGHTS, [self._due], self._message, partners)
 
@@ -69,12 +64,9 @@ class ElasticExchange(PartnerExchange):
         self._stragglers.begin_wait(may_warn=self.learners.membership.is_first)
         self.settle()
         self._stragglers.end_wait()
-        device = self.parameters.device
-        self._partner_weights = {k: message[self._offset :].to(device) for k, message in self._received.items()}
-        if self.observer is not None and self.learners.rank == 0:
-            for k, partner_weights in self._partner_weights.items():
-                self.observer.weights(self._own, k, partner_weights)
-                self.observer.rates(k, self._rate(self._received[k]).item())
+        numel, device = self.parameters.numel, self.parameters.device
+        self._partner_weights = {k: message[:numel].to(device) for k, message in self._received.items()}
+        self._observe(self._received)
         self._row[self.learners.rank] = sum(share for k, share in self._row.items() if k not in self._received)
 
     def _mix_arrived(self) -> None:
