@@ -239,7 +239,7 @@ class Participant:
         self.is_stepping = True
         if isinstance(self.algorithm, DPSGD):
             self.algorithm.learners.whereabouts.steps += 1
-        attend(self.job)
+        attend(self.job, is_waiting=False)
         if run := self.run():
             run.begin_step()
         if self._loads:
@@ -333,11 +333,11 @@ def of_model(model: nn.Module, job: Group) -> list[Participant]:
     ]
 
 
-def attend(job: Group) -> None:
+def attend(job: Group, is_waiting: bool = True) -> None:
     """Answer learners without batches, of which each waits for news in the mailbox of one optimizer."""
     interrupts.deliver()
     for participant in open_in[job]:
-        participant.joining.attend()
+        participant.joining.attend(is_waiting)
 
 
 def _steps_begun(model: nn.Module, job: Group) -> list[int]:

@@ -6,11 +6,16 @@ all have taken as many steps as the learner with the most batches, with each opt
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.waiting import PeerLost
+
+# Seconds between two reads of the mailbox by a learner that does not wait. Under torchrun a read is a round trip to the
+# store, which serves all ranks. A learner that depends on one that has joined waits for it, and then reads at once
+READ_EVERY = 0.5
 
 
 class Joining:
@@ -23,14 +28,16 @@ class Joining:
         self.learners = learners
         self._begun = begun
         self._mailbox = learners.group.mailbox()
+        self._next_read = 0.0
         self._has_joined = False
         self._joined: dict[int, list[int]] = {}  # the learners that have joined, and the steps that each knows of
         self._heard: dict[int, list[int]] = {}  # the steps that others have begun, by rank
         self._early: list[tuple[int, tuple[bool, list[int]]]] = []  # messages of learners that have joined again
 
-    def attend(self) -> None:
+    def attend(self, is_waiting: bool = True) -> None:
         """Announce new steps to learners that have joined. Call it in each step, and while waiting for others."""
-        self._read()
+        if is_waiting or time.perf_counter() >= self._next_read:
+            self._read()
         if self._joined and not self._has_joined:
             steps = self._begun()
             for rank, known in self._joined.items():
@@ -65,7 +72,7 @@ class Joining:
         self._has_joined, self._joined, self._heard = False, {}, {}
 
     def refuse(self, reason: str) -> NoReturn:
-        """Raise ValueError here, and on the others as soon as they step or wait: all read this mailbox then."""
+        """Raise ValueError here, and on the others as soon as they read this mailbox."""
         for rank in set(range(self.learners.group.size)) - {self.learners.group.rank}:
             self._mailbox.send(reason, rank)
         raise ValueError(reason)
@@ -75,6 +82,7 @@ class Joining:
 
     def _read(self) -> None:
         """Read all messages. A learner's second request waits: it is of its next epoch, which has no batches."""
+        self._next_read = time.perf_counter() + READ_EVERY
         messages, self._early = [*self._early, *iter(self._mailbox.receive, None)], []
         for message in messages:
             if isinstance(message[1], str):
