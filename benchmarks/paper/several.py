@@ -6,6 +6,7 @@ short run.
 FILE holds the arguments of each run of SCRIPT, as a JSON list a line. A run that fails ends them all.
 """
 
+import gc
 import json
 import runpy
 import sys
@@ -18,3 +19,4 @@ if __name__ == "__main__":
         runpy.run_path(script, run_name="__main__")
         if horovod := sys.modules.get("horovod.torch"):
             horovod.shutdown()  # else its thread is at work beside the runs that follow
+        gc.collect()  # reference cycles would keep this run's model and optimizer in memory during the next runs
