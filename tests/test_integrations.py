@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 from conftest import PROGRAMS, REPOSITORY
 
+from horovod_dpsgd.errors import MachineError
+
 
 def files(folder: Path) -> set[str]:
     return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
@@ -44,6 +46,15 @@ def test_lightning(mpirun, tmp_path):
     check_the_example_learned(done)
     names = {"epoch=0.ckpt", "epoch=1.ckpt", "epoch=2.ckpt"}
     assert files(tmp_path / "whole" / "checkpoints") == names | {f"learner_1/{name}" for name in names} | {"last.ckpt"}
+
+
+def test_lightning_is_refused_in_an_elastic_job(monkeypatch):
+    pytest.importorskip("lightning")
+    from horovod_dpsgd.integrations.lightning import DecentralizedStrategy
+
+    monkeypatch.setenv("DPSGD_MEET", "127.0.0.1:29400")
+    with pytest.raises(MachineError, match="Lightning cannot work in an elastic job"):
+        DecentralizedStrategy()
 
 
 @pytest.mark.mpi

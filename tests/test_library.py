@@ -1,5 +1,6 @@
 """What an import of the library loads, and the names that it offers."""
 
+import ast
 import re
 import shutil
 import subprocess
@@ -59,6 +60,15 @@ def build(kind: str, source: Path) -> None:
     subprocess.run([sys.executable, "-c", code], cwd=source, capture_output=True, check=True)
 
 
+def imported_benchmarks(source):
+    """Yield the files of benchmarks/ that a module imports, also inside functions."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("benchmarks"):
+            folder = node.module.replace(".", "/")
+            candidates = [f"{folder}.py", f"{folder}/__init__.py", *(f"{folder}/{n.name}.py" for n in node.names)]
+            yield from (file for file in candidates if (REPOSITORY / file).is_file())
+
+
 def test_a_wheel_has_all_files_and_leaves_pytorch_and_python_as_they_are(tmp_path):
     source = tmp_path / "source"
     shutil.copytree(REPOSITORY, source, ignore=shutil.ignore_patterns(".*", "__pycache__", "results", "runs", "data"))
@@ -70,6 +80,8 @@ def test_a_wheel_has_all_files_and_leaves_pytorch_and_python_as_they_are(tmp_pat
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         names = set(wheel.namelist())
         metadata = wheel.read(next(name for name in names if name.endswith("METADATA"))).decode()
+        needed = {file for name in names if name.endswith(".py") for file in imported_benchmarks(wheel.read(name))}
+    assert "benchmarks/lora.py" in needed and {f"horovod_dpsgd/programs/{file}" for file in needed} <= names
     files = {str(file.relative_to(source)) for file in (source / "horovod_dpsgd").rglob("*.*")}
     assert files | {"horovod_dpsgd/py.typed", "horovod_dpsgd/programs/benchmarks/cv/recipes/mnist.yaml"} <= names
     assert all(name.startswith("horovod_dpsgd") for name in names)
