@@ -10,8 +10,8 @@
     python benchmarks/asr/speed.py --recipe swb300 --set lr=0.1 --steps 3             # the paper's: 43 million weights
 
 Without --data-dir the data are synthetic. For images this project's loop is also timed with the channels-last layout,
-bfloat16 and torch.compile (--only). All tokens of a block of text are counted. `benchmarks/timing/loops.py` says what
-is timed.
+bfloat16 and torch.compile (--only). bfloat16 takes many minutes on a processor without instructions for it. All tokens
+of a block of text are counted. `benchmarks/timing/loops.py` says what is timed.
 """
 
 from __future__ import annotations
@@ -99,7 +99,8 @@ def main(benchmark: str) -> None:
     for name, recipe, timed in others:
         contenders[f"{OURS}, {name}"] = partial(loops.train_ours, recipe, timed, learners)
     start = time.perf_counter()
-    for warm_up in contenders.values():
+    for name, warm_up in contenders.items():
+        output.progress(f"warming up {name}")
         warm_up()
     times = measure.Stopwatch(learners, args.turns, args.budget).in_turns(contenders, start)
     share = float(np.median(task.shares[1:]))  # without the warm-up turn
