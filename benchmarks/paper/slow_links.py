@@ -1,8 +1,7 @@
 """Training over a slow link: the wall time and the final held-out loss of DPSGD, and of what people use there today.
 
 No method here depends on when a message arrives, so the loss does not depend on the network. Runs on one host
-choose the learning rates, and give the loss of the methods that take minutes over the link. The time is that of whole
-runs on emulated hosts, one for each learner.
+choose the learning rates. Time and loss are those of whole runs on emulated hosts, one for each learner.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ EVERY_TENTH = (
     dpsgd("DiLoCo", *LOCAL, "outer_lr=0.7", "outer_momentum=0.5"),
 )
 POWER_SGD = replace(DDP, label="DDP, PowerSGD", arguments=(*DDP.arguments, *settings("power_sgd_rank=2")))
-EVERY_STEP = (DDP, dpsgd("DPSGD, rescaled", "rescale_updates=true"), POWER_SGD)
-METHODS = (*EVERY_TENTH, *EVERY_STEP)
+FEW_BYTES = (*EVERY_TENTH, POWER_SGD)
+METHODS = (DDP, dpsgd("DPSGD, rescaled", "rescale_updates=true"), *FEW_BYTES)
 
 
 @dataclass(frozen=True)
@@ -37,7 +36,7 @@ class Goal:
     """A task and its learning rates.
 
     The first seed tries all `rates`. The others use the one that ended lower: the first, or that in `others`.
-    longer: the steps of further runs, in which the methods with local steps can make up for their higher loss.
+    longer: the steps of further runs, in which the methods that send few bytes can make up for their higher loss.
     """
 
     net: Net
@@ -47,7 +46,7 @@ class Goal:
 
     def experiment(self, name: str, folder: str) -> Experiment:
         tuning = [self._cell(method, rate) for method in METHODS for rate in self.rates]
-        cells = [*tuning, *map(_over_link, self._rows)]
+        cells = [*tuning, *self._rows]
         return Experiment(name, folder, "1 h", "time and loss over a slow link", self.report, cells,
                           plan=self.jobs, about=lambda _cell, run: {"run": run.folder.name})  # fmt: skip
 
@@ -59,30 +58,28 @@ class Goal:
 
     @property
     def _rows(self) -> list[Cell]:
-        longer = [self._cell(method, steps=self.longer) for method in EVERY_TENTH if self.longer]
-        return [*map(self._cell, METHODS), *longer]
+        longer = [self._cell(method, steps=self.longer) for method in FEW_BYTES if self.longer]
+        return [_over_link(cell) for cell in (*map(self._cell, METHODS), *longer)]
 
     def jobs(self, cells: Sequence[Cell], _scale: Scale, seeds: Sequence[int]) -> list[Job]:
         """Return the runs on one host, then those over the link. Runs that can share a launch follow each other."""
-        repeated = {row if row.method in EVERY_STEP else _over_link(row) for row in self._rows}
-        jobs = [cell.job(seed) for seed in seeds for cell in cells if seed == seeds[0] or cell in repeated]
+        jobs = [cell.job(seed) for seed in seeds for cell in cells if seed == seeds[0] or cell.link]
         return sorted(jobs, key=lambda job: (job.hosts, not job.uses_mpi))
 
     def report(self, outcomes: Outcomes) -> Iterator[str]:
         rows = []
         for cell in self._rows:
-            clocked = outcomes.runs[_over_link(cell)]
-            if not (runs := max(clocked, outcomes.runs.get(cell, []), key=len)):
+            if not (runs := outcomes.runs[cell]):
                 continue
-            result, seconds = runs[0].result, [run.result["steps"] * seconds_a_step(run) for run in clocked]
+            result, seconds = runs[0].result, [run.result["steps"] * seconds_a_step(run) for run in runs]
             rows.append({
                 "method": cell.method.label,
                 "learning rate": result["lr"],
                 "steps": result["steps"],
                 "MB per step": f"{result['bytes_sent_per_step'] / 1e6:.3f}",
                 "final held-out loss": table.median_and_range([run.heldout_loss for run in runs], 2),
-                "seconds": table.median_and_range(seconds, 0) if seconds else "-",
-                "timed runs": len(seconds),
+                "seconds": table.median_and_range(seconds, 0),
+                "runs": len(runs),
             })  # fmt: skip
         yield f"{self.net.label}: {LEARNERS} learners on as many emulated hosts, with links of {LINK}. Median (range)."
         yield markdown(rows)
