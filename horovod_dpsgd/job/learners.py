@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import zlib
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 STALL_TIMEOUT = 300.0  # seconds
+SHORT_WAIT = 0.01  # seconds. In most steps a learner waits briefly for its partner, and other work would delay it
 SAME_CALL = {"join()": "step()"}  # a learner without batches does in `join` what the others do in `step`
 
 
@@ -39,7 +41,7 @@ class Learners(Placement):
     group: their connection. Its messages cannot be confused with Horovod's or the user's.
     whereabouts: tells the others which call this learner waits in, for stall messages.
     stall_timeout: seconds after which waiting for another learner raises StallError (0: never).
-    while_waiting: called repeatedly while this learner waits for others.
+    while_waiting: called repeatedly while this learner waits for others for longer than SHORT_WAIT.
     """
 
     group: Group
@@ -95,12 +97,12 @@ class Learners(Placement):
         After 10 s, 20 s, 40 s, ... a warning says which call each learner is in, followed by `describe()`: one line
         that names the learner waited for. Raises StallError with the same text after `stall_timeout` seconds.
         """
-        while_waiting = self.while_waiting
+        while_waiting, start = self.while_waiting, time.perf_counter()
 
         def poll() -> bool:
             if done():
                 return True
-            if while_waiting is not None:
+            if while_waiting is not None and time.perf_counter() - start > SHORT_WAIT:
                 while_waiting()
             return False
 

@@ -14,7 +14,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.waiting import PeerLost
 
 # Seconds between two reads of the mailbox by a learner that does not wait. Under torchrun a read is a round trip to the
-# store, which serves all ranks. A learner that depends on one that has joined waits for it, and then reads at once
+# store, which serves all ranks. A learner that depends on one that has joined waits for it, and reads meanwhile
 READ_EVERY = 0.5
 
 
