@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 STALL_TIMEOUT = 300.0  # seconds
-SHORT_WAIT = 0.01  # seconds. In most steps a learner waits briefly for its partner, and other work would delay it
+SHORT_WAIT = 0.01  # seconds before `while_waiting` is first called: it would prolong the brief wait of most steps
 SAME_CALL = {"join()": "step()"}  # a learner without batches does in `join` what the others do in `step`
 
 
