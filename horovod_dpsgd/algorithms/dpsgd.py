@@ -94,6 +94,11 @@ class DPSGD(Decentralized):
         if self.exchange.ahead:
             self.exchange.publish()
 
+    def postpone_average(self, update: bool) -> None:
+        """Finish an `end_step` whose wait for the partners was given up. The next one takes this step's average."""
+        self.exchange.postpone()
+        self._update(update and not self.settings.mix_after_update)
+
     def _mix(self) -> None:
         self.moments.mix()
         self.exchange.mix()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, NoReturn, cast
 
 from torch import distributed, nn
@@ -24,7 +25,24 @@ class Unsynchronized(DistributedDataParallel):
     """
 
     original: type[DistributedDataParallel] = DistributedDataParallel
-    require_backward_grad_sync = require_forward_param_sync = static_graph = _OFF
+    require_forward_param_sync = static_graph = _OFF
+    would_synchronize = True  # what the script has set `require_backward_grad_sync` to
+
+    @property
+    def require_backward_grad_sync(self) -> bool:
+        return False
+
+    @require_backward_grad_sync.setter
+    def require_backward_grad_sync(self, is_wanted: bool) -> None:
+        self.would_synchronize = is_wanted
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        before, self.would_synchronize = self.would_synchronize, False
+        try:
+            yield
+        finally:
+            self.would_synchronize = before
 
     def join_hook(self, **_: Any) -> NoReturn:
         raise RuntimeError("DPSGD has a join of its own: call optimizer.join() after the last batch of an epoch")

@@ -28,3 +28,8 @@ class Readback:
         if self._copied is not None and not self._copied.query():
             self._copied.synchronize()
         return self._copy
+
+
+def is_capturing() -> bool:
+    """Return whether kernels are being recorded into a CUDA graph, instead of run."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()

@@ -84,6 +84,14 @@ def collectives_so_far() -> int:
     return sum(private(group, "_get_sequence_number_for_group", purpose)() for group in _of_script())
 
 
+def collectives_of_all_ranks() -> int:
+    """Return the number of calls that the script has begun in the default process group. Any thread may ask."""
+    world = private(distributed_c10d, "_world", "find the script's process groups").default_pg
+    if world not in _of_script():
+        return 0
+    return int(private(world, "_get_sequence_number_for_group", "keep learners in step when one skips an update")())
+
+
 class LargestMessage(TorchDispatchMode):
     """Inside the block `numel` becomes the size of the largest tensor that this thread gives to a process group."""
 

@@ -49,7 +49,7 @@ def _leave_all(job: Group) -> None:
             exchange.learners = exchange.learners.patient()  # another learner may still evaluate or save
         try:
             if job.uses_mpi and not job.has_ended:  # leaving needs equal steps, and the last may have been skipped
-                participant.discard_gradients()
+                participant.discard_gradients(is_last=True)
             participant.leave(together=job.uses_mpi)
         except Exception as error:  # Python would only print it, and the job would hang in MPI_Finalize
             abort(f"{type(error).__name__} at exit: {error}")

@@ -36,6 +36,7 @@ def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[No
             for other in together:
                 until_done.enter_context(schedule_free.evaluating(other.algorithm.optimizer))
                 until_done.enter_context(other.usage.averaging())
+                until_done.enter_context(other.skips.passes.paused())
             exchanged = {id(p) for other in together for p in other.algorithm.exchanged()}  # some may be frozen now
             trained = [p for p in model.parameters() if p.requires_grad or id(p) in exchanged]
             moving = moving_averages(model, modules, trained, learners.permanent)

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
-from horovod_dpsgd.pytorch import ddp, hooks
+from horovod_dpsgd.pytorch import ddp, devices, hooks
 from horovod_dpsgd.script.warnings import log
 
 APART = 3  # steps between two evaluations, at least. Passes in every step are part of training: a teacher's, an actor's
@@ -22,7 +22,7 @@ class Usage:
 
     outermost: the model, or the DistributedDataParallel around it. steps: taken in this process.
     checkpoint_at: the value of `steps` when the script last took the optimizer's state.
-    before_training: called before each forward pass of training, with whether it goes through DistributedDataParallel.
+    before_training: called before each forward pass of training, with whether DDP would synchronize its gradients.
     """
 
     def __init__(self, algorithm: Adaptable, model: nn.Module, before_training: Callable[[bool], None]) -> None:
@@ -73,13 +73,15 @@ class Usage:
             self._handles.pop().remove()
 
     def _note_forward(self) -> None:
+        if devices.is_capturing():  # a CUDA graph would record the exchange
+            return
         around = ddp.active()
         if around is not None and around is not self.outermost:  # the optimizer was given the model inside it
             self._algorithm.take_ddp(ddp.found_in(around, self._algorithm.learners.size))
             self.outermost = around
         if self._model.training and torch.is_grad_enabled():
             self._has_trained = True
-            self._before_training(around is not None)
+            self._before_training(isinstance(around, ddp.Unsynchronized) and around.would_synchronize)
         elif self._model.training or torch.is_grad_enabled():
             self._note_possible_use()
         else:

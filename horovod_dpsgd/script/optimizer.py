@@ -24,7 +24,7 @@ from horovod_dpsgd.job import connecting
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
 from horovod_dpsgd.mixing import Mixing
-from horovod_dpsgd.pytorch import ddp, never_compiled, process_groups, scaler
+from horovod_dpsgd.pytorch import ddp, devices, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import elastic_run, lifetime, mean, state_sync
 from horovod_dpsgd.script.asynchronous_run import AsynchronousRun
@@ -143,13 +143,18 @@ class DecentralizedOptimizer(Wrapper):
         if not getattr(self, "state", None) and is_called_by_dcp():  # which only lets the optimizer make its state
             return self.optimizer.step()
         with self._inside("step()"):
-            self.participant.make_up_for_skips()
+            if devices.is_capturing():
+                raise RuntimeError("step() cannot be captured in a CUDA graph: capture only forward and backward")
+            self.participant.make_up_for_skips(is_in_step=True)
             scaler.prefetch(self)
-            has_gradients = self.participant.follow() & self._unscale()
-            self.participant.begin_step()  # publish w_j(t), unless the forward pass has done it
-            with self._updates.checked():  # mix, update: sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))
-                self.participant.step_with(has_gradients, *args, **kwargs)
-            self.participant.end_step(has_gradients)
+            if self.participant.skips.begin_step():
+                has_gradients = self.participant.follow() & self._unscale()
+                self.participant.begin_step()  # publish w_j(t), unless the forward pass has done it
+                with self._updates.checked():  # mix, update: sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))
+                    self.participant.step_with(has_gradients, *args, **kwargs)
+                self.participant.end_step(has_gradients)
+            else:
+                self.participant.update_only(self._unscale(), *args, **kwargs)
         self.participant.note_gradients_used()
         return None
 
@@ -168,6 +173,7 @@ class DecentralizedOptimizer(Wrapper):
             DecentralizedOptimizer.step(self, None, *args, **kwargs)  # a scheduler or subclass has seen this step
             return loss
         with self._inside("step()"):
+            self.participant.skips.begin_step(has_closure=True)
             self.participant.follow()
             self.participant.begin_step()
         closure = self.algorithm.closure(partial(self._updates.unchecked, closure))
@@ -185,7 +191,7 @@ class DecentralizedOptimizer(Wrapper):
 
     @never_compiled
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Reset the gradients, with `set_to_none` as in PyTorch. If `step()` was skipped for them, average first."""
+        """Reset the gradients, with `set_to_none` as in PyTorch."""
         self.participant.discard_gradients()
         reset = self.optimizer.zero_grad
         is_pytorchs = getattr(reset, "__func__", None) is torch.optim.Optimizer.zero_grad  # `signature` is slow
@@ -225,7 +231,8 @@ class DecentralizedOptimizer(Wrapper):
     @property
     def steps_taken(self) -> int:
         """The number of steps that the job has taken, including those before a loaded checkpoint."""
-        return self._run.step
+        uncounted = self.participant.uncounted_steps()  # first, because it may make up for a skipped step
+        return self._run.step - uncounted
 
     def epochs(self, count: int, loader: Any, steps: int | None = None) -> Iterator[tuple[int, Iterator[Any]]]:
         """Yield `(epoch, batches)` for the epochs that are left, also after a change in the number of learners.
@@ -290,7 +297,7 @@ class DecentralizedOptimizer(Wrapper):
         """Stop averaging and free the buffers. The model keeps this learner's weights. Collective; runs at exit."""
         if not self.participant.is_closed:
             if not self.participant.job.has_ended:
-                self.participant.discard_gradients()
+                self.participant.discard_gradients(is_last=True)
             self.participant.leave()
             state_sync.note_closed(self.algorithm.model)
             if not self.participant.of_model():

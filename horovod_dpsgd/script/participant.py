@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import torch
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.decentralized import Decentralized
@@ -25,7 +27,7 @@ from horovod_dpsgd.script.erased_averages import Lasting
 from horovod_dpsgd.script.loaded_weights import Loads
 from horovod_dpsgd.script.model_hooks import Usage
 from horovod_dpsgd.script.publishing import Timing
-from horovod_dpsgd.script.skipped_steps import Skips
+from horovod_dpsgd.script.skipped_steps import AloneInStep, Skips
 from horovod_dpsgd.script.state_sync import Agreement, catch_up
 from horovod_dpsgd.script.uneven_inputs import Joining
 from horovod_dpsgd.script.warnings import PartnerCheck, warn_about_unaveraged
@@ -56,7 +58,7 @@ class Participant:
         self.run: Callable[[], StepHooks | None] = lambda: None
         self.usage = Usage(algorithm, model, self._before_training_pass)
         self.timing = Timing(algorithm)
-        self.skips = Skips(algorithm.held_parameters if isinstance(algorithm, DPSGD) else tuple)
+        self.skips = Skips(algorithm)
         is_in_training = any(other.agreement.weights_may_differ for other in self.of_model())
         self.agreement: Agreement = Agreement(algorithm, is_in_training)
         self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
@@ -64,6 +66,7 @@ class Participant:
         self.check = PartnerCheck(algorithm.optimizer)
         self.is_published = self.is_stepping = self.is_closed = self.shares_parameters = False
         self._joined_at = 0  # the step of the last join
+        self._thread = threading.current_thread()  # that trains
         self.usage.may_warn &= not self.of_model()  # one warning for a model is enough
         self._drift.is_on &= not self.of_model()
         open_in[job].append(self)
@@ -91,18 +94,19 @@ class Participant:
     def publish_if_safe(self) -> None:
         """Publish at the script's request. One that asks before it changes its weights would lose every average."""
         is_ready = self.agreement.is_reached and not (self.is_closed or self.shares_parameters)
-        if is_ready and not self.timing.has_changed_lately():
+        if is_ready and not (self.timing.has_changed_lately() or self.skips.is_ahead()):
             self.publish()
 
     def _publish_early(self) -> None:
         may_publish = not (self.is_published or self.shares_parameters) and self.timing.may_publish()
-        if may_publish and self.agreement.is_reached and not self.algorithm.has_new_parameters():
+        is_ready = may_publish and self.agreement.is_reached and not self.algorithm.has_new_parameters()
+        if is_ready and not self.skips.is_ahead():
             with self.algorithm.learners.inside("step()"):
                 self.publish()
 
-    def _before_training_pass(self, is_through_ddp: bool) -> None:
+    def _before_training_pass(self, is_synchronized: bool) -> None:
+        self.skips.passes.note_forward(isinstance(self.usage.outermost, DistributedDataParallel), is_synchronized)
         self.make_up_for_skips()
-        self.skips.is_through_ddp = is_through_ddp
         self.timing.note_forward()
         self._publish_early()
 
@@ -173,7 +177,6 @@ class Participant:
     def join(self) -> None:
         """Take the others' steps, with all optimizers of the model, until no learner has batches left. Collective."""
         self.refresh()
-        self.make_up_for_skips()
         self.agree()
         algorithm, together = self.algorithm, self.of_model()
         if isinstance(algorithm, SSGD) and algorithm.gradients.uneven:
@@ -181,9 +184,12 @@ class Participant:
             for other in together:
                 catch_up(other.algorithm)
             return
-        for most in self.joining.join():
-            behind = [(other, goal) for other, goal in zip(together, most, strict=True) if other.algorithm.step < goal]
-            min(behind, key=lambda pair: pair[0]._share_of(pair[1]))[0]._step_in_join(together)
+        with ExitStack() as stack:
+            for other in together:
+                stack.enter_context(other.skips.joined())
+            for most in self.joining.join():
+                behind = [pair for pair in zip(together, most, strict=True) if pair[0].algorithm.step < pair[1]]
+                min(behind, key=lambda pair: pair[0]._share_of(pair[1]))[0]._step_in_join(together)
         for other in together:
             other._joined_at = other.algorithm.step
 
@@ -193,6 +199,7 @@ class Participant:
         return (taken + 1) / (goal - self._joined_at), taken
 
     def _step_in_join(self, together: list[Participant]) -> None:
+        self.skips.note_followed_step()
         if self.algorithm.step == self._joined_at:  # it had no batches: the others do this in step()
             self._take_new_parameters()
         self._follow_weights(self.timing.observe())
@@ -201,30 +208,42 @@ class Participant:
                 other.publish()
         self.average_only()
 
-    def discard_gradients(self) -> None:
-        """Call it when no step will use the current gradients."""
+    def discard_gradients(self, is_last: bool = False) -> None:
+        """Call it when no step will use the current gradients. is_last: the script takes no more steps."""
         if not (self.is_closed or self.is_stepping):
-            self.skips.note_discarded()
-            self.make_up_for_skips()
+            self.skips.passes.note_discarded()
+            self.make_up_for_skips(is_last=is_last, is_urgent=self._partners_need_this_step())
 
-    def make_up_for_skips(self) -> None:
-        """Average, without an update, once for each step that the script has skipped on this learner."""
+    def _partners_need_this_step(self) -> bool:
+        """Return whether the others cannot finish the current step before this learner takes it."""
+        algorithm = self.algorithm
+        exchanges = algorithm.topology is not None and algorithm.topology.exchange(algorithm.step) is not None
+        return exchanges and (algorithm.settings.mix_after_update or not self.is_published)
+
+    def make_up_for_skips(self, **when: bool) -> None:
+        """Average, without an update, once for each step that the script has skipped here. when: see `Skips.find`."""
         if self.is_stepping:  # a closure may discard what it likes
             return
-        self.skips.look()
-        while self.skips.owed:
-            self.skips.owed -= 1
-            # Scripts may call zero_grad() between the next forward pass and its backward pass
-            with self.algorithm.learners.inside("step()"), hidden_from_autograd(self.algorithm.exchanged()):
-                self.follow()
-                self.average_only()
+        with self.algorithm.learners.inside("step()"):
+            while self.skips.find(**when):
+                # Scripts may call zero_grad() between the next forward pass and its backward pass
+                with hidden_from_autograd(self.algorithm.exchanged()):
+                    self.follow()
+                    self.average_only()
+
+    def uncounted_steps(self) -> int:
+        """Call it when the script reads `steps_taken`. Returns how many of the algorithm's steps that leaves out."""
+        if threading.current_thread() is self._thread and not self.is_closed:
+            self.skips.is_polled = True
+            self.make_up_for_skips(is_urgent=True)
+        return self.skips.uncounted
 
     def note_gradients_used(self) -> None:
         """Call it when the script has taken a step."""
-        self.skips.note_step()
+        self.skips.end_step()
         for other in open_in[self.job]:
             if other is not self:
-                other.skips.note_other_step()
+                other.skips.passes.note_other_step()
 
     def average_only(self) -> None:
         """Take a step without an update."""
@@ -259,7 +278,18 @@ class Participant:
         if self._lasting and not algorithm.settings.mix_after_update:
             self._lasting.before_average()
         algorithm.update = update
-        algorithm.end_step(has_gradients)
+        try:
+            with self.skips.watching_partners():
+                algorithm.end_step(has_gradients)
+        except AloneInStep:
+            cast(DPSGD, algorithm).postpone_average(has_gradients)
+            algorithm.learners.whereabouts.steps -= 1
+
+    def update_only(self, has_gradients: bool, *args: Any, **kwargs: Any) -> None:
+        """Let the optimizer update, in a step whose average was taken for a skip that the script did not make."""
+        if has_gradients:
+            with self.algorithm.rescaled():
+                self.algorithm.optimizer.step(*args, **kwargs)
 
     @contextmanager
     def updating(self, average_follows: bool) -> Iterator[None]:
@@ -293,7 +323,7 @@ class Participant:
 
     def note_new_exchange(self) -> None:
         """Call it when the algorithm has taken other parameters."""
-        self.skips.note_new_parameters()
+        self.skips.passes.note_new_parameters()
         algorithm, settings = self.algorithm, self.algorithm.settings
         self._lasting = Lasting(algorithm, self.joining.refuse) if isinstance(algorithm, Decentralized) else None
         has_rounds = settings.outer or settings.mixing_delay
@@ -313,11 +343,14 @@ class Participant:
         open_in[self.job].remove(self)
         _note_shared_parameters(self.job)
         self.usage.end()
-        self.skips.close()
+        together &= not self.job.has_ended  # by hvd.shutdown() or dist.destroy_process_group()
         with self.algorithm.learners.inside("close()"):
-            if together and not self.job.has_ended:  # by hvd.shutdown() or dist.destroy_process_group()
+            if together and self.skips.was_ahead():  # nobody would receive the weights of its next step
+                cast(DPSGD, self.algorithm).exchange.postpone()
+            self.skips.stop()
+            if together:
                 self.algorithm.close()
-                for part in (self.joining, self.timing, self.callers, self._drift):
+                for part in (self.joining, self.timing, self.callers, self._drift, self.skips.reports):
                     part.close()
             elif isinstance(self.algorithm, DPSGD) and not self.job.uses_mpi:
                 self.algorithm.exchange.finish_messages()
@@ -334,10 +367,12 @@ def of_model(model: nn.Module, job: Group) -> list[Participant]:
 
 
 def attend(job: Group, is_waiting: bool = True) -> None:
-    """Answer learners without batches, of which each waits for news in the mailbox of one optimizer."""
+    """Answer learners that have no batches, or ask about a step. Each waits in the mailbox of one optimizer."""
     interrupts.deliver()
     for participant in open_in[job]:
         participant.joining.attend(is_waiting)
+        if is_waiting:
+            participant.skips.attend()
 
 
 def _steps_begun(model: nn.Module, job: Group) -> list[int]:

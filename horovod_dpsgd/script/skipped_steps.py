@@ -1,79 +1,197 @@
-"""Notice when a script skips `step()` because the gradient norm is too large or not finite.
+"""Find out whether a script has skipped `step()` on this learner, while other learners have taken that step.
 
-Under DistributedDataParallel (DDP) all ranks see the same norm, and skip together. Here each learner has its own
-gradient. One that skips must still average, or its partners would wait for it.
+Under DistributedDataParallel (DDP) all ranks see the same gradient norm, and skip together. Here each learner has its
+own gradient. One that skips must still average, or its partners would wait for it.
 
-Scripts also discard gradients for other reasons, in a GAN or for diagnostics. So discarded gradients count as a skipped
-step only if they come from as many backward passes as the last step had, no other optimizer has stepped since, and they
-were clipped, are not finite, or were computed through DDP, which expects the same passes on every rank.
+Unused gradients prove nothing: scripts also compute them for attacks, saliency maps and GANs. They are only a reason
+to ask the others. A skip is *proven* if another script took the step before a collective call, or before a synchronized
+pass through DDP, that this script has begun. All ranks make those in the same order.
+
+If a script makes neither, or a partner already waits for this learner's weights, a proof may come too late. A skip is
+then *presumed* if clipped or non-finite gradients were discarded here, and another script took the step without doing
+so. If that was wrong, this learner is a step ahead. It notices when the others reach a collective call or end without
+taking its step, and then applies its update without averaging. So no update is lost.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import math
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-from torch import Tensor
-from torch.utils.hooks import RemovableHandle
+from horovod_dpsgd.algorithms.adaptable import Adaptable
+from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.script.passes import Passes
+from horovod_dpsgd.script.step_reports import Position, Question, StepReports
 
-from horovod_dpsgd.pytorch import hooks, tensors
+PATIENCE = 2.0  # seconds to wait for answers, in addition to twice the time since the previous step
+LONG_WAIT = 0.2  # seconds in a step, after which a learner that has presumed a skip asks whether the others will come
+
+
+class AloneInStep(Exception):
+    """Ends the wait for partners whose scripts do not take this step."""
 
 
 class Skips:
-    """Counts the skipped steps of an optimizer, by a hook on one of its parameters.
+    """Decides which steps of one optimizer were skipped. Creating and closing one is collective.
 
-    owed: the skipped steps that are still to be averaged. is_through_ddp: whether the last forward pass was.
+    is_polled: whether the script has read `steps_taken` since the previous step. Its loop may depend on that number.
     """
 
-    def __init__(self, parameters: Callable[[], Iterable[Tensor]]) -> None:
-        self._parameters = parameters
-        self.owed = self._passes = 0
-        self.is_through_ddp = False
-        self._passes_of_step: int | None = None
-        self._handle: RemovableHandle | None = None
-        self._gradient: Tensor | None = None  # of the watched parameter, if no step has used it yet
-        self._watched: Tensor | None = None
+    def __init__(self, algorithm: Adaptable) -> None:
+        self._algorithm, self._learners = algorithm, algorithm.learners
+        parameters = algorithm.held_parameters if isinstance(algorithm, DPSGD) else tuple
+        self.passes = Passes(parameters, self._learners.whereabouts)
+        self._presumed = self._uncounted = self._collectives_at_presumption = 0
+        self.is_polled = self._is_presumed_now = self._is_taken_back = self._has_joined = self._has_ended = False
+        self._stepped_at = time.perf_counter()
+        self._ask_at: float | None = None  # the time at which to ask whether the others will take the current step
+        self.reports = StepReports(algorithm.learners, self._position)
 
-    def note_new_parameters(self) -> None:
-        if not any(p is self._watched for p in self._parameters()):
-            self._gradient = None
-            self._watch([p for p in self._parameters() if p.requires_grad])
+    def _position(self) -> Position:
+        if self._has_ended or self._has_joined:
+            return Position(math.inf if self._has_ended else self.passes.collectives())
+        return self.passes.position()
 
-    def note_step(self) -> None:
-        """Call it when this optimizer has stepped."""
-        self._passes_of_step, self._passes, self._gradient = self._passes or None, 0, None
-        self.owed = 0  # what was discarded inside the step, by a closure
-        if self._watched is None or self._watched.grad is None:
-            self._watch([p for p in self._parameters() if p.requires_grad and p.grad is not None])
+    def find(self, *, is_in_step: bool = False, is_urgent: bool = False, is_last: bool = False) -> bool:
+        """Return whether the next step was skipped here and taken elsewhere. The caller must then average once.
 
-    def note_other_step(self) -> None:
-        """Call it when another optimizer has stepped: the last backward pass may have been for that one."""
-        self._gradient = None
+        is_in_step: the script has called `step()`, for the current gradients. is_last: it will take no more steps.
+        is_urgent: a partner, or the script itself, needs the answer before the next pass.
+        """
+        passes, usual = self.passes, self.passes.usual
+        passes.check_gradients()
+        if passes.is_paused or not (passes.has_discarded or (passes.has_gradients and not is_in_step)):
+            return False
+        now = passes.position()
+        if is_last:
+            return self._is_taken_before(Position(now.collectives + 1), "collectives")
+        has_extra_pass = passes.has_discarded and now.ddp_passes > max(1, usual.ddp_passes)
+        if has_extra_pass and self._is_taken_before(now, "ddp_passes"):
+            return True
+        if passes.has_passed_collective():
+            return self._is_taken_before(now, "collectives")
+        expects_proof = bool(usual.ddp_passes or usual.collectives)
+        is_due = (is_urgent and not is_in_step) or (passes.has_continued and not expects_proof)
+        if not (is_due and now.rejections > usual.rejections and self._is_taken_before(now, "rejections")):
+            return False
+        # Counting a wrong guess would end a loop on `steps_taken` early. Under MPI, not counting a right one could hang
+        # that loop, in a collective call that this library cannot see
+        is_uncounted = self.is_polled and not (expects_proof or now.ddp_passes or self._learners.group.uses_mpi)
+        self._uncounted, self._collectives_at_presumption = self.uncounted + is_uncounted, passes.collectives()
+        self._presumed, self._is_presumed_now = self._presumed + 1, not passes.has_continued
+        return True
 
-    def note_discarded(self) -> None:
-        """Call it before the gradients are set to zero."""
-        gradient, self._gradient = self._gradient, None
-        if gradient is None or self._passes < (self._passes_of_step or 0):
-            return
-        is_expected = self.is_through_ddp and self._passes_of_step is not None
-        gradients = [gradient, *(p.grad for p in self._parameters() if p.grad is not None)]
-        if is_expected or tensors.version(gradient) != self._version or not all(g.sum().isfinite() for g in gradients):
-            self.owed, self._passes = self.owed + 1, 0
+    def _is_taken_before(self, position: Position, counter: str) -> bool:
+        timeout = PATIENCE + 2 * (time.perf_counter() - self._stepped_at)
+        if isinstance(self._learners, ElasticLearners):
+            is_taken = counter == "rejections" and self._is_job_ahead(self._learners, timeout)
+            taken_at = Position(position.collectives, 0, 0) if is_taken else None
+        else:
+            taken_at = self.reports.taken_before(position, counter, timeout)
+        if taken_at:
+            with self.reports.lock:
+                self.reports.begin_step(taken_at)
+                self.passes.note_skipped(taken_at)
+        return taken_at is not None
 
-    def look(self) -> None:
-        """Notice gradients that were discarded by other means, such as `model.zero_grad()`."""
-        if self._watched is not None and self._watched.grad is not self._gradient:
-            self.note_discarded()
+    def _is_job_ahead(self, learners: ElasticLearners, timeout: float) -> bool:
+        """In an elastic job heartbeats tell of steps. A loop that follows the job's step just takes another batch."""
+        network, step = learners.membership.network, self._algorithm.step
+        with network.changed:
+            return not self.is_polled and network.changed.wait_for(
+                lambda: any(peer.status.step > step for peer in network.training().values()),
+                timeout if network.training() else 0,
+            )
 
-    def close(self) -> None:
-        if self._handle:
-            self._handle.remove()
+    @property
+    def uncounted(self) -> int:
+        """The presumed skips that `steps_taken` leaves out, until a collective call confirms them."""
+        is_open = self._uncounted and self.passes.collectives() == self._collectives_at_presumption
+        return self._uncounted if is_open else 0
 
-    def _watch(self, candidates: list[Tensor]) -> None:
-        self.close()
-        self._watched = candidates[-1] if candidates else None
-        if self._watched is not None:
-            self._handle = hooks.after_gradient(self._watched, self._note_pass)
+    # The script's steps
 
-    def _note_pass(self, gradient: Tensor) -> None:
-        self.look()
-        self._passes, self._gradient, self._version = self._passes + 1, gradient, tensors.version(gradient)
+    def begin_step(self, has_closure: bool = False) -> bool:
+        """Call it when the script begins a step. Returns False if a presumed skip has stood for this step."""
+        is_made_up = self._is_presumed_now and not self.passes.has_continued  # `zero_grad()`, and then `step()`
+        if not has_closure and (is_made_up or self.is_ahead()):
+            self._withdraw_presumption()
+            return False
+        with self.reports.lock:
+            self.reports.begin_step(self.passes.position())
+            self.passes.note_step()
+        return True
+
+    def end_step(self) -> None:
+        self.passes.reset()  # passes and collective calls inside the step do not count
+        if self._is_taken_back:
+            self.passes.note_not_averaged()
+        self._stepped_at = time.perf_counter()
+        self.is_polled = self._is_presumed_now = self._is_taken_back = False
+
+    @contextmanager
+    def joined(self) -> Iterator[None]:
+        """Inside the block this learner follows the steps of others. Call `note_followed_step` for each."""
+        self._has_joined = True
+        try:
+            yield
+        finally:
+            self._has_joined, self._uncounted = False, 0
+            self.end_step()
+
+    def note_followed_step(self) -> None:
+        self.reports.begin_step(Position(self.passes.collectives()))
+
+    def stop(self) -> None:
+        """Remove the hook, and tell the others that this script has ended."""
+        self._has_ended = True
+        self.passes.watch([])
+        self.reports.stop()
+
+    # Undoing a wrong guess
+
+    def is_ahead(self) -> bool:
+        """Return whether a presumed skip was none: another script is known to have gone on without the next step."""
+        if not (self._presumed and (topology := self._algorithm.topology)):
+            return False
+        # Weights must not be sent for a step that the others never reach. Usually the last exchange rules that out
+        step, rank = self._algorithm.step, self._learners.rank
+        if topology.partners(step, rank) and not topology.partners(step - 1, rank) and self.was_ahead():
+            return True
+        return False in self.reports.answers(self._question(self.reports.steps), is_fresh=True).values()
+
+    def was_ahead(self) -> bool:
+        """Return whether another script has gone on without this learner's last step. Waits until that is known."""
+        last = self._question(self.reports.steps - 1)
+        return bool(self._presumed and self.reports.wait_for_answer(last, False, math.inf))
+
+    @contextmanager
+    def watching_partners(self) -> Iterator[None]:
+        """While the block waits for partners, `attend` raises AloneInStep if they will not come."""
+        self._ask_at = time.perf_counter() + LONG_WAIT if self._presumed else None
+        try:
+            yield
+        finally:
+            self._ask_at = None
+
+    def attend(self) -> None:
+        """Call it while this learner waits for others."""
+        self.reports.attend()
+        if self._ask_at is not None:
+            question = self._question(self.reports.steps - 1)
+            if False in self.reports.answers(question).values():
+                self.reports.take_back_step()
+                self._withdraw_presumption()
+                self._is_taken_back = True
+                raise AloneInStep
+            if time.perf_counter() > self._ask_at:
+                self.reports.ask(question)
+
+    def _question(self, step: int) -> Question:
+        return Question(step, Position(self.passes.collectives() + 1), "collectives")
+
+    def _withdraw_presumption(self) -> None:
+        self._presumed, self._uncounted = self._presumed - 1, max(0, self.uncounted - 1)

@@ -35,6 +35,10 @@ class Mailbox(ABC):
     def receive(self) -> tuple[int, Any] | None:
         """Return the next message and the rank of its sender, as (rank, thing); None if there is none now."""
 
+    def refresh(self) -> None:
+        """Let the next `receive` find all messages that were sent before now, even if that takes a round trip."""
+        return None
+
     def close(self) -> None:
         """Give the mailbox up. Collective."""
         return None

@@ -66,6 +66,9 @@ class StoreMailbox(Mailbox):
             self._next_look = 0.0 if self._news else time.perf_counter() + LOOK_EVERY
         return self._news.popleft() if self._news else None
 
+    def refresh(self) -> None:
+        self._next_look = 0.0
+
     def _use_store(self, work: Callable[[], None]) -> None:
         """Rank 0 may host the store, and end after its last step while others still have to finish theirs."""
         try:

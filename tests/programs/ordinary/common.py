@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest.mock import patch
 
 import problems
 import torch
@@ -15,6 +16,7 @@ from horovod_dpsgd.job.connecting import connect
 
 learners = connect()  # ordinary_model.py has connected them
 RATE = 0.1
+ANSWERING_SOON = patch("horovod_dpsgd.script.step_reports.READ_EVERY", 0.01)  # for checks that skip many steps
 
 
 def wrap(model: nn.Module, **kwargs) -> dpsgd.DecentralizedOptimizer:

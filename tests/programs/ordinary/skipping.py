@@ -10,12 +10,13 @@ from unittest.mock import patch
 import problems
 import pytest
 import torch
-from ordinary.common import RATE, are_equal_everywhere, learners, train, wrap
+from ordinary.common import ANSWERING_SOON, RATE, are_equal_everywhere, learners, train, wrap
 from torch import nn
 
 import horovod_dpsgd as dpsgd
 
 
+@ANSWERING_SOON
 def check_a_step_that_is_skipped_on_its_norm_still_averages() -> None:
     """The result is that of a step without gradients. Learners meet after every batch, as for a logged loss."""
 
@@ -33,7 +34,6 @@ def check_a_step_that_is_skipped_on_its_norm_still_averages() -> None:
             if not is_good and way == "reference":
                 for p in model.parameters():
                     p.grad = None
-                optimizer.participant.skips.note_other_step()
             if is_good or way == "reference":
                 optimizer.step()
             learners.barrier()
@@ -75,6 +75,56 @@ def check_other_discarded_gradients_are_no_steps() -> None:
     for optimizer in optimizers:
         optimizer.close()
         assert optimizer.steps_taken == 3
+
+
+def check_a_skip_is_made_up_for_where_no_collective_call_proves_it() -> None:
+    """A script may block where the library cannot see it, so the learners must not wait for a proof."""
+    model = problems.model()
+    optimizer = wrap(model, stall_timeout=20)
+    for step in range(9):
+        optimizer.zero_grad()
+        problems.loss(model, problems.batch(step, learners.rank)).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        if learners.rank != 1 or step not in (3, 4, 6):
+            optimizer.step()
+    assert optimizer.steps_taken == 9
+    optimizer.close()
+
+
+@ANSWERING_SOON
+def check_a_skip_that_was_wrongly_presumed_costs_no_update() -> None:
+    """Rank 0's diagnostics look just like skipped steps. The loop ends in a collective call, or in close()."""
+    for is_counted_by_script, has_barrier, local_steps in itertools.product((True, False), (True, False), (1, 5)):
+        if learners.group.uses_mpi and not is_counted_by_script:
+            continue  # there `steps_taken` includes presumed skips
+        model, updates = problems.model(), []
+        optimizer = wrap(model, stall_timeout=20, local_steps=local_steps)
+        optimizer.register_step_post_hook(lambda *_, updates=updates: updates.append(1))
+        while (len(updates) if is_counted_by_script else optimizer.steps_taken) < 9:
+            if learners.rank == 0 and len(updates) in (3, 5):
+                problems.loss(model, problems.batch(0, 0)).backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            train(model, optimizer, len(updates))
+        if has_barrier:
+            learners.barrier()
+            if learners.size == 2 and local_steps == 1:  # in steps without a partner a learner cannot notice its lead
+                assert optimizer.steps_taken == 9
+        optimizer.close()
+        assert len(updates) == 9
+
+
+def check_backward_passes_in_an_evaluation_are_no_steps() -> None:
+    model = problems.model()
+    optimizer = wrap(model, stall_timeout=20)
+    for step in range(6):
+        train(model, optimizer, step)
+        with optimizer.averaged():
+            for _ in range(2 * learners.rank):
+                problems.loss(model, problems.batch(0, 0)).backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+                optimizer.zero_grad()
+        assert optimizer.steps_taken == step + 1
+    optimizer.close()
 
 
 def check_ctrl_c_waits_until_the_weights_are_published() -> None:
