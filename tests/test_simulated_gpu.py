@@ -27,7 +27,7 @@ def check_ended_in_order(done, learners):
 
 
 @pytest.mark.parametrize(
-    ("learners", "scene"), [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late")]
+    ("learners", "scene"), [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late"), (3, "faults")]
 )
 def test_scripts_follow_the_equation(torchrun, learners, scene):
     check_ended_in_order(torchrun(learners, *SCENES, *scene.split()), learners)
@@ -50,7 +50,7 @@ def test_what_a_step_costs(torchrun):
     for case, peak in {"float32": 2.25, "GradScaler": 2.25, "bfloat16": 2.25, "compressed": 1.25}.items():
         cost = costs[case]
         assert cost["communicators"] == cost["nccl_kernels"] == 1, cost
-        assert cost["launches"] <= 30 and cost["waits"] <= 1, cost
+        assert cost["launches"] <= 36 and cost["waits"] <= 1, cost
         assert peak - 0.25 < cost["peak"] <= peak, cost
         assert cost["peak_averaged"] <= peak + 1 and cost["to_host"] == 0, cost
     more = {name: costs["rescaled"][name] - costs["float32"][name] for name in ("launches", "waits")}

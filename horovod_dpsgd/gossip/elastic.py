@@ -9,11 +9,14 @@ from __future__ import annotations
 import logging
 import statistics
 import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.partners import RATE_BYTES, PartnerExchange
+from horovod_dpsgd.gossip.staging import staging
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer
@@ -33,9 +36,11 @@ class ElasticExchange(PartnerExchange):
 
     def _allocate(self) -> None:
         size = self.parameters.numel + RATE_BYTES // self._dtype.itemsize
-        self._message = torch.zeros(size, dtype=self._dtype, device="cpu")
+        self._staging = staging(self.parameters.device)
+        self._message = torch.zeros(size, dtype=self._dtype, device="cpu", pin_memory=not self._staging.at_once)
+        self._sender = ThreadPoolExecutor(1, "horovod_dpsgd-sender")  # its thread starts only for a GPU
         self._network = self.learners.membership.network
-        self._swap: Swap | None = None
+        self._swap: Callable[[], Swap] | None = None  # returns the swap, once it has started
         self._received: dict[int, Tensor] = {}
         self._peers: dict[int, Peer] = {}
         self._stragglers = Stragglers(self._network, self.topology.local_steps)
@@ -53,12 +58,20 @@ class ElasticExchange(PartnerExchange):
         restrict(self.topology, {self.learners.rank, *self._peers})
         self._row = dict(self.topology.row(self._due, self.learners.rank))
         self._write_rate(self._message)
+        if self._staging.at_once:
+            swap = self._send()
+            self._swap = lambda: swap
+        else:  # the GPU computes while the weights are copied and checked
+            self._swap = self._sender.submit(self._send).result
+
+    def _send(self) -> Swap:
+        self._staging.finish_copy_out()
         partners = self._row if self.learners.membership.health.check([self._buffer(self._due)]) else {}
-        self._swap = Swap(self._network, WEIGHTS, [self._due], self._message, partners)
+        return Swap(self._network, WEIGHTS, [self._due], self._message, partners)
 
     def settle(self) -> None:
         if self._swap:
-            self._received, self._swap = self._swap.wait(), None
+            self._received, self._swap = self._swap().wait(), None
 
     def _wait_for_others(self) -> None:
         self._stragglers.begin_wait(may_warn=self.learners.membership.is_first)
@@ -72,6 +85,9 @@ class ElasticExchange(PartnerExchange):
     def _mix_arrived(self) -> None:
         if self._partner_weights:
             super()._mix_arrived()
+
+    def _free(self) -> None:
+        self._sender.shutdown()
 
     def _end(self) -> None:
         with self._network.changed:

@@ -26,7 +26,8 @@ from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import Block, Blocks
 from horovod_dpsgd.gossip.engine import ProgressEngine
-from horovod_dpsgd.gossip.on_gpu import GPUMixer
+from horovod_dpsgd.gossip.on_gpu import SAMPLE, GPUMixer
+from horovod_dpsgd.gossip.staging import Staging
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, difference
 from horovod_dpsgd.topology import Topology
@@ -36,7 +37,6 @@ log = logging.getLogger(__name__)
 # Relative to a tensor's largest number. A script that shifts weights and takes the shift back, as sharpness-aware
 # minimization does, changes them by so much
 ROUNDING = 16 * torch.finfo(torch.float32).eps
-SAMPLE = 1000  # numbers
 
 
 class Exchange(ABC):
@@ -72,6 +72,7 @@ class Exchange(ABC):
         self._blocks = Blocks(parameters)
         self._dtype = torch.bfloat16 if compressed else parameters.dtype  # of the published weights
         self._on_device: Tensor | None = None  # their copy on the GPU, if they are published in main memory
+        self._staging = Staging(parameters.device)
         self._allocate()
         self._gpu = None if parameters.device.type == "cpu" else GPUMixer(parameters, self._dtype)
         self.restart(0)
@@ -109,6 +110,10 @@ class Exchange(ABC):
         self.publish()
         self.parameters.scatter(current)
         self._copied_at = None
+
+    def postpone(self) -> None:
+        """Send nothing more for this step. If it is mixed later, changes of the weights until then are kept."""
+        self._published, self._copied_at, self.is_unchanged = self.step, None, False
 
     def keep_changed_weights(self) -> bool:
         """Return whether the weights were published for this step, and have been changed since by more than rounding.
@@ -150,25 +155,33 @@ class Exchange(ABC):
         if self._gpu is None:
             for block in self._blocks.now():
                 self._mix_block(block)
-        elif self.is_unchanged:
-            self._gpu.assign(self._terms())
+            return
+        terms = self._terms()
+        if not self.ahead:
+            self._gpu.leave_out_non_finite(self._own, [buffer for buffer, _ in terms if buffer is not self._own])
+        if self.is_unchanged:
+            self._gpu.assign(terms)
         else:
-            self._gpu.add(self._own, self._terms())
+            self._gpu.add(self._own, terms)
 
     def _others_are_finite(self) -> bool:
         """Return False, and warn once, if others' weights are not finite: they may go back to good ones.
 
-        In the training loop nobody goes back. On a GPU the host would have to wait for the answer.
+        In the training loop nobody goes back. A GPU decides by itself, and the host hears of it a step later.
         """
-        if self.ahead or self._gpu or all(looks_finite(theirs, own) for own, theirs in self._arrived()):
+        if self.ahead:
             return True
-        if not self._has_warned:
+        if self._gpu:
+            are_finite = self._gpu.were_finite()
+        else:
+            are_finite = all(looks_finite(theirs, own) for own, theirs in self._arrived())
+        if not (are_finite or self._has_warned):
             self._has_warned = True
             log.warning(
                 "learner %d, step %d: others have weights that are not finite, which are left out of the average",
                 self.learners.rank, self.step,
             )  # fmt: skip
-        return False
+        return are_finite or self._gpu is not None
 
     def _mix_block(self, block: Block) -> None:
         if self.is_unchanged:
@@ -235,7 +248,7 @@ class Exchange(ABC):
             return self.parameters.gather(out=buffer)
         if self._on_device is None:
             self._on_device = torch.zeros_like(buffer, device=self.parameters.device)
-        buffer.copy_(self.parameters.gather(out=self._on_device))
+        self._staging.copy_out(self.parameters.gather(out=self._on_device), buffer)
         return self._on_device
 
     @abstractmethod

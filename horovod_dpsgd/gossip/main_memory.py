@@ -50,7 +50,6 @@ class MainMemoryExchange(PartnerExchange):
         if learners.nodes > 1 or self.window.problem:
             self._engine = ProgressEngine(learners)
         self._staging = staging(parameters.device)
-        self._on_device = None if self._staging.at_once else parameters.zeros().to(self._dtype)
         self._inboxes: list[Tensor] = []
         if learners.size > 1:
             self.window.touch()
@@ -89,13 +88,6 @@ class MainMemoryExchange(PartnerExchange):
             for k in self._readers.pop(old):
                 self.learners.wait_for(partial(self._has_mixed, k, old), partial(self._stalled_on_node, k))
         return self._area(self.learners.rank, step)[: self.parameters.numel]
-
-    def _copy_out(self) -> Tensor:
-        if self._staging.at_once:
-            return super()._copy_out()
-        weights = self.parameters.gather(out=self._on_device)
-        self._staging.copy_out(weights, self._buffer(self._due))
-        return weights
 
     def _start(self) -> None:
         step, rank = self._due, self.learners.rank

@@ -11,6 +11,9 @@ from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import Blocks
 from horovod_dpsgd.parameters import FlatParameters, scratch_elements
+from horovod_dpsgd.pytorch.devices import Readback
+
+SAMPLE = 1000  # numbers by which weights are judged to be finite
 
 
 class GPUMixer:
@@ -20,6 +23,7 @@ class GPUMixer:
         self._parameters = parameters
         self._compared = Blocks(parameters, scratch_elements(parameters.nbytes, dtype))
         self._converted = Blocks(parameters, scratch_elements(parameters.nbytes, parameters.dtype))
+        self._were_finite: list[Readback] = []
 
     def equal(self, published: Tensor) -> bool:
         """Return whether the weights, rounded to its dtype, have the bits of `published`. The host waits once."""
@@ -33,6 +37,20 @@ class GPUMixer:
             bits = part.view(torch.int32).bitwise_xor_(published[block.start : block.stop].view(torch.int32))
             torch.any(bits, 0, out=flag)
         return not any(differs.tolist())
+
+    def leave_out_non_finite(self, own: Tensor, others: list[Tensor]) -> None:
+        """Overwrite with `own` each buffer that fails the test of `looks_finite`. The host does not wait."""
+        stride = max(1, own.numel() // SAMPLE)
+        self._were_finite = []
+        for buffer in others:
+            sample = buffer[::stride]
+            is_finite = (sample.abs() < torch.inf).logical_or_(sample == own[::stride]).all()
+            torch.where(is_finite, buffer, own, out=buffer)
+            self._were_finite.append(Readback(is_finite))
+
+    def were_finite(self) -> bool:
+        """Return whether the last `leave_out_non_finite` has kept all buffers."""
+        return all(bool(flag.result()) for flag in self._were_finite)
 
     def assign(self, terms: list[tuple[Tensor, float]]) -> None:
         """Set the weights to the sum of share x buffer, added in the given order."""

@@ -4,7 +4,9 @@ import os
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
+import pytest
 import torch
 import torch.distributed as dist
 from simulated_gpu import count
@@ -151,6 +153,42 @@ def late() -> None:
         loss.item()
     assert optimizer.participant.publishes_late
     dist.destroy_process_group()
+
+
+def nan() -> None:
+    """Rank 1 sends weights that are not finite, and goes back to good ones. Rank 0's must stay finite."""
+    for name in ("matching", "complete"):
+        model = Product().cuda()
+        optimizer = wrap(model, topology=name)
+
+        def spoil(step: int, _loss: torch.Tensor, model: Product = model) -> None:
+            if RANK == 1 and step in (1, 2):
+                model.first.data.fill_(torch.nan if step == 1 else 1)
+            assert RANK == 1 or model.first.isfinite().all()
+
+        train(model, optimizer, spoil)
+        assert model.first.isfinite().all()
+        optimizer.close()
+
+
+def capture() -> None:
+    """Nothing is sent while a CUDA graph is captured. The stand-in has no graphs, so the capture is only announced."""
+    model = Product().cuda()
+    optimizer = wrap(model)
+    train(model, optimizer)
+    kernels = count("nccl_kernels")
+    with mock.patch("torch.cuda.is_current_stream_capturing", return_value=True):
+        model(batch(0, RANK).cuda()).backward()
+        with pytest.raises(RuntimeError, match="CUDA graph"):
+            optimizer.step()
+    assert count("nccl_kernels") == kernels
+    optimizer.step()
+    optimizer.close()
+
+
+def faults() -> None:
+    nan()
+    capture()
 
 
 def restart() -> None:
