@@ -31,6 +31,8 @@ epochs = int(sys.argv[1]) if len(sys.argv) > 1 else 30
 folder = sys.argv[2] if len(sys.argv) > 2 else "runs/elastic"
 
 with optimizer.checkpointing(folder, every=500):  # 1: resumes, saves, and saves on SIGTERM
+    if optimizer.is_first and optimizer.steps_taken:
+        print(f"resuming after step {optimizer.steps_taken}: delete {folder} to start again", flush=True)
     for epoch, batches in optimizer.epochs(epochs, loader):  # 2: a new learner begins where the others are
         sampler.set_epoch(epoch)
         for inputs, targets in batches:
@@ -38,6 +40,8 @@ with optimizer.checkpointing(folder, every=500):  # 1: resumes, saves, and saves
             loss = torch.nn.functional.cross_entropy(model(inputs), targets)
             loss.backward()
             optimizer.step()
+        if optimizer.is_first and (epoch + 1) % 10 == 0:
+            print(f"epoch {epoch + 1} of {epochs}: loss {loss.item():.3f}", flush=True)
 
 with optimizer.averaged():  # the learners' weights differ: judge their mean
     accuracy = (model(points).argmax(1) == label).float().mean()
