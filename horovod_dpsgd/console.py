@@ -22,7 +22,7 @@ from typing import NoReturn
 
 from horovod_dpsgd import __version__
 from horovod_dpsgd.system.processes import environment_local_rank
-from horovod_dpsgd.terminal.command_line import give_up
+from horovod_dpsgd.terminal.command_line import COMMAND_OPTION, give_up
 
 MODULES = {name: name for name in ("report", "export", "headroom", "doctor", "restart", "elastic")}
 MODULES["status"] = "job.elastic.status"
@@ -39,7 +39,8 @@ def main() -> None:
     if sys.argv[1] in ("-V", "--version"):
         print(f"horovod-dpsgd {__version__}")
         return
-    os.execv(sys.executable, [sys.executable, *program(sys.argv[1:])])
+    command = " ".join(["horovod-dpsgd", *sys.argv[1 : 3 if sys.argv[1] in SCRIPTS else 2]])
+    os.execv(sys.executable, [sys.executable, "-X", f"{COMMAND_OPTION}={command}", *program(sys.argv[1:])])
 
 
 def program(words: list[str]) -> list[str]:

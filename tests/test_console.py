@@ -72,6 +72,30 @@ def test_packages_that_an_extra_lacks_are_named(monkeypatch):
         assert str(raised.value) == f"packages are missing ({named}): {command}"
 
 
+def test_only_programs_that_read_images_need_torchvision(monkeypatch):
+    monkeypatch.setattr(metadata, "requires", lambda _: ['torchvision>=0.19; extra == "train"'])
+    monkeypatch.setattr(installed, "_is_installed", lambda _: False)
+    installed.check_extra("train", "nlp")
+    with pytest.raises(UserError, match=r"missing \(torchvision\)"):
+        installed.check_extra("train", images=True)
+
+
+def test_a_torchvision_that_does_not_import_is_named_and_does_not_stop_transformers(tmp_path):
+    pytest.importorskip("transformers")
+    (tmp_path / "torchvision").mkdir()
+    (tmp_path / "torchvision/__init__.py").write_text("raise RuntimeError('built for another PyTorch')")
+    code = f"import sys; sys.path.insert(0, '{tmp_path}'); from horovod_dpsgd.terminal.installed import require; "
+    done = run([sys.executable, "-c", f"{code}require('transformers', 'a model').BertModel"], HUNG, 0)
+    assert "without torchvision, which cannot be imported: built for another PyTorch" in done.stderr
+
+
+@pytest.mark.parametrize("command", ["train nlp", "restart"])
+def test_errors_and_help_name_the_command_that_was_typed(command):
+    words = [sys.executable, "-m", "horovod_dpsgd.console", *command.split()]
+    assert run([*words, "--no-such-option"], HUNG, 2).stderr.startswith(f"horovod-dpsgd {command}: error: ")
+    assert run([*words, "--help"], HUNG, 0).stdout.startswith(f"usage: horovod-dpsgd {command} ")
+
+
 def test_an_mpi_that_is_missing_is_one_line(monkeypatch):
     class NoLibrary:
         def find_spec(self, name, *_):

@@ -179,13 +179,12 @@ Tokenizing = TrainedHere | Given
 
 def for_transformers(tokenizing: Tokenizing) -> Any:
     """Return the tokenizer as transformers has it: with its special tokens and chat template, if it came with them."""
-    from transformers import AutoTokenizer, PreTrainedTokenizerFast
-
+    library = require("transformers", "exporting a tokenizer")
     if isinstance(tokenizing, Given):
         path = Path(tokenizing.place)
         if not path.exists() or any(path.glob("*config.json")):
-            return AutoTokenizer.from_pretrained(tokenizing.place, local_files_only=not tokenizing.may_fetch)
-    return PreTrainedTokenizerFast(tokenizer_object=tokenizing.encoder().tokenizer)
+            return library.AutoTokenizer.from_pretrained(tokenizing.place, local_files_only=not tokenizing.may_fetch)
+    return library.PreTrainedTokenizerFast(tokenizer_object=tokenizing.encoder().tokenizer)
 
 
 def _read(path: Path) -> tokenizers.Tokenizer:

@@ -18,6 +18,9 @@ from horovod_dpsgd.system.processes import environment_rank
 BAD_INPUT = 2  # exit status, as of argparse
 # Seconds that the other processes wait: launchers kill a job when its first process fails, and one must print the line
 UNTIL_SAID = 10.0
+# `horovod-dpsgd` tells its programs the typed command by `python -X`, which child processes do not inherit
+COMMAND_OPTION = "horovod_dpsgd_command"
+TYPED_COMMAND: str | None = sys._xoptions.get(COMMAND_OPTION)
 Number = TypeVar("Number", int, float)
 
 
@@ -27,6 +30,7 @@ class _Parser(argparse.ArgumentParser):
 
     def __init__(self, *positional: Any, **named: Any) -> None:
         super().__init__(*positional, **named)
+        self.prog = TYPED_COMMAND or self.prog
         self.formatter_class = argparse.RawDescriptionHelpFormatter
         self.allow_abbrev = False
         self.register("type", Path, lambda text: Path(os.path.expanduser(text)))
@@ -49,7 +53,7 @@ class OneLineParser(_Parser):
 def give_up(reason: object, program: str | None = None, *, speaks: bool = True) -> NoReturn:
     """End this process with status 2. speaks: whether this process prints the reason, in one line.
 
-    program: the name at the beginning of the line (default: the script's).
+    program: the name at the beginning of the line (default: the script's), unless `horovod-dpsgd` has started it.
     """
     if speaks:
         complain(reason, program)
@@ -69,7 +73,8 @@ def exit_on_user_error(program: str | None = None) -> Iterator[None]:
 
 def complain(reason: object, program: str | None = None) -> None:
     """Print the line only, for learners that must end together."""
-    print(f"{program or Path(sys.argv[0]).name}: error: {UserError(reason)}", file=sys.stderr, flush=True)
+    name = TYPED_COMMAND or program or Path(sys.argv[0]).name
+    print(f"{name}: error: {UserError(reason)}", file=sys.stderr, flush=True)
 
 
 def split_arguments(words: list[str]) -> tuple[list[str], list[str]]:

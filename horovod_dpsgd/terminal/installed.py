@@ -1,17 +1,20 @@
 """What is installed: where something is missing, one line says how to get it."""
 
 import re
+import sys
 from importlib import import_module, metadata
 from typing import Any
 
 from horovod_dpsgd.errors import MachineError, UserError
+from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.command_line import exit_on_user_error
 
 
-def check_extra(*extras: str) -> None:
+def check_extra(*extras: str, images: bool = False) -> None:
     """Raise UserError, naming them, if packages of these extras (setup.cfg) are missing.
 
-    Code that runs from a clone without being installed has no list of them, and is not checked.
+    images: whether the program reads images. Only then is torchvision needed. Code that runs from a clone without
+    being installed has no list of packages, and is not checked.
     """
     try:
         requirements = metadata.requires("horovod_dpsgd") or []
@@ -19,7 +22,7 @@ def check_extra(*extras: str) -> None:
         return
     wanted = {f'extra == "{extra}"' for extra in extras}
     names = [re.split(r"[^\w.-]", line)[0] for line in requirements if line.partition("; ")[2] in wanted]
-    missing = [name for name in names if not _is_installed(name)]
+    missing = [name for name in names if (images or name != "torchvision") and not _is_installed(name)]
     if missing:
         raise UserError(f"packages are missing ({', '.join(missing)}): {remedy(*extras)}")
 
@@ -41,10 +44,25 @@ def end_without(*extras: str, program: str) -> None:
 
 def require(module: str, needed_for: str, advice: str = "") -> Any:
     """Import an optional library when it is needed. Raises UserError, with `advice` or pip's command, without it."""
+    if module in ("transformers", "peft") and module not in sys.modules:
+        _hide_broken_torchvision()
     try:
         return import_module(module)
     except ImportError as error:
         raise UserError(f"{needed_for} needs the {module} library: {advice or f'pip install {module}'}") from error
+
+
+def _hide_broken_torchvision() -> None:
+    """Make a torchvision that does not import look absent, because transformers would otherwise load no model at all.
+
+    This happens when pip installs PyPI's torchvision beside a PyTorch for CPUs.
+    """
+    try:
+        import_module("torchvision")
+    except Exception as error:  # RuntimeError, AttributeError or OSError, depending on the two versions
+        if getattr(error, "name", None) != "torchvision" and environment_local_rank() == 0:
+            print(f"warning: continuing without torchvision, which cannot be imported: {error}", file=sys.stderr)
+        sys.modules["torchvision"] = None  # type: ignore[assignment]
 
 
 def _is_installed(name: str) -> bool:

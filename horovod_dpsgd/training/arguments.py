@@ -16,12 +16,14 @@ from horovod_dpsgd.topology import TOPOLOGIES
 OPTIMIZERS = ("sgd", "adam", "adamw", "lamb")
 
 
-def parse(description: str, default_recipe: str, extras: Iterable[str] = ()) -> argparse.Namespace:
+def parse(
+    description: str, default_recipe: str, extras: Iterable[str] = (), images: bool = False
+) -> argparse.Namespace:
     """Parse this process's command line; end the process after --help, or after one line about a mistake in it or about
-    packages of `extras` that are not installed."""
+    packages of `extras` that are not installed. images: as in `check_extra`."""
     try:
         args = parser(description, default_recipe).parse_args()
-        installed.check_extra(*extras)
+        installed.check_extra(*extras, images=images)
         return args
     except UserError as error:
         give_up(error, speaks=environment_local_rank() == 0)
