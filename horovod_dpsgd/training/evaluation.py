@@ -39,17 +39,17 @@ def _ignore(_samples: int) -> None:
     return None
 
 
-def evaluate_averaged(algorithm: Algorithm, task: Task, advance: Advance = _ignore) -> Heldout:
-    """Evaluate the averaged model. Each learner takes a part of the held-out data. Collective."""
+def evaluate_averaged(algorithm: Algorithm, task: Task, advance: Advance = _ignore, part: str = "heldout") -> Heldout:
+    """Evaluate the averaged model on a part of the task's data. Each learner takes a shard of it. Collective."""
     learners = algorithm.learners
     with algorithm.averaged():
-        share = _score(algorithm, task, learners.rank, learners.size, advance)
+        share = _score(algorithm, task, part, learners.rank, learners.size, advance)
     return _mean(learners.sum(share), task)
 
 
 def evaluate_own(algorithm: Algorithm, task: Task, advance: Advance = _ignore) -> list[Heldout]:
     """Evaluate every learner's own model on all held-out data; by rank. Collective."""
-    return algorithm.learners.gather(_mean(_score(algorithm, task, 0, 1, advance), task))
+    return algorithm.learners.gather(_mean(_score(algorithm, task, "heldout", 0, 1, advance), task))
 
 
 def own_are_averaged(algorithm: Algorithm) -> bool:
@@ -65,7 +65,7 @@ def own_are_averaged(algorithm: Algorithm) -> bool:
 
 
 @torch.no_grad()
-def _score(algorithm: Algorithm, task: Task, shard: int, shards: int, advance: Advance) -> Tensor:
+def _score(algorithm: Algorithm, task: Task, part: str, shard: int, shards: int, advance: Advance) -> Tensor:
     """Return sums over one shard, float64 [1 + groups, 3 + other errors]: loss, errors, samples, other errors.
 
     The first row is of all samples. Groups have no other errors.
@@ -74,7 +74,7 @@ def _score(algorithm: Algorithm, task: Task, shard: int, shards: int, advance: A
     training = model.training
     model.eval()
     sums = torch.zeros(1 + len(task.groups), 3 + len(task.other_errors), dtype=torch.float64)
-    for batch in task.shard_batches("heldout", shard, shards):
+    for batch in task.shard_batches(part, shard, shards):
         score = task.score(model, to_device(batch, device))
         sums[:, :3] += torch.tensor([_sums(score), *map(_sums, score.groups)], dtype=torch.float64)
         sums[0, 3:] += torch.tensor(score.other_errors, dtype=torch.float64)

@@ -239,7 +239,7 @@ class Trainer:
         if self.divergence.diverged:  # a diverged run cannot be resumed
             return
         if self._due(self.recipe.eval_every) and not at_end:  # at the end it is done anyway
-            self._evaluate()
+            self._evaluate(self.task.interim_samples)
         if saves:
             self._save_checkpoint()
         if request:
@@ -250,13 +250,14 @@ class Trainer:
     def _due(self, every: int) -> bool:
         return bool(every) and self.step % every == 0
 
-    def _evaluate(self) -> Heldout:
-        """Evaluate the averaged model on the held-out part, and log it."""
-        learners, samples = self.learners, self.task.heldout_samples
+    def _evaluate(self, interim_samples: int | None = None) -> Heldout:
+        """Evaluate the averaged model on the held-out part, or on the task's interim subset of it, and log it."""
+        learners, samples = self.learners, interim_samples or self.task.heldout_samples
+        part = "interim" if interim_samples else "heldout"
         with self.log.aside(
             "evaluating", samples and len(range(learners.rank, samples, learners.size)), "sample"
         ) as advance:
-            heldout = evaluate_averaged(self.algorithm, self.task, advance)
+            heldout = evaluate_averaged(self.algorithm, self.task, advance, part)
         self.log.metrics(self.step, heldout.metrics())
         return heldout
 

@@ -51,6 +51,8 @@ class Task(ABC):
         classes: The number of classes K. A uniform guess has the loss ln K.
         data: The name of the data set in results.
         heldout_samples: The size of the held-out set, for the progress bar; `None` if unknown.
+        interim_samples: If set, evaluations during training read the part `"interim"`, a subset of the held-out set
+            with this many samples. The final evaluation always reads the whole set.
         network: A description of the model, if its name in the recipe is not enough.
         groups: Names of subsets of the held-out samples that are also scored separately.
         other_errors: Names of further errors to count, such as `"top5"`.
@@ -63,6 +65,7 @@ class Task(ABC):
     classes: int
     data: str
     heldout_samples: int | None = None
+    interim_samples: int | None = None
     network: str = ""
     groups: tuple[str, ...] = ()
     other_errors: tuple[str, ...] = ()
@@ -80,7 +83,10 @@ class Task(ABC):
 
     @abstractmethod
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
-        """Yield unaugmented batches with every `shards`-th sample of `part` ("train" or "heldout") from `shard` on."""
+        """Yield unaugmented batches with every `shards`-th sample of `part` from `shard` on.
+
+        `part` is "train" or "heldout", or "interim" if `interim_samples` is set.
+        """
 
     @abstractmethod
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
