@@ -376,6 +376,13 @@ def test_the_end_of_a_text_is_held_out_if_there_is_no_other_part(text):
     assert made.data.endswith("of the last 5% of the text")
 
 
+def test_the_files_that_are_read_are_listed(text, capsys):
+    task("text", text)
+    said = capsys.readouterr().err
+    for part in ("train", "valid"):
+        assert f"{part}: read {text / part}.txt ({len(lines(part)):,} lines)" in said
+
+
 def test_text_that_is_not_utf8_is_named(text):
     (text / "train.txt").write_bytes(b"fine\n\xff\xfe\n")
     assert f"{text / 'train.txt'} is not UTF-8 text in line 2" in error_line(DataError, task, "text", text)

@@ -13,6 +13,7 @@ from benchmarks.nlp.tasks import classification
 from horovod_dpsgd import export
 from horovod_dpsgd.errors import DataError, RecipeError, UserError
 from horovod_dpsgd.training import Recipe, model_folder
+from horovod_dpsgd.training.loop import Trainer
 
 transformers = pytest.importorskip("transformers")
 ROWS = [('calm, "flat"; sea', "2"), ("calm\ncalm", "2"), ("gale", "10"), ("gale gale gale", "10"), ("sea gale", "10")]
@@ -24,19 +25,21 @@ def as_csv(rows=ROWS, header=("text", "label"), **dialect):
     return file.getvalue()
 
 
-def load(folder, files, columns=("text", "label")):
+def load(folder, files, columns=("text", "label"), **options):
     """Writes the files, and returns the training samples, the held-out ones, the classes and the remarks."""
     for name, content in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(content.encode() if isinstance(content, str) else content)
     remarks = []
-    return *labelled.load(folder, "valid", columns, remarks.append), remarks
+    return *labelled.load(folder, "valid", columns, remarks.append, **options), remarks
 
 
 FORMS = {
     "plain": {"{}.csv": as_csv()},
     "spreadsheet": {"{}.csv": "\ufeffWinds;\r\n\r\n" + as_csv(header=("Text", " LABEL"), delimiter=";") + ";\r\n"},
     "utf-16": {"sea_{}.tsv": as_csv(delimiter="\t").encode("utf-16")},
+    "tsv as .txt": {"{}.txt": as_csv(delimiter="\t")},
+    "shards": {"{}_1.csv": as_csv(ROWS[:2]), "{}_2.csv": as_csv(ROWS[2:])},
     "concatenated": {"{}.csv": as_csv(ROWS[:2]) + as_csv(ROWS[2:])},
     "json": {"{}.jsonl": "\n".join(json.dumps({"label": float(label), "text": text}) for text, label in ROWS)},
     "folders": {f"{{}}/{label}/{number}.txt": text for number, (text, label) in enumerate(ROWS)},
@@ -48,7 +51,8 @@ def test_all_forms_give_the_same_samples(tmp_path, form):
     files = {name.format(part): content for name, content in FORMS[form].items() for part in ("train", "val")}
     train, heldout, classes, remarks = load(tmp_path, files)
     assert sorted(train) == sorted(heldout) == sorted(ROWS)
-    assert (classes, remarks) == (("2", "10"), [])
+    assert classes == ("2", "10")
+    assert [remark.split()[:2] for remark in remarks] == [["train:", "read"], ["valid:", "read"]]
 
 
 def test_parquet_with_columns_of_other_names(tmp_path):
@@ -69,7 +73,105 @@ def test_a_tenth_of_each_class_is_held_out_with_all_its_copies(tmp_path):
     train, heldout, _, remarks = load(tmp_path, {"winds.csv": as_csv([*rows, ("day 100", "")])})
     assert [label for _, label in sorted(heldout, key=lambda sample: sample.label)] == ["calm"] * 16 + ["gale"] * 4
     assert len(train) == 180 and not set(train) & set(heldout)
-    assert "skipped 1 samples" in remarks[0] and remarks[0].endswith("winds.csv, line 202")
+    assert "skipped 1 samples" in remarks[1] and remarks[1].endswith("winds.csv, line 202")
+
+
+def days(*labels, each=12):
+    """Rows with these labels in turn."""
+    return [(f"day {day}", label) for day, label in enumerate(labels * each)]
+
+
+def as_json_lines(rows=ROWS):
+    return "\n".join(json.dumps({"text": text, "label": label}) for text, label in rows)
+
+
+def test_the_files_that_are_read_are_listed_with_their_rows_and_the_others_are_named(tmp_path):
+    files = {"train-0.csv": as_csv(ROWS[:2]), "train-1.csv": as_csv(ROWS[2:]), "all.csv": as_csv()}
+    remarks = load(tmp_path, files | {"dev/2/a.txt": "calm", "dev/2/b.txt": "sea", "dev/10/a.txt": "gale"})[3]
+    assert [remark.replace(f"{tmp_path}/", "") for remark in remarks] == [
+        "train: read train-0.csv (2 rows), train-1.csv (3 rows)",
+        "valid: read dev/10 (1 files), dev/2 (2 files)",
+        "not read: all.csv",
+    ]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"dataset_infos.json": '{"default": {}}'},
+        {"sources.csv": "address,year\nsea.example,1998"},
+        {"test.csv": as_csv(days("2", "10"))},
+        {"data/train.tsv": as_csv(delimiter="\t")},  # the same texts in another format
+    ],
+)
+def test_a_table_that_is_no_rival_does_not_stop_a_run(tmp_path, other):
+    train, heldout, *_ = load(tmp_path, {"data/train.csv": as_csv(), **other})
+    assert sorted(train + heldout) == sorted(ROWS)
+
+
+def test_a_class_may_have_the_name_of_a_file_about_a_data_set(tmp_path):
+    names = ("citation", "license", "parking", "LICENSE", "readme")
+    _, _, classes, remarks = load(tmp_path, {f"train/{name}.txt": f"{name} 1\n{name} 2" for name in names})
+    assert classes == ("citation", "license", "parking")
+    assert "left out LICENSE.txt, readme.txt" in remarks[1]
+
+
+@pytest.mark.parametrize("name", ["winds.txt", "winds.train", "train.ft.txt"])
+def test_the_lines_of_fasttext_are_read(tmp_path, name):
+    content = "__label__calm flat, sea\n\n__label__calm\tno wind\nhigh waves __label__gale\n__label__gale rain\n"
+    rows = [("flat, sea", "calm"), ("high waves", "gale"), ("no wind", "calm"), ("rain", "gale")]
+    train, heldout, *_ = load(tmp_path, {name: content, "README.md": "Winds"})
+    assert sorted(train + heldout) == rows
+    assert labelled.load(tmp_path / name, "valid", ("text", "label"), print)[:2] == (train, heldout)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("text", ["log\nwind\t7", "wind\t7\nlog", "wind\t7\nsea\t4\nrain\t0", "a\tb\tc\n\nd"])
+def test_texts_with_tabs_and_line_breaks_in_a_quoted_tsv_file_stay_whole(tmp_path, text, order):
+    rows = [(text, "calm"), *days("calm", "gale"), (text, "calm")]
+    content = as_csv([row[::order] for row in rows], ("text", "label")[::order], delimiter="\t")
+    assert load(tmp_path, {"train.tsv": content, "dev.tsv": content})[0] == rows
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_rows_between_two_stray_quotation_marks_stay_rows(tmp_path, order):
+    rows = [*days("calm", "gale"), ('"wind', "calm"), ("fog", "mist"), ('waves of 12"', "gale")]
+    content = "\n".join("\t".join(row[::order]) for row in [("text", "label"), *rows])
+    assert load(tmp_path, {"train.tsv": content, "dev.tsv": content})[0] == rows
+
+
+@pytest.mark.parametrize("marker", ["NA", "#N/A", "#DIV/0!", "NULL", "\\N", "<NA>", "NaN", "(null)", "[NULL]", "-----"])
+def test_missing_values_are_skipped_with_a_warning(tmp_path, marker):
+    _, _, classes, remarks = load(tmp_path, {"a.csv": as_csv([("fog", marker), *days("calm", "gale")])})
+    assert classes == ("calm", "gale") and "skipped 1 samples" in remarks[1]
+
+
+def test_na_can_be_a_class(tmp_path):
+    files = {"a.csv": as_csv(days("EU", "NA", "SA"))}
+    assert "count as missing: NA (12); --set 'data_options.missing_labels=[]'" in load(tmp_path, files)[3][2]
+    assert load(tmp_path, files, missing=[])[2] == ("EU", "NA", "SA")
+    folders = {f"train/{label}/{text}.txt": text for text, label in days("EU", "NA")}
+    assert load(tmp_path / "folders", folders)[2] == ("EU", "NA")
+
+
+@pytest.mark.parametrize(
+    ("rows", "warning"),
+    [
+        (days("calm", "gale", "None"), "may mean a missing label (see data_options.missing_labels): None (11)"),
+        (days("fog|rain", "fog|wind", "sun"), "may be lists of labels: fog|rain (11), fog|wind (11)"),
+        (days("fog", "rain", "fog rain"), "may be lists of labels: fog rain (11)"),
+        (days("mod", "Moderate", "gale"), "may be spellings of one label: mod (11), Moderate (11)"),
+        (days("0", "1", "gale"), "are words among numeric labels: gale (11)"),
+        (days("0", "0.5", "1"), "look like real-valued scores: 0 (11), 0.5 (11), 1 (11)"),
+        ([*days("calm", "gale"), ("fog", "clam")], "have very few samples: clam (1)"),
+        (days("C", "C++", "C#", "A+", "A-", "Sci/Tech", "Arts, Culture", "very good", "good", "[bug]"), None),
+        (days("-1", "0", "1", "10"), None),
+    ],
+)
+def test_odd_classes_are_kept_with_a_warning(tmp_path, rows, warning):
+    _, _, classes, remarks = load(tmp_path, {"a.csv": as_csv(rows)})
+    assert set(classes) == {label for _, label in rows}
+    assert remarks[2:] == ([f"warning: these classes {warning}"] if warning else [])
 
 
 @pytest.mark.parametrize(
@@ -82,7 +184,29 @@ def test_a_tenth_of_each_class_is_held_out_with_all_its_copies(tmp_path):
         ({"a.jsonl": '{"text": "a", "label": [1, 2]}'}, "exactly one class"),
         ({"a.csv": as_csv(), "b.csv": as_csv()}, "name one train"),
         ({"train.csv": as_csv(), "valid.csv": "text,label\na,3"}, "the valid part has the labels 3"),
-        ({"train.txt": "calm"}, "has no texts with labels"),
+        ({"train.csv": "text,label\ncalm,"}, "has no texts with labels"),
+        ({"a.csv": as_csv(), "2019/train.csv": as_csv(ROWS[1:])}, "/2019 as --data-dir"),
+        ({"train.csv": as_csv(), "train.jsonl": as_json_lines(ROWS[1:])}, "could be the training data"),
+        ({"train.jsonl": as_json_lines(), "train_raw.jsonl": as_json_lines()}, "(train.jsonl, train_raw.jsonl): keep"),
+        ({"train_v1.jsonl": as_json_lines(), "train_v2.jsonl": as_json_lines()}, "could be the train part"),
+        ({"train.csv": as_csv(), "dev.csv": as_csv(), "dev2.csv": as_csv()}, "could be the valid part"),
+        ({"a.csv": "calm sea,1\ngale,2"}, "If the file has no header, add a first line that names the columns"),
+        ({"Winds": "1\tcalm sea\n2\tgale"}, "If the file has no header"),
+        ({"a.csv": "Winds;\nreport;force\ncalm;1"}, "line 2: the header has no column text, only report, force"),
+        ({"a.csv": "Winds, 1998\n\nreport,force\ncalm,1"}, "line 3: the header has no column text, only report, force"),
+        ({"a.tsv": '"text"\t"label"\n"1"\t"calm"\t"a"'}, "in R, use write.csv"),
+        ({"a.tsv": '"text"\t"label"\n"a \\"calm\\" sea"\t"a"'}, "double the quotes"),
+        ({"a.xlsx": b"PK\3\4\x14\0"}, "is a spreadsheet: save it as CSV"),
+        ({"train.txt": "__label__fog __label__rain wet"}, "line 1: the label ['fog', 'rain'] is a list"),
+        *(
+            ({"a.csv": as_csv(days("fog", "rain", both))}, "is a list")
+            for both in ("['fog' 'rain']", "[0, 1]", "{fog,rain}", 'c("fog", "rain")', "fog, rain", "rain|fog")
+        ),
+        ({"a.csv": as_csv(days(*(str(fifths / 5) for fifths in range(26))))}, "are real-valued scores"),
+        *(
+            ({"a.csv": as_csv(days(*pair))}, "are two spellings of one label")
+            for pair in (("no wind", "No_Wind"), ("1", "+1"), ("b\xf6", "bo\u0308"), ("a", "a\u200b"), ("a", "a."))
+        ),
     ],
 )
 def test_unusable_data_is_one_line(tmp_path, files, cause):
@@ -99,7 +223,22 @@ def task(tmp_path):
     lines = {"calm": "calm\n\ncalm sea calm sea\ncalm sea\n", "gale": "gale", "sea": "sea"}
     load(tmp_path / "data", {f"{part}/{name}.txt": text for name, text in lines.items() for part in ("train", "val")})
     usual = {"task": "passages", "model": f"hf:{tmp_path}/bert", "data_dir": tmp_path / "data", "lr": 1, "epochs": 1}
-    return lambda **keys: classification(Recipe(**usual, batch_size=2, data_options={"class_files": "auto"}, **keys))
+    usual |= {"batch_size": 2, "data_options": {"class_files": "auto"}}
+    return lambda **keys: classification(Recipe(**usual | keys))
+
+
+def test_evaluations_during_training_read_a_subset_and_the_last_one_reads_all(task, tmp_path, learners, capsys):
+    load(tmp_path / "long", {name: as_csv(days("calm", "gale")) for name in ("train.csv", "dev.csv")})
+    keys = {"data_dir": tmp_path / "long", "data_options": {"interim_samples": 6}, "eval_every": 1}
+    made, seen = task(**keys), []
+    assert "evaluations during training use 6 of the 24 held-out texts" in capsys.readouterr().err
+    score = made.score
+    made.score = lambda model, batch: seen.append(batch[1].bincount().tolist()) or score(model, batch)
+    recipe = Recipe(task="passages", model="bert", lr=0.01, batch_size=2, max_steps=3, eval_every=1)
+    trainer = Trainer(recipe, made, learners, tmp_path)
+    trainer.train()
+    trainer.close()
+    assert seen == [[3, 3], [3, 3], [12, 12]]
 
 
 def test_each_line_is_a_sample_and_padding_changes_nothing(task, tmp_path, capsys):

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks import lora
+from benchmarks.nlp.labels import MISSING
 from benchmarks.nlp.models import hugging_face
 from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import RecipeError
@@ -34,7 +35,9 @@ class DataOptions(Options):
     max_length: int | None = Field(None, ge=4)  # tokens; default: what the model takes, up to 512
     text_column: str = "text"
     label_column: str = "label"
+    missing_labels: list[str] = Field(list(MISSING))
     heldout: Literal["valid", "test"] = "valid"
+    interim_samples: int | None = Field(2_000, gt=0)  # held-out texts in an evaluation during training; null: all
 
 
 class ModelOptions(lora.Tuning):
@@ -54,6 +57,7 @@ class EncoderTask(Task):
         if recipe.synthetic or recipe.data_dir is None or not recipe.model.startswith(hugging_face.PREFIX):
             raise RecipeError("task passages needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
         self.encoder = recipe.model.removeprefix(hugging_face.PREFIX)
+        self.evaluates_in_training = recipe.eval_every > 0
         self.read(recipe.data_dir, may_fetch)
         self.classes = len(self.class_names)
         if may_fetch:
@@ -65,7 +69,7 @@ class EncoderTask(Task):
 
     @abstractmethod
     def batch(self, part: str, indices: Tensor) -> Batch:
-        """Return these samples of "train" or "heldout"."""
+        """Return these samples of "train", "heldout" or "interim"."""
 
     def make_model(self) -> nn.Module:
         model = hugging_face.classifier(self.encoder, self.classes, may_fetch=False)
@@ -79,7 +83,8 @@ class EncoderTask(Task):
         return (self.batch("train", chosen) for chosen in indices)
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
-        indices = torch.arange(self.samples if part == "train" else self.heldout_samples)[shard::shards]
+        sizes = {"train": self.samples, "heldout": self.heldout_samples, "interim": self.interim_samples or 0}
+        indices = torch.arange(sizes[part])[shard::shards]
         return (self.batch(part, chosen) for chosen in indices.split(EVALUATION_BATCH) if len(chosen))
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:

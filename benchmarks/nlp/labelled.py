@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.nlp import layouts
-from benchmarks.nlp.texts import MissingColumn, Table, Text, as_bytes
+from benchmarks.nlp import labels, layouts
+from benchmarks.nlp.texts import CsvText, MissingColumn, Table, Text, as_bytes, as_table
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 
 HELD_OUT = 0.1  # of each class, if there is no validation part
-INTEGER = re.compile(r"(-?\d+)([.,]0+)?")  # pandas writes 1.0 in a column with gaps
-EXPECTED = "a CSV, JSON Lines or parquet file with texts and labels, train/CLASS/*.txt or train/CLASS.txt"
+EXPECTED = "a CSV, JSON Lines, parquet or fastText file with texts and labels, train/CLASS/*.txt or train/CLASS.txt"
+NOT_A_CLASS = re.compile(r"((?i:read.?me)|LICEN[CS]E|COPYING|CITATION|CHANGELOG)\b")  # but license.txt is a class
+SHARD_NUMBER = re.compile(r"[-_.]?(part|shard|chunk)?[-_.]?\d+(-of-\d+)?(-[\da-f]+)?(?=\.)")
 Say = Callable[[str], None]
+Row = tuple[Path, str, str, object]  # the file or class folder, the place for messages, the text and the label
 
 
 class Sample(NamedTuple):
@@ -26,22 +28,27 @@ class Sample(NamedTuple):
 
 
 def load(
-    data: Path, heldout_part: str, columns: Sequence[str], say: Say
+    data: Path, heldout_part: str, columns: Sequence[str], say: Say, missing: Collection[str] = labels.MISSING
 ) -> tuple[list[Sample], list[Sample], tuple[str, ...]]:
     """Return the training samples, the held-out samples and the class names. Raises DataError for unusable data.
 
     data: a folder or a table. columns: the names of the text and label columns. say: gets remarks for the user.
+    missing: the labels that mean "no label".
     """
     folder, train_part, other_part = _parts(data, heldout_part)
-    train = _samples(train_part, folder, "train", columns, say)
+    unread = _unread(data, folder, train_part.text, other_part.text.paths if other_part else (), columns)
+    train = _samples(train_part, folder, "train", columns, say, missing)
     if other_part:
-        heldout = _samples(other_part, folder, heldout_part, columns, say)
+        heldout = _samples(other_part, folder, heldout_part, columns, say, missing)
     else:
         train, heldout = _split(train)
         say(f"there is no validation part: {HELD_OUT:.0%} of each class are held out")
         if data.is_dir() and layouts.find(folder, "test"):
             say("the test part is not used; --set data_options.heldout=test evaluates on it")
-    classes = _classes(train, data)
+    if unread:
+        say(f"not read: {layouts.abridged(unread)}")
+    counts = Counter(label for _, label in train)
+    classes = labels.classes(counts, data)
     if unknown := {label for _, label in heldout}.difference(classes):
         raise DataError(
             f"{data}: the {heldout_part} part has the labels {layouts.abridged(sorted(unknown))}, "
@@ -49,6 +56,8 @@ def load(
         )
     if not heldout:
         raise DataError(f"{data}: no class has two different texts, so none can be held out")
+    for warning in labels.doubts(counts):
+        say(warning)
     return train, heldout, classes
 
 
@@ -56,67 +65,111 @@ def _parts(data: Path, heldout: str) -> tuple[Path, layouts.Part, layouts.Part |
     """Return the folder of the data, the training part, and the held-out part if there is one."""
     if not data.exists():
         raise DataError(f"--data-dir {data} does not exist")
-    folder, train = (data.is_dir() and layouts.home(data, ("passages",))) or (data, layouts.only_table(data))
+    folder, train = layouts.home(data, ("passages",), NOT_A_CLASS) or (data, layouts.only_table(data))
     if not train:
-        found = f"holds {layouts.contents(data)}" if data.is_dir() else "is no table"
-        raise DataError(f"--data-dir {data} {found}; expected is {EXPECTED}. Of several files, name one train")
-    other = layouts.find(folder, heldout)
+        raise DataError(
+            f"--data-dir {data} holds {layouts.contents(data)}; expected is {EXPECTED}. "
+            "Of several files, name one train (as train.csv or train.txt), or pass it as --data-dir"
+        )
+    other = layouts.find(folder, heldout, NOT_A_CLASS)
     if heldout == "test" and not other:
         raise DataError(f"--data-dir {data} has no test part, which data_options.heldout asks for")
     return folder, train, other
 
 
-def _samples(part: layouts.Part, folder: Path, name: str, columns: Sequence[str], say: Say) -> list[Sample]:
-    """Return the samples that have both a text and a label, and report the others."""
-    files, samples, skipped = part.text, [], []
-    rows = _rows(files, columns) if isinstance(files, Table) else _files(files, folder, name)
-    for place, text, label in rows:
+def _unread(data: Path, folder: Path, train: Text, heldout: Sequence[Path], columns: Sequence[str]) -> list[str]:
+    """Return the tables beside and above the training files that are not read.
+
+    Raises DataError if one of them could just as well be the training data: it lies in a folder above, or it has the
+    same name in another format, and other texts.
+    """
+    first, read = train.paths[0], {*train.paths, *heldout}
+    above = [place for place in first.parents if place.is_relative_to(data)]
+    unread = {table.paths[0]: table for place in above for table in layouts.tables(place) if table.paths[0] not in read}
+    home = folder / "data" if first.is_relative_to(folder / "data") else folder
+    for path, table in unread.items():
+        is_above = path.parent in home.parents and not layouts.HELD_OUT_NAME.search(path.name)
+        is_twin = layouts.END.sub("", str(path)) == layouts.END.sub("", str(first))
+        if (is_above or is_twin) and table.has(columns):
+            one, other = ({row[2].strip() for row in _rows(text, folder, "train", columns)} for text in (train, table))
+            if one != other:
+                choice = f"pass {path} or {home if is_above else first} as --data-dir, or move one of them away"
+                raise DataError(f"both {path} and {first} could be the training data: {choice}")
+    return [str(path) for path in unread]
+
+
+def _samples(
+    part: layouts.Part, folder: Path, name: str, columns: Sequence[str], say: Say, missing: Collection[str]
+) -> list[Sample]:
+    """Return the samples that have both a text and a label. Report the files that were read, and skipped rows."""
+    samples, skipped, sizes, markers = [], [], Counter[Path](), Counter[str]()
+    for source, place, text, value in _rows(part.text, folder, name, columns):
+        # A file or folder is never named after a missing value
+        label = value.name if isinstance(value, Path) else labels.name_of(value, place, missing)
+        sizes[source] += 1
         if text.strip() and label:
             samples.append(Sample(text.strip(), label))
         elif text.strip() or label:
             skipped.append(place)
+            if not label and isinstance(value, str) and value.strip() in missing:
+                markers[value.strip()] += 1
     if not samples:
-        raise DataError(f"{files.paths[0]} has no texts with labels; expected is {EXPECTED}")
-    for line in part.remarks:
+        raise DataError(f"{part.text.paths[0]} has no texts with labels; expected is {EXPECTED}")
+    files = [f"{path} ({size:,} {'files' if path.is_dir() else 'rows'})" for path, size in sizes.items()]
+    for line in (f"{name}: read {layouts.abridged(files, layouts.LISTED)}", *part.remarks):
         say(line)
     if skipped:
         say(f"warning: skipped {len(skipped):,} samples without a text or a label; the first is {skipped[0]}")
+    if markers:
+        found = ", ".join(f"{marker} ({count:,})" for marker, count in markers.items())
+        say(f"these labels count as missing: {found}; --set 'data_options.missing_labels=[]' makes them classes")
     return samples
 
 
-def _rows(table: Table, columns: Sequence[str]) -> Iterator[tuple[str, str, str]]:
-    try:
-        for path in table.paths:
-            for place, (text, label) in table.rows(path, columns):
-                where = f"{path}, {place}"
-                yield where, as_bytes(text, path, place).decode(errors="replace"), _label(label, where)
-    except MissingColumn as error:
-        way_out = "--set data_options.text_column=NAME --set data_options.label_column=NAME selects others"
-        raise DataError(f"{error}: {way_out}") from error
-
-
-def _label(value: object, place: str) -> str:
-    """Return a label's name, the same in all formats; "" if it is missing."""
-    if isinstance(value, list | dict):
-        raise DataError(f"{place}: the label is {repr(value)[:40]}, but each text must have exactly one class")
-    name = value.decode(errors="replace") if isinstance(value, bytes) else "" if value is None else str(value)
-    name = "" if name.strip().lower() == "nan" else " ".join(name.split())
-    if integer := INTEGER.fullmatch(name):
-        return integer[1]
-    return name.lower() if name.lower() in ("true", "false") else name
-
-
-def _files(files: Text, folder: Path, part: str) -> Iterator[tuple[str, str, str]]:
-    """Yield each file in PART/CLASS/, or if there are no such folders, each line of PART/CLASS.txt."""
+def _rows(files: Text, folder: Path, part: str, columns: Sequence[str]) -> Iterator[Row]:
+    """Yield the samples of a part, in whichever form it has."""
     roots = [base / name for base in (folder, folder / "data") for name in layouts.NAMES[part]]
     below = {path: path.relative_to(root).parts for root in roots for path in files.paths if path.is_relative_to(root)}
+    if not below:
+        _check_shards(files.paths, part)
+    elif not isinstance(files, Table):
+        yield from _class_files(below)
+        return
+    try:
+        for path in files.paths:
+            table = files if isinstance(files, Table) else as_table(path)
+            for place, (text, label) in table.rows(path, columns):
+                yield path, f"{path}, {place}", as_bytes(text, path, place).decode(errors="replace"), label
+    except MissingColumn as error:
+        way_out = "--set data_options.text_column=NAME --set data_options.label_column=NAME selects others"
+        no_header = f". If the file has no header, add a first line that names the columns: {', '.join(columns)}"
+        raise DataError(f"{error}: {way_out}{no_header if isinstance(table, CsvText) else ''}") from error
+
+
+def _check_shards(paths: Sequence[Path], part: str) -> None:
+    """Raise DataError unless the files differ only in a number: train.jsonl and train_old.jsonl are not one set."""
+    names = [path.name for path in paths]
+    unnumbered = {SHARD_NUMBER.sub("#", name) for name in names}
+    if len(names) > 1 and (len(unnumbered) > 1 or re.search(r"[^a-z]v#", unnumbered.pop())):
+        raise DataError(
+            f"{paths[0].parent} holds several files that could be the {part} part ({layouts.abridged(names)}): "
+            f"keep only one there, or move them into a folder {part} to read them all"
+        )
+
+
+def _class_files(below: dict[Path, tuple[str, ...]]) -> Iterator[Row]:
+    """Yield each file in PART/CLASS/, or if there are no such folders, each line of PART/CLASS.txt.
+
+    below: the components of each file's path below PART.
+    """
     nested = any(len(names) > 1 for names in below.values())
     for path, (first, *rest) in below.items():
         if nested:  # IMDB keeps its unlabelled reviews in unsup
-            yield str(path), text_files.read(path), first if rest and first != "unsup" else ""
+            label = Path(first) if rest and first != "unsup" else None
+            yield path.parents[len(rest) - 1] if rest else path, str(path), text_files.read(path), label
         else:
-            label = layouts.END.sub("", first)
-            yield from ((str(path), line, label) for line in text_files.lines(path) if line.strip())
+            label = Path(layouts.END.sub("", first))
+            yield from ((path, str(path), line, label) for line in text_files.lines(path) if line.strip())
 
 
 def _split(samples: list[Sample]) -> tuple[list[Sample], list[Sample]]:
@@ -129,18 +182,3 @@ def _split(samples: list[Sample]) -> tuple[list[Sample], list[Sample]]:
         shuffled = sorted(texts, key=lambda text: (zlib.crc32(text.encode()), text))
         held.update(shuffled[: max(round(HELD_OUT * len(texts)), len(texts) > 1)])
     return [s for s in samples if s.text not in held], [s for s in samples if s.text in held]
-
-
-def _classes(samples: list[Sample], data: Path) -> tuple[str, ...]:
-    """Return the labels in order: integers by value, so that the labels 0 to K-1 are their own class indices."""
-    names = sorted({label for _, label in samples})
-    if len(names) < 2 or len(names) > max(10, len(samples) // 2):
-        raise DataError(
-            f"{data}: {len(samples):,} training texts have {len(names):,} different labels "
-            f"({layouts.abridged([name[:20] for name in names])}), but two or more classes of several texts are needed"
-        )
-    spelt: dict[str, str] = {}
-    for name in names:
-        if spelt.setdefault(name.casefold(), name) != name:
-            raise DataError(f"{data}: the labels {spelt[name.casefold()]} and {name} differ only in case: use one")
-    return tuple(sorted(names, key=int) if all(name.removeprefix("-").isdecimal() for name in names) else names)

@@ -26,10 +26,21 @@ class LabelledTask(EncoderTask):
     def read(self, data_dir: Path, may_fetch: bool) -> None:
         options, remark = self.options, say if may_fetch else lambda _line: None
         columns = options.text_column, options.label_column
-        train, heldout, self.class_names = labelled.load(data_dir, options.heldout, columns, remark)
+        train, heldout, self.class_names = labelled.load(
+            data_dir, options.heldout, columns, remark, options.missing_labels
+        )
         self.tokenizer = hugging_face.encoder_tokenizer(self.encoder, "max_length", options.max_length, may_fetch)
         self.parts, self.groups = {"train": train, "heldout": heldout}, self.class_names
         self.samples, self.heldout_samples = len(train), len(heldout)
+        if (limit := options.interim_samples) and limit < len(heldout):
+            by_class = sorted(heldout, key=lambda sample: sample.label)  # so that each class keeps its share
+            self.parts["interim"] = [by_class[index * len(heldout) // limit] for index in range(limit)]
+            self.interim_samples = limit
+            if self.evaluates_in_training:
+                remark(
+                    f"evaluations during training use {limit:,} of the {len(heldout):,} held-out texts "
+                    "(data_options.interim_samples); the final one uses all"
+                )
         self.index = {name: index for index, name in enumerate(self.class_names)}
         self.counts = np.bincount([self.index[label] for _, label in train])
         self.checksum = sum(zlib.crc32(f"{label}\n{text}".encode()) for text, label in train) % 2**32

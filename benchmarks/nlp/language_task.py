@@ -13,7 +13,7 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from benchmarks.nlp import corpora, models, token_files, unigram
+from benchmarks.nlp import corpora, layouts, models, token_files, unigram
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.token_files import Tokens
 from benchmarks.nlp.tokenizing import Given, Tokenizing, TrainedHere, for_transformers
@@ -90,9 +90,13 @@ class LanguageTask(Task):
         texts = corpora.find(recipe.task, recipe.data_dir, self.options.heldout, may_fetch)
         self.tokenizing = tokenizing = self._tokenizing(texts, may_fetch)
         train = token_files.load(texts.train, tokenizing, f"{recipe.task}-train", verify=may_fetch)
+        if may_fetch:
+            say(f"train: read {layouts.listed(texts.train.paths)} ({train.lines:,} lines)")
         if texts.heldout:
             self.heldout_part = f"the {self.options.heldout} part"
             heldout = token_files.load(texts.heldout, tokenizing, f"{recipe.task}-{self.options.heldout}", may_fetch)
+            if may_fetch:
+                say(f"{self.options.heldout}: read {layouts.listed(texts.heldout.paths)} ({heldout.lines:,} lines)")
         else:
             self.heldout_part = f"the last {HELD_OUT:.0%} of the text"
             train, heldout = train.split(round((1 - HELD_OUT) * len(train.numbers)))

@@ -16,6 +16,7 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 
 NAMES = {"train": ("train",), "valid": ("valid", "validation", "val", "dev"), "test": ("test",)}
+HELD_OUT_NAME = re.compile(rf"(?<![a-z])({'|'.join(NAMES['valid'])}|test)(?![a-z])", re.IGNORECASE)
 SINGLE = ("wiki.{}.tokens", "wiki.{}.raw", "{}.txt", "{}.txt.gz")
 JSON_LINES = ("jsonl", "json", "ndjson", "jsonlines")
 KINDS: dict[str, type[Text]] = {  # by how names end; two ends are never mixed: they may be the same text
@@ -38,6 +39,7 @@ INSPECTED = 100  # lines of a file, which is no text if they all have addresses 
 LONGEST = 2_000  # characters of such a line
 LEVELS = 4  # of folders: the hub's cache, a data set in it, its snapshot, a configuration
 SHOWN = 5  # names in a message
+LISTED = 20  # names in the list of the files that a run has read
 
 
 class Part(NamedTuple):
@@ -47,9 +49,9 @@ class Part(NamedTuple):
     remarks: tuple[str, ...] = ()
 
 
-def home(data_dir: Path, names: Sequence[str]) -> tuple[Path, Part] | None:
+def home(data_dir: Path, names: Sequence[str], about: re.Pattern[str] = ABOUT) -> tuple[Path, Part] | None:
     """Return the folder that holds a training part, and the part: a folder of these names, `data_dir`, or the only one
-    further below.
+    further below. about: as in `find`.
 
     Data sets of the hub lie some folders deep: HUB/datasets--OWNER--NAME/snapshots/COMMIT/CONFIGURATION in its cache,
     and DIR/CONFIGURATION after a download to DIR. Raises DataError if several folders hold a text.
@@ -57,9 +59,9 @@ def home(data_dir: Path, names: Sequence[str]) -> tuple[Path, Part] | None:
     level = [data_dir]
     for _ in range(LEVELS):
         for named in (folder / name for name in names for folder in level):
-            if named.is_dir() and (part := find(named, "train")):
+            if named.is_dir() and (part := find(named, "train", about)):
                 return named, part
-        texts = [(folder, part) for folder in level if (part := find(folder, "train"))]
+        texts = [(folder, part) for folder in level if (part := find(folder, "train", about))]
         if len(texts) > 1:
             inside = abridged([str(folder.relative_to(data_dir)) for folder, _ in texts])
             raise DataError(f"--data-dir {data_dir} holds several texts: give the folder of one of them ({inside})")
@@ -84,8 +86,8 @@ def contents(folder: Path) -> str:
     return abridged([entry.name for entry in _entries(folder)]) or "nothing"
 
 
-def find(folder: Path, part: str) -> Part | None:
-    """Return a part of the text in this folder, or in a folder data in it.
+def find(folder: Path, part: str, about: re.Pattern[str] = ABOUT) -> Part | None:
+    """Return a part of the text in this folder, or in a folder data in it. about: names of files to leave out.
 
     Raises DataError if the files may be those of several texts, or of one text several times.
     """
@@ -99,22 +101,33 @@ def find(folder: Path, part: str) -> Part | None:
         beside = _by_end(path for path in files[base] if path.name.startswith(name))
         below = _by_end(_below(base / name))
         for end, kind in KINDS.items():
-            if text := _checked(beside[end] if end in ANY_NAME else (), kind) or _checked(below[end], kind):
+            named = beside[end] if end in ANY_NAME else ()
+            if text := _checked(named, kind, about) or _checked(below[end], kind, about):
                 return text
     for base, name in places:
         for end, paths in _by_end(files[base]).items():
-            if text := _checked(_named(paths, name, end), KINDS[end]):
+            if text := _checked(_named(paths, name, end), KINDS[end], about):
                 return text
     return None
 
 
 def only_table(place: Path) -> Part | None:
-    """Return the table that `place` is, or the only one in this folder that is not a validation or test part."""
+    """Return the table that `place` is, or the only one in this folder that is not a validation or test part.
+
+    Without a table, the only file counts as one, whatever its name ends with.
+    """
     parts = filter(None, (find(place, part) for part in ("valid", "test")))
     others = {path for part in parts for path in part.text.paths}
-    by_end = _by_end(path for path in _entries(place) or [place] if path.is_file() and path not in others)
-    tables = [KINDS[end]((path,)) for end, paths in by_end.items() if issubclass(KINDS[end], Table) for path in paths]
-    return Part(tables[0]) if len(tables) == 1 else None
+    files = [path for path in _entries(place) or [place] if path.is_file() and path not in others]
+    found = [table for table in tables(place) if table.paths[0] not in others]
+    only: Sequence[Text] = found or [PlainText((path,)) for path in files if not ABOUT.match(path.name)]
+    return Part(only[0]) if len(only) == 1 else None
+
+
+def tables(place: Path) -> list[Table]:
+    """Return each table in a folder, or the one that `place` is."""
+    by_end = _by_end(path for path in _entries(place) or [place] if path.is_file())
+    return [kind((path,)) for end, paths in by_end.items() if issubclass(kind := KINDS[end], Table) for path in paths]
 
 
 def _single(path: Path) -> Part:
@@ -163,12 +176,12 @@ def _named(files: Iterable[Path], name: str, end: str) -> list[Path]:
     return next(iter(texts.values()), [])
 
 
-def _checked(paths: Iterable[Path], kind: type[Text]) -> Part | None:
+def _checked(paths: Iterable[Path], kind: type[Text], about: re.Pattern[str]) -> Part | None:
     """Return the part without the files that are not its text. Raises DataError for files of two uploads."""
     left_out: dict[str, list[Path]] = defaultdict(list)
     kept = []
     for path in sorted(paths, key=lambda path: path.parts):  # comparing paths themselves takes ten times as long
-        if kind is PlainText and (ABOUT.match(path.name) or _is_list(path)):
+        if kind is PlainText and (about.match(path.name) or _is_list(path)):
             left_out["which are no text of it"].append(path)
         elif _is_copy(path):
             left_out["copies of others"].append(path)
@@ -273,7 +286,12 @@ def _saved(folder: Path) -> list[str]:
         raise DataError(f"{path} is damaged, the list of the Arrow files beside it") from error
 
 
-def abridged(names: Sequence[str]) -> str:
+def listed(paths: Sequence[Path]) -> str:
+    """Return the files that a run has read, for a message."""
+    return abridged([str(path) for path in paths], LISTED)
+
+
+def abridged(names: Sequence[str], shown: int = SHOWN) -> str:
     """Return the first few names, for a message."""
-    others = f" and {len(names) - SHOWN:,} others" if len(names) > SHOWN else ""
-    return ", ".join(names[:SHOWN]) + others
+    others = f" and {len(names) - shown:,} others" if len(names) > shown else ""
+    return ", ".join(names[:shown]) + others

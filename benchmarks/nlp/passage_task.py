@@ -51,7 +51,7 @@ class PassageTask(EncoderTask):
         chosen = np.concatenate([text[np.arange(each) * len(text) // each] for text in texts], dtype=np.int64)
         if may_fetch:
             used = f"{len(chosen):,} of {sum(map(len, texts)):,}"
-            say(f"{files[0].parent} is read as running text: {used} passages are used, equally many of each class")
+            say(f"read {layouts.listed(files)} as running text: {used} passages are used, equally many of each class")
         passages = np.pad(chosen, ((0, 0), (1, 1)), constant_values=ends)
         return torch.from_numpy(passages), torch.arange(len(texts)).repeat_interleave(each)
 

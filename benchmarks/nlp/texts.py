@@ -1,4 +1,4 @@
-"""Read text files, parquet and Arrow files, JSON Lines and CSV files line by line."""
+"""Read text files, parquet and Arrow files, JSON Lines, CSV and fastText files line by line."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import csv
 import json
 import re
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -28,6 +29,7 @@ BEFORE_A_WORD = re.compile(r".*\S(?= \S)", re.DOTALL)
 ROWS = 1000  # in a read of a table
 SEPARATORS = ",;\t|"
 ABOVE_HEADER = 20  # lines at most, such as a title
+FASTTEXT_LABEL = re.compile(r"(?<!\S)__label__(\S+)")
 ARROW_FILE = b"ARROW1"  # the other form of Arrow files is a stream, which `datasets` writes
 
 
@@ -96,6 +98,13 @@ class Table(Text):
     def rows(self, path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Sequence[Any]]]:
         """Yield where each row is in the file, and its values in these columns. Raises DataError as `pieces` does."""
 
+    def has(self, columns: Sequence[str]) -> bool:
+        """Return whether the first file can be read as a table with these columns."""
+        try:
+            return any(self.rows(self.paths[0], columns))
+        except DataError:
+            return False
+
     def pieces(self, path: Path) -> Iterator[str]:
         rows = (_as_lines(text, path, place) for place, (text,) in self.rows(path, ["text"]))
         return text_files.decoded(path, iter(lambda: b"".join(islice(rows, ROWS)), b""))
@@ -153,8 +162,8 @@ class CsvText(Table):
     def rows(self, path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Sequence[Any]]]:
         csv.field_size_limit(2**31 - 1)
         top, separator, header = _header(path, columns)
-        indices = [header.index(name) for name in _found(columns, header, path)]
-        reader = _reader(path, top, separator, quoted=separator != "\t" or _is_quoted(path, top))
+        indices = [header.index(name) for name in _found(columns, header, f"{path}, line {top}: the header")]
+        reader = _reader(path, top, separator, quoted=separator != "\t" or _is_quoted(path, top, len(header)))
         place = f"line {top + 1}"
         try:
             for row in reader:
@@ -165,18 +174,32 @@ class CsvText(Table):
                 place = f"line {top + reader.line_num + 1}"
         except csv.Error as error:
             advice = f"put texts that contain {separator!r} or quotes in double quotes, and double the quotes in them"
-            raise DataError(f"{path}, {place}: {error}: {advice}") from error
+            raise DataError(f"{path}, {place}: {error}: {advice} (in R, use write.csv, not write.table)") from error
 
 
 def _header(path: Path, columns: Sequence[str]) -> tuple[int, str, list[str]]:
-    """Return the header's line number, separator and names; without such a header, those of the widest first line."""
+    """Return the header's line number, separator and names.
+
+    If no line has the columns, return the likeliest header, so that the error names its columns and not a title.
+    """
+    lines = [*islice(text_files.lines(path), ABOVE_HEADER), "", ""]
     candidates = [
         (number, separator, next(csv.reader([line], delimiter=separator)))
-        for (number, line), separator in product(enumerate(islice(text_files.lines(path), ABOVE_HEADER), 1), SEPARATORS)
+        for (number, line), separator in product(enumerate(lines[:-1], 1), SEPARATORS)
     ]
     wanted = {column.strip().lower() for column in columns}
-    headers = (header for header in candidates if wanted <= {name.strip().lower() for name in header[2]})
-    return next(headers, None) or max(candidates[: len(SEPARATORS)], key=lambda c: len(c[2]), default=(0, ",", []))
+    shapes = Counter((separator, len(names)) for _, separator, names in candidates if len(names) > 1)
+
+    def likelihood(candidate: tuple[int, str, list[str]]) -> tuple[int, ...]:
+        number, separator, names = candidate
+        matches = len(wanted.intersection(name.strip().lower() for name in names))
+        if matches == len(wanted):
+            return (matches,)
+        # A title is narrower than the rows, or padded with empty fields, or followed by an empty line
+        is_full = sum(map(bool, names)) > 1 and bool(lines[number].strip(SEPARATORS))
+        return matches, is_full, shapes[separator, len(names)]
+
+    return max(candidates, key=likelihood)
 
 
 def _reader(path: Path, top: int, separator: str, quoted: bool) -> Any:
@@ -185,12 +208,50 @@ def _reader(path: Path, top: int, separator: str, quoted: bool) -> Any:
     return csv.reader(lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=True)
 
 
-def _is_quoted(path: Path, top: int) -> bool:
-    """Return whether a TSV file quotes as CSV does. Many do not, and their texts may begin with a quotation mark."""
+def _is_quoted(path: Path, top: int, width: int) -> bool:
+    """Return whether a TSV file quotes as CSV does. Many do not, and their texts may begin with a quotation mark.
+
+    A quoted field with a tab and a line break is either one text, or several rows between two stray quotation marks.
+    It is the latter if the lines with these marks look like the others: as wide, and with labels that others have too.
+    """
+    if next(islice(text_files.lines(path), top - 1, None)).startswith('"'):
+        return True
     try:
-        return not any("\t" in field and "\n" in field for row in _reader(path, top, "\t", True) for field in row)
+        if not sum("\t" in field and "\n" in field for row in _reader(path, top, "\t", True) for field in row):
+            return True
     except csv.Error:
         return False
+    marked = [row for row in _reader(path, top, "\t", False) if _has_stray_quote(row)]
+    if any(len(row) != width for row in marked):
+        return True
+    unseen, others = [set(column) for column in zip(*marked, strict=True)], 0
+    for row in _reader(path, top, "\t", False):
+        if len(row) == width and not _has_stray_quote(row):
+            others += 1
+            for values, value in zip(unseen, row, strict=False):
+                values.discard(value)
+    return others > 0 and all(unseen)
+
+
+def _has_stray_quote(row: list[str]) -> bool:
+    return any(field.count('"') % 2 for field in row)
+
+
+class FastText(Table):
+    """fastText's format: each line is a text with a word __label__NAME. Its columns are the text and the label."""
+
+    def rows(self, path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Sequence[Any]]]:
+        for number, line in enumerate(text_files.lines(path), 1):
+            if line.strip():
+                names = FASTTEXT_LABEL.findall(line)
+                yield f"line {number}", (FASTTEXT_LABEL.sub("", line), names if len(names) > 1 else "".join(names))
+
+
+def as_table(path: Path) -> Table:
+    """Return the table in a file whose name does not tell its format, such as train.txt."""
+    first = next(filter(str.strip, text_files.lines(path)), "")
+    kind = FastText if FASTTEXT_LABEL.search(first) else JsonText if first.startswith('{"') else CsvText
+    return kind((path,))
 
 
 class JsonText(Table):

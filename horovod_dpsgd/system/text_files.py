@@ -74,6 +74,8 @@ def decoded(path: Path, chunks: Iterable[bytes]) -> Iterator[str]:
         if decoder is None:
             if chunk.startswith(LFS_POINTER):
                 raise DataError(f"{path} is a pointer of Git LFS, not the file itself: git lfs pull fetches that")
+            if path.suffix.lower() in (".xlsx", ".xls", ".ods") and b"\0" in chunk:
+                raise DataError(f"{path} is a spreadsheet: save it as CSV in UTF-8")
             if tool := next((tool for mark, tool in PACKED.items() if chunk.startswith(mark)), None):
                 raise DataError(f"{path} is compressed: unpack it first, by {tool}")
             encoding = next((name for mark, name in MARKS.items() if chunk.startswith(mark)), UTF_8)

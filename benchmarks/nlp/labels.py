@@ -1,0 +1,100 @@
+"""Turn the labels in a file into classes, and reject or warn about labels that are probably not classes."""
+
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Collection, Iterator
+from itertools import pairwise
+
+from benchmarks.nlp.layouts import ABOUT, abridged
+from horovod_dpsgd.errors import DataError
+
+MISSING = ("NA", "N/A", "n/a", "NULL", "null")  # R, Excel and SQL; an option, because NA is also North America
+# NaN, pandas' <NA>, \N and (null) in SQL exports, Excel's errors, and the rule that SQL clients print below a header
+NEVER_A_CLASS = re.compile(r"-?nan|<na>|\\N|[(\[<]null[)\]>]|#(n/a|nv|name\?|[a-z/0]+!)|-{3,}", re.IGNORECASE)
+MAYBE_MISSING = ("none", "na", "nil", "undefined", "?", "-", ".")
+INTEGER = re.compile(r"(-?\d+)([.,]0+)?")  # pandas writes 1.0 in a column with gaps
+NUMBER = re.compile(r"[-+]?\d*[.,]?\d+(e[-+]?\d+)?", re.IGNORECASE)
+LIST = re.compile(r"""[\[{](['"\d].*|.*,.*|)[\]}]|c\(.*,.*\)|\(['"].*,.*\)""")  # of Python, JSON, PostgreSQL or R
+FEW = 10  # so many different labels are accepted as classes, even if they are rare or have decimal places
+
+
+def name_of(value: object, place: str, missing: Collection[str]) -> str:
+    """Return a label's name, which is the same in all file formats, or "" if the label is missing."""
+    name = value.decode(errors="replace") if isinstance(value, bytes) else "" if value is None else str(value)
+    name = " ".join(name.split())
+    if isinstance(value, list | dict) or LIST.fullmatch(name):
+        raise DataError(f"{place}: the label {name[:40]} is a list, but each text must have exactly one class")
+    if integer := INTEGER.fullmatch(name):
+        name = integer[1]
+    if name in missing or NEVER_A_CLASS.fullmatch(name):
+        return ""
+    return name.lower() if name.lower() in ("true", "false") else name
+
+
+def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
+    """Return the classes of a training set with these label counts. Raises DataError if the labels are not classes.
+
+    Integers are sorted by value, so that the labels 0 to K-1 are their own class indices.
+    """
+    names = sorted(counts)
+    some = f"{len(names):,} different labels ({abridged([name[:20] for name in names])})"
+    if len(names) > FEW and _are_scores(names):
+        kind = "lists of labels or real-valued scores" if "," in "".join(names) else "real-valued scores"
+        raise DataError(f"{data}: the {some} are {kind}, but each text must have exactly one class")
+    if len(names) < 2 or len(names) > max(FEW, counts.total() // 2):
+        raise DataError(
+            f"{data}: {counts.total():,} training texts have {some}, "
+            "but two or more classes of several texts are needed"
+        )
+    spellings: dict[str, str] = {}
+    for name in names:
+        if (other := spellings.setdefault(_normalized(name), name)) != name:
+            pair = f"{other} and {name} differ only in case"
+            if other.casefold() != name.casefold():
+                pair = f"{other!a} and {name!a} are two spellings of one label"
+            raise DataError(f"{data}: the labels {pair}: use one")
+        items = _items(name)
+        if len(items) > 1 and items <= counts.keys() and not NUMBER.fullmatch(name):
+            raise DataError(f"{data}: the label {name} is a list of labels, but each text must have exactly one class")
+    return tuple(sorted(names, key=int) if all(name.removeprefix("-").isdecimal() for name in names) else names)
+
+
+def doubts(counts: Counter[str]) -> Iterator[str]:
+    """Yield a warning for each reason to suspect that some of these classes are not meant as classes."""
+    names, largest = sorted(counts, key=str.casefold), max(counts.values())
+    words = [name for name in names if not NUMBER.fullmatch(name)]
+    uses = Counter(item for name in words for item in _items(name, ",;|/+& "))
+    lists = [name for name in words if len(_items(name)) > 1 and any(uses[item] > 1 for item in _items(name))]
+    lists += [name for name in words if len(items := _items(name, "/+& ")) > 1 and items <= counts.keys()]
+    abbreviated = [(a, b) for a, b in pairwise(words) if (a + b).isalpha() and b.casefold().startswith(a.casefold())]
+    suspects = {
+        "may mean a missing label (see data_options.missing_labels)": [n for n in words if n.lower() in MAYBE_MISSING],
+        "may be lists of labels": lists,
+        "may be spellings of one label": [name for pair in abbreviated for name in pair],
+        "are words among numeric labels": words if len(words) < len(names) else [],
+        "look like real-valued scores": names if _are_scores(names) else [],
+        "have very few samples": [name for name in names if 4 * counts[name] ** 2 < largest],
+        "may be files about the data set": [name for name in words if ABOUT.fullmatch(name)],
+    }
+    for reason, some in suspects.items():
+        if some:
+            yield f"warning: these classes {reason}: {abridged([f'{name} ({counts[name]:,})' for name in some])}"
+
+
+def _are_scores(names: list[str]) -> bool:
+    numbers = [float(name.replace(",", ".")) for name in names if NUMBER.fullmatch(name)]
+    return 2 * len(numbers) > len(names) and not all(number.is_integer() for number in numbers)
+
+
+def _items(name: str, separators: str = ",;|") -> set[str]:
+    return {item.strip() for item in re.split(f"[{separators}]", name)} - {""}
+
+
+def _normalized(name: str) -> str:
+    """Remove what differs between spellings of a label: case, Unicode form, invisible characters and punctuation.
+
+    Punctuation that may carry meaning is kept: C, C++ and C# differ, and so do A, A+ and A-.
+    """
+    name = "".join(filter(str.isprintable, unicodedata.normalize("NFKC", name))).casefold().strip("'\"").rstrip(".")
+    return re.sub(r"(?<=[^\W\d])[ _-]+(?=\w)|^\+?0*(?=\d+$)", "", name)
