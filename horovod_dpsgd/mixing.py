@@ -5,17 +5,21 @@ Each is a keyword of `DecentralizedOptimizer` and a key of recipes. With the def
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from numbers import Integral, Real
-from typing import Any, Literal
+from typing import Any, Literal, TypeAlias
+
+Compression: TypeAlias = Literal["none", "bfloat16"] | float
 
 
 @dataclass(frozen=True)
 class Mixing:
     """How learners mix their weights. Raises ValueError for values of a wrong type or size.
 
-    compression: "bfloat16" exchanges weights rounded to bfloat16.
+    compression: "bfloat16" exchanges weights rounded to bfloat16. With a number N an exchange sends at most 1/N of
+        their float32 size (see `gossip.modulo`).
     local_steps: average only at every so many steps; nothing is sent in between.
     mixing_strength: move only this fraction of the way to the average. A number, or a function of the step.
     mixing_delay: mix what was published so many steps before, so that an exchange may take longer than a step. It must
@@ -25,7 +29,7 @@ class Mixing:
         after the update.
     """
 
-    compression: Literal["none", "bfloat16"] = "none"
+    compression: Compression = "none"
     local_steps: int = 1
     mixing_strength: float | Callable[[int], float] = 1.0
     mixing_delay: int = 0
@@ -34,7 +38,10 @@ class Mixing:
     outer_momentum: float = 0.9
 
     def __post_init__(self) -> None:
-        self._check("compression", str, lambda x: x in ("none", "bfloat16"), '"none" or "bfloat16"')
+        if self.compression not in ("none", "bfloat16"):
+            self._check("compression", Real, lambda x: 2 <= x < math.inf, '"none", "bfloat16" or a number, 2 or more')
+            if self.outer_lr is not None:
+                raise ValueError("outer_lr needs the average of all weights, and a numeric compression sends a share")
         self._check("local_steps", Integral, lambda x: x >= 1, "a whole number, 1 or more")
         self._check("mixing_delay", Integral, lambda x: x >= 0, "a whole number, 0 or more")
         self._check("outer_momentum", Real, lambda x: 0 <= x < 1, "a number from 0 to below 1")

@@ -40,7 +40,8 @@ class Settings:
     """The options of all algorithms. Each algorithm reads those that concern it.
 
     topology: which learners mix their weights at each step.
-    compressed, mixing_delay, mix_after_update, outer: see `Mixing`, from which `of` makes them.
+    compressed: True for bfloat16, or the number that `Mixing.compression` is.
+    mixing_delay, mix_after_update, outer: see `Mixing`, from which `of` makes them.
     noise_std: standard deviation of SSGD*'s weight noise.
     seed: of all random numbers.
     clip_norm: scale gradients down to this 2-norm (None: no clipping).
@@ -53,7 +54,7 @@ class Settings:
     """
 
     topology: Topology | None = None
-    compressed: bool = False
+    compressed: bool | float = False
     noise_std: float = 0.0
     seed: int = 0
     clip_norm: float | None = None
@@ -66,12 +67,18 @@ class Settings:
     power_sgd_rank: int = 0
     rescale_updates: bool | None = False
 
+    @property
+    def compression_ratio(self) -> float | None:
+        """The N of `compression=N`, or None."""
+        return None if isinstance(self.compressed, bool) else self.compressed
+
     @classmethod
     def of(cls, graph: Topology, mixing: Mixing, **others: Any) -> Settings:
         """Return the settings for these ways of mixing. Local steps and the strength become part of the topology."""
+        compression = mixing.compression
         return cls(
             lazy(graph, mixing.local_steps, mixing.mixing_strength),
-            compressed=mixing.compression == "bfloat16",
+            compressed=compression == "bfloat16" if isinstance(compression, str) else float(compression),
             mixing_delay=mixing.mixing_delay,
             mix_after_update=mixing.mix_after_update or mixing.outer_lr is not None,
             outer=None if mixing.outer_lr is None else Outer(mixing.outer_lr, mixing.outer_momentum),

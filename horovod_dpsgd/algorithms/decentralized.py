@@ -19,7 +19,9 @@ from horovod_dpsgd.algorithms.aliases import find_aliases
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.gossip import Exchange, PairAveraging
+from horovod_dpsgd.gossip.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
+from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.pytorch import ddp
@@ -50,7 +52,16 @@ class Decentralized(Adaptable):
 
     def _averaged_learners(self) -> float:
         """Return the n of `rescaling`: the number of learners over which the noise of an update is averaged."""
-        return self.count_learners() / self.topology.local_steps
+        return self.count_learners() / (1 if self.settings.compression_ratio else self.topology.local_steps)
+
+    def make_codec(self) -> Codec:
+        """Return the codec for `parameters` that `settings.compressed` asks for."""
+        if not (ratio := self.settings.compression_ratio):
+            return CopyCodec(self.parameters, bool(self.settings.compressed))
+        group_of = {id(p): index for index, group in enumerate(self.optimizer.param_groups) for p in group["params"]}
+        group_of |= {id(copy): group_of.get(id(p), 0) for p, copy in self.masters.of.values()}
+        groups = [group_of.get(id(p), 0) for p in self.parameters.parameters]
+        return ModuloCodec(self.parameters, ratio, self.topology, groups)
 
     def count_learners(self) -> int:
         """Return the number of learners that are training."""

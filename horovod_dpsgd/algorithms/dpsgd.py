@@ -49,12 +49,12 @@ class DPSGD(Decentralized):
 
     def make_exchange(self) -> gossip.Exchange:
         settings = self.settings
-        return self._exchange_of(
-            self.parameters, settings.ahead and not settings.mix_after_update, settings.mixing_delay
-        )
+        codec = self.make_codec() if settings.compressed else False
+        ahead = settings.ahead and not settings.mix_after_update
+        return gossip.create(self.learners, self.parameters, self.topology, codec, ahead, settings.mixing_delay)
 
-    def _exchange_of(self, parameters: FlatParameters, ahead: bool = False, delay: int = 0) -> gossip.Exchange:
-        return gossip.create(self.learners, parameters, self.topology, self.settings.compressed, ahead, delay)
+    def _exchange_of(self, moments: FlatParameters) -> gossip.Exchange:
+        return gossip.create(self.learners, moments, self.topology, bool(self.settings.compressed))
 
     def begin_step(self) -> None:
         if not self.settings.mix_after_update:
@@ -134,15 +134,17 @@ class DPSGD(Decentralized):
 
     def own_state(self) -> dict[str, Any]:
         in_flight = self.exchange.in_flight()
-        state = super().own_state()
+        state = super().own_state() | self.exchange.codec.state_dict()
         if in_flight is not None:
             state["published"] = in_flight.detach().to("cpu", copy=True)
         return state | {"outer": self.outer.state_dict()} if self.outer else state
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         super().load_own_state(state)
-        if "published" in state:
-            self.exchange.publish_again(state["published"])
+        codec = self.exchange.codec
+        codec.load_state_dict(state)
+        if "published" in state and state["published"].shape == (codec.numel,):  # else `compression` has changed
+            self.exchange.publish(state["published"])
         if self.outer and "outer" in state:  # it was saved with an outer optimizer
             self.outer.load_state_dict(state["outer"])
 

@@ -24,10 +24,10 @@ class AllReduceExchange(Exchange):
 
     def _allocate(self) -> None:
         self._done: Callable[[], bool] = lambda: True
-        self._dtype = torch.promote_types(self.parameters.dtype, torch.float32)  # MPI cannot add 16-bit floats
+        dtype = torch.promote_types(self.parameters.dtype, torch.float32)  # MPI cannot add 16-bit floats
         # A group of its own: learners may start this and other collective calls in another order
         self._group = duplicate_for(self.learners.group, self.parameters.device)
-        self._sent = torch.zeros(self.parameters.numel, dtype=self._dtype, device=self._group.device)
+        self._sent = torch.zeros(self.parameters.numel, dtype=dtype, device=self._group.device)
         self._sum = torch.zeros_like(self._sent)
         if self._group.uses_mpi:
             self._engine = ProgressEngine(self.learners)
@@ -88,7 +88,7 @@ class CompressedAllReduceExchange(AllReduceExchange):
     def _allocate(self) -> None:
         self._done = lambda: True
         self._group, size, numel = self.learners.group.duplicate(), self.learners.size, self.parameters.numel
-        self._slices = torch.zeros(size, -(-numel // size), dtype=self._dtype, device="cpu")
+        self._slices = torch.zeros(size, -(-numel // size), dtype=self.codec.dtype, device="cpu")
         self._sent = self._slices.view(-1)[:numel]
         self._sum = torch.zeros_like(self._sent, dtype=torch.promote_types(self.parameters.dtype, torch.float32))
         self._engine = ProgressEngine(self.learners)  # gloo needs one too, to start the second round
@@ -104,6 +104,6 @@ class CompressedAllReduceExchange(AllReduceExchange):
         done = self._group.all_to_all(came, self._slices)
         yield False
         yield from iter(done, True)
-        distances = difference(came.mean(0, dtype=self._sum.dtype), came).to(self._dtype)
+        distances = difference(came.mean(0, dtype=self._sum.dtype), came).to(self.codec.dtype)
         yield from iter(self._group.all_to_all(came, distances), True)
         self._sum.copy_(self._sent).add_(came.view(-1)[: len(self._sent)]).mul_(self.learners.size)

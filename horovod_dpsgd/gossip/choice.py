@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from horovod_dpsgd.gossip.all_reduce import AllReduceExchange, CompressedAllReduceExchange
+from horovod_dpsgd.gossip.codec import Codec
 from horovod_dpsgd.gossip.elastic import ElasticExchange
 from horovod_dpsgd.gossip.exchange import Exchange
 from horovod_dpsgd.gossip.hierarchical import NodeExchange
 from horovod_dpsgd.gossip.main_memory import MainMemoryExchange
+from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.gossip.nccl import NcclExchange
 from horovod_dpsgd.gossip.window import NoSharedMemory
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
@@ -28,7 +30,7 @@ def create(
     learners: Learners,
     parameters: FlatParameters,
     topology: Topology,
-    compressed: bool = False,
+    compressed: bool | Codec = False,
     ahead: bool = False,
     delay: int = 0,
 ) -> Exchange:
@@ -46,7 +48,7 @@ def create(
         return MainMemoryExchange(learners, parameters, topology, compressed, ahead, delay)
 
 
-def check_fit(topology: Topology, compressed: bool, delay: int) -> None:
+def check_fit(topology: Topology, compressed: bool | Codec, delay: int) -> None:
     """Raise ValueError if the topology does not allow this compression or delay."""
     if delay >= topology.local_steps:
         raise ValueError(f"mixing_delay {delay} must be below local_steps, which are {topology.local_steps}")
@@ -54,8 +56,11 @@ def check_fit(topology: Topology, compressed: bool, delay: int) -> None:
         raise ValueError(f"topology {topology.name} exchanges no compressed weights: choose one with few partners")
 
 
-def _kind(learners: Learners, parameters: FlatParameters, topology: Topology, compressed: bool) -> type[Exchange]:
-    graph, everyone = topology.graph, isinstance(topology.graph, Complete)
+def _kind(
+    learners: Learners, parameters: FlatParameters, topology: Topology, compressed: bool | Codec
+) -> type[Exchange]:
+    graph = topology.graph
+    everyone = isinstance(graph, Complete) and not isinstance(compressed, ModuloCodec)  # codes cannot be summed
     if isinstance(graph, Hierarchical):
         return NodeExchange
     if isinstance(learners, ElasticLearners):

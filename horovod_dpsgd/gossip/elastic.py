@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.partners import RATE_BYTES, PartnerExchange
+from horovod_dpsgd.gossip.partners import PartnerExchange
 from horovod_dpsgd.gossip.staging import staging
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.network import Network
@@ -35,11 +35,11 @@ class ElasticExchange(PartnerExchange):
     learners: ElasticLearners
 
     def _allocate(self) -> None:
-        size = self.parameters.numel + RATE_BYTES // self._dtype.itemsize
         self._staging = staging(self.parameters.device)
-        self._message = torch.zeros(size, dtype=self._dtype, device="cpu", pin_memory=not self._staging.at_once)
+        is_pinned = not self._staging.at_once
+        self._message = torch.zeros(self._size_with_header, dtype=self.codec.dtype, device="cpu", pin_memory=is_pinned)
         self._sender = ThreadPoolExecutor(1, "horovod_dpsgd-sender")  # its thread starts only for a GPU
-        self._network = self.learners.membership.network
+        self._network, self._health = self.learners.membership.network, self.learners.membership.health
         self._swap: Callable[[], Swap] | None = None  # returns the swap, once it has started
         self._received: dict[int, Tensor] = {}
         self._peers: dict[int, Peer] = {}
@@ -49,7 +49,7 @@ class ElasticExchange(PartnerExchange):
         return self.topology.exchange(step) is not None  # also without a partner: others may take this one for theirs
 
     def _buffer(self, step: int) -> Tensor:
-        return self._message[: self.parameters.numel]
+        return self._message[: self.codec.numel]
 
     def _start(self) -> None:
         # One that has left counts for the steps that it took part in, as it did for the learners that were quicker
@@ -58,6 +58,8 @@ class ElasticExchange(PartnerExchange):
         restrict(self.topology, {self.learners.rank, *self._peers})
         self._row = dict(self.topology.row(self._due, self.learners.rank))
         self._write_rate(self._message)
+        if not self.codec.is_whole:  # its message does not show whether the weights are broken
+            self._health.check(self.parameters.parameters)
         if self._staging.at_once:
             swap = self._send()
             self._swap = lambda: swap
@@ -66,7 +68,9 @@ class ElasticExchange(PartnerExchange):
 
     def _send(self) -> Swap:
         self._staging.finish_copy_out()
-        partners = self._row if self.learners.membership.health.check([self._buffer(self._due)]) else {}
+        if self.codec.is_whole:
+            self._health.check([self._buffer(self._due)])
+        partners = self._row if self._network.status.is_healthy else {}
         return Swap(self._network, WEIGHTS, [self._due], self._message, partners)
 
     def settle(self) -> None:
@@ -77,7 +81,7 @@ class ElasticExchange(PartnerExchange):
         self._stragglers.begin_wait(may_warn=self.learners.membership.is_first)
         self.settle()
         self._stragglers.end_wait()
-        numel, device = self.parameters.numel, self.parameters.device
+        numel, device = self.codec.numel, self.parameters.device
         self._partner_weights = {k: message[:numel].to(device) for k, message in self._received.items()}
         self._observe(self._received)
         self._row[self.learners.rank] = sum(share for k, share in self._row.items() if k not in self._received)

@@ -25,6 +25,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import Block, Blocks
+from horovod_dpsgd.gossip.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.on_gpu import SAMPLE, GPUMixer
 from horovod_dpsgd.gossip.staging import Staging
@@ -44,7 +45,7 @@ class Exchange(ABC):
 
     The parameters keep their memory.
 
-    compressed: publish copies rounded to bfloat16. This halves the bytes sent, and takes one more pass over memory.
+    compressed: the codec that makes the messages. True stands for copies in bfloat16, and False for exact ones.
     ahead: nothing changes the weights between `publish` and `mix`, as in the training loop.
     delay: the steps between publishing and mixing. Exchanges must be more than so many steps apart.
     is_unchanged: whether the weights are known to be the published ones, which spares `mix` a comparison.
@@ -59,23 +60,27 @@ class Exchange(ABC):
         learners: Learners,
         parameters: FlatParameters,
         topology: Topology,
-        compressed: bool = False,
+        compressed: bool | Codec = False,
         ahead: bool = False,
         delay: int = 0,
     ) -> None:
         self.learners = learners
         self.parameters = parameters
         self.topology = topology
-        self.compressed = compressed
+        self.codec = compressed if isinstance(compressed, Codec) else CopyCodec(parameters, compressed)
         self.ahead = ahead and not delay
         self.delay = delay
         self._blocks = Blocks(parameters)
-        self._dtype = torch.bfloat16 if compressed else parameters.dtype  # of the published weights
-        self._on_device: Tensor | None = None  # their copy on the GPU, if they are published in main memory
+        self._on_device: Tensor | None = None  # the message on the GPU, if it is published in main memory
         self._staging = Staging(parameters.device)
         self._allocate()
-        self._gpu = None if parameters.device.type == "cpu" else GPUMixer(parameters, self._dtype)
+        self._gpu = None if parameters.device.type == "cpu" else GPUMixer(parameters)
         self.restart(0)
+
+    @property
+    def compressed(self) -> bool:
+        """Whether messages hold less than the weights do."""
+        return not self.codec.is_whole or self.codec.dtype.itemsize < self.parameters.dtype.itemsize
 
     def restart(self, step: int) -> None:
         """Start or restart at `step` with the model's current weights. Collective. Call `settle` before."""
@@ -86,30 +91,25 @@ class Exchange(ABC):
         self._published = step - 1  # the last step whose weights others can read
         self._due = step - 1  # the step that mixes the weights that were published last
 
-    def publish(self) -> None:
-        """Let others read the current weights, if an exchange is due. Only the first call in a step has an effect."""
+    def publish(self, message: Tensor | None = None) -> None:
+        """Let others read the current weights, if an exchange is due. Only the first call in a step has an effect.
+
+        message: the result of `in_flight` before a restart, to publish in place of the current weights.
+        """
         if self._published == self.step:
             return
         start = time.perf_counter()
         due = range(max(self.step, self._due + 1), self.step + self.delay + 1)
         if (next_due := next(filter(self._exchanges_at, due), None)) is not None:
-            self._due, self._copied_at = next_due, self.step
-            self._own = self._copy_out()
+            self._due, self._copied_at = next_due, self.step if message is None else None
+            self._own = self._copy_out(message)
             self._start()
         self._published = self.step
         self._publishing_seconds = time.perf_counter() - start
 
     def in_flight(self) -> Tensor | None:
-        """Return this learner's published weights [numel] of an earlier step that are still to be mixed, or None."""
+        """Return this learner's message of an earlier step that is still to be mixed, or None."""
         return self._own if self.delay and self._due >= self.step and self._copied_at != self.step else None
-
-    def publish_again(self, weights: Tensor) -> None:
-        """Publish the result of `in_flight` after a restart, in place of the current weights."""
-        current = self.parameters.gather()
-        self.parameters.scatter(weights.to(self.parameters.device))
-        self.publish()
-        self.parameters.scatter(current)
-        self._copied_at = None
 
     def postpone(self) -> None:
         """Send nothing more for this step. If it is mixed later, changes of the weights until then are kept."""
@@ -121,7 +121,7 @@ class Exchange(ABC):
         This exchange then leaves them as they are. A learning-rate finder restores weights, and so does training that
         goes back after a loss that is not finite. The average would bring back a part of what was given up.
         """
-        if self._copied_at != self.step:
+        if self._copied_at != self.step or not self.codec.is_whole:  # a share of them is too little to compare
             return False
         start = time.perf_counter()
         self.is_unchanged = self._equals_published()
@@ -138,9 +138,7 @@ class Exchange(ABC):
         start = time.perf_counter()
         if self._exchanges_at(self.step):
             self._wait_for_others()
-            if not self._keeps_weights and self._others_are_finite():
-                is_exact = not (self.compressed or self.delay)
-                self.is_unchanged = is_exact and (self.is_unchanged or self._equals_published())
+            if not self._keeps_weights:
                 self._mix_arrived()
             self._keeps_weights = False
         self.step += 1
@@ -152,6 +150,16 @@ class Exchange(ABC):
         return (self._gpu or self.parameters).equal(self._own)
 
     def _mix_arrived(self) -> None:
+        if not self.codec.is_whole:
+            others = [(message, share) for message, share in self._terms() if message is not self._own]
+            self.codec.correct(self._number(self.step), self.parameters.parameters, self._own, others)
+        elif self._others_are_finite():
+            is_exact = not (self.compressed or self.delay)
+            self.is_unchanged = is_exact and (self.is_unchanged or self._equals_published())
+            self._mix_copies()
+
+    def _mix_copies(self) -> None:
+        """Give the result of `CopyCodec.correct`, but in place, and equal to the bit on partners with equal rows."""
         if self._gpu is None:
             for block in self._blocks.now():
                 self._mix_block(block)
@@ -239,17 +247,22 @@ class Exchange(ABC):
 
     @abstractmethod
     def _buffer(self, step: int) -> Tensor:
-        """Return the buffer [numel] for the weights that `step` mixes, once nobody reads its old content."""
+        """Return the buffer for the message that `step` mixes, once nobody reads its old content."""
 
-    def _copy_out(self) -> Tensor:
-        """Copy the weights to the buffer of the next exchange; return a copy on the parameters' device."""
-        buffer = self._buffer(self._due)
-        if buffer.device == self.parameters.device:
-            return self.parameters.gather(out=buffer)
-        if self._on_device is None:
-            self._on_device = torch.zeros_like(buffer, device=self.parameters.device)
-        self._staging.copy_out(self.parameters.gather(out=self._on_device), buffer)
-        return self._on_device
+    def _copy_out(self, message: Tensor | None) -> Tensor:
+        """Write the message to the buffer of the next exchange; return it on the parameters' device."""
+        own = buffer = self._buffer(self._due)
+        if buffer.device != self.parameters.device:
+            if self._on_device is None:
+                self._on_device = torch.zeros_like(buffer, device=self.parameters.device)
+            own = self._on_device
+        if message is None:
+            self.codec.encode(self._number(self._due), self.parameters.parameters, own)
+        else:
+            own.copy_(message)
+        if own is not buffer:
+            self._staging.copy_out(own, buffer)
+        return own
 
     @abstractmethod
     def _start(self) -> None:
@@ -268,7 +281,7 @@ class Exchange(ABC):
         """Write sum_k T[j,k] p_k into a block's weights. published: the block of p_j, or of the weights if equal."""
 
     def _terms(self) -> list[tuple[Tensor, float]]:
-        """On a GPU: return the flat buffers to mix, `_own` among them, each with its share. Mixing overwrites them."""
+        """Return the messages to mix, `_own` among them, each with its share. Mixing on a GPU overwrites them."""
         raise NotImplementedError(f"{type(self).__name__} mixes weights on CPUs only")
 
     def _end(self) -> None:
@@ -278,6 +291,10 @@ class Exchange(ABC):
     def _free(self) -> None:
         """Release what was allocated. Collective."""
         return None
+
+    def _number(self, step: int) -> int:
+        """Return the number of the exchange that takes place at `step`."""
+        return self.topology.exchange(step) or 0
 
     def _here(self) -> str:
         """Return the start of a stall message."""

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.engine import Pending, ProgressEngine
-from horovod_dpsgd.gossip.partners import RATE_BYTES, PartnerExchange
+from horovod_dpsgd.gossip.partners import PartnerExchange
 from horovod_dpsgd.gossip.staging import staging
 from horovod_dpsgd.gossip.window import Window
 from horovod_dpsgd.job.waiting import UNEQUAL
@@ -41,9 +41,8 @@ class MainMemoryExchange(PartnerExchange):
 
     def _allocate(self) -> None:
         learners, parameters = self.learners, self.parameters
-        size = parameters.numel + RATE_BYTES // self._dtype.itemsize
         areas = min(2, learners.local_size)  # messages need only one: their step ends when they are sent
-        self.window = Window(learners, lambda _: [size] * areas, self._dtype, is_required=False)
+        self.window = Window(learners, lambda _: [self._size_with_header] * areas, self.codec.dtype, is_required=False)
         if self.window.problem and learners.rank == 0 and not MainMemoryExchange._has_told_of_messages:
             MainMemoryExchange._has_told_of_messages = True
             log.warning("weights are exchanged by messages, which is slower, because %s", self.window.problem)
@@ -87,7 +86,7 @@ class MainMemoryExchange(PartnerExchange):
         for old in [old for old in self._readers if old <= step - 2]:
             for k in self._readers.pop(old):
                 self.learners.wait_for(partial(self._has_mixed, k, old), partial(self._stalled_on_node, k))
-        return self._area(self.learners.rank, step)[: self.parameters.numel]
+        return self._area(self.learners.rank, step)[: self.codec.numel]
 
     def _start(self) -> None:
         step, rank = self._due, self.learners.rank
@@ -117,7 +116,7 @@ class MainMemoryExchange(PartnerExchange):
             self.learners.wait_for(partial(self._has_published, k), partial(self._stalled_on_node, k))
         self._wait_for_messages()
         messages = {k: self._area(k, self.step) for k in near} | self._received
-        weights = self._staging.copy_in([message[: self.parameters.numel] for message in messages.values()])
+        weights = self._staging.copy_in([message[: self.codec.numel] for message in messages.values()])
         self._partner_weights = dict(zip(messages, weights, strict=True))
         self._observe(messages)
 

@@ -11,8 +11,9 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.gossip.codec import HEADER_BYTES
 from horovod_dpsgd.gossip.engine import Pending, ProgressEngine
-from horovod_dpsgd.gossip.partners import RATE_BYTES, PartnerExchange
+from horovod_dpsgd.gossip.partners import PartnerExchange
 from horovod_dpsgd.job.groups.nccl import NcclGroup
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.topology import TOPOLOGIES
@@ -25,11 +26,11 @@ class NcclExchange(PartnerExchange):
 
     def _allocate(self) -> None:
         self._engine = ProgressEngine(self.learners)
-        self._rate = torch.zeros(RATE_BYTES, dtype=torch.uint8, device="cpu")
+        self._rate = torch.zeros(HEADER_BYTES, dtype=torch.uint8, device="cpu")
         self._rate_swap: Pending | None = None
         peers = self._peers()
         self._gpus = NcclGroup.of(cast(TorchGroup, self.learners.group), self.parameters.device, len(peers))
-        self._sent = torch.zeros(self.parameters.numel, dtype=self._dtype, device=self._gpus.device)
+        self._sent = torch.zeros(self.codec.numel, dtype=self.codec.dtype, device=self._gpus.device)
         self._inboxes: list[Tensor] = []
         # NCCL connects two GPUs at their first message, and blocks the host until both are there. PyTorch wants all
         # ranks in the first call of a group

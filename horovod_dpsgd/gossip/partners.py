@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import Block
+from horovod_dpsgd.gossip.codec import HEADER_BYTES
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
 
-RATE_BYTES = 64  # at the end of a message: the learning rate, and padding to a whole cache line
 # C's name of the flag that the processor raises at inf - inf. NumPy's warnings come from it too. 0: not known
 FE_INVALID = {"x86_64": 1, "aarch64": 1}.get(platform.machine(), 0)
 
@@ -42,16 +42,20 @@ class PartnerExchange(Exchange):
 
     observer: Observer | None = None
     _row: dict[int, float]  # this learner's row of the mixing matrix of this step, without zeros
-    _partner_weights: dict[int, Tensor]  # the partners' weights [numel]
+    _partner_weights: dict[int, Tensor]  # the partners' messages, without their headers
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
-        """Return the size of the published weights, once for each partner."""
+        """Return the size of a message, once for each partner."""
         partners = self.topology.partners(step, self.learners.rank)
         counted = self.learners.on_other_nodes(partners) if between_nodes else partners
-        return len(counted) * self.parameters.numel * self._dtype.itemsize
+        return len(counted) * self.codec.nbytes
 
     def _exchanges_at(self, step: int) -> bool:
         return bool(self.topology.partners(step, self.learners.rank))
+
+    @property
+    def _size_with_header(self) -> int:
+        return self.codec.numel + HEADER_BYTES // self.codec.dtype.itemsize
 
     def _write_rate(self, message: Tensor) -> None:
         if self.observer is not None:

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -23,7 +23,7 @@ from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job import connecting
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
-from horovod_dpsgd.mixing import Mixing
+from horovod_dpsgd.mixing import Compression, Mixing
 from horovod_dpsgd.pytorch import ddp, devices, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import elastic_run, lifetime, mean, state_sync
@@ -57,7 +57,8 @@ class DecentralizedOptimizer(Wrapper):
             `"exponential"`, `"complete"`, `"hierarchical"` (on CPUs only), or a `Topology`.
         seed: The seed of a random topology. It must be the same on all learners.
         stall_timeout: Abort the job if a learner waits this many seconds for another (default: 300). 0 waits forever.
-        compression: With `"bfloat16"`, the weights are rounded before they are sent. Not for `"hierarchical"`.
+        compression: A number N, such as 64, makes each exchange send at most 1/N of the weights' float32 size. With
+            `"bfloat16"`, all weights are sent, rounded. Not for `"hierarchical"`.
         local_steps: The number of steps per exchange. Nothing is sent in between.
         mixing_strength: The fraction of the way that the weights move to the average, or a function of the step.
         mix_after_update: Update first and average afterwards. The exchange then does not overlap with the computation.
@@ -84,7 +85,7 @@ class DecentralizedOptimizer(Wrapper):
         topology: str | topology.Topology = "matching",
         seed: int = 0,
         stall_timeout: float = STALL_TIMEOUT,
-        compression: Literal["none", "bfloat16"] = "none",
+        compression: Compression = "none",
         local_steps: int = 1,
         mixing_strength: float | Callable[[int], float] = 1.0,
         mix_after_update: bool = False,

@@ -63,7 +63,7 @@ class Participant:
         self.agreement: Agreement = Agreement(algorithm, is_in_training)
         self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
         self.callers, self._drift = Callers(algorithm.learners), Drift(algorithm)
-        self.check = PartnerCheck(algorithm.optimizer)
+        self.check = PartnerCheck(algorithm)
         self.is_published = self.is_stepping = self.is_closed = self.shares_parameters = False
         self._joined_at = 0  # the step of the last join
         self._thread = threading.current_thread()  # that trains
@@ -330,7 +330,7 @@ class Participant:
         self._loads = Loads(algorithm) if has_rounds and isinstance(algorithm, DPSGD) else None
         self.is_published = False
         exchange = self.algorithm.exchange if isinstance(self.algorithm, DPSGD) else None
-        if isinstance(exchange, PartnerExchange) and not exchange.compressed:
+        if isinstance(exchange, PartnerExchange):
             exchange.observer = self.check
         _note_shared_parameters(self.job)
 

@@ -97,7 +97,8 @@ class StepReports:
 
     def wait_for_answer(self, question: Question, wanted: bool, timeout: float) -> Report | None:
         """Return a report with the wanted answer. None if all others give the opposite one, or time runs out."""
-        end, found = time.perf_counter() + timeout, []
+        end = time.perf_counter() + timeout
+        found: list[Report] = []
 
         def is_settled() -> bool:
             with self.lock:

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor, nn
 
+from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.algorithms.masters import is_narrow
 from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch import ddp
@@ -44,10 +45,12 @@ def warn_about_unaveraged(model: nn.Module, exchanged: Iterable[Tensor]) -> None
 class PartnerCheck:
     """Compares learner 0 with its partners; warns if weights are equal after an update, or learning rates differ."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        self._optimizer = optimizer
+    def __init__(self, algorithm: Algorithm) -> None:
+        self._algorithm, self._optimizer = algorithm, algorithm.optimizer
         self.rate = 0.0
-        self._equal: set[int] = set()  # checksums of the weights that were equal to a partner's, the first ones too
+        # Checksums of the messages that were equal to a partner's, and of the weights at those times. Rounded messages
+        # can stay the same while the weights change, and a share of the weights differs even if they do not
+        self._equal: tuple[set[int], set[int]] = set(), set()
         self._weights_checked = self.rates_may_differ = False
         self._last_rates: tuple[float, float, int] | None = None  # learner 0's, a partner's, and the partner's rank
         self._steps_apart = 0
@@ -63,8 +66,9 @@ class PartnerCheck:
         if not torch.equal(weights, partner_weights):
             self._weights_checked = True
             return
-        self._equal.add(checksum([weights]))
-        if len(self._equal) > ALIKE:
+        self._equal[0].add(checksum([weights]))
+        self._equal[1].add(checksum(self._algorithm.parameters.parameters))
+        if min(map(len, self._equal)) > ALIKE:
             self._weights_checked = True
             log.warning(
                 "learners 0 and %d have equal weights after an update: they train on the same batches. Give each its "

@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validat
 from horovod_dpsgd.algorithms import ALGORITHMS, taking
 from horovod_dpsgd.diagnostics import intervals
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.mixing import Mixing
+from horovod_dpsgd.mixing import Compression, Mixing
 from horovod_dpsgd.topology import TOPOLOGIES
 from horovod_dpsgd.training import recipe_yaml
 
@@ -59,7 +59,7 @@ class Recipe(BaseModel):
     mix_moments: bool = False  # DPSGD: mix momentum, or Adam's moments, as the weights
 
     # The ways of mixing, which `Mixing` describes and checks
-    compression: Literal["none", "bfloat16"] = Mixing.compression
+    compression: Compression = Mixing.compression
     local_steps: int = Mixing.local_steps
     mixing_strength: float = 1.0
     mixing_strength_end: float | None = Field(None, gt=0, le=1)  # where it goes, linearly, by the end of the run

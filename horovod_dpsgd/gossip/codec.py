@@ -1,0 +1,76 @@
+"""A codec turns weights into a message, and the messages of two learners into a correction of their weights:
+
+    w_j <- w_j + sum_k T[j,k] d(m_j, m_k)        m = encode(w); d estimates w_k - w_j
+
+Every codec has d(a, b) = -d(b, a). So what one learner gains its partner loses, and the mean of all weights is kept,
+however coarse the messages are. Transports only move messages, and do not look into them.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.parameters import FlatParameters
+
+HEADER_BYTES = 64  # that a transport may add to a message: the learning rate, and padding to a whole cache line
+
+Messages = Sequence[tuple[Tensor, float]]  # each partner's message, with its entry of the mixing matrix
+
+
+class Codec(ABC):
+    """Messages are tensors [numel] of `dtype`, on the device of the weights.
+
+    is_whole: whether a message is a flat copy of all weights, which an exchange can mix in place.
+
+    Both methods take the number of the exchange, which must be equal on both partners. `weights` are the model's
+    parameters, or other tensors of their shapes.
+    """
+
+    dtype: torch.dtype
+    numel: int
+    is_whole = False
+
+    @property
+    def nbytes(self) -> int:
+        return self.numel * self.dtype.itemsize
+
+    @abstractmethod
+    def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
+        """Write the message to `out`, and return it."""
+
+    @abstractmethod
+    def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
+        """Add the correction to the weights. own: the message that this learner has sent."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what this learner needs to resume exactly."""
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the result of `state_dict`. `state` may have other keys, or be that of another codec."""
+        return None
+
+
+class CopyCodec(Codec):
+    """All weights, as they are or rounded to bfloat16."""
+
+    is_whole = True
+
+    def __init__(self, parameters: FlatParameters, is_rounded: bool = False) -> None:
+        self._parameters, self.numel = parameters, parameters.numel
+        self.dtype = torch.bfloat16 if is_rounded else parameters.dtype
+
+    def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
+        return self._parameters.gather(weights, out)
+
+    @torch.no_grad()
+    def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
+        """Weights that are not finite in one of the two messages stay as they are."""
+        for message, share in others:
+            difference = (message.to(self._parameters.dtype) - own).nan_to_num_(0, 0, 0)
+            torch._foreach_add_(weights, self._parameters.views(difference), alpha=share)

@@ -1,0 +1,173 @@
+"""The codec of `compression=N`: a share of the weights in each exchange, as modulo codes of four bits.
+
+Partners' weights are close, so their high bits need not be sent (Moniqua: Lu and De Sa 2020, arXiv 2002.11787).
+The weights are cut into chunks, and the exchanges take the chunks in turn. For a chunk x:
+
+    y = F(s x)                    random signs s and the unitary FFT make the partners' difference Gaussian
+    q = floor(y / h) mod 16       the message. The grid h is a power of two, a little less than that difference
+    k = (q' - q) mod 16           read as -7 ... 7
+    d = s F^-1(a h k)             a <= 1 is small if k is mostly rounding noise, or has wrapped around
+
+Each learner takes h from the chunk's earlier exchanges, so no round trip is needed to agree on it. A grid grows at once
+and shrinks slowly, and partners take over the coarser one. So all learners have nearly the same grids, which suit the
+pairs that are furthest apart. If two grids differ, both partners use the resolution of the coarser and the range of the
+finer. d depends only on the two messages, so it keeps the mean even where it is wrong. The host never waits for a GPU.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.gossip.chunks import Chunks
+from horovod_dpsgd.gossip.codec import HEADER_BYTES, Codec, Messages
+from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
+from horovod_dpsgd.topology import Topology
+
+LEVELS = 16  # of a code
+SHORTEST, LONGEST = 64, 1024  # weights in a chunk. Short chunks rotate badly, and are only for tiny models
+CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
+SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
+# A scale is a byte that stands for 2^(scale / 4 + FINEST). The grid is the next lower power of two
+FINEST, FIRST_SCALE = -44, 96
+STEPS_PER_DISTANCE = 1.25  # the partners' root mean square difference over the scale. At 3 grid steps codes wrap
+ROUNDING_VARIANCE = 1 / 6  # of k, from rounding both partners' weights
+# The mean of (k / levels)^2 up to which no codes wrap around, and from which k is as good as uniform
+UNWRAPPED, UNIFORM = 0.035, 0.075
+MASKED = -1e9  # and below: attention masks, which would swamp the other weights of their chunk
+
+
+class Message(NamedTuple):
+    """Views of a message, with a row for each chunk. A probe that is not finite marks a chunk that is left out."""
+
+    probes: Tensor
+    scales: Tensor
+    codes: Tensor
+
+    def rows(self, rows: slice) -> Message:
+        return Message(*(part[rows] for part in self))
+
+
+class ModuloCodec(Codec):
+    """Sends at most 1/`ratio` of the weights' float32 size to all partners together, but at least one chunk to each.
+
+    groups: the optimizer's group of each parameter. No chunk spans two, since all its weights get the same noise.
+    """
+
+    dtype = torch.uint8
+
+    def __init__(self, parameters: FlatParameters, ratio: float, topology: Topology, groups: Sequence[int]) -> None:
+        graph, device = topology.graph, parameters.device
+        partners = max(len(graph.partners(t, rank)) for t in range(graph.period) for rank in range(graph.size))
+        budget = 4 * sum(p.numel() for p in parameters.parameters) / ratio / max(1, partners) - HEADER_BYTES
+        budget = max(ALIGNMENT, budget // ALIGNMENT * ALIGNMENT)
+        length = min(LONGEST, max(SHORTEST, 2 ** int(math.log2(budget / 4))))
+        self._chunks = Chunks(parameters, groups, length)
+        self._count = min(len(self._chunks), int(budget // (length // 2 + CHUNK_HEADER)))  # in a message
+        self.numel = -(-self._count * (length // 2 + CHUNK_HEADER) // ALIGNMENT) * ALIGNMENT
+        # Otherwise a chunk could always meet the same partner of a periodic topology
+        self._exchanges_per_share = graph.period
+        signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SIGN_PATTERNS, length))
+        self._signs = torch.from_numpy(signs).to(device)
+        self._scales = torch.full((len(self._chunks), 1), FIRST_SCALE, dtype=torch.uint8, device=device)
+
+    @torch.no_grad()
+    def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
+        for chunks, rows in self._share(exchange):
+            message, exponents = self._parts(out).rows(rows), self._scales[chunks] >> 2
+            values = self._chunks.read(weights, chunks)
+            values.masked_fill_(values <= MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
+            values = _fourier(values)
+            message.probes.copy_(values[:, :1])
+            message.scales.copy_(self._scales[chunks])
+            # Offsets of a third keep tiny weights away from a step of the grid. These two make all grids nested
+            offsets = torch.where(exponents % 2 == 0, LEVELS / 3, 2 * LEVELS / 3)
+            codes = values.div_(_grid(exponents)).add_(offsets).floor_().int().to(torch.uint8)
+            low, high = codes.bitwise_and_(LEVELS - 1).chunk(2, dim=1)
+            torch.add(low, high, alpha=LEVELS, out=message.codes)
+        return out
+
+    @torch.no_grad()
+    def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
+        for chunks, rows in self._share(exchange):
+            sent, scales = self._parts(own).rows(rows), []
+            for message, share in others:
+                received = self._parts(message).rows(rows)
+                difference, distance = _compare(sent, received)
+                difference = _fourier(difference, inverse=True).mul_(self._signs[exchange % SIGN_PATTERNS])
+                self._chunks.add(weights, chunks, difference, share)
+                scales.append(_next_scales(torch.maximum(sent.scales, received.scales), distance))
+            self._scales[chunks] = torch.stack(scales).amax(0)
+
+    def _share(self, exchange: int) -> Iterator[tuple[slice, slice]]:
+        """Yield the chunks of an exchange in runs, each with its rows in the message."""
+        first, row = exchange // self._exchanges_per_share * self._count, 0
+        while row < self._count:
+            start = (first + row) % len(self._chunks)
+            count = min(self._count - row, len(self._chunks) - start, self._chunks.at_once)
+            yield slice(start, start + count), slice(row, row + count)
+            row += count
+
+    def _parts(self, message: Tensor) -> Message:
+        count = self._count
+        probes, scales, codes = message[: 4 * count], message[4 * count : 5 * count], message[5 * count :]
+        codes = codes[: count * self._chunks.length // 2]
+        return Message(probes.view(torch.float32).view(count, 1), scales.view(count, 1), codes.view(count, -1))
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"scales": self._scales.to("cpu", copy=True)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if "scales" in state and state["scales"].shape == self._scales.shape:  # else they are measured anew
+            self._scales.copy_(state["scales"])
+
+
+def _compare(own: Message, other: Message) -> tuple[Tensor, Tensor]:
+    """Return the estimate of y' - y, and each chunk's root mean square of y' - y, which is NaN if it is left out."""
+    coarser = torch.maximum(own.scales, other.scales) >> 2
+    own_shift, other_shift = ((coarser - (message.scales >> 2)).clamp_(max=3) for message in (own, other))
+    levels = LEVELS >> (own_shift + other_shift)
+    codes = (_unpacked(other.codes) >> other_shift).sub_(_unpacked(own.codes) >> own_shift)
+    steps = codes.add_(levels // 2).bitwise_and_(levels - 1).float().sub_(levels // 2)
+    variance = steps.square().mean(1, keepdim=True)
+    wrapping = torch.where(levels > 2, variance / levels.float().square(), UNIFORM)
+    probe = (other.probes - own.probes).abs_()
+    above_noise = (1 - ROUNDING_VARIANCE / variance).clamp_(min=0)
+    unwrapped = ((UNIFORM - wrapping) / (UNIFORM - UNWRAPPED)).clamp_(0, 1)
+    factor = torch.where(probe < math.inf, above_noise * unwrapped * _grid(coarser), 0)
+    steps.masked_fill_(steps == levels / -2, 0)  # half the way round has no sign
+
+    distance = (variance - ROUNDING_VARIANCE).clamp_(min=0).sqrt_() * _grid(coarser)
+    # Codes that have wrapped around only give a lower bound. The probe tells the magnitude, as after a load
+    has_wrapped = wrapping > 0.8 * UNIFORM
+    distance = torch.maximum(distance, torch.where(has_wrapped, probe, probe / 4))
+    return steps.mul_(factor), distance
+
+
+def _next_scales(scales: Tensor, distance: Tensor) -> Tensor:
+    """Return the scales that suit the distance, but shrink them by only half a bit, or a tenth of their excess."""
+    wanted = (distance / STEPS_PER_DISTANCE).log2_().sub_(FINEST).mul_(4).clamp_(min=0)
+    wanted = torch.where(distance < math.inf, wanted, scales)
+    least = scales - ((scales - wanted) / 10).clamp_(min=2)
+    return torch.maximum(wanted, least).round_().clamp_(max=255).to(torch.uint8)
+
+
+def _unpacked(codes: Tensor) -> Tensor:
+    return torch.cat([codes & (LEVELS - 1), codes >> 4], dim=1)
+
+
+def _grid(exponents: Tensor) -> Tensor:
+    """Return 2^(exponents + FINEST) exactly, from the bits of a float32."""
+    return ((exponents.int() + FINEST + 127) << 23).view(torch.float32)
+
+
+def _fourier(rows: Tensor, inverse: bool = False) -> Tensor:
+    """Rotate each row by the unitary FFT, with two neighbouring numbers as one complex number."""
+    transform = torch.fft.ifft if inverse else torch.fft.fft
+    pairs = torch.view_as_complex(rows.view(len(rows), -1, 2))
+    return torch.view_as_real(transform(pairs, norm="ortho")).flatten(1)
