@@ -37,6 +37,19 @@ def test_shared_memory_counts_to_the_limit_of_the_job(learners, set_cgroups, cas
     assert "the job's share of memory (cgroup) has 0.0512 MB free" in problem and "Slurm: --mem" in problem
 
 
+@pytest.mark.parametrize(
+    ("files", "free"),
+    [
+        ({"memory/memory.limit_in_bytes": "100\n", "memory/memory.usage_in_bytes": "70\n"}, 30),
+        ({"memory.max": "100\n", "memory.current": "70\n", "memory.stat": "inactive_file 5\n"}, 35),
+        ({"memory.max": "100\n", "cpu/cpu.cfs_quota_us": "5000\n"}, 100),
+    ],
+)
+def test_a_sandbox_may_offer_only_some_files(set_cgroups, files, free):
+    set_cgroups("2:cpu:/\n1:memory:/\n0::/\n", files)
+    assert cgroups.free_memory() == free and cgroups.cpu_quotas() == {}
+
+
 def test_without_a_limit_the_folder_counts(set_cgroups):
     set_cgroups("0::/\n", {"memory.max": "max\n"})
     assert cgroups.free_memory() == math.inf

@@ -25,12 +25,9 @@ def cpu_quotas() -> dict[str, float]:
     """Return the CPU limits in CPUs, by the path of the group whose processes share them. No limit: no entry."""
     quotas = {}
     for group in _groups("cpu"):
-        quota, period = "max", "1"
-        if (group / "cpu.max").exists():  # version 2
-            quota, period = (group / "cpu.max").read_text().split()
-        elif (group / "cpu.cfs_quota_us").exists():
-            quota, period = ((group / f"cpu.cfs_{name}_us").read_text().strip() for name in ("quota", "period"))
-        if quota not in ("max", "-1"):
+        version_1 = (_read(group / f"cpu.cfs_{name}_us") for name in ("quota", "period"))
+        quota, period = _read(group / "cpu.max").split() or version_1
+        if period and quota not in ("max", "-1", ""):
             quotas[str(group)] = int(quota) / int(period)
     return quotas
 
@@ -41,18 +38,24 @@ def free_memory() -> float:
 
 
 def _free_memory(group: Path) -> float:
-    if (group / "memory.max").exists():  # version 2
+    if _read(group / "memory.max"):  # version 2
         limit, used, prefix = "memory.max", "memory.current", ""
-    elif (group / "memory.limit_in_bytes").exists():
-        limit, used, prefix = "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"
     else:
+        limit, used, prefix = "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"
+    most = _read(group / limit)
+    if most in ("max", ""):
         return math.inf
-    most = (group / limit).read_text().strip()
-    if most == "max":
-        return math.inf
-    parts = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
-    cached = sum(int(parts[f"{prefix}{kind}_file"]) for kind in ("active", "inactive"))  # the kernel frees it on demand
-    return int(most) - int((group / used).read_text()) + cached
+    parts = dict(line.split() for line in _read(group / "memory.stat").splitlines())
+    cached = sum(int(parts.get(f"{prefix}{kind}_file", 0)) for kind in ("active", "inactive"))  # freed on demand
+    return int(most) - int(_read(group / used) or 0) + cached
+
+
+def _read(path: Path) -> str:
+    """Return a file's text, or "" if it is missing or forbidden. Sandboxes such as gVisor offer only some files."""
+    try:
+        return path.read_text().strip()
+    except (FileNotFoundError, PermissionError):
+        return ""
 
 
 def _groups(controller: str) -> list[Path]:
@@ -61,7 +64,7 @@ def _groups(controller: str) -> list[Path]:
     Some may not exist: in a container the path may be that outside it, while the container's group is at the top.
     """
     groups = []
-    for line in OWN.read_text().splitlines() if OWN.exists() else []:  # a kernel may be built without cgroups
+    for line in _read(OWN).splitlines():  # a kernel may be built without cgroups
         _, controllers, path = line.split(":", 2)
         if not controllers or controller in controllers.split(","):
             top = MOUNTED / controller if controllers else MOUNTED
