@@ -12,6 +12,7 @@ import math
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import compress
 
 import torch
 from torch import Tensor, nn
@@ -97,7 +98,7 @@ class FlatParameters:
     def scatter(self, flat: Tensor) -> None:
         """Copy `flat` [numel] to the parameters, in place."""
         with torch.no_grad():
-            torch._foreach_copy_(self.parameters, self.views(flat))
+            copy_by_dtype(self.parameters, self.views(flat))
 
     def point_to(self, views: list[Tensor]) -> None:
         """Make the parameters use the memory of `views`, without copying."""
@@ -113,6 +114,13 @@ class FlatParameters:
             yield
         finally:
             self.point_to(before)
+
+
+def copy_by_dtype(destinations: list[Tensor], sources: list[Tensor]) -> None:
+    """Like `_foreach_copy_`, whose CUDA kernel writes all tensors in the dtype of the first up to PyTorch 2.10."""
+    for dtype in {t.dtype for t in destinations}:
+        chosen = [t.dtype == dtype for t in destinations]
+        torch._foreach_copy_(list(compress(destinations, chosen)), list(compress(sources, chosen)))
 
 
 def _equal(p: Tensor, view: Tensor) -> bool:

@@ -17,6 +17,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.lamb import LAMB
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
 
 
 class Adaptable(Algorithm):
@@ -71,6 +72,13 @@ class Adaptable(Algorithm):
     def _open_exchange(self) -> None:
         """Make what depends on `parameters`. Collective."""
 
+    def _common(self, named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+        return dict(unwrapped(super()._common(named).items()))
+
+    def _trained(self) -> list[torch.Tensor]:
+        """Return the parameters that the optimizer updates. A script may freeze them between backward and `step()`."""
+        return [p for p in self.held_parameters() if p.requires_grad or p.grad is not None]
+
     def exchanged(self) -> Iterator[torch.Tensor]:
         """Yield the parameters that are exchanged, some of them by their master weights."""
         yield from self.parameters.parameters
@@ -78,7 +86,12 @@ class Adaptable(Algorithm):
         yield from (p for p, _ in self.masters.of.values())
 
     def find_parameters(self, before: Iterable[torch.Tensor] = ()) -> FlatParameters:
-        """As in `Algorithm`, but with the optimizer's master copies in place of 16-bit parameters that have some."""
+        """As in `Algorithm`, but with the optimizer's master copies in place of 16-bit parameters that have some.
+
+        If all of the optimizer's parameters are frozen, as between the phases of a GAN, all count as trainable.
+        """
+        if not (before or any(p.requires_grad for p in self.held_parameters())):
+            before = [p for p in self.held_parameters() if p.is_floating_point() and not is_wrapper(p)]
         known = {id(p) for p in before}
         flat = super().find_parameters([*before, *(p for p, copy in self.masters.of.values() if id(copy) in known)])
         self.masters.update(flat.parameters)
@@ -88,7 +101,7 @@ class Adaptable(Algorithm):
     def has_new_parameters(self) -> bool:
         """Return whether the optimizer has trainable parameters that are not exchanged yet: unfrozen or added ones."""
         exchanged = {id(p) for p in self.exchanged()}
-        others = {id(p) for p in self.held_parameters() if p.requires_grad} - exchanged
+        others = set(map(id, self._trained())) - exchanged
         return bool(others and others - ddp.ignored(self.model))
 
     def may_have_made_masters(self) -> bool:
@@ -98,7 +111,7 @@ class Adaptable(Algorithm):
 
     def take_masters(self) -> bool:
         """Exchange master copies that the optimizer has made. Collective. Returns whether all learners have some."""
-        trained = [p for p in self.held_parameters() if p.requires_grad]
+        trained = self._trained()
         has_new = all(self.learners.permanent.gather(len(self.masters.find(trained)) > len(self.masters.of)))
         if has_new:
             self.masters.update(trained)  # now: closing an asynchronous exchange changes the weights
@@ -112,7 +125,8 @@ class Adaptable(Algorithm):
         learner had these values already: if not, gradients that it took before are of other weights.
         """
         self._close_exchange()
-        self.parameters = self.find_parameters([*self.parameters.parameters, *self.aliases])  # frozen ones may differ
+        # Those that were frozen since stay, because they differ between learners
+        self.parameters = self.find_parameters([*self.parameters.parameters, *self.aliases, *self._trained()])
         self._broadcast.update({id(copy): copy for p, copy in self.masters.of.values() if id(p) in self._broadcast})
         created = {name: p for name, p in self.parameters.named().items() if id(p) not in self._broadcast}
         before = checksum(created.values())

@@ -12,8 +12,9 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.job.groups import Group, nccl
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import difference, running_statistics, scratch_elements
+from horovod_dpsgd.parameters import copy_by_dtype, difference, running_statistics, scratch_elements
 from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch.tensors import is_wrapper
 
 AT_ONCE = 2**24  # weights, converted to float64
 
@@ -27,6 +28,7 @@ def averaged(weights: Sequence[Tensor], modules: Sequence[nn.Module], learners: 
     buffers = [b for module in modules for b in module.buffers()]
     statistics = [b for module in modules for b in running_statistics(module)]
     own = {key for module in modules for key in ddp.ignored(module)}
+    weights, buffers = ([t for t in tensors if not is_wrapper(t)] for tensors in (weights, buffers))  # quantized
     with restored([*weights, *buffers]), _same_memory(modules):
         average_([t for t in weights if id(t) not in own], learners)
         # In double precision: 32 bits would lose a small variance next to a large mean
@@ -99,7 +101,7 @@ def _average_on_gpus(tensors: Sequence[Tensor], learners: Learners, gpus: Group,
         torch._foreach_copy_(views, pieces)
         learners.wait_until(gpus.all_reduce(total), "a mean")
         total.div_(learners.size)
-        torch._foreach_copy_(pieces, views)
+        copy_by_dtype(pieces, views)
 
 
 def _pieces(tensor: Tensor, limit: int) -> list[Tensor]:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from itertools import filterfalse
 
 import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import running_statistics
+from horovod_dpsgd.parameters import SMALLEST_SCRATCH, running_statistics
+from horovod_dpsgd.pytorch.tensors import is_wrapper
 
 WORDS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -23,12 +25,12 @@ class Followers:
 
     def __init__(self, model: nn.Module, modules: Iterable[nn.Module]) -> None:
         self._weights: defaultdict[tuple[int, ...], list[Tensor]] = defaultdict(list)
-        for p in model.parameters():
+        for p in filterfalse(is_wrapper, model.parameters()):
             self._weights[tuple(p.shape)].append(p.detach())
         statistics = {id(b) for module in modules for b in running_statistics(module)}
         buffers = {id(b): b for module in modules for b in module.buffers() if id(b) not in statistics}
         fine = (b for b in buffers.values() if b.is_floating_point() and b.itemsize > 1)  # float8 has no arithmetic
-        self.buffers = [b for b in fine if tuple(b.shape) in self._weights]
+        self.buffers = [b for b in fine if tuple(b.shape) in self._weights and not is_wrapper(b)]
 
     def follows(self, buffer: Tensor) -> bool:
         """Return whether a buffer is nearer to some weights than 0 is. Masks and unit vectors are not."""
@@ -44,7 +46,7 @@ def moving_averages(
     Collective. trained: the parameters that are not frozen.
     """
     known = {id(p) for p in trained}
-    frozen = [p for p in model.parameters() if id(p) not in known and p.is_floating_point()]
+    frozen = [p for p in model.parameters() if id(p) not in known and p.is_floating_point() and not is_wrapper(p)]
     followers = Followers(model, [model, *others])
     fingerprints = [(fingerprint(p), True) for p in frozen]
     fingerprints += [(fingerprint(b), followers.follows(b)) for b in followers.buffers]
@@ -60,5 +62,11 @@ def fingerprint(tensor: Tensor) -> int:
 def fingerprints(tensors: Iterable[Tensor]) -> Tensor:
     """Return the `fingerprint` of each tensor, on their device: the host does not wait for them."""
     words = (t.detach().contiguous().view(-1).view(WORDS[t.itemsize]) for t in tensors)
-    # Summing in the words' own type wraps around, and spares a GPU a widened copy
-    return torch.stack([part.sum(dtype=torch.promote_types(part.dtype, torch.int32)).long() for part in words])
+    return torch.stack([_wrapping_sum(part).long() for part in words])
+
+
+def _wrapping_sum(words: Tensor) -> Tensor:
+    """Sum in at least 32 bits. A GPU makes a widened copy of narrower words, so many of them are summed in parts."""
+    if words.itemsize < 4 and len(words) > SMALLEST_SCRATCH:
+        words = torch.stack([part.sum(dtype=torch.int32) for part in words.chunk(16)])
+    return words.sum(dtype=torch.promote_types(words.dtype, torch.int32))

@@ -1,4 +1,4 @@
-"""PyTorch's count of the in-place writes to a tensor."""
+"""What is inside a tensor: the count of in-place writes to it, and the tensors that a subclass wraps."""
 
 from __future__ import annotations
 
@@ -11,6 +11,23 @@ from torch import Tensor
 from horovod_dpsgd.pytorch import private
 
 PURPOSE = "keep learners in step when one skips an update"
+
+
+def is_wrapper(tensor: Tensor) -> bool:
+    """Return whether it is a subclass with operators of its own, and often few: a quantized weight, for instance."""
+    return type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
+
+
+def unwrapped(named: Iterable[tuple[str, Tensor]]) -> Iterator[tuple[str, Tensor]]:
+    """Yield named tensors, with the tensors inside each frozen wrapper in its place: "weight.scale", and so on."""
+    for name, t in named:
+        if is_wrapper(t) and not t.requires_grad:
+            keys = t.__tensor_flatten__()[0] if hasattr(t, "__tensor_flatten__") else vars(t)
+            parts = {key: part for key in keys if isinstance(part := getattr(t, key), Tensor)}
+            # A single number counts as contiguous with any stride, but can then not be viewed as bytes
+            yield from unwrapped((f"{name}.{key}", p.squeeze() if p.numel() == 1 else p) for key, p in parts.items())
+        else:
+            yield name, t
 
 
 def version(tensor: Tensor) -> int:

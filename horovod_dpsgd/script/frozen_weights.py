@@ -9,6 +9,7 @@ from torch import Tensor
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.moving import WORDS, fingerprint
 from horovod_dpsgd.pytorch.state import own_names
+from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
 from horovod_dpsgd.script.warnings import listed, log
 
 LARGE = 4096  # numbers: fewer are not worth leaving out
@@ -22,10 +23,18 @@ class Contents:
         self._at_start: dict[str, int] | None = None
         self._expected: dict[str, int] = {}  # what a loaded state has left out
 
-    def _tensors(self) -> dict[str, Tensor]:
+    def _named(self) -> list[tuple[str, Tensor]]:
         model = self._algorithm.model
-        named = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
-        return {name: t for name, t in named if is_plain(t)}
+        return [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
+
+    def _tensors(self) -> dict[str, Tensor]:
+        return {name: t for name, t in unwrapped(self._named()) if is_plain(t)}
+
+    def _state(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
+        """Return the model's state dict without frozen wrappers, which cannot be copied or sent, and what they wrap."""
+        wrappers = {name: t for name, t in self._named() if is_wrapper(t) and not t.requires_grad}
+        model, wrapped = self._algorithm.model.state_dict(), dict(unwrapped(wrappers.items()))
+        return {name: t for name, t in model.items() if name not in wrappers and name not in wrapped}, wrapped
 
     def _frozen(self) -> dict[str, int]:
         """Return the fingerprints of the tensors that are not trained; none if they are few, or the smaller part."""
@@ -49,24 +58,39 @@ class Contents:
         self._at_start = {name: value for name, value in frozen.items() if not expected or name in expected}
 
     def save(self, whole: bool) -> dict[str, Any]:
-        model, frozen = self._algorithm.model.state_dict(), {} if whole else self._frozen()
+        (model, wrapped), frozen = self._state(), {} if whole else self._frozen()
         at_start = frozen if self._at_start is None else self._at_start
-        left_out = {name: value for name, value in frozen.items() if name in model and at_start.get(name) == value}
-        return {"model": {name: t for name, t in model.items() if name not in left_out}, "left_out": left_out}
+        unchanged = {name: value for name, value in frozen.items() if at_start.get(name) == value}
+        left_out = {name: unchanged[name] for name in model | wrapped if name in unchanged}
+        model, wrapped = ({name: t for name, t in part.items() if name not in left_out} for part in (model, wrapped))
+        return {"model": model, "wrapped": wrapped, "left_out": left_out}
 
     def completed(self, saved: dict[str, Any]) -> dict[str, Any]:
-        """Return a state dict for the model from the result of `save`, with this model's names."""
-        model, left_out = self._algorithm.model.state_dict(), saved.get("left_out", {})
-        names = own_names([*saved["model"], *left_out], model)
+        """Return all weights from the result of `save`, with this model's names."""
+        (model, wrapped), left_out = self._state(), saved.get("left_out", {})
+        weights = saved["model"] | saved.get("wrapped", {})
+        names = own_names([*weights, *left_out], model | wrapped)
         self._expected = {names[name]: value for name, value in left_out.items()}
-        kept = {name: t for name, t in model.items() if name in self._expected}
-        return kept | {names[name]: t for name, t in saved["model"].items()}
+        kept = {name: t for name, t in (model | wrapped).items() if name in self._expected}
+        return kept | {names[name]: t for name, t in weights.items()}
+
+    def has_dtypes_of(self, weights: dict[str, Any]) -> bool:
+        own = self._tensors()
+        return all(getattr(weights[name], "dtype", None) == own[name].dtype for name in own.keys() & weights)
+
+    def restore(self, weights: dict[str, Any]) -> None:
+        """Load the result of `completed` into the model."""
+        model, wrapped = self._state()
+        if differing := sorted(weights.keys() ^ (model | wrapped).keys()):
+            log.warning("not restored, because the model or the optimizer's state lacks them: %s", listed(differing))
+        for name in wrapped.keys() & weights:
+            wrapped[name].detach().copy_(weights.pop(name))
+        try:
+            self._algorithm.model.load_state_dict(weights)  # a model's own method may not take `strict`
+        except RuntimeError:  # quantized layers save more than they load, and some models only their adapters
+            self._algorithm.model.load_state_dict(weights, strict=False)
 
 
 def is_plain(t: Tensor) -> bool:
     """Return whether a tensor has a `fingerprint`."""
     return type(t.data) is Tensor and not t.is_sparse and t.itemsize in WORDS
-
-
-def dtypes(state: dict[str, Any]) -> dict[str, object]:
-    return {name: value.dtype for name, value in state.items() if isinstance(value, Tensor)}

@@ -21,7 +21,8 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum, running_statistics
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
-from horovod_dpsgd.script.frozen_weights import Contents, dtypes
+from horovod_dpsgd.pytorch.tensors import is_wrapper
+from horovod_dpsgd.script.frozen_weights import Contents
 from horovod_dpsgd.script.progress import Progress, progress_in
 from horovod_dpsgd.script.warnings import log
 
@@ -35,7 +36,7 @@ _closed: WeakKeyDictionary[nn.Module, dict[int, int]] = WeakKeyDictionary()
 
 def learnt(model: nn.Module) -> list[Tensor]:
     """Return what learners may have each their own of: weights, statistics of BatchNorm, and moving averages."""
-    weights = (p for p in model.parameters() if p.is_floating_point())
+    weights = (p for p in model.parameters() if p.is_floating_point() and not is_wrapper(p))
     own = ddp.ignored(model)
     return [t for t in (*weights, *running_statistics(model), *Followers(model, [model]).buffers) if id(t) not in own]
 
@@ -146,12 +147,12 @@ class Agreement:
                 "states of learners, unless it is given the result of its own get_state_dict()"
             )
         weights = self._contents.completed(own_state) if own_state else {}
-        if own_state and dtypes(weights) == dtypes(self.algorithm.model.state_dict()):
+        if own_state and self._contents.has_dtypes_of(weights):
             load_unrounded(self.algorithm.optimizer, plain)
         else:
             self.algorithm.optimizer.load_state_dict(plain)
         if own_state.get("saved_by") == self._loaded.name:
-            self.algorithm.model.load_state_dict(weights)
+            self._contents.restore(weights)
             for p, saved in zip(self._beside_the_model(), own_state.get("beside", ()), strict=False):
                 p.copy_(saved)
         if own_state:

@@ -49,6 +49,9 @@ class ComputeOnCPU(TorchDispatchMode):
         is_view = operator.is_view or torch.Tag.inplace_view in operator.tags or operator is aten._unsafe_view.default
         if not uses_gpu or is_view or "c10d" in operator.namespace or operator.overloadpacket in WITHOUT_KERNEL:
             return operator(*args, **kwargs)
+        if operator is aten._foreach_copy_.default:
+            destinations, sources = ({t.dtype for t in tensors} for tensors in args[:2])
+            assert len(destinations) == 1 or len(sources) > 1, "up to PyTorch 2.10 this writes all in the first dtype"
         originals = {}
 
         def argument(value):
@@ -82,6 +85,8 @@ if __name__ == "__main__":
     torch.backends.cuda.enable_cudnn_sdp(False)
     ctypes.c_bool.in_dll(ctypes.CDLL(None), "simulated_has_values").value = True
     ComputeOnCPU().__enter__()  # for good: exit handlers compute, too
+    # Started by its path, this file would hide the package `kernels`, which transformers imports
+    sys.path[:] = [path for path in sys.path if Path(path).resolve() != Path(__file__).resolve().parent]
     del sys.argv[0]
     if sys.argv[0] == "-m":
         del sys.argv[0]
