@@ -4,6 +4,7 @@ import math
 
 import pytest
 import torch
+from elastic_jobs import PATIENCE
 from elastic_networks import Networks, in_thread, together, until
 
 from horovod_dpsgd.errors import MachineError
@@ -28,8 +29,9 @@ from horovod_dpsgd.job.elastic.standing import Standing
 def test_one_bad_number_is_noticed_beside_a_mask(values, buffer, is_healthy, caplog):
     weights = torch.full((100_000,), 0.1)
     weights[:10] = -math.inf
-    with Networks(1) as networks:
-        health = Health(networks.add_training(1)[0])
+    with Networks(2) as networks:
+        health, other = map(Health, networks.add_training(2))
+        other.check([weights[10:]])
         health.accept([weights], [torch.zeros(2)])
         for weights[54_321] in values:
             health.check([weights], [torch.tensor([0.0, buffer])])
@@ -37,6 +39,23 @@ def test_one_bad_number_is_noticed_beside_a_mask(values, buffer, is_healthy, cap
         health.accept([weights], [])
         assert networks[0].status.is_healthy != math.isnan(values[-1])
     assert caplog.text.count("left out of averages") == 1 - is_healthy
+
+
+@pytest.mark.parametrize(
+    ("largest", "broken"),
+    [([1e6], []), ([1e6, 3e5], []), ([120, 90], []), ([1e6, 1e6, 1e30], [2]), ([1e9, 1e9, 1, 1, 1], [0, 1])],
+)
+def test_a_jump_is_judged_by_the_other_learners_weights_at_the_same_step(largest, broken, caplog):
+    with Networks(len(largest)) as networks:
+        first, *others = everyone = list(map(Health, networks.add_training(len(largest))))
+        for health in everyone:
+            health.accept([torch.ones(2)], [])
+            health.check([torch.ones(2)], [])  # a mean before the update
+        checks = [in_thread(first.check, [torch.tensor([float(largest[0])])])]
+        until(lambda: all(health._questions for health in others))
+        checks += [in_thread(everyone[k].check, [torch.tensor([float(largest[k])])]) for k in range(1, len(largest))]
+        assert [place for place, check in enumerate(checks) if not check.result(PATIENCE)] == broken
+    assert caplog.text.count("have jumped") == len(broken)
 
 
 def test_a_part_without_the_quorum_waits_and_then_fails(caplog):

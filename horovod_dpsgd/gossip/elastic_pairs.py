@@ -46,18 +46,19 @@ class ElasticPairs:
     def settle(self) -> None:
         """Add the averages so far to the model's weights."""
         with self._network.changed:
-            if self._has_news:
-                added = self._added.to(self.parameters.device)
-                torch._foreach_add_(self.parameters.parameters, self.parameters.views(added))
-                self._weights += self._added
-                self._added.zero_()
-                self._has_news = False
+            if not self._has_news:
+                return
+            self._weights += self._added
+            added, self._added, self._has_news = self._added, torch.zeros_like(self._added), False
+        # Without the lock: a copy to a GPU waits for the backward pass, and partners need their answers meanwhile
+        torch._foreach_add_(self.parameters.parameters, self.parameters.views(added.to(self.parameters.device)))
 
     def publish(self, partner: int | None) -> None:
         """Give x_j the model's updates. Ask `partner` for an average, unless an earlier one is still on its way."""
         on_gpu = None if self._weights.device == self.parameters.device else self.parameters.gather().cpu()
         with self._network.changed:
             self._weights = self.parameters.gather(out=self._weights) if on_gpu is None else on_gpu
+            self._is_published = False  # the check releases the lock if it has to ask other learners
             self._is_published = self.learners.membership.health.check([self._weights])
             peer = None if partner is None else self._network.training().get(partner)
             if peer and (self._asked is None or self._asked[0].is_lost):

@@ -1,24 +1,31 @@
 """Notice that this learner's weights have gone bad, before they reach a partner.
 
-Each learner checks what it sends, so that one check serves every kind of exchange and the mean. Its last weights were
-mixed with its partners', so weights that are far beyond those are far beyond the partners', too.
+Each learner checks what it sends, so that one check serves every kind of exchange and the mean. Weights that jump may
+be sound, as in a regression on unscaled targets. So a learner whose weights have jumped asks the others how large
+theirs are at the same step, and is broken only if it is far beyond most of them.
 """
 
 from __future__ import annotations
 
 import logging
 import math
+import statistics
 from collections.abc import Iterable
+from itertools import filterfalse
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
+from horovod_dpsgd.job.elastic.peer import Peer
+from horovod_dpsgd.pytorch.tensors import is_wrapper
 
 log = logging.getLogger(__name__)
 
 JUMP = 100  # times the largest weight so far, or 1 if that is less
+LARGEST = "largest"  # the tag of the questions and answers
 
 
 class Survey(NamedTuple):
@@ -35,7 +42,7 @@ class Survey(NamedTuple):
 def survey(tensors: Iterable[Tensor]) -> Survey:
     """Takes one pass over the tensors if they are finite."""
     largest, infinite, nan = 0.0, 0, 0
-    for tensor in tensors:
+    for tensor in filterfalse(is_wrapper, tensors):
         if tensor.is_floating_point() and tensor.itemsize > 1 and tensor.numel() and not tensor.is_sparse:
             low, high = map(float, torch.aminmax(tensor.detach()))
             if not math.isfinite(high - low):
@@ -52,6 +59,10 @@ class Health:
         self._network = network
         self._weights = self._buffers = Survey(math.inf)
         self._has_warned = False
+        self._checked_at, self._largest = [-1, 0], 0.0  # of the last check, whose result other learners may ask for
+        self._questions: dict[Peer, list[int]] = {}  # the check that each of them waits for
+        self._answers: dict[Peer, float] = {}
+        network.handlers[LARGEST] = self._receive
 
     def accept(self, weights: Iterable[Tensor], buffers: Iterable[Tensor]) -> None:
         """Take these values for normal, as the infinities of a mask are. Weights that are NaN never are."""
@@ -59,13 +70,20 @@ class Health:
         if self._network.status.is_healthy == bool(self._weights.nan):
             self._network.announce(is_healthy=not self._weights.nan)
 
-    def check(self, weights: Iterable[Tensor], buffers: Iterable[Tensor] = ()) -> bool:
-        """Return whether the weights may be sent."""
+    def check(self, weights: Iterable[Tensor], buffers: Iterable[Tensor] | None = None) -> bool:
+        """Return whether the weights may be sent. buffers: are given for a mean, which precedes the step's exchange."""
         status, usual = self._network.status, max(self._weights.largest, 1)
         if not status.is_healthy:
             return False
         now = survey(weights)
-        is_finite = now.is_as_finite_as(self._weights) and survey(buffers).is_as_finite_as(self._buffers)
+        is_finite = now.is_as_finite_as(self._weights) and survey(buffers or ()).is_as_finite_as(self._buffers)
+        if is_finite:
+            with self._network.changed:
+                self._checked_at = max(self._checked_at, [status.step, int(buffers is None)])
+                self._largest = now.largest
+                self._answer()
+                if now.largest > JUMP * usual:
+                    usual = max(self._largest_of_others(), usual)
         if is_finite and now.largest <= JUMP * usual:
             self._weights = now._replace(largest=min(now.largest, 2 * usual))  # or an explosion could pass step by step
             return True
@@ -78,3 +96,28 @@ class Health:
             )  # fmt: skip
         self._network.announce(is_healthy=False)
         return False
+
+    def _largest_of_others(self) -> float:
+        """Return the median of the healthy learners' largest weights at this check; without any, this learner's."""
+        network, self._answers = self._network, {}
+        asked = network.training().values()
+        for peer in asked:
+            peer.post(Message({"tag": [LARGEST], "at": self._checked_at}))
+
+        def healthy() -> list[Peer]:
+            return [peer for peer in asked if peer.trains and peer.status.is_healthy]
+
+        network.changed.wait_for(lambda: self._answers.keys() >= set(healthy()), network.options.silence)
+        return statistics.median_high([self._answers.get(peer, 0.0) for peer in healthy()] or [self._largest])
+
+    def _receive(self, peer: Peer, message: Message) -> None:
+        if "at" in message.header:
+            self._questions[peer] = message.header["at"]
+            self._answer()
+        else:
+            self._answers[peer] = message.header["largest"]
+
+    def _answer(self) -> None:
+        for peer in [peer for peer, at in self._questions.items() if at <= self._checked_at]:
+            del self._questions[peer]
+            peer.post(Message({"tag": [LARGEST], "largest": self._largest}))
