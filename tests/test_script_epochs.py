@@ -1,8 +1,10 @@
 import itertools
+from types import SimpleNamespace
 
 import pytest
 from torch.utils.data import DataLoader, DistributedSampler
 
+from horovod_dpsgd.script import epochs
 from horovod_dpsgd.script.epochs import Epochs
 from horovod_dpsgd.script.progress import Progress, progress_in
 
@@ -48,7 +50,7 @@ class Stream:
         (lambda: "abcd", 2, 2, "0abcd1abcd2abcd", "2cd"),
         (lambda: "abc", 4, 1, "0abca1abca2abca", "1bca2abca"),
         (Stream, 3, 2, "0abcdef1abcdef2abcdef", "1ef2abcdef"),
-        (lambda: itertools.cycle("abcdefg"), 3, 1, "0abc1def2gab", "1f2gab"),
+        (lambda: itertools.cycle("abcdefg"), 3, 1, "0abc1def2gab", "1a2bcd"),
     ],
     ids=["plain", "accumulated", "short loader", "stream", "iterator"],
 )
@@ -63,6 +65,33 @@ def test_after_a_jump_an_epoch_ends_where_that_of_the_others_does():
     others.train("abcd")
     assert "".join(Learner().train("abcd", jumps={0: others.states[2]})) == "0ad1abcd2abcd"
     assert "".join(Learner().train("abcd", jumps={2: others.states[5]})) == "0abccd2abcd"
+
+
+def test_an_iterator_is_never_read_ahead(caplog):
+    others = Learner()
+    others.train(itertools.count(), 100)
+    assert Learner().train(itertools.count(), 100, jumps={2: others.states[298]}) == ["0", 0, 1, 2, 3]
+    assert not caplog.text
+    assert Learner(state=others.states[298]).train(itertools.count(), 100) == ["2", 0, 1]
+    assert "does not skip the batches of an iterator" in caplog.text
+
+
+@pytest.mark.parametrize(("meet", "after_the_jump"), [("127.0.0.1:29400", 14), ("", 998)], ids=["elastic", "fixed"])
+def test_a_stream_is_skipped_only_briefly_while_a_partner_waits(monkeypatch, meet, after_the_jump):
+    class SlowStream:
+        seconds = 0
+
+        def __iter__(self):
+            for number in itertools.count():
+                self.seconds += epochs.SKIPPING / 4
+                yield number
+
+    others, stream = Learner(), SlowStream()
+    others.train(stream, 1000, count=1)
+    monkeypatch.setenv("DPSGD_MEET", meet)
+    monkeypatch.setattr(epochs, "time", SimpleNamespace(monotonic=lambda: stream.seconds))
+    seen = Learner(state=others.states[9]).train(stream, 1000, count=1, jumps={9: others.states[997]})
+    assert seen == ["0", 9, after_the_jump, after_the_jump + 1]
 
 
 class Samples(list):

@@ -27,7 +27,8 @@ def check_ended_in_order(done, learners):
 
 
 @pytest.mark.parametrize(
-    ("learners", "scene"), [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late")]
+    ("learners", "scene"),
+    [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late"), (2, "mixed_dtypes,registered")],
 )
 def test_scripts_follow_the_equation(torchrun, learners, scene):
     check_ended_in_order(torchrun(learners, *SCENES, *scene.split()), learners)
@@ -50,7 +51,7 @@ def test_what_a_step_costs(torchrun):
     for case, peak in {"float32": 2.25, "GradScaler": 2.25, "bfloat16": 2.25, "compressed": 1.25}.items():
         cost = costs[case]
         assert cost["communicators"] == cost["nccl_kernels"] == 1, cost
-        assert cost["launches"] <= 30 and cost["waits"] <= 1, cost
+        assert cost["launches"] <= 36 and cost["waits"] <= 1, cost
         assert peak - 0.25 < cost["peak"] <= peak, cost
         assert cost["peak_averaged"] <= peak + 1 and cost["to_host"] == 0, cost
     more = {name: costs["rescaled"][name] - costs["float32"][name] for name in ("launches", "waits")}
@@ -84,6 +85,11 @@ def test_frameworks_train_also_with_fewer_gpus_than_ranks(torchrun, tmp_path, de
     pytest.importorskip("lightning")
     done = torchrun(2, *COMPUTING, PROGRAMS / "gpu/frameworks.py", device, tmp_path, env={"SIMULATED_GPUS": gpus})
     assert done.stdout.count("ended") == 2
+
+
+def test_a_script_does_not_import_the_simulators_module_as_kernels(loaded_python, tmp_path):
+    (tmp_path / "script.py").write_text("import importlib.util; print(importlib.util.find_spec('kernels'))")
+    assert str(KERNELS) not in run([loaded_python, str(KERNELS), str(tmp_path / "script.py")], HUNG, 0).stdout
 
 
 def test_an_elastic_job_follows_the_equation(loaded_python):

@@ -27,7 +27,7 @@ from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.script import mean
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.progress import progress_in
-from horovod_dpsgd.script.run import OF_THE_DATA, Run
+from horovod_dpsgd.script.run import Run
 from horovod_dpsgd.script.state_sync import DECENTRALIZED
 
 log = logging.getLogger(__name__)
@@ -203,7 +203,7 @@ class ElasticRun(Run):
             "step": self.algorithm.step,
             "progress": self.progress.state_dict(),
             "groups": [{key: value for key, value in group.items() if key != "params"} for group in groups],
-            "registered": self.registered_states(),
+            **self.registered_states(),
         }
         return state if part == PROGRESS else state | {"layout": self._layout, "optimizer": self.optimizer_state()}
 
@@ -228,7 +228,7 @@ class ElasticRun(Run):
         self.progress.load_state_dict(state["progress"])
         for group, values in zip(self.algorithm.optimizer.param_groups, state["groups"], strict=True):
             group.update(values)
-        self.load_registered(state["registered"])
+        self.load_registered(state)
 
     def _check_registered(self) -> None:
         """Find mistakes in the first step that would otherwise show after the first death."""
@@ -236,8 +236,6 @@ class ElasticRun(Run):
         has_schedule = "initial_lr" in self.algorithm.optimizer.param_groups[0]
         if has_schedule and not any(hasattr(thing, "optimizer") for thing in self.registered):
             log.warning("a new learner would begin the schedule anew: call optimizer.register_state(scheduler)")
-        if not self.progress.epoch_steps and any(isinstance(thing, OF_THE_DATA) for thing in self.registered):
-            log.warning("a registered loader is not handed over: iterate by optimizer.epochs() to resume in its data")
 
 
 def _is_ahead(step: int, batches: int, job: dict[str, Any], slack: int) -> bool:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import math
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
@@ -10,7 +12,12 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from horovod_dpsgd.script import registered
 from horovod_dpsgd.script.progress import Progress
+from horovod_dpsgd.script.warnings import log
+from horovod_dpsgd.system import processes
+
+SKIPPING = 0.25  # seconds for which a learner of an elastic job may discard batches while its partner waits
 
 
 class Epochs:
@@ -30,6 +37,8 @@ class Epochs:
 
     def until(self, count: int, stop_at: Callable[[int], None]) -> Iterator[tuple[int, Iterator[Any]]]:
         """Yield what is left of `count` epochs. stop_at: is told the step at which each of them ends."""
+        if self._is_one_pass and not self._progress.own_steps and 0 < self._position() < count * self._steps:
+            log.warning("epochs() does not skip the batches of an iterator: seed or position it by steps_taken")
         while (epoch := self._position() // self._steps) < count:
             before = self._position(), self._progress.own_steps
             yield epoch, self._rest_of_epoch(stop_at)
@@ -65,17 +74,28 @@ class Epochs:
             if epoch != epoch_before and hasattr(getattr(loader, "sampler", None), "set_epoch"):
                 loader.sampler.set_epoch(epoch)  # the script does not see this epoch begin
             is_elsewhere = wanted < progress.taken or (wanted > progress.taken and _can_seek(loader))
-            if self._is_one_pass:
-                batches = loader
-            elif batches is None or is_elsewhere or epoch != epoch_before:
-                progress.taken = wanted if _can_seek(loader) else 0
-                batches = iter(_without_first(progress.taken, loader))
             try:
-                batch = next(islice(batches, max(0, wanted - progress.taken), None))
+                with registered.reading_data():
+                    if self._is_one_pass:  # to find the job's position in it, the whole run would have to be read
+                        batches, progress.taken = loader, wanted
+                    elif batches is None or is_elsewhere or epoch != epoch_before:
+                        progress.taken = wanted if _can_seek(loader) else 0
+                        batches = iter(_without_first(progress.taken, loader))
+                    is_waited_for = progress.own_steps > 0 and processes.is_elastic()
+                    batch = _next_after(wanted - progress.taken, batches, SKIPPING if is_waited_for else math.inf)
             except StopIteration:
                 return
             progress.taken, progress.pending = max(wanted, progress.taken) + 1, progress.pending + 1
             yield batch
+
+
+def _next_after(count: int, batches: Iterator[Any], seconds: float) -> Any:
+    """Discard `count` batches, or as many as can be read in so many seconds, and return the next."""
+    deadline = time.monotonic() + seconds
+    while count > 0 and time.monotonic() < deadline:
+        next(batches)
+        count -= 1
+    return next(batches)
 
 
 def _can_seek(loader: Any) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +15,10 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.signals import Asked, DeferredSignals, Rounds
-from horovod_dpsgd.script import mean, schedule_free
+from horovod_dpsgd.script import mean, registered, schedule_free
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.state_sync import DECENTRALIZED
 from horovod_dpsgd.script.warnings import log
-
-OF_THE_DATA = (DataLoader, Dataset, Sampler)  # their states are each learner's own: a copy would repeat its batches
 
 
 class Run:
@@ -61,21 +60,24 @@ class Run:
     def register(self, thing: Any) -> None:
         if not (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
             raise TypeError(f"a {type(thing).__name__} has no state_dict() and load_state_dict() to register it by")
-        self.registered.append(thing)
-        if self._unclaimed:
-            self._load_into(thing, self._unclaimed.pop(0))
+        is_data = isinstance(thing, DataLoader | Dataset | Sampler)
+        self.registered.append(registered.DataState(thing) if is_data else thing)
+        self._claim(self.registered[-1:])
 
-    def registered_states(self) -> list[Any]:
-        return [None if isinstance(thing, OF_THE_DATA) else thing.state_dict() for thing in self.registered]
+    def registered_states(self) -> dict[str, list[Any]]:
+        states = [thing.state_dict() for thing in self.registered]
+        on_gpu = [[keys for keys, t in registered.tensors_in(state) if not t.is_cpu] for state in states]
+        return {"registered": states, "on_gpu": on_gpu}
 
-    def load_registered(self, states: list[Any]) -> None:
-        for thing, state in zip(self.registered, states, strict=False):
-            self._load_into(thing, state)
-        self._unclaimed = states[len(self.registered) :]
+    def load_registered(self, state: dict[str, Any]) -> None:
+        """state: has the entries of `registered_states`, of which checkpoints of earlier versions lack the second."""
+        self._unclaimed = list(zip_longest(state["registered"], state.get("on_gpu", ()), fillvalue=[]))
+        self._claim(self.registered)
 
-    def _load_into(self, thing: Any, state: Any) -> None:
-        if not isinstance(thing, OF_THE_DATA):
-            thing.load_state_dict(state)
+    def _claim(self, things: list[Any]) -> None:
+        for thing, (state, on_gpu) in zip(things, self._unclaimed, strict=False):
+            registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
+        del self._unclaimed[: len(things)]
 
     def optimizer_state(self) -> dict[str, Any]:
         self.participant.usage.note_checkpoint()
@@ -95,15 +97,15 @@ class Run:
     def checkpoint(self) -> dict[str, Any]:
         """Return the state, without NumPy's numbers, which schedulers leave and `weights_only` cannot load."""
         state = self.optimizer_state()
-        state["param_groups"], registered = unpack(pack([state["param_groups"], self.registered_states()]))
-        return {"optimizer": state, "registered": registered}
+        state["param_groups"], others = unpack(pack([state["param_groups"], self.registered_states()]))
+        return {"optimizer": state, **others}
 
     def load_checkpoint(self, state: dict[str, Any]) -> None:
         """Collective."""
         optimizer: Any = self.algorithm.optimizer
         was_training = schedule_free.is_training(optimizer)
         self.load_optimizer(state["optimizer"], is_for_all=True)
-        self.load_registered(state["registered"])
+        self.load_registered(state)
         if was_training:  # it was saved at its evaluation weights
             optimizer.train()
 

@@ -26,7 +26,6 @@ def per_step(optimizer: torch.optim.Optimizer, model: nn.Module, is_scaled: bool
     scaler.scale(torch.ones((), device="cuda"))
     for step in range(WARM_UP + STEPS):
         if step == WARM_UP:
-            torch.cuda.reset_peak_memory_stats()
             before = {name: count(name) for name in COUNTERS}
         model()
         scaler.step(optimizer)
@@ -53,6 +52,7 @@ def measure(dtype: torch.dtype = torch.float32, is_scaled: bool = False, **optio
     optimizer = dpsgd.DecentralizedOptimizer(plain, model, **{"rescale_updates": False} | options)
     plain.state.update(state)
     optimizer.participant.check._weights_checked = True  # as after the first update, which makes weights differ
+    torch.cuda.reset_peak_memory_stats()  # the first steps count, since they check more than later ones
     costs = {name: value - alone[name] for name, value in per_step(optimizer, model, is_scaled).items()}
     costs["peak"] = (torch.cuda.max_memory_allocated() - base) / size
     copied = count("bytes_to_host")

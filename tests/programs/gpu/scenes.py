@@ -1,4 +1,4 @@
-"""Scripts on GPUs, compared with eq. 2. Usage: torchrun ... scenes.py SCENE; each rank prints "ended" at its end."""
+"""Scripts on GPUs, compared with eq. 2. Usage: torchrun ... scenes.py SCENE,...; each rank prints "ended" at last."""
 
 import os
 import sys
@@ -118,6 +118,49 @@ def plain() -> None:
     check_with_mean(model, optimizer, expected())
 
 
+def mixed_dtypes() -> None:
+    """kernels.py refuses the copies that older releases of PyTorch get wrong."""
+    model = Product().cuda()
+    model.second.data = model.second.data.bfloat16()
+    optimizer = wrap(model)
+    train(model, optimizer)
+    check_with_mean(model, optimizer, expected())
+    check(model.second, expected()[RANK, 0, :7], 0.03)
+
+
+class Statistics:
+    """Keeps the tensors that it is given. It makes one of them only in its first update."""
+
+    def __init__(self, device: str) -> None:
+        self.state = {"sums": [torch.zeros(7, device=device)], "last": None, "updates": torch.zeros(())}
+
+    def update(self, weights: torch.Tensor) -> None:
+        self.state["sums"][0] += weights
+        self.state["updates"] += 1
+        self.state["last"] = weights.clone()
+
+    def state_dict(self) -> dict:
+        return self.state
+
+    def load_state_dict(self, state: dict) -> None:
+        self.state = state
+
+
+def registered() -> None:
+    """A run resumes on GPUs from a checkpoint of CPUs, and then from its own."""
+    for resumed, device in enumerate(("cpu", "cuda", "cuda")):
+        model, statistics = Product().to(device), Statistics(device)
+        optimizer = wrap(model)
+        optimizer.register_state(statistics)
+        with optimizer.checkpointing(FOLDER / "kept", 100):
+            state = statistics.state
+            assert state["updates"] == resumed and state["updates"].is_cpu and state["sums"][0].device.type == device
+            assert resumed < 2 or state["last"].is_cuda
+            optimizer.step()
+            statistics.update(model.second.detach())
+        optimizer.close()
+
+
 def one_rank_has_sent() -> None:
     """Rank 0 alone sends weights for a step that never comes."""
     model = Product().cuda()
@@ -170,5 +213,6 @@ def restart() -> None:
 if "--host-each" in sys.argv:  # each rank is alone on a host, and leaves all GPUs but the first unused
     os.environ |= {"GROUP_RANK": str(RANK), "LOCAL_RANK": "0"}
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
-globals()[sys.argv[1]]()
+for scene in sys.argv[1].split(","):
+    globals()[scene]()
 print("ended")

@@ -1,0 +1,96 @@
+"""The states of the objects given to `register_state`, which one learner saves or sends, and others load."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+from weakref import WeakSet
+
+from torch import Tensor, device
+from torch.utils.data import DataLoader
+
+from horovod_dpsgd.job.elastic.state import pack
+from horovod_dpsgd.parameters import checksum
+from horovod_dpsgd.script.warnings import listed, log
+
+Keys = tuple[Any, ...]  # the keys and indices that lead to a tensor in a state
+
+_data_states: WeakSet[DataState] = WeakSet()
+
+
+class DataState:
+    """Stands for a dataset, sampler or loader, and shares the entries of its state that belong to the whole job.
+
+    A learner keeps the entries that were not the sender's at the start, such as a rank or a random state: with a copy
+    it would repeat the sender's batches. It also keeps those that change while `epochs()` reads, which finds the
+    position by itself. A loader's state is only a position.
+    """
+
+    def __init__(self, data: Any) -> None:
+        self._data, self._has_warned = data, False
+        self._at_start = self.checksums()
+        self.positions: set[Any] = set()
+        _data_states.add(self)
+
+    def _entries(self) -> dict[Any, Any]:
+        state = {} if isinstance(self._data, DataLoader) else self._data.state_dict()
+        return state if isinstance(state, dict) else {None: state}
+
+    def checksums(self) -> dict[Any, int]:
+        """Return a checksum of each entry that can be sent."""
+        result = {}
+        for key, value in self._entries().items():
+            with suppress(TypeError):  # `load_state_dict` names such an entry
+                message = pack(value)
+                result[key] = zlib.crc32(json.dumps(message.header).encode(), checksum([message.payload]))
+        return result
+
+    def state_dict(self) -> dict[str, Any]:
+        shared = self.checksums().keys() - self.positions
+        return {"entries": {k: v for k, v in self._entries().items() if k in shared}, "at_start": self._at_start}
+
+    def load_state_dict(self, state: dict[str, Any] | None) -> None:
+        """state: None in the checkpoints of earlier versions."""
+        entries, at_start = (state["entries"], state["at_start"]) if state else ({}, {})
+        own, shared = self._entries(), {k: v for k, v in entries.items() if at_start.get(k) == self._at_start.get(k)}
+        if shared:
+            self._data.load_state_dict(shared.get(None, own | shared))
+        kept = ["position"] if isinstance(self._data, DataLoader) else [str(key) for key in own if key not in shared]
+        if kept and not self._has_warned:
+            self._has_warned = True
+            line = "the registered %s keeps this learner's own %s: only optimizer.epochs() finds the job's position"
+            log.warning(line, type(self._data).__name__, listed(kept))
+
+
+@contextmanager
+def reading_data() -> Iterator[None]:
+    """Note which entries of the registered data change in the block."""
+    before = {state: state.checksums() for state in _data_states}
+    try:
+        yield
+    finally:
+        for state, checksums in before.items():
+            state.positions |= {key for key, _ in state.checksums().items() ^ checksums.items()}
+
+
+def tensors_in(state: Any, keys: Keys = ()) -> Iterator[tuple[Keys, Tensor]]:
+    if isinstance(state, Tensor):
+        yield keys, state
+    elif isinstance(state, dict | list | tuple):
+        for key, value in state.items() if isinstance(state, dict) else enumerate(state):
+            yield from tensors_in(value, (*keys, key))
+
+
+def load(thing: Any, state: Any, on_gpu: list[Keys], gpu: device) -> None:
+    """Load a state whose tensors are in main memory. An object may keep them, so they are moved to its devices first.
+
+    on_gpu: the tensors that were on a GPU when they were saved. It decides for those that the object has yet to make.
+    """
+    if gpu.type != "cpu" and (tensors := dict(tensors_in(state))):
+        devices = dict.fromkeys(on_gpu, gpu) | {keys: t.device for keys, t in tensors_in(thing.state_dict())}
+        for keys, t in tensors.items():
+            t.data = t.to(devices.get(keys, t.device))
+    thing.load_state_dict(state)
