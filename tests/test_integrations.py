@@ -1,12 +1,16 @@
 """DPSGD in the training loops of other frameworks, and their examples."""
 
+import os
 import re
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from conftest import PROGRAMS, REPOSITORY
 
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.integrations import process_group, warn_if_older
 
 
 def files(folder: Path) -> set[str]:
@@ -55,6 +59,39 @@ def test_lightning_is_refused_in_an_elastic_job(monkeypatch):
     monkeypatch.setenv("DPSGD_MEET", "127.0.0.1:29400")
     with pytest.raises(MachineError, match="Lightning cannot work in an elastic job"):
         DecentralizedStrategy()
+
+
+@pytest.mark.parametrize(("version", "is_old"), [("4.9.1", True), ("4.56.0.dev0", False), ("5.1.0rc1", False)])
+def test_an_old_framework_is_named(caplog, version, is_old):
+    warn_if_older(SimpleNamespace(__name__="framework", __version__=version), "4.56")
+    assert (f"framework {version} is not supported" in caplog.text) == is_old
+
+
+def test_a_trainer_that_would_count_its_own_steps_is_refused_in_an_elastic_job(monkeypatch):
+    pytest.importorskip("accelerate")
+    from horovod_dpsgd.integrations.transformers import Trainer, decentralized
+
+    monkeypatch.setenv("DPSGD_MEET", "127.0.0.1:29400")
+    monkeypatch.delattr(Trainer, "set_initial_training_values")
+    with pytest.raises(MachineError, match="upgrade transformers"):
+        decentralized(Trainer)
+
+
+@pytest.mark.parametrize(("has_xpu", "backend"), [(False, "gloo"), (True, "cpu:gloo,xpu:xccl")])
+def test_frameworks_get_the_cpu_only_without_any_accelerator(has_xpu, backend):
+    with (
+        mock.patch.dict(os.environ, {"DPSGD_MEET": "127.0.0.1:29400"}),
+        mock.patch("torch.cuda.is_available", return_value=False),
+        mock.patch("torch.xpu.is_available", return_value=has_xpu),
+        mock.patch.object(process_group, "connect_any"),
+        mock.patch.object(process_group.processes, "at_orderly_exit"),
+        mock.patch.object(process_group, "distributed") as distributed,
+    ):
+        distributed.is_initialized.return_value = False
+        distributed.Backend.default_device_backend_map = {"cpu": "gloo", "xpu": "xccl"}
+        process_group.imitate_torchrun()
+        assert ("ACCELERATE_USE_CPU" in os.environ) != has_xpu
+        assert distributed.init_process_group.call_args.args == (backend,)
 
 
 @pytest.mark.mpi

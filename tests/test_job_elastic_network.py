@@ -224,6 +224,14 @@ def test_a_wrong_variable_is_one_line(monkeypatch, variables, line):
     assert line in error_line(UserError, Options.from_environment)
 
 
+@pytest.mark.parametrize(("secret", "is_short"), [("letmein", True), (SECRET, False), ("", False)])
+def test_a_short_secret_is_accepted_with_a_warning(monkeypatch, caplog, secret, is_short):
+    for name, value in {"MEET": "127.0.0.1:29400", "PLACES": "2", "SECRET": secret}.items():
+        monkeypatch.setenv(f"DPSGD_{name}", value)
+    assert options.Options.from_environment().secret == secret
+    assert ("short enough to be guessed" in caplog.text) == is_short
+
+
 def test_the_secret_is_read_without_its_newline_and_never_shown(tmp_path, job):
     (tmp_path / "secret").write_text(f"{SECRET}\n")
     assert options.read_secret(tmp_path / "secret") == SECRET and SECRET not in repr(job[0].options)

@@ -34,6 +34,11 @@ def test_starting_a_job_again_needs_no_pytorch():
     assert done.returncode == 0, done.stderr
 
 
+def test_other_systems_than_linux_are_refused():
+    done = python("import sys, horovod_dpsgd.job.connecting; sys.platform = 'darwin'; horovod_dpsgd.init()")
+    assert "MachineError: horovod_dpsgd needs Linux, not darwin" in done.stderr
+
+
 def test_public_names_are_there():
     done = python("import horovod_dpsgd as d; assert set(d.__all__) <= set(dir(d)); [getattr(d, n) for n in d.__all__]")
     assert done.returncode == 0, done.stderr
@@ -87,5 +92,6 @@ def test_a_wheel_has_all_files_and_leaves_pytorch_and_python_as_they_are(tmp_pat
     assert all(name.startswith("horovod_dpsgd") for name in names)
     assert "horovod_dpsgd/programs/benchmarks/paper/landscape/hessian.py" in names, "an old name leads there"
     assert metadata.endswith("*Figure in `results/a.png`: Loss* A\n`page` [PyTorch](https://pytorch.org) `d[0](e)`\n")
+    assert "Provides-Extra: horovod\n" in metadata
     limits = re.findall(r"^Requires-(?:Python: |Dist: torch).*", metadata, re.MULTILINE)
     assert len(limits) == 4 and not any("<" in limit or "==" in limit.split(";")[0] for limit in limits)

@@ -91,8 +91,8 @@ class PairAveraging:
         """
         partner = self._partner
         near = partner if partner is not None and self.learners.shares_memory_with(partner) else None
-        if self.parameters.device.type != "cpu":  # the locks must not be held during the backward pass
-            torch.cuda.current_stream(self.parameters.device).synchronize()
+        if (device := self.parameters.device).type != "cpu":  # the locks must not be held during the backward pass
+            getattr(torch, device.type).current_stream(device).synchronize()
         answer = self._take_answer()
         start = time.perf_counter()
         with self._locked({self.learners.rank} | ({near} if near is not None else set())) as held:

@@ -23,7 +23,7 @@ import torch
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms.base import copy_state
-from horovod_dpsgd.integrations import process_group
+from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
 from horovod_dpsgd.job.elastic.learners import refuse
@@ -99,6 +99,7 @@ class DecentralizedStrategy(DDPStrategy):
     def __init__(self, **options: Any) -> None:
         if processes.is_elastic():
             refuse("Lightning", "use Trainer, accelerate or a loop of your own (docs/stragglers.md)")
+        warn_if_older(_package(), "2.5")
         process_group.imitate_torchrun()
         environments = import_module(".plugins.environments", _package().__name__)
         super().__init__(cluster_environment=_with_base(Environment, environments.LightningEnvironment)())

@@ -11,6 +11,7 @@ from horovod_dpsgd.job.connecting import connect_any
 from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
 from horovod_dpsgd.job.hardware import use_threads
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.devices import other_accelerator
 from horovod_dpsgd.system import processes
 
 
@@ -26,13 +27,14 @@ def imitate_torchrun() -> None:
     rank, size = learners.rank, learners.size
     if size == 1 and not processes.is_elastic():
         return
-    if not torch.cuda.is_available():
+    if not (torch.cuda.is_available() or other_accelerator()):
         os.environ["ACCELERATE_USE_CPU"] = "true"  # or accelerate takes a learner without a GPU for the only process
         os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # not "cpu:0", by which transformers 4 cannot load a checkpoint
     if processes.is_elastic():
         _start_group_of_one(learners)
         return
-    learners.group.make_default()
+    if not other_accelerator():  # this group would have no backend for it
+        learners.group.make_default()
     if distributed.is_initialized():
         return
     host = learners.hosts[0] if learners.nodes > 1 else "127.0.0.1"
@@ -56,15 +58,22 @@ def _start_group_of_one(learners: Learners) -> None:
     """With such a group frameworks choose the GPU by LOCAL_RANK, and look for no other process."""
     os.environ |= {"LOCAL_RANK": str(learners.local_rank), "MASTER_ADDR": "127.0.0.1"}
     if not distributed.is_initialized():
-        backend = "nccl" if torch.cuda.is_available() else "gloo"
+        backend = "nccl" if torch.cuda.is_available() else _backend_without_nccl()
         distributed.init_process_group(backend, store=distributed.HashStore(), rank=0, world_size=1)
         processes.at_orderly_exit(_end)
 
 
 def _backend(learners: Learners) -> str:
-    """Return NCCL for GPU tensors if every learner has its own GPU, which NCCL requires; else Gloo for all."""
+    """Return NCCL for GPU tensors if every learner has its own GPU, which NCCL requires."""
     gpu = torch.device("cuda", learners.local_rank % torch.cuda.device_count()) if torch.cuda.is_available() else None
-    return "cpu:gloo,cuda:nccl" if can_use_nccl(learners.group, gpu) else "gloo"
+    return "cpu:gloo,cuda:nccl" if can_use_nccl(learners.group, gpu) else _backend_without_nccl()
+
+
+def _backend_without_nccl() -> str:
+    """Return Gloo, which also takes CUDA's tensors, and PyTorch's backend for another accelerator if it has one."""
+    device = other_accelerator() or ""
+    backend = distributed.Backend.default_device_backend_map.get(device)
+    return f"cpu:gloo,{device}:{backend}" if backend and distributed.is_backend_available(backend) else "gloo"
 
 
 def _end() -> None:

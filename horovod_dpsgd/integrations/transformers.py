@@ -15,13 +15,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar, TypeVar, cast
 
+import transformers
 from transformers import Trainer, TrainerCallback
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.integrations import process_group
+from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 from horovod_dpsgd.integrations.elastic_trainer import ElasticTrainer
 from horovod_dpsgd.integrations.mean import Mean
+from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.system import processes
 
 AnyTrainer = TypeVar("AnyTrainer", bound=Trainer)
@@ -36,6 +38,9 @@ def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]
         trainer: the class to derive from.
         **options: the arguments of `DecentralizedOptimizer`, except `optimizer` and `model`.
     """
+    warn_if_older(transformers, "4.56")
+    if processes.is_elastic() and not hasattr(Trainer, "set_initial_training_values"):  # see ElasticTrainer
+        refuse(f"transformers {transformers.__version__}", "pip install --upgrade transformers")
     process_group.imitate_torchrun()
     bases = (_Decentralized, ElasticTrainer, trainer) if processes.is_elastic() else (_Decentralized, trainer)
     return cast("type[AnyTrainer]", type(f"Decentralized{trainer.__name__}", bases, {"dpsgd_options": options}))

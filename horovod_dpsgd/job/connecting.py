@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import sys
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import hardware, shutdown
@@ -20,7 +21,7 @@ from horovod_dpsgd.system import processes
 
 def connect_any() -> Learners:
     """Return the learners of this job, whether it is elastic or a fixed group."""
-    return elastic.connect() if processes.is_elastic() else connect()
+    return elastic.connect() if processes.is_elastic() and sys.platform == "linux" else connect()
 
 
 def connect() -> Learners:
@@ -29,6 +30,8 @@ def connect() -> Learners:
     From then on an exception on one of several learners ends the whole job. Raises MachineError if several processes
     were started but nothing connects them, and in a worker process that a learner has started.
     """
+    if sys.platform != "linux":
+        raise MachineError(f"horovod_dpsgd needs Linux, not {sys.platform}: use a container or a virtual machine")
     if processes.learner_above() is not None:
         raise MachineError(
             "this is a worker process of a learner (a DataLoader's, for instance), and workers cannot train: put the "

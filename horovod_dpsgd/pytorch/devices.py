@@ -8,6 +8,12 @@ import torch
 from torch import Tensor
 
 
+def other_accelerator() -> str | None:
+    """Return the device type of this host's accelerators if they are not CUDA's, such as "xpu" for Intel's GPUs."""
+    kinds = (kind for kind in ("xpu", "hpu", "npu", "mlu", "musa") if hasattr(torch, kind))
+    return None if torch.cuda.is_available() else next((k for k in kinds if getattr(torch, k).is_available()), None)
+
+
 def gpu_name(index: int) -> str:
     """Return a name of this process's GPU number `index` that is the same for all processes of its host."""
     properties = torch.cuda.get_device_properties(index)

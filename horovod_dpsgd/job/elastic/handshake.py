@@ -8,9 +8,10 @@
     greeting, with its HMAC            ->
                                        <-      greeting, with its HMAC
 
-The caller proves first, so a stranger who connects gets nothing to guess the secret from. A proof is valid for one
-connection and one role, so it cannot be replayed or reflected. Greetings are signed because they decide whether a
-connection is kept: a stranger who listens at the job's port cannot turn a call that it relays into a link of its own.
+The caller proves first, so a stranger who connects gets nothing to guess the secret from. One who listens at the job's
+port does, which is why the secret must be long. A proof is valid for one connection and one role, so it cannot be
+replayed or reflected. Greetings are signed because they decide whether a connection is kept: such a listener cannot
+turn a call that it relays into a link of its own.
 """
 
 from __future__ import annotations

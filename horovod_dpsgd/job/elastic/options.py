@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import logging
 import os
 import re
 import socket
@@ -15,7 +16,10 @@ from typing import Any, NamedTuple
 from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.terminal.command_line import count, count_from_zero, number
 
+log = logging.getLogger(__name__)
+
 SILENCE = 10.0  # seconds
+SHORTEST_SECRET = 16  # characters. Whoever answers at a learner's address gets a proof, and can test guesses against it
 ANY_PORT = range(1)  # port 0: the system chooses one
 ALL_INTERFACES = ("0.0.0.0", "::")
 
@@ -75,6 +79,8 @@ class Options:
                 raise UserError(f"DPSGD_{name} is {wanted}, but there are only {places} places")
         advertise, own_ports = _read("ADVERTISE", host), _read("PORTS", ports, ANY_PORT)
         check_ports(own_ports, meet, 1)
+        if 0 < len(secret := read_secret()) < SHORTEST_SECRET and os.environ.get("LOCAL_RANK", "0") == "0":
+            log.warning("the job's secret is short enough to be guessed: create one with `openssl rand -hex 32`")
         return cls(
             meet=meet,
             listen=own_address(meet, _read("LISTEN", host), advertise),
@@ -86,7 +92,7 @@ class Options:
             done=_read("DONE", Path),
             advertise=advertise,
             ports=own_ports,
-            secret=read_secret(),
+            secret=secret,
             quorum=quorum,
         )
 
