@@ -27,8 +27,10 @@ def check_ended_in_order(done, learners):
 
 
 @pytest.mark.parametrize(
-    ("learners", "scene"), [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late"), (3, "faults")]
-)
+    ("learners", "scene"),
+    [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late"),
+     (3, "nan,capture"), (2, "mixed_dtypes,registered")],
+)  # fmt: skip
 def test_scripts_follow_the_equation(torchrun, learners, scene):
     check_ended_in_order(torchrun(learners, *SCENES, *scene.split()), learners)
 
@@ -84,6 +86,11 @@ def test_frameworks_train_also_with_fewer_gpus_than_ranks(torchrun, tmp_path, de
     pytest.importorskip("lightning")
     done = torchrun(2, *COMPUTING, PROGRAMS / "gpu/frameworks.py", device, tmp_path, env={"SIMULATED_GPUS": gpus})
     assert done.stdout.count("ended") == 2
+
+
+def test_a_script_does_not_import_the_simulators_module_as_kernels(loaded_python, tmp_path):
+    (tmp_path / "script.py").write_text("import importlib.util; print(importlib.util.find_spec('kernels'))")
+    assert str(KERNELS) not in run([loaded_python, str(KERNELS), str(tmp_path / "script.py")], HUNG, 0).stdout
 
 
 def test_an_elastic_job_follows_the_equation(loaded_python):
