@@ -84,7 +84,9 @@ class AfterBackward(Gradients):
             self.uneven = Join(self._ddp) if is_uneven else None
 
     def late(self) -> list[Tensor]:
-        return [p for p in self.algorithm.held_parameters() if p.requires_grad and id(p) not in self._left_out]
+        known = set(map(id, self.algorithm.parameters.parameters))  # a script may freeze them before `step()`
+        trained = (p for p in self.algorithm.held_parameters() if p.requires_grad or id(p) in known)
+        return [p for p in trained if id(p) not in self._left_out]
 
     def average(self, has_own: bool) -> bool:
         if late := self.late():

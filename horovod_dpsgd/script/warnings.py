@@ -63,7 +63,7 @@ class PartnerCheck:
         """Warn if weights are still equal after an update: then the learners train on the same batches."""
         if self._weights_checked or self._optimizer.param_groups[0].get("lr") == 0:  # a warm-up may begin with 0
             return
-        if not torch.equal(weights, partner_weights):
+        if not all(map(torch.equal, weights.chunk(8), partner_weights.chunk(8))):  # a GPU needs a byte for each number
             self._weights_checked = True
             return
         self._equal[0].add(checksum([weights]))

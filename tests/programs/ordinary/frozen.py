@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import os
+from unittest import mock
 
 import problems
 import torch
@@ -135,3 +137,14 @@ def check_parameters_may_require_gradients_only_during_their_passes() -> None:
         with optimizer.averaged():
             assert are_equal_everywhere(parameters_to_vector(model.parameters()))
         optimizer.close()
+
+
+def check_ssgd_averages_the_gradients_of_parameters_that_are_frozen_again() -> None:
+    model = with_frozen_base(nn.Sequential).requires_grad_(False)
+    with mock.patch.dict(os.environ, DPSGD_ALGO="ssgd"):
+        optimizer = wrap(model)
+    problems.loss(model.requires_grad_(True), problems.batch(0, learners.rank)).backward()
+    model.requires_grad_(False)
+    optimizer.step()
+    assert are_equal_everywhere(parameters_to_vector(model.parameters()))
+    optimizer.close()
