@@ -1,5 +1,7 @@
 """When learner 0 warns about the weights and learning rates of its partners, and when it does not."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 
@@ -11,8 +13,13 @@ def optimizer():
     return torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1.0)
 
 
+def partner_check(optimizer):
+    parameters = SimpleNamespace(parameters=optimizer.param_groups[0]["params"])
+    return PartnerCheck(SimpleNamespace(optimizer=optimizer, parameters=parameters))
+
+
 def compare_rates(optimizer, ours, theirs):
-    comparison = PartnerCheck(optimizer)
+    comparison = partner_check(optimizer)
     for mine, other in zip(ours, theirs, strict=True):
         optimizer.param_groups[0]["lr"] = mine
         comparison.note_rate()
@@ -31,9 +38,10 @@ def test_a_partner_that_is_a_step_ahead_has_the_schedule_s_next_rate(optimizer, 
 
 def compare_weights(optimizer, rates):
     """Compares two learners whose weights change in every step, but are always equal."""
-    comparison = PartnerCheck(optimizer)
+    comparison = partner_check(optimizer)
     for step, rate in enumerate(rates):
         optimizer.param_groups[0]["lr"] = rate
+        optimizer.param_groups[0]["params"][0].data.fill_(step)
         comparison.weights(torch.tensor([float(step)]), 1, torch.tensor([float(step)]))
 
 

@@ -29,7 +29,7 @@ def check_ended_in_order(done, learners):
 @pytest.mark.parametrize(
     ("learners", "scene"),
     [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late"),
-     (3, "nan,capture"), (2, "mixed_dtypes,registered")],
+     (3, "nan,capture"), (2, "mixed_dtypes,registered,coded")],
 )  # fmt: skip
 def test_scripts_follow_the_equation(torchrun, learners, scene):
     check_ended_in_order(torchrun(learners, *SCENES, *scene.split()), learners)

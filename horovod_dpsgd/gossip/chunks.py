@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import groupby
+from itertools import groupby, product
 
 import torch
 from torch import Tensor
@@ -15,19 +15,24 @@ from horovod_dpsgd.parameters import FlatParameters, scratch_elements
 
 
 class Chunks:
-    """The parameters of each group, one after the other, padded with zeros to whole chunks of `length` weights.
+    """The weights of each group of parameters, padded with zeros to whole chunks of `length` weights.
+
+    First comes every `stride`-th weight of all parameters of a group, then the weights next to those, and so on. A run
+    of chunks is then spread over all layers, which ends at a lower loss than averaging one layer after the other.
 
     groups: a number for each parameter. at_once: how many chunks to compute with at a time, to bound the memory.
     """
 
-    def __init__(self, parameters: FlatParameters, groups: Sequence[int], length: int) -> None:
-        self._parameters, self.length = parameters, length
-        self._order = sorted(range(len(groups)), key=groups.__getitem__)
+    def __init__(self, parameters: FlatParameters, groups: Sequence[int], length: int, stride: int) -> None:
+        self._parameters, self.length, self._stride = parameters, length, stride
+        self._slices: list[tuple[int, int]] = []  # in their order: the index of a parameter, and the first weight
         self._starts, self._end = [], 0
-        for _, indices in groupby(self._order, key=groups.__getitem__):
-            for index in indices:
-                self._starts.append(self._end)
-                self._end += parameters.parameters[index].numel()
+        for _, indices in groupby(sorted(range(len(groups)), key=groups.__getitem__), key=groups.__getitem__):
+            for offset, index in product(range(stride), indices):
+                if size := len(range(offset, parameters.parameters[index].numel(), stride)):
+                    self._slices.append((index, offset))
+                    self._starts.append(self._end)
+                    self._end += size
             self._end += -self._end % length
         # On a CPU the temporary tensors should fit into the cache. On a GPU each pass costs launches
         on_gpu = scratch_elements(parameters.nbytes, torch.float32)
@@ -54,16 +59,17 @@ class Chunks:
     ) -> Iterator[tuple[list[Tensor], list[Tensor]]]:
         """Yield the parts of the weights that lie in these chunks, and their places in `rows`, all as flat views."""
         low, high = chunks.start * self.length, chunks.stop * self.length
-        pieces, places, copies = [], [], []
+        pieces, places = [], []
+        copies: dict[int, Tensor] = {}
         for position in range(bisect_right(self._starts, low) - 1, bisect_left(self._starts, high)):
-            index, start = self._order[position], self._starts[position]
-            tensor, strides = weights[index].detach(), self._parameters.strides[index]
+            (index, offset), start = self._slices[position], self._starts[position]
+            tensor, strides = copies.get(index, weights[index].detach()), self._parameters.strides[index]
             if not has_strides(tensor, strides):  # it has gaps, or the script has changed its memory format
-                copies.append((tensor, tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)))
-                tensor = copies[-1][1]
-            first, last = max(low, start), min(high, start + tensor.numel())
-            pieces.append(tensor.as_strided((tensor.numel(),), (1,))[first - start : last - start])
+                tensor = copies[index] = tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)
+            whole = tensor.as_strided((tensor.numel(),), (1,))[offset :: self._stride]
+            first, last = max(low, start), min(high, start + len(whole))
+            pieces.append(whole[first - start : last - start])
             places.append(rows.view(-1)[first - low : last - low])
         yield pieces, places
-        for tensor, copy in copies if write_back else ():
-            tensor.copy_(copy)
+        for index, copy in copies.items() if write_back else ():
+            weights[index].detach().copy_(copy)

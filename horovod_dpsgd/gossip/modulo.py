@@ -31,6 +31,7 @@ from horovod_dpsgd.topology import Topology
 
 LEVELS = 16  # of a code
 SHORTEST, LONGEST = 64, 1024  # weights in a chunk. Short chunks rotate badly, and are only for tiny models
+LONGEST_STRIDE = 15  # beyond it, each weight that is read would cost a whole cache line
 CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
 # A scale is a byte that stands for 2^(scale / 4 + FINEST). The grid is the next lower power of two
@@ -64,10 +65,12 @@ class ModuloCodec(Codec):
     def __init__(self, parameters: FlatParameters, ratio: float, topology: Topology, groups: Sequence[int]) -> None:
         graph, device = topology.graph, parameters.device
         partners = max(len(graph.partners(t, rank)) for t in range(graph.period) for rank in range(graph.size))
-        budget = 4 * sum(p.numel() for p in parameters.parameters) / ratio / max(1, partners) - HEADER_BYTES
+        weights = sum(p.numel() for p in parameters.parameters)
+        budget = 4 * weights / ratio / max(1, partners) - HEADER_BYTES
         budget = max(ALIGNMENT, budget // ALIGNMENT * ALIGNMENT)
         length = min(LONGEST, max(SHORTEST, 2 ** int(math.log2(budget / 4))))
-        self._chunks = Chunks(parameters, groups, length)
+        stride = min(LONGEST_STRIDE, round(weights / (2 * budget)) | 1)  # odd: an even one may stay in one column
+        self._chunks = Chunks(parameters, groups, length, stride)
         self._count = min(len(self._chunks), int(budget // (length // 2 + CHUNK_HEADER)))  # in a message
         self.numel = -(-self._count * (length // 2 + CHUNK_HEADER) // ALIGNMENT) * ALIGNMENT
         # Otherwise a chunk could always meet the same partner of a periodic topology

@@ -214,6 +214,21 @@ def nan() -> None:
         optimizer.close()
 
 
+def coded() -> None:
+    """`compression=N` keeps the mean, and brings learners together."""
+    model = Product().cuda()
+    optimizer = wrap(model, compression=4)
+    train(model, optimizer)
+    model.zero_grad()
+    distance = optimizer.consensus_distance()
+    for _ in range(8):
+        optimizer.step()
+    assert optimizer.consensus_distance() < 0.3 * distance
+    with optimizer.averaged():
+        check(model.first, expected().mean(0))
+    optimizer.close()
+
+
 def capture() -> None:
     """Nothing is sent while a CUDA graph is captured. The stand-in has no graphs, so the capture is only announced."""
     model = Product().cuda()

@@ -1,0 +1,83 @@
+"""`compression=N` in scripts, with each of the other ways of averaging."""
+
+from __future__ import annotations
+
+import copy
+
+import problems
+import pytest
+import torch
+from ordinary.common import learners, train, warnings, wrap
+from torch import nn
+
+import horovod_dpsgd as dpsgd
+
+OPTIONS = [
+    {},
+    {"topology": "ring"},
+    {"topology": "complete"},
+    {"topology": "exponential"},
+    {"mix_after_update": True, "mixing_strength": 0.7},
+    {"local_steps": 2, "mixing_delay": 1},
+]
+
+
+def wide_model() -> nn.Module:
+    problems.seed(0)
+    return nn.Sequential(nn.Linear(6, 300), nn.Tanh(), nn.Linear(300, 3)).double()
+
+
+def check_learners_come_together_at_their_mean() -> None:
+    for options in OPTIONS:
+        model = wide_model()
+        optimizer = wrap(model, compression=8, **options)
+        for step in range(3):
+            train(model, optimizer, step)
+        model.zero_grad()
+        mean, distance = learners.mean(problems.flat(model)), optimizer.consensus_distance()
+        for _ in range(60):
+            optimizer.step()
+        torch.testing.assert_close(learners.mean(problems.flat(model)), mean, rtol=0, atol=1e-7)
+        assert optimizer.consensus_distance() < 0.1 * distance, options
+        assert max(map(optimizer.algorithm.bytes_sent, range(4))) <= 4 * len(mean) / 8
+        optimizer.close()
+
+
+def check_resuming_is_exact() -> None:
+    def started(options: dict) -> tuple[nn.Module, dpsgd.DecentralizedOptimizer]:
+        model = wide_model()
+        adam = torch.optim.AdamW(model.parameters(), lr=0.01)
+        return model, dpsgd.DecentralizedOptimizer(adam, model, compression=16, rescale_updates=True, **options)
+
+    for options in (OPTIONS[0], OPTIONS[-1]):
+        model, optimizer = started(options)
+        for step in range(20):
+            if step == 13:
+                state = copy.deepcopy(optimizer.state_dict())
+            train(model, optimizer, step)
+        optimizer.close()
+        resumed, optimizer = started(options)
+        optimizer.load_state_dict(state)
+        for step in range(13, 20):
+            train(resumed, optimizer, step)
+        optimizer.close()
+        assert torch.equal(problems.flat(resumed), problems.flat(model)), options
+
+
+def check_equal_batches_are_named() -> None:
+    for compression in (16, "bfloat16"):
+        model = wide_model()
+        optimizer = wrap(model, compression=compression, topology="ring")
+        with warnings() as lines:
+            for step in range(8):
+                optimizer.zero_grad()
+                problems.loss(model, problems.batch(step, 0)).backward()
+                optimizer.step()
+        optimizer.close()
+        assert any("same batches" in line for line in lines) == (learners.rank == 0)
+
+
+def check_bad_values_are_refused() -> None:
+    for options in ({"compression": 1.5}, {"compression": True}, {"compression": 64, "outer_lr": 0.7}):
+        with pytest.raises(ValueError, match="compression"):
+            wrap(wide_model(), **options)

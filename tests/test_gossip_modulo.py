@@ -1,0 +1,148 @@
+"""`compression=N` in one process: messages fit the budget, corrections keep the mean, and learners come together."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+
+from horovod_dpsgd import topology
+from horovod_dpsgd.gossip.codec import HEADER_BYTES
+from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.parameters import FlatParameters
+
+SHAPES = (90, 100), (7,), (4, 8, 5, 5), (3000,)
+
+
+class Job:
+    """Learners that start from the same random weights, and only exchange."""
+
+    def __init__(self, size=4, ratio=32, name="matching", groups=(0, 0, 0, 0), dtype=torch.float32):
+        torch.manual_seed(0)
+        model = nn.ParameterList(torch.randn(shape).to(dtype) for shape in SHAPES)
+        self.graph, self.exchanges = topology.create(name, size), 0
+        models = [copy.deepcopy(model) for _ in range(size)]
+        self.codecs = [ModuloCodec(FlatParameters(model), ratio, self.graph, groups) for model in models]
+        self.weights = [[p.requires_grad_(False) for p in model] for model in models]
+
+    def disturb(self, *sizes):
+        """Adds noise of these sizes to the parameters; the last size also stands for those that follow."""
+        for weights in self.weights:
+            for index, p in enumerate(weights):
+                p.add_(torch.randn(p.shape), alpha=sizes[min(index, len(sizes) - 1)])
+
+    def exchange(self, times):
+        for step in range(self.exchanges, self.exchanges + times):
+            learners = list(zip(self.codecs, self.weights, strict=True))
+            sent = [codec.encode(step, own, torch.zeros(codec.numel, dtype=codec.dtype)) for codec, own in learners]
+            for rank, (codec, own) in enumerate(learners):
+                others = [(sent[k], share) for k, share in self.graph.row(step, rank).items() if k != rank]
+                if others:
+                    codec.correct(step, own, sent[rank], others)
+        self.exchanges += times
+
+    def table(self, index=None):
+        """Returns all weights, or those of one parameter, with a row for each learner."""
+        chosen = slice(None) if index is None else slice(index, index + 1)
+        return torch.stack([torch.cat([p.flatten() for p in own[chosen]]) for own in self.weights]).double()
+
+    def distance(self, index=None):
+        return float(self.table(index).var(0).mean().sqrt())
+
+
+@pytest.mark.parametrize("ratio", [2, 8.5, 64, 300])
+@pytest.mark.parametrize(("name", "partners"), [("matching", 1), ("ring", 2)])
+def test_a_step_sends_its_share_of_the_bytes_and_not_much_less(ratio, name, partners):
+    job = Job(ratio=ratio, name=name)
+    sent, allowed = partners * (job.codecs[0].nbytes + HEADER_BYTES), 4 * job.table().shape[1] / ratio
+    assert sent <= max(allowed, partners * 2 * HEADER_BYTES)
+    assert ratio in (2, 300) or sent > 0.8 * allowed
+
+
+@pytest.mark.parametrize(("name", "size"), [("matching", 4), ("matching", 3), ("ring", 4), ("exponential", 4)])
+@pytest.mark.parametrize("distance", [1e-4, 10])
+def test_learners_come_together_at_their_mean(name, size, distance):
+    job = Job(size, name=name)
+    job.disturb(distance)
+    mean = job.table().mean(0)
+    job.exchange(130)
+    assert job.distance() < 0.05 * distance
+    torch.testing.assert_close(job.table().mean(0), mean, rtol=0, atol=2e-5 * max(1, distance))
+
+
+def test_a_share_removes_nearly_as_much_as_an_exact_average():
+    job = Job(size=2, ratio=2)
+    for _ in range(8):
+        job.disturb(0.01)
+        before = job.distance()
+        job.exchange(1)
+    assert job.distance() ** 2 < 0.15 * before**2
+
+
+def test_a_learner_that_has_loaded_other_weights_is_brought_back():
+    job = Job()
+    for _ in range(30):
+        job.disturb(1e-4)
+        job.exchange(1)
+    job.weights[0][0].normal_()
+    before = job.distance()
+    job.exchange(100)
+    assert job.distance() < 0.02 * before
+
+
+def test_a_group_gets_no_noise_from_one_with_larger_updates():
+    job = Job(groups=(0, 1, 1, 0))
+    for _ in range(60):
+        job.disturb(0.1, 1e-5, 1e-5, 0.1)
+        job.exchange(1)
+    assert job.distance(1) < 1e-4 and job.distance(2) < 5e-5  # without averaging it would be 7.7e-5
+
+
+@pytest.mark.parametrize("mask", [-torch.inf, torch.finfo(torch.float32).min])
+def test_masks_stay_and_their_neighbours_are_averaged(mask):
+    job = Job()
+    job.disturb(0.01)
+    for weights in job.weights:
+        weights[3][::2] = mask
+    job.exchange(100)
+    assert (job.table(3)[:, ::2] == mask).all()
+    assert job.table(3)[:, 1::2].std(0).max() < 0.002
+
+
+@pytest.mark.parametrize("bad", [torch.nan, torch.inf])
+def test_weights_that_are_not_finite_reach_no_partner(bad):
+    job = Job()
+    job.disturb(0.01)
+    job.weights[1][0][::3] = bad
+    job.exchange(100)
+    others = job.table()[[0, 2, 3]]
+    assert others.isfinite().all() and others.std(0).mean() < 0.002
+
+
+def test_bfloat16_weights_agree_up_to_their_rounding():
+    job = Job(dtype=torch.bfloat16)
+    job.disturb(0.3)
+    mean = job.table().mean(0)
+    job.exchange(100)
+    assert job.distance() < 0.02 and (job.table().mean(0) - mean).square().mean().sqrt() < 0.01
+
+
+def test_weights_without_updates_keep_a_mean_of_zero():
+    job = Job()
+    job.disturb(0.01)
+    for weights in job.weights:
+        weights[0][:10] = 0
+    job.exchange(30)
+    zeros = job.table(0)[:, :1000]
+    assert zeros.mean(0).abs().max() < 1e-8 and zeros.std() < 0.003
+
+
+def test_another_memory_format_gives_the_same_weights():
+    jobs = Job(), Job()
+    for weights in jobs[1].weights[::2]:
+        weights[2].data = weights[2].contiguous(memory_format=torch.channels_last)
+    for job in jobs:
+        torch.manual_seed(1)
+        job.disturb(0.01)
+        job.exchange(30)
+    assert torch.equal(jobs[0].table(), jobs[1].table())
