@@ -12,6 +12,7 @@ nav:
       - From DDP to DPSGD: docs/ddp.md
       - Using DecentralizedOptimizer: docs/library.md
       - Adam and the learning rate: docs/rescaling.md
+      - Compression for slow links: docs/compression.md
       - Trainer, accelerate, Lightning: docs/frameworks.md
       - Sharded models: docs/sharded.md
       - Examples: examples/README.md

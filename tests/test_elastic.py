@@ -34,9 +34,10 @@ def pids(everyone):
     "keywords",
     [
         {"rescale_updates": True},
+        {"rescale_updates": True, "compression": 2},
         {"topology": "ring", "compression": "bfloat16", "local_steps": 3, "mixing_delay": 1, "outer_lr": 0.7},
     ],
-    ids=["rescaled", "all ways of mixing"],
+    ids=["rescaled", "coded", "all ways of mixing"],
 )
 def test_without_faults_it_computes_what_a_fixed_group_does(loaded_python, torchrun, keywords):
     script = [str(PROGRAMS / "elastic_or_fixed.py"), json.dumps(keywords)]

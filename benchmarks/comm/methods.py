@@ -10,7 +10,9 @@ from torch import nn
 
 from benchmarks.timing import measure, shared_options
 from horovod_dpsgd import gossip, topology
+from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.mixing import Compression
 from horovod_dpsgd.parameters import FlatParameters
 
 if TYPE_CHECKING:
@@ -24,11 +26,14 @@ MPI_ALL_REDUCE = "MPI Iallreduce, then divide"
 class Gossip:
     """This library's exchange, which always polls with a back-off. Creating it is collective."""
 
-    def __init__(self, learners: Learners, weights: torch.Tensor, graph: str, compression: str) -> None:
+    def __init__(self, learners: Learners, weights: torch.Tensor, graph: str, compression: Compression) -> None:
         self.name = shared_options.exchange_name(GOSSIP, graph, compression)
         parameters = FlatParameters(nn.ParameterList([weights.clone()]))
         made = topology.create(graph, learners.size, seed=1, node_of=learners.node_of)
-        self.exchange = gossip.create(learners, parameters, made, compression != "none", ahead=True)
+        codec: bool | ModuloCodec = compression != "none"
+        if not isinstance(compression, str):
+            codec = ModuloCodec(parameters, compression, made, groups=[0])
+        self.exchange = gossip.create(learners, parameters, made, codec, ahead=True)
 
     def __call__(self) -> None:
         self.exchange.mix()  # publishes first

@@ -28,7 +28,13 @@ EVERY_TENTH = (
 )
 POWER_SGD = replace(DDP, label="DDP, PowerSGD", arguments=(*DDP.arguments, *settings("power_sgd_rank=2")))
 FEW_BYTES = (*EVERY_TENTH, POWER_SGD)
-METHODS = (DDP, dpsgd("DPSGD, rescaled", "rescale_updates=true"), *FEW_BYTES)
+RESCALED = "rescale_updates=true"
+COMPRESSED = (
+    dpsgd("DPSGD, compression=64", RESCALED, "compression=64"),
+    dpsgd("DPSGD, compression=64, mix_after_update", RESCALED, "compression=64", AFTER),
+)
+METHODS = (DDP, dpsgd("DPSGD, rescaled", RESCALED), *COMPRESSED, *FEW_BYTES)
+AT_THE_HIGHER_RATE = ("DDP", "DPSGD, rescaled", "local SGD", *(method.label for method in COMPRESSED))
 
 
 @dataclass(frozen=True)
@@ -92,8 +98,6 @@ def _over_link(cell: Cell) -> Cell:
 VGG11 = replace(cv.PLAIN, options=settings("data_options.channels_last=true"))
 GOALS = {
     "cifar10": Goal(VGG11, ("0.025", "0.05"), {}),
-    "novels": Goal(
-        nlp.NOVELS, ("0.003", "0.006"), dict.fromkeys(("DDP", "DPSGD, rescaled", "local SGD"), "0.006"), 800
-    ),
+    "novels": Goal(nlp.NOVELS, ("0.003", "0.006"), dict.fromkeys(AT_THE_HIGHER_RATE, "0.006"), 800),
 }
 EXPERIMENTS = [goal.experiment(f"slow-links-{task}", "slow-links") for task, goal in GOALS.items()]

@@ -9,8 +9,10 @@ import argparse
 import re
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import cast
 
 from benchmarks.timing import models
+from horovod_dpsgd.mixing import Compression, Mixing
 from horovod_dpsgd.terminal.command_line import OneLineParser, amount, bytes_of, count
 from horovod_dpsgd.topology import TOPOLOGIES, Matching
 
@@ -37,7 +39,15 @@ def add_exchange(p: argparse.ArgumentParser, concerns: str = "the gossip exchang
     p.add_argument(
         "--topology", choices=list(TOPOLOGIES), default=Matching.name, help=f"of {concerns} (default: %(default)s)"
     )
-    p.add_argument("--compression", choices=["none", BFLOAT16], default="none", help="of the weights exchanged by it")
+    words = f"of the weights exchanged by it: none, {BFLOAT16}, or a number such as 64"
+    p.add_argument("--compression", type=_compression, default="none", help=words)
+
+
+def _compression(text: str) -> Compression:
+    try:
+        return Mixing(cast(Compression, text) if text.isidentifier() else float(text)).compression
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
 
 
 def check_exchange(p: argparse.ArgumentParser, args: argparse.Namespace) -> None:
@@ -46,9 +56,9 @@ def check_exchange(p: argparse.ArgumentParser, args: argparse.Namespace) -> None
         p.error(f"--compression {args.compression}: topology {args.topology} exchanges no compressed weights")
 
 
-def exchange_name(what: str, topology: str, compression: str) -> str:
+def exchange_name(what: str, topology: str, compression: Compression) -> str:
     """Return `what`, followed by topology and compression unless they are the defaults: "gossip exchange (ring)"."""
-    words = [topology] + [compression] * (compression != "none")
+    words = [topology] + [f"{compression}".removesuffix(".0")] * (compression != "none")
     return what if words == [Matching.name] else f"{what} ({', '.join(words)})"
 
 

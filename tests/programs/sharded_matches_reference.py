@@ -146,6 +146,23 @@ assert all(own == factors[replica * shards] for own in factors[replica * shards 
 assert max(rates) == 0.01 * max(factors[rank]) and 1 < max(map(max, factors)) < REPLICAS**0.5 + 1e-9
 optimizer.close()
 
+# Compressed exchanges bring the replicas together at their mean
+model = sharded(mesh["shard"])
+inner = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
+optimizer = dpsgd.DecentralizedOptimizer(inner, model, mesh=mesh["replicate"], compression=8)
+loss(model, 0, rank).backward()
+optimizer.step()
+optimizer.zero_grad()
+with optimizer.averaged():
+    mean = {key: value.clone() for key, value in whole(model).items()}
+distance = optimizer.consensus_distance()
+for _ in range(30):
+    optimizer.step()
+assert optimizer.consensus_distance() < 0.25 * distance
+with optimizer.averaged():
+    torch.testing.assert_close(whole(model), mean, rtol=0, atol=1e-6)
+optimizer.close()
+
 # Tensor parallelism inside replicas whose ranks descend; torch.distributed.checkpoint gets the first one's whole state
 reversed_mesh = dist.DeviceMesh("cpu", mesh.mesh.flip(0), mesh_dim_names=("replicate", "tp"))
 torch.manual_seed(0)

@@ -71,11 +71,14 @@ CASES = {
     "bfloat16": {"dtype": torch.bfloat16},
     "compressed": {"compression": "bfloat16"},
     "rescaled": {"rescale_updates": True},
+    "compression=64": {"compression": 64},
 }
 torch.cuda.set_device(dpsgd.local_rank())
 # The first steps copy gigabytes to main memory to make and check an equal start. They are not measured
 mock.patch.object(Learners, "broadcast_").start()
 mock.patch("horovod_dpsgd.script.state_sync.checksum", return_value=0).start()
+# cuFFT does not run on the stand-in. A copy has the same result's memory, and one launch
+mock.patch("horovod_dpsgd.gossip.modulo._fourier", lambda rows, inverse=False: rows.clone()).start()
 for case, arguments in CASES.items():
     gc.collect()  # or the buffers of the last case would be freed during this one
     costs = measure(**arguments)
