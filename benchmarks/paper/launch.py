@@ -67,6 +67,9 @@ class Job:
 
     hosts: several are emulated, with links of the rate `link`, as `tc` writes it. uses_mpi: else torch.distributed
     connects the learners.
+    files: those in its folder that reports need. The last is kept last, and so shows that all are there.
+    ended: the file in its folder that exists once the job has ended, and not before.
+    inputs: the runs whose checkpoints the job reads.
     """
 
     name: str
@@ -76,21 +79,9 @@ class Job:
     hosts: int = 1
     link: str = ""
     uses_mpi: bool = True
-
-    @property
-    def files(self) -> tuple[str, ...]:
-        """The files in its folder that reports need. The last is kept last, and so shows that all are there."""
-        return METRICS, RESULT
-
-    @property
-    def ended(self) -> str:
-        """The file in its folder that exists once the job has ended, and not before."""
-        return self.files[-1]
-
-    @property
-    def inputs(self) -> tuple[Job, ...]:
-        """The runs whose checkpoints the job reads."""
-        return ()
+    files: tuple[str, ...] = (METRICS, RESULT)
+    ended: str = RESULT
+    inputs: tuple[Job, ...] = ()
 
     def interpreter(self, place: Place) -> list[str]:
         """Return the words of the command before the script."""

@@ -1,6 +1,5 @@
 """Measurements of finished training runs. Each is kept as a file of points."""
 
-from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.paper import points
@@ -9,36 +8,22 @@ from benchmarks.paper.points import Points
 from horovod_dpsgd.report import archive
 
 
-@dataclass(frozen=True)
 class Measurement(Job):
     """`learners` x `python script FOLDER_OF_RUN... arguments --output folder`, which writes points there.
 
-    points: the file of points, the only one that reports need. ended: the file that exists once all points are there.
-    of: the runs to measure, which must have checkpoints.
+    Its only file that reports need is that of the points. Its `inputs` are the runs to measure.
     """
-
-    points: str = ""
-    ended: str = ""
-    of: tuple[Job, ...] = ()
-
-    @property
-    def files(self) -> tuple[str, ...]:
-        return (self.points,)
-
-    @property
-    def inputs(self) -> tuple[Job, ...]:
-        return self.of
 
     def words(self, place: Place) -> list[str]:
         """Return the script's arguments. Those for training runs are left out: data and device are in their recipes."""
-        folders = [str(place.folder / run.name) for run in self.of]
+        folders = [str(place.folder / run.name) for run in self.inputs]
         return [*folders, *self.arguments, "--output", str(place.folder / self.name)]
 
     def resuming(self, place: Place) -> list[str]:
         return self.words(place)
 
     def impossible(self, place: Place) -> str | None:
-        lost = [run.name for run in self.of if run.found(place) and not run.has_checkpoint(place)]
+        lost = [run.name for run in self.inputs if run.found(place) and not run.has_checkpoint(place)]
         return f"{' and '.join(lost)} ended before the first checkpoint" if lost else None
 
     def found(self, place: Place) -> Path | None:
@@ -47,17 +32,17 @@ class Measurement(Job):
         Points that are older than a run belong to an earlier one. Kept points are complete, and belong to the runs that
         are kept with them.
         """
-        trained = max((_time(place.folder / run.name / run.files[-1]) for run in self.of), default=0)
+        trained = max((_time(place.folder / run.name / run.files[-1]) for run in self.inputs), default=0)
         folder = place.folder / self.name
         if (folder / self.ended).exists() and _time(folder / self.ended) >= trained:
             return folder
-        if place.keep is None or not all(_is_kept(run, place) for run in self.of):
+        if place.keep is None or not all(_is_kept(run, place) for run in self.inputs):
             return None
         kept = place.keep / self.name
-        return kept if archive.has(kept / self.points) else None
+        return kept if archive.has(kept / self.files[-1]) else None
 
     def load(self, folder: Path, place: Place) -> Points:
-        return points.load(folder / self.points)
+        return points.load(folder / self.files[-1])
 
 
 def _is_kept(run: Job, place: Place) -> bool:
@@ -76,4 +61,4 @@ def of_landscape(scene: str, what: str, seed: int, runs: tuple[Job, ...], learne
     """Return a measurement by `benchmarks/landscape.py`. what: its kind; scene: the network, as a part of its name."""
     name = f"{scene}-{what}-seed{seed}"
     script, arguments = "benchmarks/landscape.py", ("--what", what, *options)
-    return Measurement(name, script, learners, arguments, points=f"{what}.jsonl", ended=f"{what}.svg", of=runs)
+    return Measurement(name, script, learners, arguments, files=(f"{what}.jsonl",), ended=f"{what}.svg", inputs=runs)

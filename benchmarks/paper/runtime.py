@@ -140,9 +140,8 @@ def _report(outcomes: Outcomes) -> Iterator[str]:
 def _costs(_cells: Sequence[Cell], scale: Scale, _seeds: Sequence[int]) -> list[Job]:
     """Return one measurement of all networks. If it is started again, it measures those that are missing."""
     words = ("--scale", scale, "--device", "cpu" if scale == "cpu" else "cuda")
-    return [
-        Measurement("costs", "benchmarks/model_costs.py", 1, words, points=model_costs.POINTS, ended=model_costs.REPORT)
-    ]
+    files = (model_costs.POINTS,)
+    return [Measurement("costs", "benchmarks/model_costs.py", 1, words, files=files, ended=model_costs.REPORT)]
 
 
 EXPERIMENTS = [
