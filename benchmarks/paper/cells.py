@@ -110,16 +110,12 @@ class Cell:
     def plus(self, *arguments: str) -> Cell:
         return replace(self, arguments=(*self.arguments, *arguments))
 
-    def job(self, seed: int | None) -> Job:
-        """Return the run of a seed; None: the cell's only run."""
+    def job(self, seed: int) -> Job:
+        """Return the run of a seed."""
         words = ("--recipe", self.net.recipe, *self.net.options, *self.method.arguments, *self.arguments)
-        script = f"benchmarks/{self.net.area}/train.py"
-        job = Job(self.name, script, self.learners, words, self.hosts, self.link, self.method.uses_mpi)
-        return (
-            job
-            if seed is None
-            else replace(job, name=f"{self.name}-seed{seed}", arguments=(*words, "--seed", str(seed)))
-        )
+        name, script = f"{self.name}-seed{seed}", f"benchmarks/{self.net.area}/train.py"
+        seeded = (*words, "--seed", str(seed))
+        return Job(name, script, self.learners, seeded, self.hosts, self.link, self.method.uses_mpi)
 
 
 def by_rate(nets: Iterable[Net], batch: int, rates: Iterable[float], methods: Iterable[Method] = BOTH) -> list[Cell]:
