@@ -11,7 +11,6 @@ hours on a few cores. Existing runs are not repeated.
 import shlex
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.mpi import mpirun
@@ -27,25 +26,15 @@ from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_us
 
 HEADER = ["recipe", "lr", "algorithm", "probe", "full runs stable", "held-out error %", ""]
 
-
-@dataclass(frozen=True)
-class Case:
-    """A recipe: the training script, the number of learners, and arguments."""
-
-    script: str
-    learners: int
-    arguments: tuple[str, ...]
-
-
-CASES = {
-    "mnist": Case("benchmarks/cv/train.py", 5, ("--recipe", "mnist")),
-    "cifar10-cpu": Case("benchmarks/cv/train.py", 16, ("--recipe", "cifar10-cpu")),
-    "cifar10-cpu-bn": Case(
-        "benchmarks/cv/train.py", 16, ("--recipe", "cifar10-cpu", "--set", "model_options.batch_norm=true")
-    ),
-    "speech-cpu": Case("benchmarks/asr/train.py", 16, ("--recipe", "speech-cpu")),
-    "novels-cpu": Case("benchmarks/nlp/train.py", 16, ("--recipe", "novels-cpu")),
-}
+CV = "benchmarks/cv/train.py"
+JOBS = (
+    Job("mnist", CV, 5, ("--recipe", "mnist")),
+    Job("cifar10-cpu", CV, 16, ("--recipe", "cifar10-cpu")),
+    Job("cifar10-cpu-bn", CV, 16, ("--recipe", "cifar10-cpu", "--set", "model_options.batch_norm=true")),
+    Job("speech-cpu", "benchmarks/asr/train.py", 16, ("--recipe", "speech-cpu")),
+    Job("novels-cpu", "benchmarks/nlp/train.py", 16, ("--recipe", "novels-cpu")),
+)
+CASES = {job.name: job for job in JOBS}
 
 
 def check(name: str, data_dir: str, folder: Path, seeds: int) -> list[list[str]]:
@@ -70,7 +59,7 @@ def check(name: str, data_dir: str, folder: Path, seeds: int) -> list[list[str]]
     return rows
 
 
-def _full_runs(case: Case, probe: RecipeRuns, algo: str, rung: int) -> list[Job]:
+def _full_runs(case: Job, probe: RecipeRuns, algo: str, rung: int) -> list[Job]:
     words = (*case.arguments, "--algo", algo, *probe.ladder[rung].words, "--checkpoint-every", "0")
     return [
         Job(probe.name(algo, rung, seed), case.script, case.learners, (*words, "--seed", str(seed)))
