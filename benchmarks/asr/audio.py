@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import asdict, dataclass, field
+from functools import cache
 from importlib.metadata import version
 from itertools import pairwise, starmap
 from pathlib import Path
@@ -177,8 +178,9 @@ def _work(
             yield len(utterances)
         return
     context = multiprocessing.get_context("forkserver")
-    with ProcessPoolExecutor(processes, context, _start_worker, (settings,)) as pool:
-        jobs = {pool.submit(_piece_of_worker, path, utterances): len(utterances) for path, utterances in missing}
+    # One thread for each process: by default there is a process for each core
+    with ProcessPoolExecutor(processes, context, torch.set_num_threads, (1,)) as pool:
+        jobs = {pool.submit(_piece_of_worker, path, work, settings): len(work) for path, work in missing}
         try:
             for job in as_completed(jobs):
                 job.result()
@@ -189,16 +191,11 @@ def _work(
             pool.shutdown(cancel_futures=True)
 
 
-_worker: dict[str, tuple[Aligner, Settings]] = {}
+_aligner_of_worker = cache(Aligner)
 
 
-def _start_worker(settings: Settings) -> None:
-    torch.set_num_threads(1)  # by default there is a process for each core
-    _worker["self"] = Aligner(settings.lexicon), settings
-
-
-def _piece_of_worker(path: Path, utterances: list[Spoken]) -> None:
-    make_piece(path, utterances, *_worker["self"])
+def _piece_of_worker(path: Path, utterances: list[Spoken], settings: Settings) -> None:
+    make_piece(path, utterances, _aligner_of_worker(settings.lexicon), settings)
 
 
 # ---- the prepared form ----
