@@ -13,7 +13,6 @@ import argparse
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import NoReturn
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[1]))
@@ -22,7 +21,7 @@ from benchmarks.asr.prepared import FRAME_TYPES, Manifest  # noqa: E402
 from benchmarks.asr.writing import PreparedWriter, summary  # noqa: E402
 from horovod_dpsgd.errors import RecipeError, UserError  # noqa: E402
 from horovod_dpsgd.system import cgroups  # noqa: E402
-from horovod_dpsgd.terminal.command_line import RaisingParser, give_up  # noqa: E402
+from horovod_dpsgd.terminal.command_line import RaisingParser, exit_on_user_error  # noqa: E402
 from horovod_dpsgd.terminal.installed import remedy  # noqa: E402
 from horovod_dpsgd.terminal.progress import bar  # noqa: E402
 
@@ -124,21 +123,16 @@ def _numbers(text: str | None) -> list[int] | None:
     return [int(word) for word in words]
 
 
+@exit_on_user_error()
 def main() -> None:
+    args = parser().parse_args()
     try:
-        args = parser().parse_args()
         manifest = args.work(args)
-    except UserError as error:
-        give_up(error)
     except ModuleNotFoundError as error:
-        _say_what_to_install(error)
+        if error.name not in ("kaldiio", "soundfile", "pocketsphinx", "torchaudio"):
+            raise
+        raise UserError(f"{error.name} is not installed: {remedy('train', 'asr')}") from error
     print(summary(manifest, args.output))
-
-
-def _say_what_to_install(error: ModuleNotFoundError) -> NoReturn:
-    if error.name not in ("kaldiio", "soundfile", "pocketsphinx", "torchaudio"):
-        raise error
-    give_up(f"{error.name} is not installed: {remedy('train', 'asr')}")
 
 
 if __name__ == "__main__":
