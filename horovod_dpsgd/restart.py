@@ -111,11 +111,8 @@ def fill(command: Sequence[str], hosts: Sequence[tuple[str, int]], sizes: Sequen
     fitting = [size for size in sizes or [slots] if 0 < size <= slots]
     if not fitting:
         return None
-    values = {"{np}": str(max(fitting)), "{hosts}": ",".join(f"{host}:{number}" for host, number in hosts)}
-    filled = list(command)
-    for name, value in values.items():
-        filled = [word.replace(name, value) for word in filled]
-    return filled
+    listed = ",".join(f"{host}:{number}" for host, number in hosts)
+    return [word.replace("{np}", str(max(fitting))).replace("{hosts}", listed) for word in command]
 
 
 def say(line: str) -> None:
@@ -125,16 +122,11 @@ def say(line: str) -> None:
 def _answers(host: tuple[str, int], check: str) -> bool:
     command = shlex.split(check.replace("{host}", host[0]))
     try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=CHECK_SECONDS, check=False
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        answers = False
-    else:
-        answers = done.returncode == 0
-    if not answers:
+        subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=CHECK_SECONDS, check=True)
+    except (OSError, subprocess.SubprocessError):
         say(f"{host[0]} does not respond to `{shlex.join(command)}`: left out")
-    return answers
+        return False
+    return True
 
 
 def _arguments() -> tuple[argparse.Namespace, list[str]]:
