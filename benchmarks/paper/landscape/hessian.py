@@ -56,7 +56,6 @@ def extreme_eigenvalues(
         errors = np.concatenate([ritz.errors[:1], ritz.errors[-top:]])
         if products > top and errors.max() <= tolerance * ritz.scale:
             break
-    errors = np.concatenate([ritz.errors[:1], ritz.errors[-top:]])
     return Extremes(ritz.values[: -top - 1 : -1].tolist(), float(ritz.values[0]), float(errors.max()), products)
 
 
@@ -74,8 +73,7 @@ def density_probe(apply: Product, start: Tensor, steps: int = 80) -> Ritz:
     The mean of such measures over Gaussian vectors is the distribution of the eigenvalues (stochastic Lanczos
     quadrature, Ubaru et al. 2017; for Hessians Ghorbani et al. 2019).
     """
-    for ritz in lanczos(apply, start, steps):  # noqa: B007 - only the last one is used
-        pass
+    *_, ritz = lanczos(apply, start, steps)
     return ritz
 
 
