@@ -456,14 +456,6 @@ def test_pictures_that_are_kept_are_of_the_runs_that_are_kept(tmp_path):
 class Touch(launch.Job):
     """A job that writes the file `points`, and then either the file `done`, which marks it as complete, or fails."""
 
-    @property
-    def files(self):
-        return ("points",)
-
-    @property
-    def ended(self):
-        return "done"
-
     def found(self, place):
         folder = place.folder / self.name
         return folder if (folder / "done").exists() else None
@@ -485,7 +477,7 @@ def test_a_run_that_fails_holds_up_no_other(tmp_path, together):
         "(folder / 'points').write_text('some')\n"
         "sys.exit(1) if 'bad' in folder.name else (folder / 'done').touch()\n"
     )
-    jobs = [Touch(name, str(script), 1, ()) for name in ("a", "bad", "c", "d", "e")]
+    jobs = [Touch(name, str(script), 1, (), files=("points",), ended="done") for name in ("a", "bad", "c", "d", "e")]
     with pytest.raises(SystemExit, match="failed, see above: bad "):
         launch.run_all(jobs, launch.Place(tmp_path / "runs", (), keep=tmp_path / "keep", together=together))
     assert sorted(path.name for path in (tmp_path / "keep").iterdir()) == ["a", "c", "d", "e"]
