@@ -18,7 +18,7 @@ from tqdm import tqdm
 
 from benchmarks.stacked.networks import Networks
 from horovod_dpsgd import mixing, topology
-from horovod_dpsgd.algorithms.rescaling import Rescaler
+from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Task
 from horovod_dpsgd.training.from_recipe import make_optimizer, make_schedule, make_settings
@@ -74,7 +74,8 @@ class StackedRun:
         for row in weights if self.topology and recipe.rescale_updates else ():
             tensors = nn.ParameterList(networks.named(row).values())  # views, whose optimizer never takes a step
             n = len(weights) / recipe.local_steps
-            self._rescalers.append((tensors, Rescaler(make_optimizer(recipe, tensors), tensors, partial(float, n))))
+            rescaler = Rescaler(make_optimizer(recipe, tensors), tensors, partial(float, n))
+            self._rescalers += [(tensors, rescaler)] if rescaler.is_active else []
         self.train_losses: list[float] = []
         self.heldout_losses: dict[int, float] = {}
         self.heldout_errors: dict[int, float] = {}
@@ -88,6 +89,7 @@ class StackedRun:
             gradients *= (self.recipe.clip_norm / (gradients.norm(dim=1, keepdim=True) + CLIP_EPSILON)).clamp(max=1)
         if not self.recipe.mix_after_update:
             self._mix(step)
+        sketches = [rescaler.sketch for _, rescaler in self._rescalers]  # real learners send them before the step
         self.weights.grad = gradients
         self.optimizer.param_groups[0]["lr"] = self.schedule(step)
         if self._rescalers:
@@ -97,6 +99,10 @@ class StackedRun:
         self.weights.grad = None
         if self.recipe.mix_after_update:
             self._mix(step)
+        if self._rescalers and self.topology and partners.is_due(self.topology, step):
+            for rank, (_, rescaler) in enumerate(self._rescalers):
+                if (partner := self.topology.partner(step, rank)) is not None:
+                    rescaler.compare(sketches[rank], partners.rounded(sketches[partner]))
 
     def _rescaled_step(self, gradients: Tensor) -> None:
         """Take the optimizer's step, with each tensor's update multiplied by the factor that its learner chooses."""

@@ -18,6 +18,7 @@ from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.aliases import find_aliases
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.rescaling import Rescaler
+from horovod_dpsgd.algorithms.rescaling.partners import Sketches
 from horovod_dpsgd.gossip import Exchange, PairAveraging
 from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
 from horovod_dpsgd.job.learners import Learners
@@ -45,7 +46,13 @@ class Decentralized(Adaptable):
         super().__init__(optimizer, model, learners, settings)
         self.topology = settings.topology
         whole = getattr(optimizer, "of_whole_tensors", optimizer)  # see `script.sharded`
-        self.rescaler = Rescaler(whole, model, self._averaged_learners, bool(settings.rescale_updates))
+        is_enabled, step = bool(settings.rescale_updates), None if self.asynchronous else lambda: self.step
+        self.rescaler = Rescaler(whole, model, self._averaged_learners, is_enabled, step, may_warn=learners.rank == 0)
+        # Asynchronous learners have no steps in common, and a delay is there so that nobody waits for a recent message
+        is_in_step = not (self.asynchronous or settings.mixing_delay)
+        compares = is_in_step and self.rescaler.is_active and learners.size > self.topology.local_steps
+        all_compare = all(learners.permanent.gather(compares))
+        self._sketches = Sketches(self.rescaler, learners, self.topology) if all_compare else None
         self.exchange = self.make_exchange()
 
     def _averaged_learners(self) -> float:
@@ -64,11 +71,19 @@ class Decentralized(Adaptable):
     def rescaled(self, closure: Callable[[], Any] | None = None) -> AbstractContextManager[Any]:
         return self.rescaler.applied(closure)
 
+    def compare_gradients(self) -> None:
+        """Let `rescale_updates` see the noise that learners share. Call it in each step, when `step` has advanced."""
+        if self._sketches:
+            self._sketches.compare(self.step - 1)
+            self._sketches.send(self.step)
+
     def own_state(self) -> dict[str, Any]:
         return self.rescaler.state_dict()
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         self.rescaler.load_state_dict(state)
+        if self._sketches:
+            self._sketches.send(self.step)
 
     def find_parameters(self, before: Iterable[torch.Tensor] = ()) -> FlatParameters:
         """As in `Adaptable`, but parameters that share their memory appear once."""
@@ -147,6 +162,8 @@ class Decentralized(Adaptable):
 
     def close(self) -> None:
         self._close_exchange()
+        if self._sketches:
+            self._sketches.close()
         self.masters.write_back(updated=False)
 
     def catch_up(self) -> int:

@@ -91,6 +91,7 @@ class DPSGD(Decentralized):
             self.outer.step(self._loaded)
         self._loaded = []
         self.step += 1
+        self.compare_gradients()
         if self.exchange.ahead:
             self.exchange.publish()
 

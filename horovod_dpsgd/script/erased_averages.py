@@ -2,7 +2,8 @@
 
 An update that takes the average back proves nothing by itself, because a learner's own data also pulls it back. So in
 some trials the sample is given its average only after the update. A sound update then moves the weights as far as
-before, whereas one that rebuilds them from the optimizer's state ends where it would have ended anyway.
+before, whereas one that rebuilds them from the optimizer's state ends where it would have ended anyway. One that only
+pulls them towards its state, as MADGRAD does, passes that trial. So a small copy of a suspected optimizer is tried, too.
 """
 
 from __future__ import annotations
@@ -16,13 +17,16 @@ from torch import Tensor
 
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.algorithms.rescaling.trials import trial
 from horovod_dpsgd.algorithms.samples import Sample
+from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.warnings import listed, log
 
 EVERY = {True: 16, False: 64}  # exchanges between two series of trials, by whether the weights are on a CPU
 # Whether each trial holds the average back. The order has no period, which a script's own could match
 HELD_BACK = [bool(int(digit)) for digit in "001011001101"]
 FEWEST = 3  # numbers of a tensor that the average must have moved: one or two may rest at a bound
+PULL, PULL_STEPS = 0.005, 9  # the share of a change to the weights that an optimizer may take back in most of these steps
 
 
 class Lasting:
@@ -36,6 +40,7 @@ class Lasting:
         self._sample = Sample(algorithm.parameters.parameters)
         self._left: Tensor | None = None  # the sample as the last trial's step has left it
         self._may_warn = algorithm.learners.rank == 0
+        self._pulled: list[str] | None = None  # the tensors that the optimizer pulls to its state, once that was tried
         self._end_series()
 
     def _end_series(self) -> None:
@@ -50,6 +55,8 @@ class Lasting:
         if self._left is not None:
             self._by_script &= self._is_back(self._sample.read() - self._left + self._shift)
             self._left = None
+            if self._pulled:
+                self._refuse_optimizer(self._pulled)
             if self._trials == len(HELD_BACK):
                 self._report()
             if self._trials == len(HELD_BACK) or not (self._by_optimizer | self._by_script).any():
@@ -78,6 +85,8 @@ class Lasting:
         updated = self._sample.read()
         if self._by_optimizer.any():
             self._by_optimizer &= self._is_back(updated - unmixed)
+        if self._by_optimizer.any() and self._pulled is None:
+            self._pulled = _pulled(self._algorithm)
         self._move(held_back & ~self._by_optimizer, 1)  # a rebuilt tensor is where it would have been anyway
         self._left = self._sample.read() if held_back.any() else updated
         self._trials += 1
@@ -94,15 +103,18 @@ class Lasting:
         rests, shifts, moved = self._sample.norms(torch.stack([rest, shift, shift.sign()]))
         return (rests < shifts / 2) & (moved.square().round() >= FEWEST)
 
+    def _refuse_optimizer(self, names: list[str]) -> None:
+        optimizer = getattr(self._algorithm.optimizer, "of_whole_tensors", self._algorithm.optimizer)
+        self._refuse(
+            f"{type(optimizer).__name__} erases every average of {listed(names)}: it computes the weights from its "
+            "own state, so learners would train independently. Use an optimizer that adds its update to the "
+            "current weights, such as AdamW, or set DPSGD_ALGO=ssgd"
+        )
+
     def _report(self) -> None:
         algorithm = self._algorithm
         if names := list(compress(algorithm.parameters.names, self._by_optimizer.tolist())):
-            optimizer = getattr(algorithm.optimizer, "of_whole_tensors", algorithm.optimizer)
-            self._refuse(
-                f"{type(optimizer).__name__} erases every average of {listed(names)}: it computes the weights from its "
-                "own state, so learners would train independently. Use an optimizer that adds its update to the "
-                "current weights, such as AdamW, or set DPSGD_ALGO=ssgd"
-            )
+            self._refuse_optimizer(names)
         if names := list(compress(algorithm.parameters.names, self._by_script.tolist())):
             self._may_warn = False
             log.warning(
@@ -110,3 +122,27 @@ class Lasting:
                 "these weights from a copy of its own: give that copy to the optimizer instead",
                 listed(names),
             )
+
+
+def _pulled(algorithm: Decentralized) -> list[str]:
+    """Return the names of the tensors in which a small copy of the optimizer steadily takes a change back."""
+    optimizer = algorithm.optimizer
+    # The optimizer of a sharded model may communicate, and the pull of a schedule-free one fades after a few steps
+    if hasattr(optimizer, "of_whole_tensors") or schedule_free.is_training(optimizer) is not None:
+        return []
+    try:
+        with trial(optimizer) as plain, trial(optimizer) as changed:
+            distances = []
+            for step in range(PULL_STEPS + 1):
+                gradients = [plain.draw(p, 1e-3) for p in plain.weights]
+                changed.step([gradient.clone() for gradient in gradients])
+                plain.step(gradients)
+                for p in changed.weights if step == 0 else ():  # the first step may copy the weights
+                    p.detach().add_(plain.draw(p, 0.01))
+                distances.append([p.dist(q).item() for p, q in zip(plain.weights, changed.weights, strict=True)])
+    except Exception:  # somebody else's code has run. Nothing is known then, and the trials on the sample go on
+        log.debug("a small copy of the optimizer has failed", exc_info=True)
+        return []
+    kept = torch.tensor(distances, device="cpu").log().diff(dim=0).median(0).values.exp()
+    pulled = set(map(id, compress(algorithm.held_parameters(), (kept[plain.stand_ins] < 1 - PULL).tolist())))
+    return [name for name, p in algorithm.parameters.named().items() if id(p) in pulled]

@@ -9,12 +9,16 @@ from typing import Any
 import torch
 
 Group = dict[str, Any]
+TENSORS = ("params", "param_names")  # the keys of a group that have an entry for each tensor
 
 
 class SplitGroups:
     """Splits each of an optimizer's groups into one group per factor, until `restore` is called.
 
     Tensors with equal factors stay together, so that fused and foreach optimizers still update many in one kernel.
+    The part with the factor 1 takes the group's place, even if it is empty, and the others are appended. So an optimizer
+    that changes its own learning rate changes the script's value there. `state_dict()`, which a signal handler may call
+    at any time, returns the script's groups.
 
     factors: one for each parameter, in the order of the groups.
     is_decay_scaled: for each group, whether the optimizer multiplies its weight decay by the learning rate. The weight
@@ -24,38 +28,57 @@ class SplitGroups:
     def __init__(
         self, optimizer: torch.optim.Optimizer, factors: Sequence[float], is_decay_scaled: Sequence[bool]
     ) -> None:
+        self._optimizer = optimizer
         self._list = optimizer.param_groups  # changed in place, because wrappers share it with the optimizer inside
         self._groups = list(self._list)
         self._parts: list[list[Group]] = []
         remaining = iter(factors)
         for group, divides in zip(self._groups, is_decay_scaled, strict=True):
-            positions = defaultdict(list)
+            positions: dict[float, list[int]] = defaultdict(list, {1.0: []})
             for position in range(len(group["params"])):
                 positions[next(remaining)].append(position)
-            is_unchanged = set(positions) <= {1.0}
-            self._parts.append([group] if is_unchanged else [_part(group, *it, divides) for it in positions.items()])
-        self._list[:] = [part for parts in self._parts for part in parts]
+            is_whole = len(positions) == 1
+            self._parts.append([group] if is_whole else [_part(group, *it, divides) for it in positions.items()])
+        self._has_patched = "state_dict" not in vars(optimizer)
+        if self._has_patched:
+            vars(optimizer)["state_dict"] = lambda *args, **kwargs: self._unsplit(optimizer).state_dict(*args, **kwargs)
+        self._list[:] = [parts[0] for parts in self._parts] + [part for parts in self._parts for part in parts[1:]]
 
     def restore(self) -> None:
         """Put the original groups back, with what the optimizer has stored in their parts, such as a step count."""
-        self._list[:] = self._groups
-        for group, (part, *_) in zip(self._groups, self._parts, strict=True):
-            group.update(_shared(part))
+        self._list[:] = self._groups + self._list[sum(map(len, self._parts)) :]  # the step may have added groups
+        if self._has_patched:
+            del vars(self._optimizer)["state_dict"]
+        for group, parts in zip(self._groups, self._parts, strict=True):
+            updated = _shared(next((part for part in parts if part["params"]), {}))  # a step may skip an empty part
+            changes = {key: value for key, value in updated.items() if key not in group or value is not group[key]}
+            group.update({key: value for key, value in parts[0].items() if key not in TENSORS} | changes)
 
     def is_consistent(self) -> bool:
         """Return whether the optimizer has stored the same in all parts of a group, so that `restore` loses nothing."""
-        return all(repr(_shared(part)) == repr(_shared(parts[0])) for parts in self._parts for part in parts)
+        return all(len({repr(_shared(part)) for part in parts if part["params"]}) <= 1 for parts in self._parts)
+
+    def _unsplit(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+        """Return a shallow copy of the optimizer, and of those inside it, that has the original groups."""
+        view = object.__new__(type(optimizer))
+        for name, value in vars(optimizer).items():
+            if isinstance(value, torch.optim.Optimizer) and value is not self._optimizer:
+                value = self._unsplit(value)
+            if name != "state_dict":
+                vars(view)[name] = self._groups if value is self._list else value
+        return view
 
 
 def _shared(part: Group) -> Group:
-    return {key: value for key, value in part.items() if key not in ("params", "param_names", "lr", "weight_decay")}
+    return {key: value for key, value in part.items() if key not in (*TENSORS, "lr", "weight_decay")}
 
 
 def _part(group: Group, factor: float, positions: list[int], divides_decay: bool) -> Group:
-    part = group | {key: [group[key][i] for i in positions] for key in ("params", "param_names") if key in group}
+    part = group | {key: [group[key][i] for i in positions] for key in TENSORS if key in group}
     # A step count in a tensor would otherwise be incremented once for each part
     part |= {key: value.clone() for key, value in _shared(group).items() if isinstance(value, torch.Tensor)}
-    part["lr"] = group["lr"] * factor
-    if divides_decay:
-        part["weight_decay"] = group["weight_decay"] / factor
+    if factor != 1:  # a learning rate that is a tensor stays the same object
+        part["lr"] = group["lr"] * factor
+        if divides_decay:
+            part["weight_decay"] = group["weight_decay"] / factor
     return part

@@ -5,18 +5,19 @@ PyTorch's optimizers are known. The name of any other says too little, so a mini
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from enum import Enum, auto
-from typing import Any, NoReturn
+from functools import partial
+from typing import NoReturn
 
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.algorithms.rescaling.groups import SplitGroups
-from horovod_dpsgd.pytorch.optimizers import class_of_step, miniature
+from horovod_dpsgd.algorithms.rescaling.trials import trial
+from horovod_dpsgd.pytorch.optimizers import class_of_step
 
 PROBE_STEPS = 8  # RAdam and its relatives begin to normalize in their sixth step
-PROBE_LR, PROBE_DECAY = 1e-4, 0.02
+PROBE_DECAY = 0.02
+TRACE = 1e-12  # a weight decay that moves nothing. LARS and LAMB divide by a norm only in groups that have one
 STEEPER = 1e5  # so much larger gradients outweigh any initial value of a second moment
 TOLERANCE = 0.1
 
@@ -28,6 +29,7 @@ class Rule(Enum):
     COUPLED = auto()  # the step is normalized, and weight decay is added to the gradient, as in Adam
     DECOUPLED = auto()  # the step is normalized, and the weights shrink by lr * weight_decay, as in AdamW
     INDEPENDENT = auto()  # the step is normalized, and weight decay, if any, does not depend on the learning rate
+    UNKNOWN = auto()  # the step is left alone
 
 
 KNOWN = {
@@ -48,27 +50,42 @@ def would_gain(optimizer: torch.optim.Optimizer) -> bool:
 
 def rules_of(optimizer: torch.optim.Optimizer) -> list[Rule]:
     """Return the rule of each parameter group. Raises ValueError if the optimizer's step cannot be rescaled."""
-    groups, kind = optimizer.param_groups, class_of_step(optimizer)
+    groups, name = optimizer.param_groups, known_name(optimizer)
     if any(not isinstance(group.get("lr"), int | float | Tensor) for group in groups):
         _refuse(optimizer, "its parameter groups have no learning rate")
-    if not kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")):
-        return _probe(optimizer)
-    if kind.__name__ not in KNOWN:
+    if name is None:
+        try:
+            return _probe(optimizer, TRACE)
+        except ValueError:
+            return [Rule.UNKNOWN for _ in _probe(optimizer, 0, is_lenient=True)]
+    if name not in KNOWN:
         _refuse(optimizer, "it chooses its own step size")
-    return [Rule.DECOUPLED if group.get("decoupled_weight_decay") else KNOWN[kind.__name__] for group in groups]
+    return [Rule.DECOUPLED if group.get("decoupled_weight_decay") else KNOWN[name] for group in groups]
 
 
-def _probe(optimizer: torch.optim.Optimizer) -> list[Rule]:
-    """Compare the steps of miniatures under larger gradients, with weight decay, and with a factor of 2."""
+def known_name(optimizer: torch.optim.Optimizer) -> str | None:
+    """Return the name of the class that defines the step, if it is PyTorch's or this library's."""
+    kind = class_of_step(optimizer)
+    return kind.__name__ if kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")) else None
+
+
+def _probe(optimizer: torch.optim.Optimizer, least_decay: float, is_lenient: bool = False) -> list[Rule]:
+    """Compare the steps of miniatures under larger gradients, with weight decay, and with a factor of 2.
+
+    is_lenient: do not try whether the optimizer can take an empty group.
+    """
+    steps = partial(_steps, optimizer, least_decay)
     try:
-        plain, steeper, doubled = _steps(optimizer), _steps(optimizer, scale=STEEPER), _steps(optimizer, factor=2)
-        decayed, penalized = _steps(optimizer, decay=PROBE_DECAY), _steps(optimizer, penalty=PROBE_DECAY)
-        shrunk, doubled_shrunk = _steps(optimizer, decay=1), _steps(optimizer, decay=1, factor=2)
+        plain, steeper, doubled = steps(), steps(scale=STEEPER), steps(factors=(1, 2))
+        decayed, steeper_decayed = steps(decay=PROBE_DECAY), steps(scale=STEEPER, decay=PROBE_DECAY)
+        shrunk, doubled_shrunk = steps(decay=1), steps(decay=1, factors=(1, 2))
+        if not is_lenient:
+            steps(factors=(2, 2))
     except Exception as error:  # somebody else's code has run, which may raise anything
         _refuse(optimizer, f"a trial step on a small copy of it failed ({type(error).__name__}: {error})", error)
     rules = []
     for i, step in enumerate(plain):
-        factors = torch.tensor(_alternating(2, len(step)), device="cpu")[:, None]
+        factors = torch.tensor(_alternating((1, 2), len(step)), device="cpu")[:, None]
         decay, doubled_decay = shrunk[i] - step, doubled_shrunk[i] - doubled[i]
         if len(step) and not step.any():
             _refuse(optimizer, "a trial step on a small copy of it changed no weights")
@@ -76,7 +93,7 @@ def _probe(optimizer: torch.optim.Optimizer) -> list[Rule]:
             rules.append(Rule.LINEAR)
         elif not (_is_near(steeper[i], step) and _is_near(doubled[i], factors * step)):
             _refuse(optimizer, "its step is not the learning rate times a normalized gradient")
-        elif decay.any() and _is_near(decayed[i] - step, penalized[i] - step):
+        elif (steeper_decayed[i] - steeper[i]).norm() < TOLERANCE * (decayed[i] - step).norm():  # gradients drown it
             rules.append(Rule.COUPLED)
         elif _is_near(doubled_decay, decay):
             rules.append(Rule.INDEPENDENT)
@@ -88,50 +105,28 @@ def _probe(optimizer: torch.optim.Optimizer) -> list[Rule]:
 
 
 def _steps(
-    optimizer: torch.optim.Optimizer, scale: float = 1, factor: float = 1, decay: float = 0, penalty: float = 0
+    optimizer: torch.optim.Optimizer,
+    least_decay: float,
+    scale: float = 1,
+    factors: tuple[float, float] = (1, 1),
+    decay: float = 0,
 ) -> list[Tensor]:
     """Return for each group how a miniature's weights move in a few steps: [tensors, elements], padded with zeros.
 
-    scale: of the gradients. factor: of every second tensor's learning rate. decay: the optimizer's weight decay.
-    penalty: L2 weight decay that is added to the gradients here.
+    scale: of the gradients. factors: of the tensors' learning rates, in turns. decay: the optimizer's weight decay.
     """
-    small, generator = miniature(optimizer), torch.Generator().manual_seed(0)
-    groups = small.param_groups
-    weights = [p for group in groups for p in group["params"]]
-
-    def draw(p: Tensor, std: float) -> Tensor:
-        return (std * torch.randn(p.shape, generator=generator, device="cpu")).to(p)
-
-    for p in weights:
-        p.detach().copy_(draw(p, 0.05))
-    start = {p: p.detach().clone() for p in weights}
-    factors = [c for group in groups for c in _alternating(factor, len(group["params"]))]
-    for group in groups:
-        group["lr"] = _like(group["lr"], PROBE_LR)
-        if "weight_decay" in group:
-            group["weight_decay"] = decay
-    # Some optimizers round at random, and some compile their step for every shape
-    eagerly = torch.compiler.set_stance("force_eager") if hasattr(torch.compiler, "set_stance") else nullcontext()
-    with eagerly, torch.random.fork_rng([p.device for p in weights[:1] if p.is_cuda]):
+    with trial(optimizer, decay, least_decay) as run:
+        groups, start = run.optimizer.param_groups, {p: p.detach().clone() for p in run.weights}
+        each = [c for group in groups for c in _alternating(factors, len(group["params"]))]
         for _ in range(PROBE_STEPS):
-            for p in weights:
-                p.grad = scale * draw(p, 1e-3) + penalty * p.detach()
-            split = SplitGroups(small, factors, [False] * len(groups))
-            small.step()
-            split.restore()
-            if not split.is_consistent():
-                raise ValueError("it stores values in its parameter groups that depend on the learning rate")
+            run.step([scale * run.draw(p, 1e-3) for p in run.weights], each)
     moves = [[(p.detach() - start[p]).flatten().cpu() for p in group["params"]] for group in groups]
     return [torch.nn.utils.rnn.pad_sequence(rows, batch_first=True) if rows else torch.zeros(0, 1) for rows in moves]
 
 
-def _alternating(factor: float, count: int) -> list[float]:
-    """Return unequal factors, which show optimizers that treat the tensors of a group as a whole."""
-    return [1.0 if position % 2 else factor for position in range(count)]
-
-
-def _like(old: Any, value: float) -> Any:
-    return torch.full_like(old, value) if isinstance(old, Tensor) else value
+def _alternating(factors: tuple[float, float], count: int) -> list[float]:
+    """Return factors in turns: unequal ones show optimizers that treat the tensors of a group as a whole."""
+    return [factors[1 - position % 2] for position in range(count)]
 
 
 def _is_near(actual: Tensor, expected: Tensor) -> bool:

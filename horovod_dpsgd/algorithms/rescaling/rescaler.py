@@ -13,14 +13,16 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.rescaling.groups import Group, SplitGroups
-from horovod_dpsgd.algorithms.rescaling.optimizers import Rule, rules_of, would_gain
-from horovod_dpsgd.algorithms.rescaling.signal import SignalShare
+from horovod_dpsgd.algorithms.rescaling.momentum import Form, Momentum, forms_of, momentum_of
+from horovod_dpsgd.algorithms.rescaling.optimizers import Rule, known_name, rules_of, would_gain
+from horovod_dpsgd.algorithms.rescaling.rows import RareRows
+from horovod_dpsgd.algorithms.rescaling.signal import WINDOW, SignalShare
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.optimizers import inside_step_hooks
 
 log = logging.getLogger(__name__)
 
-FIRST, EVERY = 5, 10  # factors are renewed at updates 5, 15, 25, ..., since the host has to wait for a GPU to read them
+FIRST = 5  # factors are renewed at steps 5, 15, 25, ..., since the host has to wait for a GPU to read them
 LEVELS = 6  # factors are rounded to sqrt(n)^(k/6), since each value takes a parameter group, and so a kernel launch
 
 Closure = Callable[[], Any]
@@ -31,19 +33,53 @@ class Rescaler:
 
     learners: returns n, the number of learners whose noise averages out.
     is_enabled: whether to rescale at all.
+    step: returns the number of the step that all learners are at, from 0. None: this learner counts its updates.
+    may_warn: whether this learner says which steps are left alone.
     factors: the current factor of each parameter, in the order of the optimizer's groups.
     """
 
     _has_suggested = False  # in this process
 
     def __init__(
-        self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Callable[[], float], is_enabled: bool = True
+        self,
+        optimizer: torch.optim.Optimizer,
+        model: nn.Module,
+        learners: Callable[[], float],
+        is_enabled: bool = True,
+        step: Callable[[], int] | None = None,
+        may_warn: bool = True,
     ) -> None:
         self._optimizer, self._model, self._learners, self._is_enabled = optimizer, model, learners, is_enabled
-        self._rules = rules_of(optimizer) if is_enabled else []
-        self._signal = SignalShare()
-        self._updates = 0
-        self.factors: list[float] = []
+        self._step, self._may_warn = step or (lambda: self._updates), may_warn
+        self._rules: list[Rule] = []
+        self._forms: list[Form | None] = []
+        self._follow_groups()
+        self.load_state_dict({})
+
+    def _follow_groups(self) -> None:
+        """Find out how the optimizer updates, if it has other parameters than before."""
+        optimizer, groups = self._optimizer, self._optimizer.param_groups
+        if not self._is_enabled or (len(groups), _count(groups)) == (len(self._rules), len(self._forms)):
+            return
+        self._rules = rules_of(optimizer)
+        self._forms = forms_of(optimizer, self._rules)
+        alone = sum(form is None and rule is not Rule.LINEAR for _, _, rule, form in self._held())
+        if alone and self._may_warn:
+            self._may_warn = False
+            log.warning(
+                "rescale_updates leaves the step of %s alone for %d of %d tensors: in trial steps no factor gave DDP's "
+                "progress. Their steps may be shorter than under DDP, so tune the learning rate",
+                type(optimizer).__name__, alone, len(self._forms),
+            )  # fmt: skip
+
+    def _held(self) -> list[tuple[Tensor, Group, Rule, Form | None]]:
+        forms, pairs = iter(self._forms), zip(self._optimizer.param_groups, self._rules, strict=True)
+        return [(p, group, rule, next(forms)) for group, rule in pairs for p in group["params"]]
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the step of any tensor is rescaled."""
+        return any(self._forms)
 
     def suggest(self) -> None:
         """Log a hint, once per process, if this optimizer would gain by rescaling."""
@@ -62,9 +98,8 @@ class Rescaler:
         The script's code never sees the changed groups: they exist only between its closure or step hooks.
         """
         optimizer = self._optimizer
-        if self._is_enabled and len(optimizer.param_groups) != len(self._rules):
-            self._rules = rules_of(optimizer)
-        if all(rule is Rule.LINEAR for rule in self._rules):
+        self._follow_groups()
+        if not self.is_active:
             yield closure
             return
         split: SplitGroups | None = None
@@ -75,6 +110,7 @@ class Rescaler:
             if has_gradients and not is_observed:
                 is_observed = True
                 self.observe()
+                self._note_rows()
             if has_gradients and split is None:
                 split = SplitGroups(optimizer, self.factors, [rule is Rule.DECOUPLED for rule in self._rules])
 
@@ -82,6 +118,7 @@ class Rescaler:
             nonlocal split
             if split is not None:
                 split.restore()
+                self._rows.after_update()
             split = None
 
         def evaluate() -> Any:
@@ -99,46 +136,79 @@ class Rescaler:
 
     def observe(self) -> None:
         """Take this step's gradients into the estimate, and update `factors` if that is due. `applied` calls it."""
-        groups = self._optimizer.param_groups
-        held = [(p, group, rule) for group, rule in zip(groups, self._rules, strict=True) for p in group["params"]]
-        parameters = [p for p, _, _ in held]
-        self._signal.observe(parameters, [_penalty(group, rule) for _, group, rule in held])
+        held, step = self._held(), self._step()
+        parameters, momenta = [p for p, *_ in held], [momentum_of(form, group) for _, group, _, form in held]
+        self._signal.observe(parameters, [_penalty(group, rule) for _, group, rule, _ in held], momenta, step)
         self._updates += 1
         self.factors = (self.factors + [1.0] * len(held))[: len(held)]
-        if self._updates % EVERY == FIRST:
-            share, square = self._signal.estimate(parameters, [_beta(group) for _, group, _ in held])
-            eps = torch.tensor([_eps(group) for _, group, _ in held], dtype=torch.float64, device="cpu")
-            factors = _factors(share, square.sqrt(), eps, self._learners())
-            own = ddp.ignored(self._model)  # DDP does not average their gradients either
-            self.factors = [
-                1.0 if rule is Rule.LINEAR or id(p) in own else factor
-                for (p, _, rule), factor in zip(held, factors, strict=True)
-            ]
+        if (step + 1) % WINDOW == FIRST or self._signal.is_overdue:
+            betas = [_beta(group, momentum) for (_, group, _, _), momentum in zip(held, momenta, strict=True)]
+            self._signal.collect(parameters, betas, momenta)
+            self._renew()
+
+    def _note_rows(self) -> None:
+        if known_name(self._optimizer) in ("SparseAdam", "Adagrad") and (n := self._learners()) > 1:
+            tables = {
+                i: (p, group, self.factors[i])
+                for i, (p, group, _, _) in enumerate(self._held())
+                if p.grad is not None and p.grad.is_sparse and not group.get("initial_accumulator_value")
+                if id(p) not in ddp.ignored(self._model)
+            }
+            self._rows.before_update(tables, n)
+
+    @property
+    def sketch(self) -> Tensor:
+        """A few numbers about each tensor's latest gradients, [numbers, tensors], to compare with a partner's."""
+        return self._signal.sketch
+
+    def compare(self, own: Tensor, other: Tensor) -> None:
+        """Update `factors` by the noise that a `sketch` of this learner shares with a partner's of the same steps."""
+        if 0 < own.shape[1] == len(self.factors) == _count(self._optimizer.param_groups) == len(self._forms):
+            self._signal.compare(own, other)
+            self._renew()
+
+    def _renew(self) -> None:
+        held, n = self._held(), self._learners()
+        share, shared, square = self._signal.estimate([p for p, *_ in held])
+        self._rows.shares = {i: [float(share[i]), float(shared[i])] for i in self._rows.hits if i < len(held)}
+        if known_name(self._optimizer) == "Adamax":  # it divides by the largest gradient, in which noise weighs more
+            share = share / (2 - share)
+        floors = square.new_tensor([_floors(group, self._updates) for _, group, _, _ in held])
+        own = ddp.ignored(self._model)  # DDP does not average their gradients either
+        self.factors = [
+            factor if form and id(p) not in own else 1.0
+            for (p, _, _, form), factor in zip(held, _factors(share, square, *floors.T, n), strict=True)
+        ]
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state in main memory, under one key; nothing before the first rescaled update."""
         state = {"updates": self._updates, "factors": self.factors, "signal": self._signal.state_dict()}
-        return {"rescaling": copy_state(state)} if self._updates else {}
+        return {"rescaling": copy_state(state | {"rows": self._rows.state_dict()})} if self._updates else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`, among other keys. Without one the estimate starts anew."""
-        self._updates, self.factors, self._signal = 0, [], SignalShare()
-        if "rescaling" in state and self._is_enabled:
-            own = copy_state(state["rescaling"])
-            self._updates, self.factors = own["updates"], own["factors"]
+        own = copy_state(state.get("rescaling", {})) if self._is_enabled else {}
+        self._updates: int = own.get("updates", 0)
+        self.factors: list[float] = own.get("factors", [])
+        self._signal, self._rows = SignalShare(), RareRows(**own.get("rows", {}))
+        if own:
             self._signal.load_state_dict(own["signal"])
 
 
-def _factors(share: Tensor, rms: Tensor, eps: Tensor, n: float) -> list[float]:
+def _factors(share: Tensor, square: Tensor, inner: Tensor, outer: Tensor, n: float) -> list[float]:
     """Return Adam's denominator for a learner's gradient over that for the mean gradient of n learners, rounded.
 
-    That is 1 / sqrt(r + (1 - r) / n), unless eps is so large that Adam acts like SGD.
+    That is 1 / sqrt(r + (1 - r) / n), unless the `_floors` are so large that the optimizer acts like SGD.
     """
     if n <= 1:
         return [1.0] * len(share)
-    exact = ((rms + eps) / (rms * (share + (1 - share) / n).sqrt() + eps)).nan_to_num(1.0)
+    own, mean = ((square * part + inner).sqrt() + outer for part in (1, share + (1 - share) / n))
     level = math.log(n) / 2 / LEVELS
-    return [math.exp(level * k) for k in (exact.log() / level).round().tolist()]
+    return [math.exp(level * k) for k in ((own / mean).nan_to_num(1.0).log() / level).round().tolist()]
+
+
+def _count(groups: list[Group]) -> int:
+    return sum(len(group["params"]) for group in groups)
 
 
 def _penalty(group: Group, rule: Rule) -> float:
@@ -146,13 +216,19 @@ def _penalty(group: Group, rule: Rule) -> float:
     return group.get("weight_decay", 0.0) * (-1 if group.get("maximize") else 1) if rule is Rule.COUPLED else 0.0
 
 
-def _beta(group: Group) -> float:
+def _beta(group: Group, momentum: Momentum) -> float:
     """Return how slowly the estimate forgets: like the second moment, but over at least 100 steps, as it is noisy."""
+    if any(momentum):  # its present norm counts
+        return 0.9
     betas = group.get("betas")
     beta = betas[1] if isinstance(betas, tuple | list) and len(betas) > 1 else group.get("alpha")
-    return max(beta, 0.99) if isinstance(beta, float) and beta < 1 else 0.999
+    is_sum = "initial_accumulator_value" in group  # Adagrad forgets nothing
+    return max(beta, 0.99) if isinstance(beta, float) and beta < 1 else 0.999 if is_sum else 0.99
 
 
-def _eps(group: Group) -> float:
-    eps = group.get("eps")
-    return eps if isinstance(eps, float) else 0.0
+def _floors(group: Group, updates: int) -> tuple[float, float]:
+    """Return what the optimizer adds to the mean square of the gradient, and to its root."""
+    eps = group["eps"] if isinstance(group.get("eps"), float) else 0.0
+    if "rho" in group and "betas" not in group:  # Adadelta's numerator grows from eps, and cancels a denominator that small
+        return eps * min(1 + (1 - group["rho"]) * updates / 2, 10), 0.0
+    return group.get("initial_accumulator_value", 0.0) / updates, eps

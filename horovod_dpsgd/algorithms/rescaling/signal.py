@@ -8,6 +8,12 @@ The noise of two batches is independent, so it cancels in the inner product of t
 e is the standard error of p. A product that is clearly negative belongs to a gradient that oscillates, which is signal
 too. So the steps of a tensor that is becoming unstable get shorter, as they do under DDP. Estimates from Adam's first
 moment miss this, and training collapses with them. |p| would count the noise of p as signal, and give too short steps.
+
+Two corrections follow. Noise that learners share, such as the task of a step, does not average out either. It shows in
+the inner product with a partner's gradient of the same step, which replaces r where it is clearly larger. And Lion,
+Muon and LAMB normalize the momentum m = sum_k a_k g_t-k, in which the share of the noise is smaller:
+
+    1 - r_m = (1 - r) sum_k a_k^2 |g_t-k|^2 / |m|^2
 """
 
 from __future__ import annotations
@@ -17,24 +23,39 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, distributed
 
+from horovod_dpsgd.algorithms.rescaling.momentum import Momentum
+
 SAMPLES = 1024  # elements of each tensor
 SMOOTHING = 0.2  # the weight of the newest inner product in p
+WINDOW, PROJECTIONS = 10, 16  # a sketch has so many steps, and so many random projections of each step's sample
+SIGNIFICANT = 2.5  # standard errors by which a partner's estimate must be larger
+SKETCH_DECAY = 0.9  # from one comparison with a partner to the next
 
 
 class SignalShare:
-    """The running estimate for a list of parameters. `observe` stays on their device; only `estimate` waits for it."""
+    """The running estimate for a list of parameters. `observe` stays on their device; only `collect` waits for it.
+
+    sketch: projections of the gradients that were collected last, [WINDOW * PROJECTIONS, tensors].
+    """
 
     def __init__(self) -> None:
         self._last = torch.zeros(0, SAMPLES, dtype=torch.float32, device="cpu")  # the latest sample of each gradient
-        self._pending: list[Tensor] = []  # for each step since `estimate`: <g_t, g_t-1> and <g_t, g_t>, [2, tensors]
-        self._present: list[list[bool]] = []  # for the same steps: which tensors had a gradient
-        self._sums = torch.zeros(7, 0, dtype=torch.float64, device="cpu")  # see `_updated`
+        self._momentum = self._last.clone()  # of the samples
+        # For each step since `collect`: <g_t, g_t-1>, |g_t|^2, |m_t|^2 and the projections as [3 + PROJECTIONS, tensors],
+        # which tensors had a gradient, and the step's place in the sketch
+        self._pending: list[tuple[Tensor, list[bool], int]] = []
+        self._sums = torch.zeros(10, 0, dtype=torch.float64, device="cpu")  # see `_updated`
+        self._shared = torch.zeros(3, 0, dtype=torch.float64, device="cpu")  # see `compare`
+        self.sketch = torch.zeros(WINDOW * PROJECTIONS, 0, dtype=torch.float64, device="cpu")
 
     @torch.no_grad()
-    def observe(self, parameters: Sequence[Tensor], penalties: Sequence[float]) -> None:
+    def observe(
+        self, parameters: Sequence[Tensor], penalties: Sequence[float], momenta: Sequence[Momentum], step: int
+    ) -> None:
         """Sample the gradients. penalties: for each parameter, the L2 weight decay that the optimizer adds to them."""
         if len(parameters) != len(self._last):
             self._resize(len(parameters))
@@ -46,58 +67,117 @@ class SignalShare:
         present = [p.grad is not None for p in parameters]
         if not all(present):  # optimizers skip these tensors, so their next gradient is paired with their last one
             now = torch.where(_vector(present, now.device)[:, None], now, last)
-        self._pending.append(torch.stack([last, now]).mul_(now).sum(2))
-        self._present.append(present)
+        products = torch.stack([last, now]).mul_(now).sum(2)
+        normalized = products[1]
+        if any(map(any, momenta)):
+            betas = _vector([m if there else (1, 1) for m, there in zip(momenta, present, strict=True)], now.device)
+            finite = now.nan_to_num(0, 0, 0)
+            used, kept = finite.addcmul(self._momentum.to(now) - finite, betas.to(now).T[:, :, None])
+            normalized, self._momentum = used.square().sum(1), kept
+        projected = _directions(now.device)[step % WINDOW] @ now.T
+        self._pending.append((torch.cat([products, normalized[None], projected]), present, step % WINDOW))
         self._last = now
 
-    def estimate(self, parameters: Sequence[Tensor], betas: Sequence[float]) -> tuple[Tensor, Tensor]:
-        """Return r and the mean square of a gradient's elements, each [tensors]. r is 1 where nothing is known.
+    @property
+    def is_overdue(self) -> bool:
+        """Whether `collect` was left out, because this learner skipped the update of that step."""
+        return len(self._pending) > WINDOW
 
-        betas: for each parameter, the decay rate of A and B. Collective among the ranks that share a sharded model.
+    def collect(self, parameters: Sequence[Tensor], betas: Sequence[float], momenta: Sequence[Momentum]) -> None:
+        """Take the observed steps into the estimate. Collective among the ranks that share a sharded model.
+
+        betas: for each parameter, the decay rate of A and B.
         """
-        beta = torch.tensor(betas, dtype=torch.float64, device="cpu")
-        pending = torch.stack([step.to(self._last.device) for step in self._pending])
+        rates = torch.tensor([(b, *m) for b, m in zip(betas, momenta, strict=True)], dtype=torch.float64, device="cpu")
+        (steps, present, places), self._pending = zip(*self._pending, strict=True), []
+        pending = torch.stack([step.to(self._last.device) for step in steps])
         products = _sum_over_shards(pending, parameters).to("cpu", torch.float64)
-        usable = torch.tensor(self._present, device="cpu") & products.isfinite().all(1)
-        for (with_last, with_itself), is_usable in zip(products, usable, strict=True):
-            self._sums = torch.where(is_usable, _updated(self._sums, with_last, with_itself, beta), self._sums)
-        *_, signal, square, weight = self._sums
-        self._pending, self._present = [], []
+        usable = torch.tensor(present, device="cpu") & products.isfinite().all(1)
+        sketch = torch.zeros_like(self.sketch)
+        for rows, is_usable, place in zip(products, usable, places, strict=True):
+            self._sums = torch.where(is_usable, _updated(self._sums, *rows[:3], *rates.T), self._sums)
+            sketch.split(PROJECTIONS)[place].copy_(rows[3:].where(is_usable, 0))
+        self.sketch = sketch
+
+    def compare(self, own: Tensor, other: Tensor) -> None:
+        """Take into the estimate how an own sketch agrees with a partner's of the same steps, which has any scale."""
+        if own.shape == other.shape == self.sketch.shape:
+            other = other.to(own)
+            products = (own * other * own.norm(dim=0) / other.norm(dim=0)).nan_to_num(0)
+            new = torch.stack([products.sum(0), own.square().sum(0) * other.any(0), products.square().sum(0)])
+            self._shared = new + self._shared * own.new_tensor([SKETCH_DECAY, SKETCH_DECAY, SKETCH_DECAY**2])[:, None]
+
+    def estimate(self, parameters: Sequence[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
+        """Return for each tensor r_m, the part of r that only a partner shows, and the mean square of the gradient.
+
+        r_m is 1 where nothing is known.
+        """
+        signal, square, weight, _, white, normalized = self._sums[4:]
+        own = (signal / square).nan_to_num(1.0).clamp(0, 1)
+        product, power, variance = self._shared
+        shared = (product / power - own).where(product - own * power > SIGNIFICANT * variance.sqrt(), 0)
+        noise = (1 - own - shared) * (white / normalized).nan_to_num(1.0)
         sampled = torch.tensor([min(SAMPLES, p.numel()) for p in parameters], device="cpu")
-        return (signal / square).nan_to_num(1.0).clamp(0, 1), (square / weight / sampled).nan_to_num(0.0)
+        return (1 - noise).clamp(0, 1), shared, (square / weight / sampled).nan_to_num(0.0)
 
     def _resize(self, count: int) -> None:
         """Follow an optimizer that has gained or lost parameters at the end, as by `add_param_group`."""
-        more = count - len(self._last)
-        self._last = torch.nn.functional.pad(self._last, (0, 0, 0, more))
-        self._sums = torch.nn.functional.pad(self._sums, (0, more))
-        self._pending, self._present = [], []
+        self._last, self._momentum = (_padded(t, count, SAMPLES) for t in (self._last, self._momentum))
+        self._sums, self._shared, self.sketch = (
+            _padded(t, len(t), count) for t in (self._sums, self._shared, self.sketch)
+        )
+        self._pending = []
 
     def state_dict(self) -> dict[str, Any]:
-        return {"last": self._last, "pending": self._pending, "present": self._present, "sums": self._sums}
+        lists = {key: [step[i] for step in self._pending] for i, key in enumerate(("pending", "present", "places"))}
+        tensors = {"last": self._last, "momentum": self._momentum, "sums": self._sums, "shared": self._shared}
+        return lists | tensors | {"sketch": self.sketch}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._last, self._pending, self._present = state["last"], state["pending"], state["present"]
-        self._sums = state["sums"].to(torch.float64)
+        """Load the result of `state_dict`. What earlier versions did not save starts at zero."""
+        count = len(state["last"])
+        self._resize(count)
+        self._last, self._momentum = state["last"], state.get("momentum", self._momentum)
+        self._sums = _padded(state["sums"].to(torch.float64), len(self._sums), count)
+        self._shared, self.sketch = (
+            state.get(key, zeros).to(zeros) for key, zeros in (("shared", self._shared), ("sketch", self.sketch))
+        )
+        steps = [rows if len(rows) > 2 else _padded(rows[[0, 1, 1]], 3 + PROJECTIONS, count) for rows in state["pending"]]
+        self._pending = list(zip(steps, state["present"], state.get("places", [0] * len(steps)), strict=True))
 
 
-def _updated(sums: Tensor, product: Tensor, square: Tensor, beta: Tensor) -> Tensor:
-    """Return `sums`, [7, tensors], after a step with <g_t, g_t-1> = `product` and <g_t, g_t> = `square`.
+def _updated(
+    sums: Tensor, product: Tensor, square: Tensor, normalized: Tensor, beta: Tensor, used: Tensor, kept: Tensor
+) -> Tensor:
+    """Return `sums`, [10, tensors], after a step with <g_t, g_t-1> = `product`, |g_t|^2 = `square`, |m|^2 = `normalized`.
 
-    Its rows are the number of gradients seen, the last product, the variance of the products, p, A, B, and the sum of
-    the weights in A and B.
+    Its rows are the number of gradients seen, the last product, the variance of the products, p, A, B, the sum of the
+    weights in A and B, sum_k a_k^2 |g_t-k|^2 of the stored momentum, and the sums of the two sides of r_m's fraction.
     """
-    count, previous, variance, p, a, b, weight = sums
+    count, previous, variance, p, a, b, weight, stored, white, total = sums
     rate = count.reciprocal().clamp(min=SMOOTHING)  # a plain mean of the first few
     p = p.lerp(product, rate)
     variance = variance.lerp((product - previous).square() / 2, count.reciprocal().clamp(min=SMOOTHING / 2))
     error = (variance * rate / (2 - rate)).sqrt()
     signal = p + 2 * (-p - error).clamp(min=0)
     new = torch.stack([product, variance, p, beta * a + signal, beta * b + square, beta * weight + 1])
-    return torch.cat([count[None] + 1, new.where(count > 0, 0)])  # the first gradient has none before it
+    now, stored = [c.square() * stored + (1 - c).square() * square for c in (used, kept)]
+    of_momentum = torch.stack([stored, beta * white + now, beta * total + normalized])
+    return torch.cat([count[None] + 1, new.where(count > 0, 0), of_momentum])  # the first gradient has none before it
 
 
-def _vector(values: Sequence[float], device: torch.device) -> Tensor:
+def _padded(t: Tensor, rows: int, columns: int) -> Tensor:
+    return torch.nn.functional.pad(t, (0, columns - t.shape[1], 0, rows - t.shape[0]))
+
+
+@lru_cache
+def _directions(device: torch.device) -> Tensor:
+    """Return the directions of a sketch's projections, [WINDOW, PROJECTIONS, SAMPLES], the same on all learners."""
+    normal = np.random.RandomState(0).standard_normal((WINDOW, PROJECTIONS, SAMPLES))  # PyTorch's vary with the CPU
+    return torch.from_numpy(normal).float().to(device, non_blocking=True)
+
+
+def _vector(values: Sequence[Any], device: torch.device) -> Tensor:
     return torch.tensor(values, device="cpu").to(device, non_blocking=True)  # the host need not wait for a GPU
 
 

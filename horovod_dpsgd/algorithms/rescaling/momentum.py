@@ -1,0 +1,99 @@
+"""Find out what an optimizer normalizes: the gradient, as Adam does, or its momentum, as Lion, Muon and LAMB do.
+
+For another library's optimizer, trial steps follow a known signal under the noise of one learner, and under that of the
+mean of N learners. The form whose factors make up the difference is taken. If none does, the step is left alone.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from enum import Enum, auto
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.algorithms.rescaling.groups import Group
+from horovod_dpsgd.algorithms.rescaling.optimizers import TRACE, Rule, known_name
+from horovod_dpsgd.algorithms.rescaling.trials import trial
+
+log = logging.getLogger(__name__)
+
+STEPS, SKIPPED = 40, 8  # of a trial, and those at its start that do not count
+N = 4  # learners
+NOISES = (0.5, 2.0, 8.0)  # of one learner, relative to the signal
+TOLERANCE = 0.13
+FEWEST = 256  # elements of a tensor whose trial is precise enough to reject all forms
+
+Momentum = tuple[float, float]  # (b, c): what is normalized is b m + (1 - b) g, and then m <- c m + (1 - c) g
+
+
+class Form(Enum):
+    """What is normalized."""
+
+    GRADIENT = auto()
+    AVERAGE = auto()  # as in LAMB
+    NESTEROV = auto()  # as in Muon
+    INTERPOLATION = auto()  # as in Lion
+
+
+def momentum_of(form: Form | None, group: Group) -> Momentum:
+    """Return the coefficients for a group's current settings, which schedulers may change."""
+    if form in (None, Form.GRADIENT):
+        return 0.0, 0.0
+    first, second = (*group.get("betas", ()), 0.0, 0.0)[:2]
+    beta = float(group.get("momentum") or first or 0)
+    if form is Form.INTERPOLATION:
+        return float(first or 0), float(second or 0)
+    return beta**2 if form is Form.NESTEROV else beta, beta
+
+
+def forms_of(optimizer: torch.optim.Optimizer, rules: Sequence[Rule]) -> list[Form | None]:
+    """Return the form of each parameter; None where the step is not rescaled."""
+    held = [(group, rule) for group, rule in zip(optimizer.param_groups, rules, strict=True) for _ in group["params"]]
+    is_rescaled = [rule not in (Rule.LINEAR, Rule.UNKNOWN) for _, rule in held]
+    name, groups = known_name(optimizer), [group for group, _ in held]
+    forms: Sequence[Form | None] = [Form.GRADIENT] * len(held)
+    if name in ("Muon", "LAMB"):
+        forms = [Form.NESTEROV if group.get("nesterov") else Form.AVERAGE for group in groups]
+    elif name is None and any(is_rescaled):
+        try:
+            forms = _fitted(optimizer, groups)
+        except Exception:  # somebody else's code has run. The caller warns that the step is left alone
+            log.debug("a trial step failed", exc_info=True)
+            forms = [None] * len(held)
+    return [form if chosen else None for form, chosen in zip(forms, is_rescaled, strict=True)]
+
+
+def _fitted(optimizer: torch.optim.Optimizer, groups: Sequence[Group]) -> list[Form | None]:
+    alone, together = (torch.stack([_progress(optimizer, k * noise) for noise in NOISES]) for k in (1, N**-0.5))
+    with trial(optimizer) as run:
+        forms: dict[int, Form | None] = {}
+    for i, group in dict(zip(run.stand_ins, groups, strict=True)).items():
+        errors = {}
+        for form in Form:
+            rescaled = _factors(momentum_of(form, group)) * alone[:, :, i]
+            errors[form] = float((rescaled[:, SKIPPED:].sum(1) / together[:, SKIPPED:, i].sum(1) - 1).abs().max())
+        best = Form.GRADIENT if errors[Form.GRADIENT] <= TOLERANCE else min(errors, key=errors.__getitem__)
+        forms[i] = best if errors[best] <= TOLERANCE or run.weights[i].numel() < FEWEST else None
+    return [forms[i] for i in run.stand_ins]
+
+
+def _progress(optimizer: torch.optim.Optimizer, noise: float) -> Tensor:
+    """Return how far each step of a trial moves each tensor against a constant signal, [STEPS, tensors]."""
+    with trial(optimizer, least_decay=TRACE) as run:
+        signals, rows = [run.draw(p, 1e-2) for p in run.weights], []
+        for _ in range(STEPS):
+            moves = run.step([signal + run.draw(signal, 1e-2 * noise) for signal in signals])
+            rows.append(torch.stack([-(move * signal).sum().cpu() for move, signal in zip(moves, signals, strict=True)]))
+    return torch.stack(rows)
+
+
+def _factors(momentum: Momentum) -> Tensor:
+    """Return the factors that a trial's steps would get, [len(NOISES), STEPS]."""
+    (used, kept), mean, variance, ratios = momentum, 0.0, 0.0, []
+    for _ in range(STEPS):
+        ratios.append((used**2 * variance + (1 - used) ** 2) / max((used * mean + 1 - used) ** 2, 1e-30))
+        mean, variance = kept * mean + 1 - kept, kept**2 * variance + (1 - kept) ** 2
+    noise = torch.tensor([[ratio * noise**2 for ratio in ratios] for noise in NOISES], device="cpu")
+    return ((1 + noise) / (1 + noise / N)).sqrt()

@@ -1,0 +1,65 @@
+"""A factor for each row of an embedding table with sparse gradients, under SparseAdam and Adagrad.
+
+These optimizers move a row by a normalized step whenever a batch has it. If one learner's batch has the row with
+probability p, DDP moves it K = (1 - (1 - p)^n) / p times as often, each time by the mean gradient of n / K learners.
+So a rare row needs a factor of about n, and a frequent one the tensor's. Rows are corrected after the update.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.algorithms.rescaling.groups import Group
+
+
+@dataclass
+class RareRows:
+    """hits: by a parameter's position, how many of the `updates` had each of its rows.
+
+    shares: by position, the share of the gradient that is signal, and the share that is noise common to all learners.
+    """
+
+    hits: dict[int, Tensor] = field(default_factory=dict)
+    updates: int = 0
+    shares: dict[int, list[float]] = field(default_factory=dict)
+    _noted: list[tuple[Tensor, Tensor, Tensor, Tensor]] = field(default_factory=list)
+
+    @torch.no_grad()
+    def before_update(self, tables: dict[int, tuple[Tensor, Group, float]], n: float) -> None:
+        """Note the weights and factors of the rows that have a gradient. tables: with their groups and own factors."""
+        for i, (p, group, factor) in tables.items():
+            assert p.grad is not None
+            known = self.hits.get(i, torch.zeros(0, dtype=torch.int32)).to(p.device)
+            self.hits[i] = known if len(known) == len(p) else torch.nn.functional.pad(known, (0, len(p) - len(known)))
+            rows = p.grad.coalesce().indices()[0].unique()
+            hits = self.hits[i][rows].double()
+            self.hits[i][rows] += 1
+            signal, shared = self.shares.get(i, (1.0, 0.0))
+            independent = n / (1 + shared * (n - 1))  # learners that have the same rows count as one
+            chance = (hits / max(1, self.updates)).clamp(1e-9, 1)
+            often = (1 - (1 - chance) ** independent) / chance
+            share = (signal / chance).clamp(max=1)  # in the steps that have the row
+            wanted = often * (share + (1 - share) * often / independent).rsqrt()
+            wanted *= _length(group, often * (hits + 0.5) + 0.5) / _length(group, hits + 1)
+            self._noted.append((p, rows, p[rows], (wanted / factor).to(p).view(-1, *[1] * (p.dim() - 1))))
+        self.updates += 1
+
+    @torch.no_grad()
+    def after_update(self) -> None:
+        while self._noted:
+            p, rows, before, factors = self._noted.pop()
+            p[rows] = before.lerp(p[rows], factors)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"hits": self.hits, "updates": self.updates, "shares": self.shares}
+
+
+def _length(group: Group, k: Tensor) -> Tensor:
+    """Return the relative length of a row's k-th step. SparseAdam does not correct a row's moments for their start."""
+    if "betas" not in group:
+        return k.rsqrt()
+    return (1 - group["betas"][0] ** k) / (1 - group["betas"][1] ** k).sqrt()
