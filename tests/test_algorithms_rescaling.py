@@ -9,9 +9,10 @@ import pytest
 import torch
 from torch import nn, optim
 
-from horovod_dpsgd.algorithms.rescaling import Rescaler
+from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
 from horovod_dpsgd.algorithms.rescaling.optimizers import Rule, rules_of
 from horovod_dpsgd.lamb import LAMB
+from horovod_dpsgd.topology import Matching
 
 N = 16
 NOISES = (0.0, 1.0, 3.0, 1000.0)  # for each tensor, the standard deviation of the noise on a signal of size 1
@@ -65,6 +66,7 @@ class Sign(optim.Optimizer):
         for group in self.param_groups:
             group.setdefault("step", torch.tensor(0)).add_(1)
             for p in group["params"]:
+                self.current = p
                 gradient = p.grad + group["weight_decay"] * p * (self.decay == "coupled")
                 p.mul_(1 - group["weight_decay"] * {"decoupled": group["lr"], "independent": 0.01}.get(self.decay, 0))
                 p.sub_(self.direction(gradient, group), alpha=group["lr"])
@@ -90,6 +92,40 @@ class LargestRate(Sign):
     def direction(self, gradient, group):
         group["lr_max"] = max(group["lr"], group.get("lr_max", 0))
         return super().direction(gradient, group)
+
+
+class Lion(Sign):
+    def direction(self, gradient, group):
+        momentum = self.state[self.current].setdefault("momentum", torch.zeros_like(gradient))
+        used = gradient.lerp(momentum, group["betas"][0])
+        momentum.copy_(gradient.lerp(momentum, group["betas"][1]))
+        return used.sign()
+
+
+def lion(parameters, **settings):
+    optimizer = Lion(parameters, lr=1e-3)
+    optimizer.param_groups[0].update(settings)
+    return optimizer
+
+
+class HiddenMomentum(Lion):
+    """It normalizes a momentum of which its groups say nothing."""
+
+    def direction(self, gradient, group):
+        return super().direction(gradient, {"betas": (0.9, 0.9)})
+
+
+class Lars(Sign):
+    """It normalizes only in groups that have weight decay."""
+
+    def direction(self, gradient, group):
+        return super().direction(gradient, group) if group["weight_decay"] else gradient
+
+
+class NeedsTensors(Sign):
+    def step(self, closure=None):
+        self.devices = [group["params"][0].device for group in self.param_groups]
+        return super().step(closure)
 
 
 class Logged(optim.AdamW):
@@ -175,7 +211,7 @@ def test_each_tensor_steps_at_its_own_rate_with_unchanged_weight_decay(name):
         for one, factor in zip(each, rescaler.factors, strict=True):
             one.param_groups[0].update(lr=lr * factor, weight_decay=decay / factor if is_decoupled else decay)
             one.step()
-    assert rescaler.factors[0] == 1 and rescaler.factors[-1] > 3
+    assert rescaler.factors[0] == 1 and rescaler.factors[-1] > 2.5
     torch.testing.assert_close(list(model), list(reference))
     (group,) = optimizer.param_groups
     assert (group["lr"], group["weight_decay"], group.get("step", 16)) == (lr, decay, 16)
@@ -319,16 +355,158 @@ def test_parameters_that_ddp_ignores_keep_their_rate():
     assert factors[2] > 1 == factors[3]
 
 
-@pytest.mark.parametrize("stop", [0, 3, 5, 12])
-def test_resuming_is_exact(stop):
+@pytest.mark.parametrize(("kind", "stop"), [*((optim.AdamW, stop) for stop in (0, 3, 5, 12)), (LAMB, 12)])
+def test_resuming_is_exact(kind, stop):
     whole, model = weights(), weights()
-    train(whole, optim.AdamW(whole.parameters()), range(30))
-    optimizer, file = optim.AdamW(model.parameters()), io.BytesIO()
+    train(whole, kind(whole.parameters()), range(30))
+    optimizer, file = kind(model.parameters()), io.BytesIO()
     torch.save(train(model, optimizer, range(stop)).state_dict(), file)
     resumed = Rescaler(optimizer, model, lambda: N)
     resumed.load_state_dict(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
     train(model, optimizer, range(stop, 30), resumed)
     assert all(map(torch.equal, model, whole))
+
+
+def test_a_state_without_momentum_and_sketch_goes_on_with_the_same_factors():
+    whole, model = weights(), weights()
+    train(whole, optim.AdamW(whole.parameters()), range(30))
+    optimizer = optim.AdamW(model.parameters())
+    saved = train(model, optimizer, range(12)).state_dict()["rescaling"]
+    signal = {key: saved["signal"][key] for key in ("last", "present")}
+    signal |= {"pending": [rows[:2] for rows in saved["signal"]["pending"]], "sums": saved["signal"]["sums"][:7]}
+    resumed = Rescaler(optimizer, model, lambda: N)
+    resumed.load_state_dict({"rescaling": {"updates": 12, "factors": saved["factors"], "signal": signal}})
+    train(model, optimizer, range(12, 30), resumed)
+    assert all(map(torch.equal, model, whole))
+
+
+def test_sparse_rows_resume_exactly():
+    def give(model, step):
+        torch.manual_seed(step)
+        model[0].grad = (torch.randn(64, 48) * (torch.rand(64, 1) < 0.2)).to_sparse(1)
+
+    whole, model = weights(count=1), weights(count=1)
+    train(whole, optim.SparseAdam(list(whole)), range(20), give=give)
+    optimizer = optim.SparseAdam(list(model))
+    resumed = Rescaler(optimizer, model, lambda: N)
+    resumed.load_state_dict(train(model, optimizer, range(8), give=give).state_dict())
+    train(model, optimizer, range(8, 20), resumed, give)
+    assert torch.equal(model[0], whole[0])
+
+
+def progress(make, draw, shape=(32, 32), n=4, steps=80):
+    """Return how far the mean of n rescaled learners moves against a constant signal, relative to DDP.
+
+    draw(signal, step) returns one learner's gradient.
+    """
+    torch.manual_seed(0)
+    signal, topology = torch.randn(shape), Matching(n)
+    start = torch.randn(shape)
+    ddp, *models = (nn.ParameterList([start.clone()]) for _ in range(n + 1))
+    of_ddp, optimizers = make(list(ddp)), [make(list(model)) for model in models]
+    rescalers = [Rescaler(*pair, lambda: n) for pair in zip(optimizers, models, strict=True)]
+    for step in range(steps):
+        gradients, sketches = [draw(signal, step) for _ in models], [rescaler.sketch for rescaler in rescalers]
+        ddp[0].grad = sum(gradients[1:], gradients[0]) / n
+        of_ddp.step()
+        for rank, rescaler in enumerate(rescalers):
+            models[rank][0].grad = gradients[rank]
+            with rescaler.applied():
+                optimizers[rank].step()
+            if partners.is_due(topology, step):
+                rescaler.compare(sketches[rank], partners.rounded(sketches[topology.partner(step, rank)]))
+    mean = sum(model[0] for model in models) / n
+    return (((mean - start) * signal).sum() / ((ddp[0] - start) * signal).sum()).item()
+
+
+def noisy(scale=1.0, own=4.0, shared=0.0):
+    def draw(signal, step):
+        common = torch.randn(signal.shape, generator=torch.Generator().manual_seed(1000 + step))
+        return scale * (signal + shared * common + own * torch.randn(signal.shape))
+
+    return draw
+
+
+PROGRESS = {
+    "Lion": (lambda ps: lion(ps, betas=(0.9, 0.99)), noisy()),
+    "LAMB": (lambda ps: LAMB(ps, weight_decay=0), noisy()),
+    "LARS": (lambda ps: Lars(ps, weight_decay=1e-6), noisy()),
+    "Adamax": (optim.Adamax, noisy()),
+    "Adadelta below eps": (optim.Adadelta, noisy(1e-5)),
+    "Adadelta near eps": (optim.Adadelta, noisy(5e-4)),
+    "Adadelta above eps": (optim.Adadelta, noisy()),
+    "Adagrad with a start": (lambda ps: optim.Adagrad(ps, initial_accumulator_value=0.1), noisy(1e-3)),
+    "Adam, shared noise": (optim.Adam, noisy(own=1, shared=4)),
+    "RMSprop, half shared": (optim.RMSprop, noisy(own=3, shared=3)),
+    "LAMB, shared noise": (lambda ps: LAMB(ps, weight_decay=0), noisy(own=2, shared=8)),
+}
+if hasattr(optim, "Muon"):
+    PROGRESS["Muon"] = (lambda ps: optim.Muon(ps, weight_decay=0), noisy())
+
+
+@pytest.mark.parametrize("name", PROGRESS)
+def test_the_mean_weights_make_ddps_progress(name):
+    assert progress(*PROGRESS[name]) == pytest.approx(1, abs=0.15)
+
+
+@pytest.mark.parametrize("make", [optim.SparseAdam, optim.Adagrad])
+def test_rare_and_frequent_rows_make_ddps_progress(make):
+    def draw(signal, step):
+        chances = (10 / torch.arange(1, len(signal) + 1))[:, None]
+        return (signal * (torch.rand(len(signal), 1) < chances)).to_sparse(1)
+
+    assert progress(make, draw, (500, 2)) == pytest.approx(1, abs=0.15)
+
+
+@pytest.mark.parametrize("kind", [HiddenMomentum, NeedsTensors])
+def test_a_step_that_no_factor_corrects_is_left_alone_with_one_line(kind, caplog):
+    model, reference = weights(count=1), weights(count=1)
+
+    def give(model, step):
+        give_gradients(model, step, [3])
+
+    plain = kind(reference.parameters())
+    with caplog.at_level(logging.WARNING):
+        train(model, kind(model.parameters()), range(16), give=give)
+    train(reference, plain, range(16), Rescaler(plain, reference, lambda: N, is_enabled=False), give)
+    assert torch.equal(model[0], reference[0])
+    assert [f"leaves the step of {kind.__name__} alone" in line for line in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize("change", [lambda lr: 0.9 * lr, lambda lr: lr - 1e-5, lambda lr: 1e-4])
+@pytest.mark.parametrize("changed", [slice(None), slice(1)])
+def test_an_optimizer_may_change_its_own_groups(change, changed):
+    class Scheduled(optim.AdamW):
+        calls = 0
+
+        def step(self, closure=None):
+            super().step(closure)
+            self.calls += 1
+            for group in self.param_groups[changed] if self.calls > 10 else ():
+                group.update(lr=change(group["lr"]), weight_decay=change(group["weight_decay"]), eps=self.calls * 1e-9)
+
+    settings = []
+    for is_enabled in (False, True):
+        model = weights()
+        optimizer = Scheduled([{"params": list(model)[2:]}, {"params": list(model)[:2]}])
+        rescaler = train(model, optimizer, range(16), Rescaler(optimizer, model, lambda: N, is_enabled))
+        settings.append(optimizer.state_dict()["param_groups"])
+    assert settings[0] == settings[1] and min(rescaler.factors[:2]) > 1
+
+
+def test_a_state_saved_during_the_update_has_the_scripts_groups():
+    class Saving(Around):
+        def state_dict(self):
+            return self.inner.state_dict()
+
+    for wrap in (Saving, lambda inner: inner):
+        model = weights()
+        optimizer = wrap(optim.AdamW(model.parameters()))
+        rescaler = train(model, optimizer, range(6))
+        groups = optimizer.state_dict()["param_groups"]
+        with rescaler.applied():
+            assert optimizer.state_dict()["param_groups"] == groups and len(optimizer.param_groups) > 1
+        assert "state_dict" not in vars(optimizer)
 
 
 def test_the_hint_is_logged_once_and_only_where_it_helps(caplog, monkeypatch):

@@ -3,7 +3,7 @@
 An update that takes the average back proves nothing by itself, because a learner's own data also pulls it back. So in
 some trials the sample is given its average only after the update. A sound update then moves the weights as far as
 before, whereas one that rebuilds them from the optimizer's state ends where it would have ended anyway. One that only
-pulls them towards its state, as MADGRAD does, passes that trial. So a small copy of a suspected optimizer is tried, too.
+pulls them towards its state, as MADGRAD does, passes that trial. So a small copy of a suspect is tried, too.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ EVERY = {True: 16, False: 64}  # exchanges between two series of trials, by whet
 # Whether each trial holds the average back. The order has no period, which a script's own could match
 HELD_BACK = [bool(int(digit)) for digit in "001011001101"]
 FEWEST = 3  # numbers of a tensor that the average must have moved: one or two may rest at a bound
-PULL, PULL_STEPS = 0.005, 9  # the share of a change to the weights that an optimizer may take back in most of these steps
+PULL, PULL_STEPS = 0.005, 9  # the share of a change to the weights that most steps of a trial may take back
 
 
 class Lasting:

@@ -16,9 +16,9 @@ class SplitGroups:
     """Splits each of an optimizer's groups into one group per factor, until `restore` is called.
 
     Tensors with equal factors stay together, so that fused and foreach optimizers still update many in one kernel.
-    The part with the factor 1 takes the group's place, even if it is empty, and the others are appended. So an optimizer
-    that changes its own learning rate changes the script's value there. `state_dict()`, which a signal handler may call
-    at any time, returns the script's groups.
+    The part with the factor 1 takes the group's place, even if it is empty, and the others are appended. So an
+    optimizer that changes its own learning rate changes the script's value there. `state_dict()`, which a signal
+    handler may call at any time, returns the script's groups.
 
     factors: one for each parameter, in the order of the groups.
     is_decay_scaled: for each group, whether the optimizer multiplies its weight decay by the learning rate. The weight

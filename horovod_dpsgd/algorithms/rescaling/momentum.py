@@ -85,7 +85,7 @@ def _progress(optimizer: torch.optim.Optimizer, noise: float) -> Tensor:
         signals, rows = [run.draw(p, 1e-2) for p in run.weights], []
         for _ in range(STEPS):
             moves = run.step([signal + run.draw(signal, 1e-2 * noise) for signal in signals])
-            rows.append(torch.stack([-(move * signal).sum().cpu() for move, signal in zip(moves, signals, strict=True)]))
+            rows.append(torch.stack([-(move * s).sum().cpu() for move, s in zip(moves, signals, strict=True)]))
     return torch.stack(rows)
 
 

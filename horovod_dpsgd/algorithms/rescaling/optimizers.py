@@ -56,7 +56,7 @@ def rules_of(optimizer: torch.optim.Optimizer) -> list[Rule]:
     if name is None:
         try:
             return _probe(optimizer, TRACE)
-        except ValueError:
+        except ValueError:  # LARC, for instance, is SGD without weight decay. What fails both trials is refused
             return [Rule.UNKNOWN for _ in _probe(optimizer, 0, is_lenient=True)]
     if name not in KNOWN:
         _refuse(optimizer, "it chooses its own step size")
@@ -119,7 +119,7 @@ def _steps(
         groups, start = run.optimizer.param_groups, {p: p.detach().clone() for p in run.weights}
         each = [c for group in groups for c in _alternating(factors, len(group["params"]))]
         for _ in range(PROBE_STEPS):
-            run.step([scale * run.draw(p, 1e-3) for p in run.weights], each)
+            run.step([scale * run.draw(p, 1e-3) for p in run.weights], each, keeps_empty=1 not in factors)
     moves = [[(p.detach() - start[p]).flatten().cpu() for p in group["params"]] for group in groups]
     return [torch.nn.utils.rnn.pad_sequence(rows, batch_first=True) if rows else torch.zeros(0, 1) for rows in moves]
 

@@ -1,8 +1,8 @@
 """Send a sketch of the latest gradients to a partner now and then, so that learners see which noise they share.
 
-A sketch is sent before the step in which it is used, to a learner that mixes with this one in that step. It is therefore
-on its way before the weights that this partner waits for anyway, and the result does not depend on timing. In an
-elastic job nobody waits for a sketch.
+A sketch is sent before the step in which it is used, to a learner that mixes with this one in that step. So it is on
+its way before the weights that this partner waits for anyway, and the result does not depend on timing. In an elastic
+job nobody waits for a sketch.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class Rescaler:
     is_enabled: whether to rescale at all.
     step: returns the number of the step that all learners are at, from 0. None: this learner counts its updates.
     may_warn: whether this learner says which steps are left alone.
-    factors: the current factor of each parameter, in the order of the optimizer's groups.
+    factors: each parameter's factor in the last update, in the order of the optimizer's groups.
     """
 
     _has_suggested = False  # in this process
@@ -53,8 +53,10 @@ class Rescaler:
         self._step, self._may_warn = step or (lambda: self._updates), may_warn
         self._rules: list[Rule] = []
         self._forms: list[Form | None] = []
+        self._signal, self._rows = SignalShare(), RareRows()
+        self._updates, self._has_news = 0, False
+        self.factors: list[float] = []
         self._follow_groups()
-        self.load_state_dict({})
 
     def _follow_groups(self) -> None:
         """Find out how the optimizer updates, if it has other parameters than before."""
@@ -144,6 +146,9 @@ class Rescaler:
         if (step + 1) % WINDOW == FIRST or self._signal.is_overdue:
             betas = [_beta(group, momentum) for (_, group, _, _), momentum in zip(held, momenta, strict=True)]
             self._signal.collect(parameters, betas, momenta)
+            self._has_news = True
+        if self._has_news:
+            self._has_news = False
             self._renew()
 
     def _note_rows(self) -> None:
@@ -162,10 +167,9 @@ class Rescaler:
         return self._signal.sketch
 
     def compare(self, own: Tensor, other: Tensor) -> None:
-        """Update `factors` by the noise that a `sketch` of this learner shares with a partner's of the same steps."""
-        if 0 < own.shape[1] == len(self.factors) == _count(self._optimizer.param_groups) == len(self._forms):
-            self._signal.compare(own, other)
-            self._renew()
+        """Note the noise that an own `sketch` shares with a partner's of the same steps, for the next update."""
+        self._signal.compare(own, other)
+        self._has_news = True
 
     def _renew(self) -> None:
         held, n = self._held(), self._learners()
@@ -177,31 +181,33 @@ class Rescaler:
         own = ddp.ignored(self._model)  # DDP does not average their gradients either
         self.factors = [
             factor if form and id(p) not in own else 1.0
-            for (p, _, _, form), factor in zip(held, _factors(share, square, *floors.T, n), strict=True)
+            for (p, _, _, form), factor in zip(held, _factors(share, square, floors, n), strict=True)
         ]
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state in main memory, under one key; nothing before the first rescaled update."""
         state = {"updates": self._updates, "factors": self.factors, "signal": self._signal.state_dict()}
-        return {"rescaling": copy_state(state | {"rows": self._rows.state_dict()})} if self._updates else {}
+        state |= {"has_news": self._has_news, "rows": self._rows.state_dict()}
+        return {"rescaling": copy_state(state)} if self._updates else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`, among other keys. Without one the estimate starts anew."""
         own = copy_state(state.get("rescaling", {})) if self._is_enabled else {}
-        self._updates: int = own.get("updates", 0)
-        self.factors: list[float] = own.get("factors", [])
+        self._updates, self._has_news = own.get("updates", 0), own.get("has_news", False)
+        self.factors = own.get("factors", [])
         self._signal, self._rows = SignalShare(), RareRows(**own.get("rows", {}))
         if own:
             self._signal.load_state_dict(own["signal"])
 
 
-def _factors(share: Tensor, square: Tensor, inner: Tensor, outer: Tensor, n: float) -> list[float]:
+def _factors(share: Tensor, square: Tensor, floors: Tensor, n: float) -> list[float]:
     """Return Adam's denominator for a learner's gradient over that for the mean gradient of n learners, rounded.
 
     That is 1 / sqrt(r + (1 - r) / n), unless the `_floors` are so large that the optimizer acts like SGD.
     """
     if n <= 1:
         return [1.0] * len(share)
+    inner, outer = floors.T
     own, mean = ((square * part + inner).sqrt() + outer for part in (1, share + (1 - share) / n))
     level = math.log(n) / 2 / LEVELS
     return [math.exp(level * k) for k in ((own / mean).nan_to_num(1.0).log() / level).round().tolist()]
@@ -229,6 +235,6 @@ def _beta(group: Group, momentum: Momentum) -> float:
 def _floors(group: Group, updates: int) -> tuple[float, float]:
     """Return what the optimizer adds to the mean square of the gradient, and to its root."""
     eps = group["eps"] if isinstance(group.get("eps"), float) else 0.0
-    if "rho" in group and "betas" not in group:  # Adadelta's numerator grows from eps, and cancels a denominator that small
+    if "rho" in group and "betas" not in group:  # Adadelta's numerator grows from eps, which acts like more eps
         return eps * min(1 + (1 - group["rho"]) * updates / 2, 10), 0.0
     return group.get("initial_accumulator_value", 0.0) / updates, eps

@@ -23,7 +23,6 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, distributed
 
@@ -45,8 +44,8 @@ class SignalShare:
     def __init__(self) -> None:
         self._last = torch.zeros(0, SAMPLES, dtype=torch.float32, device="cpu")  # the latest sample of each gradient
         self._momentum = self._last.clone()  # of the samples
-        # For each step since `collect`: <g_t, g_t-1>, |g_t|^2, |m_t|^2 and the projections as [3 + PROJECTIONS, tensors],
-        # which tensors had a gradient, and the step's place in the sketch
+        # For each step since `collect`: <g_t, g_t-1>, |g_t|^2, |m_t|^2 and the projections, [3 + PROJECTIONS, tensors];
+        # which tensors had a gradient; the step's place in the sketch
         self._pending: list[tuple[Tensor, list[bool], int]] = []
         self._sums = torch.zeros(10, 0, dtype=torch.float64, device="cpu")  # see `_updated`
         self._shared = torch.zeros(3, 0, dtype=torch.float64, device="cpu")  # see `compare`
@@ -74,7 +73,7 @@ class SignalShare:
             finite = now.nan_to_num(0, 0, 0)
             used, kept = finite.addcmul(self._momentum.to(now) - finite, betas.to(now).T[:, :, None])
             normalized, self._momentum = used.square().sum(1), kept
-        projected = _directions(now.device)[step % WINDOW] @ now.T
+        projected = (now * _signs(now.device)[step % WINDOW]).view(len(now), -1, PROJECTIONS).sum(1).T
         self._pending.append((torch.cat([products, normalized[None], projected]), present, step % WINDOW))
         self._last = now
 
@@ -142,17 +141,18 @@ class SignalShare:
         self._shared, self.sketch = (
             state.get(key, zeros).to(zeros) for key, zeros in (("shared", self._shared), ("sketch", self.sketch))
         )
-        steps = [rows if len(rows) > 2 else _padded(rows[[0, 1, 1]], 3 + PROJECTIONS, count) for rows in state["pending"]]
+        steps = [t if len(t) > 2 else _padded(t[[0, 1, 1]], 3 + PROJECTIONS, count) for t in state["pending"]]
         self._pending = list(zip(steps, state["present"], state.get("places", [0] * len(steps)), strict=True))
 
 
 def _updated(
     sums: Tensor, product: Tensor, square: Tensor, normalized: Tensor, beta: Tensor, used: Tensor, kept: Tensor
 ) -> Tensor:
-    """Return `sums`, [10, tensors], after a step with <g_t, g_t-1> = `product`, |g_t|^2 = `square`, |m|^2 = `normalized`.
+    """Return `sums`, [10, tensors], after a step with these <g_t, g_t-1>, |g_t|^2 and |m_t|^2.
 
     Its rows are the number of gradients seen, the last product, the variance of the products, p, A, B, the sum of the
     weights in A and B, sum_k a_k^2 |g_t-k|^2 of the stored momentum, and the sums of the two sides of r_m's fraction.
+    used, kept: the `Momentum`.
     """
     count, previous, variance, p, a, b, weight, stored, white, total = sums
     rate = count.reciprocal().clamp(min=SMOOTHING)  # a plain mean of the first few
@@ -171,10 +171,10 @@ def _padded(t: Tensor, rows: int, columns: int) -> Tensor:
 
 
 @lru_cache
-def _directions(device: torch.device) -> Tensor:
-    """Return the directions of a sketch's projections, [WINDOW, PROJECTIONS, SAMPLES], the same on all learners."""
-    normal = np.random.RandomState(0).standard_normal((WINDOW, PROJECTIONS, SAMPLES))  # PyTorch's vary with the CPU
-    return torch.from_numpy(normal).float().to(device, non_blocking=True)
+def _signs(device: torch.device) -> Tensor:
+    """Return the signs of a sketch's projections, [WINDOW, SAMPLES]. They are the same on all learners."""
+    bits = torch.randint(2, (WINDOW, SAMPLES), generator=torch.Generator().manual_seed(0), device="cpu")
+    return (2 * bits - 1).float().to(device, non_blocking=True)
 
 
 def _vector(values: Sequence[Any], device: torch.device) -> Tensor:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 
@@ -32,13 +32,17 @@ class Trial:
     def draw(self, p: Tensor, std: float) -> Tensor:
         return (std * torch.randn(p.shape, generator=self.generator, device="cpu")).to(p)
 
-    def step(self, gradients: list[Tensor], factors: list[float] | None = None) -> list[Tensor]:
-        """Take a step with a factor on each tensor's learning rate, and return how the weights have moved."""
+    def step(self, gradients: list[Tensor], factors: Sequence[float] = (), keeps_empty: bool = False) -> list[Tensor]:
+        """Take a step with a factor on each tensor's learning rate, and return how the weights have moved.
+
+        keeps_empty: let the optimizer see groups without tensors, as it may when it is rescaled.
+        """
         before = [p.detach().clone() for p in self.weights]
         for p, gradient in zip(self.weights, gradients, strict=True):
             p.grad = gradient
         groups = self.optimizer.param_groups
         split = SplitGroups(self.optimizer, factors or [1.0] * len(before), [False] * len(groups))
+        groups[:] = [group for group in groups if group["params"] or keeps_empty]
         self.optimizer.step()
         split.restore()
         if not split.is_consistent():

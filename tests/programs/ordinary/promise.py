@@ -54,6 +54,40 @@ def check_an_optimizer_that_erases_averages_is_refused() -> None:
             optimizer.close()
 
 
+class Pulling(torch.optim.Optimizer):
+    """Gradient descent on a copy of its own. Every so many steps the weights move a part of the way to that copy.
+
+    looks_ahead: the copy is then set to the weights, as in Lookahead, so that a part of each average lasts.
+    """
+
+    def __init__(self, parameters, every: int, part: float, looks_ahead: bool) -> None:
+        super().__init__(parameters, {"lr": RATE})
+        self.every, self.part, self.looks_ahead, self.steps = every, part, looks_ahead, 0
+
+    def step(self, closure=None) -> None:
+        self.steps += 1
+        for p in self.param_groups[0]["params"]:
+            own = self.state[p].setdefault("own", p.data.clone())
+            (p.data if self.looks_ahead else own).sub_(RATE * p.grad)
+            if self.steps % self.every == 0:
+                p.data.lerp_(own, self.part)
+                if self.looks_ahead:
+                    own.copy_(p.data)
+
+
+def check_an_optimizer_that_pulls_to_its_state_is_refused() -> None:
+    for settings in ((1, 0.1, False), (5, 0.5, True)):
+        model = nn.Linear(4, 2, bias=False)
+        with patch.object(Joining, "refuse") as refuse:
+            optimizer = dpsgd.DecentralizedOptimizer(Pulling(model.parameters(), *settings), model, "ring")
+            for _ in range(64):
+                pull_apart(model)
+                optimizer.step()
+        is_refused = "Pulling erases every average of weight" in str(refuse.call_args)
+        assert any(learners.gather(is_refused)) != settings[-1], settings
+        optimizer.close()
+
+
 def check_a_refusal_reaches_all_learners() -> None:
     joining = Joining(learners, list)
     with pytest.raises(ValueError, match="the reason"):

@@ -51,3 +51,27 @@ def check_a_rescaled_run_resumes_exactly() -> None:
         train(resumed, optimizer, step)
     assert torch.equal(problems.flat(resumed), problems.flat(model))
     optimizer.close()
+
+
+def check_noise_that_learners_share_is_not_made_up_for() -> None:
+    """One tensor has the same noise on all learners, and the others their own. Their sketch takes two MPI messages."""
+    for options in ({"topology": "ring"}, {"topology": "complete", "mix_after_update": True}):
+        runs = []
+        for stop in (None, 15):  # the step in which a sketch is due
+            model = torch.nn.ParameterList(torch.zeros(200) for _ in range(20))
+            optimizer = rescaled(model, **options)
+            for step in range(27):
+                if step == stop:
+                    state = optimizer.state_dict()
+                    optimizer.close()
+                    optimizer = rescaled(model, **options)
+                    optimizer.load_state_dict(state)
+                for i, p in enumerate(model):
+                    seed = hash((step, i, learners.rank * (i < 19)))
+                    p.grad = torch.randn(200, generator=torch.Generator().manual_seed(seed))
+                optimizer.step()
+            *own, shared = optimizer.algorithm.rescaler.factors
+            assert shared == 1 and sum(own) / len(own) > 0.85 * learners.size**0.5, (own, shared)
+            runs.append(problems.flat(model))
+            optimizer.close()
+        assert torch.equal(*runs)
