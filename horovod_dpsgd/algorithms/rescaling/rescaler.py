@@ -50,7 +50,7 @@ class Rescaler:
         may_warn: bool = True,
     ) -> None:
         self._optimizer, self._model, self._learners, self._is_enabled = optimizer, model, learners, is_enabled
-        self._step, self._may_warn = step or (lambda: self._updates), may_warn
+        self._step, self._may_warn = step, may_warn
         self._rules: list[Rule] = []
         self._forms: list[Form | None] = []
         self._signal, self._rows = SignalShare(), RareRows()
@@ -138,7 +138,7 @@ class Rescaler:
 
     def observe(self) -> None:
         """Take this step's gradients into the estimate, and update `factors` if that is due. `applied` calls it."""
-        held, step = self._held(), self._step()
+        held, step = self._held(), self._step() if self._step else self._updates
         parameters, momenta = [p for p, *_ in held], [momentum_of(form, group) for _, group, _, form in held]
         self._signal.observe(parameters, [_penalty(group, rule) for _, group, rule, _ in held], momenta, step)
         self._updates += 1

@@ -73,7 +73,7 @@ class SignalShare:
             finite = now.nan_to_num(0, 0, 0)
             used, kept = finite.addcmul(self._momentum.to(now) - finite, betas.to(now).T[:, :, None])
             normalized, self._momentum = used.square().sum(1), kept
-        projected = (now * _signs(now.device)[step % WINDOW]).view(len(now), -1, PROJECTIONS).sum(1).T
+        projected = (now * _signs(now.device)[step % WINDOW]).view(len(now), -1, PROJECTIONS).permute(2, 0, 1).sum(2)
         self._pending.append((torch.cat([products, normalized[None], projected]), present, step % WINDOW))
         self._last = now
 
