@@ -373,7 +373,7 @@ def test_a_state_without_momentum_and_sketch_goes_on_with_the_same_factors():
     optimizer = optim.AdamW(model.parameters())
     saved = train(model, optimizer, range(12)).state_dict()["rescaling"]
     signal = {key: saved["signal"][key] for key in ("last", "present")}
-    signal |= {"pending": [rows[:2] for rows in saved["signal"]["pending"]], "sums": saved["signal"]["sums"][:7]}
+    signal |= {"pending": [rows[:2].sum(1) for rows in saved["signal"]["pending"]], "sums": saved["signal"]["sums"][:7]}
     resumed = Rescaler(optimizer, model, lambda: N)
     resumed.load_state_dict({"rescaling": {"updates": 12, "factors": saved["factors"], "signal": signal}})
     train(model, optimizer, range(12, 30), resumed)

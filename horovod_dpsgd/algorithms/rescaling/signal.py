@@ -44,8 +44,8 @@ class SignalShare:
     def __init__(self) -> None:
         self._last = torch.zeros(0, SAMPLES, dtype=torch.float32, device="cpu")  # the latest sample of each gradient
         self._momentum = self._last.clone()  # of the samples
-        # For each step since `collect`: <g_t, g_t-1>, |g_t|^2, |m_t|^2 and the projections, [3 + PROJECTIONS, tensors];
-        # which tensors had a gradient; the step's place in the sketch
+        # For each step since `collect`: <g_t, g_t-1>, |g_t|^2, |m_t|^2 and g_t with random signs, each summed in parts,
+        # [4, PROJECTIONS, tensors]; which tensors had a gradient; the step's place in the sketch
         self._pending: list[tuple[Tensor, list[bool], int]] = []
         self._sums = torch.zeros(10, 0, dtype=torch.float64, device="cpu")  # see `_updated`
         self._shared = torch.zeros(3, 0, dtype=torch.float64, device="cpu")  # see `compare`
@@ -66,15 +66,13 @@ class SignalShare:
         present = [p.grad is not None for p in parameters]
         if not all(present):  # optimizers skip these tensors, so their next gradient is paired with their last one
             now = torch.where(_vector(present, now.device)[:, None], now, last)
-        products = torch.stack([last, now]).mul_(now).sum(2)
-        normalized = products[1]
+        terms = torch.stack([last, now, now, _signs(now.device)[step % WINDOW].expand_as(now)]).mul_(now)
         if any(map(any, momenta)):
             betas = _vector([m if there else (1, 1) for m, there in zip(momenta, present, strict=True)], now.device)
             finite = now.nan_to_num(0, 0, 0)
-            used, kept = finite.addcmul(self._momentum.to(now) - finite, betas.to(now).T[:, :, None])
-            normalized, self._momentum = used.square().sum(1), kept
-        projected = (now * _signs(now.device)[step % WINDOW]).view(len(now), -1, PROJECTIONS).permute(2, 0, 1).sum(2)
-        self._pending.append((torch.cat([products, normalized[None], projected]), present, step % WINDOW))
+            used, self._momentum = finite.addcmul(self._momentum.to(now) - finite, betas.to(now).T[:, :, None])
+            terms[2] = used.square()
+        self._pending.append((terms.view(4, len(now), -1, PROJECTIONS).sum(2).mT, present, step % WINDOW))
         self._last = now
 
     @property
@@ -89,13 +87,13 @@ class SignalShare:
         """
         rates = torch.tensor([(b, *m) for b, m in zip(betas, momenta, strict=True)], dtype=torch.float64, device="cpu")
         (steps, present, places), self._pending = zip(*self._pending, strict=True), []
-        pending = torch.stack([step.to(self._last.device) for step in steps])
+        pending = torch.stack([step.to(self._last.device).mT for step in steps]).mT.contiguous()
         products = _sum_over_shards(pending, parameters).to("cpu", torch.float64)
-        usable = torch.tensor(present, device="cpu") & products.isfinite().all(1)
+        usable = torch.tensor(present, device="cpu") & products.isfinite().all(2).all(1)
         sketch = torch.zeros_like(self.sketch)
         for rows, is_usable, place in zip(products, usable, places, strict=True):
-            self._sums = torch.where(is_usable, _updated(self._sums, *rows[:3], *rates.T), self._sums)
-            sketch.split(PROJECTIONS)[place].copy_(rows[3:].where(is_usable, 0))
+            self._sums = torch.where(is_usable, _updated(self._sums, *rows[:3].sum(1), *rates.T), self._sums)
+            sketch.split(PROJECTIONS)[place].copy_(rows[3].where(is_usable, 0))
         self.sketch = sketch
 
     def compare(self, own: Tensor, other: Tensor) -> None:
@@ -141,7 +139,7 @@ class SignalShare:
         self._shared, self.sketch = (
             state.get(key, zeros).to(zeros) for key, zeros in (("shared", self._shared), ("sketch", self.sketch))
         )
-        steps = [t if len(t) > 2 else _padded(t[[0, 1, 1]], 3 + PROJECTIONS, count) for t in state["pending"]]
+        steps = [t if t.dim() == 3 else _in_parts(t) for t in state["pending"]]
         self._pending = list(zip(steps, state["present"], state.get("places", [0] * len(steps)), strict=True))
 
 
@@ -164,6 +162,13 @@ def _updated(
     now, stored = [c.square() * stored + (1 - c).square() * square for c in (used, kept)]
     of_momentum = torch.stack([stored, beta * white + now, beta * total + normalized])
     return torch.cat([count[None] + 1, new.where(count > 0, 0), of_momentum])  # the first gradient has none before it
+
+
+def _in_parts(products: Tensor) -> Tensor:
+    """Convert a pending step of an earlier version, which has only <g_t, g_t-1> and |g_t|^2."""
+    parts = products.new_zeros(4, PROJECTIONS, products.shape[1])
+    parts[:3, 0] = products[[0, 1, 1]]
+    return parts
 
 
 def _padded(t: Tensor, rows: int, columns: int) -> Tensor:
