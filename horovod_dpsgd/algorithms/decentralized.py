@@ -52,14 +52,18 @@ class Decentralized(Adaptable):
         self.rescaler = Rescaler(whole, model, self._averaged_learners, is_enabled, step, may_warn=learners.rank == 0)
         # Asynchronous learners have no steps in common, and a delay is there so that nobody waits for a recent message
         is_in_step = not (self.asynchronous or settings.mixing_delay)
-        compares = is_in_step and self.rescaler.is_active and learners.size > self.topology.local_steps
+        compares = is_in_step and self.rescaler.is_active and learners.size > self._steps_per_average()
         all_compare = all(learners.permanent.gather(compares))
         self._sketches = Sketches(self.rescaler, learners, self.topology) if all_compare else None
         self.exchange = self.make_exchange()
 
     def _averaged_learners(self) -> float:
         """Return the n of `rescaling`: the number of learners over which the noise of an update is averaged."""
-        return self.count_learners() / (1 if self.settings.compression_ratio else self.topology.local_steps)
+        return self.count_learners() / self._steps_per_average()
+
+    def _steps_per_average(self) -> int:
+        """With `compression=N` the full factor ended at a lower loss, although each weight is averaged rarely."""
+        return 1 if self.settings.compression_ratio else self.topology.local_steps
 
     def make_codec(self) -> Codec:
         """Return the codec for `parameters` that `settings.compressed` asks for."""
