@@ -95,6 +95,13 @@ def test_the_last_save_is_made_by_another_learner_if_the_first_dies_in_it(job):
     assert not (job.folder / "0.save").exists() and saved(job) == (60, 120) and "ahead" not in job.log
 
 
+def test_a_save_in_the_background_is_repeated_if_the_first_learner_dies_in_it(job):
+    job.write("0.save")
+    job.start("--learners", 2, every=200)
+    job.until(lambda: list(job.folder.glob("kept/checkpoint-*.pt")))
+    assert not (job.folder / "0.save").exists() and 200 < saved(job)[0] < 400
+
+
 def test_a_result_that_the_first_learner_could_not_write_is_no_success(job):
     job.write("last", 20)
     job.write("0.end")

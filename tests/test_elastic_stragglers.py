@@ -38,7 +38,7 @@ def test_asynchronous_learners_follow_the_progress_of_all(loaded_python, tmp_pat
     assert 0 in fast["advances"] and max(slow["advances"]) > 1
     assert fast["epochs"] == slow["epochs"] == [[30, 1, 1], [60, 2, 1], [90, 3, 1], [120, 4, 1]]
     assert fast["mean"] == slow["mean"] == pytest.approx([1] * 8, abs=1e-3) and fast["distance"] < 1e-3
-    (saved,) = (tmp_path / "checkpoint").iterdir()
+    saved = max((tmp_path / "checkpoint").iterdir())
     assert torch.load(saved)["model"]["weight"][0].tolist() == pytest.approx(fast["mean"], abs=1e-5)
     assert (fast["is_first"], slow["is_first"]) == (True, False)
 

@@ -13,8 +13,8 @@ SCRIPT = str(PROGRAMS / "checkpointed.py")
 
 
 def saved(folder):
-    (path,) = folder.glob("*checkpoint*")
-    return torch.load(path, weights_only=True)
+    assert len(list(folder.glob("*checkpoint*"))) <= 2
+    return torch.load(max(folder.glob("checkpoint-*.pt")), weights_only=True)
 
 
 def samples(output, steps):
@@ -51,8 +51,14 @@ def test_a_state_that_cannot_be_saved_leaves_the_last_one_and_fails_the_run(load
 def test_a_signal_has_its_usual_effect_after_the_save(loaded_python, tmp_path):
     done = run([loaded_python, SCRIPT, str(tmp_path), "5=SIGTERM"], HUNG, -signal.SIGTERM)
     assert saved(tmp_path)["step"] == done.stdout.count("step") < 12 and "worker" not in done.stderr
-    next(tmp_path.glob("checkpoint*")).write_text("damaged")
+    for path in tmp_path.glob("checkpoint*"):
+        path.write_text("damaged")
     assert "cannot be loaded" in run([loaded_python, SCRIPT, str(tmp_path)], HUNG, 1).stderr
+
+
+def test_slow_disks_threads_handlers_and_registered_objects(loaded_python, tmp_path):
+    said = run([loaded_python, str(PROGRAMS / "checkpointed_alone.py"), str(tmp_path)], HUNG, 0).stderr
+    assert "only in the main thread" in said and said.count("nothing was trained") == 1
 
 
 def test_an_elastic_job_warns_of_equal_batches(loaded_python, tmp_path):

@@ -19,8 +19,9 @@ from conftest import HUNG, PROGRAMS, REPOSITORY, environment, mpi_library
 from benchmarks import mpi
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.export import save
+from horovod_dpsgd.system.checkpoint_files import CheckpointError
 from horovod_dpsgd.training import checkpoint
-from horovod_dpsgd.training.checkpoint import CheckpointError, Manifest
+from horovod_dpsgd.training.checkpoint import Manifest
 
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"
 FAULTY = REPOSITORY / "tests/reliability/faulty_train.py"
@@ -163,7 +164,7 @@ def test_what_a_killed_run_left_half_written_is_no_checkpoint_and_goes_away(tmp_
 
 def test_a_full_disk_is_said_and_leaves_the_last_checkpoint(tmp_path, monkeypatch):
     save_steps(tmp_path, 1)
-    monkeypatch.setattr(checkpoint.os, "fsync", lambda _: (_ for _ in ()).throw(OSError(28, "No space left on device")))
+    monkeypatch.setattr(os, "fsync", lambda _: (_ for _ in ()).throw(OSError(28, "No space left on device")))
     with pytest.raises(CheckpointError, match=r"cannot write .*learner-000.pt .*No space left on device"):
         checkpoint.save(tmp_path, 2, state(2), OneLearner())
     assert checkpoint.newest(tmp_path, pytest.fail).step == 1

@@ -7,6 +7,7 @@ A signal may reach learners at different steps, or only one learner, but a check
 learners exchange their requests in rounds, and all act on them at the step where a round ends.
 """
 
+import logging
 import os
 import signal
 import sys
@@ -22,7 +23,9 @@ import torch
 
 from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.system.processes import sparing_children
+from horovod_dpsgd.system.processes import is_elastic, sparing_children
+
+log = logging.getLogger(__name__)
 
 ROUND_SECONDS = 1.0  # of a round; a request is acted on after two rounds, or five steps, at most
 ROUND_STEPS = 2  # the least of a round: with one, learners would wait for the slowest at every step
@@ -68,6 +71,10 @@ class Requests:
         Processes that the learner starts inside the block are spared. Requests before training are met in its first
         steps. Requests after the last step are ignored.
         """
+        if threading.current_thread() is not threading.main_thread():
+            log.warning("signals will not save a checkpoint: Python handles them only in the main thread")
+            yield
+            return
         self._outside = {number: signal.signal(number, self._hear) for number in SIGNALS}
         ended = threading.Event()
         # This thread does not block the signals. When it gets one, Python calls the handler in the main thread
@@ -105,11 +112,16 @@ class DeferredSignals(Requests):
     """Requests in a script: each signal takes its usual effect once a checkpoint is saved. SIGUSR1 has none by default.
 
     A second SIGTERM does not cut the save short, because a scheduler and a launcher may both send one.
+
+    wants_save: whether a signal, or the library itself, asks for a checkpoint.
+    handler_exit: the exception by which a handler of the script has exited.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.heard: set[signal.Signals] = set()
+        self.wants_save = False
+        self.handler_exit: SystemExit | None = None
         os.register_at_fork(after_in_child=self._after_fork)
 
     def _after_fork(self) -> None:
@@ -126,10 +138,12 @@ class DeferredSignals(Requests):
         else:
             self._asked = max(self._asked, SIGNALS[heard])
             self.heard.add(heard)
+            self.wants_save = True
 
     def deliver(self, must_end: bool = False) -> None:
         """Call it after a save. must_end: whether another learner of a fixed group was told to end."""
-        heard, self.heard, self._asked = self.heard, set(), Asked.NOTHING
+        self.wants_save, self._asked = False, Asked.NOTHING
+        heard, self.heard = self.heard, set()
         if must_end and heard <= {signal.SIGUSR1}:
             heard.add(signal.SIGTERM)
         for number in heard:
@@ -138,7 +152,13 @@ class DeferredSignals(Requests):
     def _act(self, number: signal.Signals) -> None:
         handler = self._outside[number]
         if callable(handler):
-            handler(number, None)
+            try:
+                handler(number, None)
+            except SystemExit as exit_:
+                if is_elastic() and not exit_.code:  # status 0 would tell all learners that the job has ended
+                    sys.exit(128 + number)
+                self.handler_exit = exit_
+                raise
         elif handler != signal.SIG_IGN and SIGNALS[number] is Asked.END:
             sys.stdout.flush()
             signal.signal(number, signal.SIG_DFL)

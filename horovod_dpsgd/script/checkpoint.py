@@ -1,36 +1,52 @@
-"""The checkpoint that the library keeps for a script: the mean of the learners, and all that is registered.
-
-A file's name holds the training that it has seen (`Progress.batches`). The one with most is loaded, and a writer
-deletes only those with less. So no lock is needed, and a writer that was suspended or cut off can do no harm.
-"""
+"""The checkpoint that the library keeps for a script: the mean of the learners, and all that is registered."""
 
 from __future__ import annotations
 
+import copy
 import logging
-import pickle
-import re
-import tempfile
+import threading
 import uuid
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
 
+from horovod_dpsgd.algorithms.base import map_state
 from horovod_dpsgd.errors import DataError, MachineError
 from horovod_dpsgd.job.elastic.health import survey
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.job.elastic.state import pack
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
+from horovod_dpsgd.script.checkpoint_folder import CheckpointFolder
 from horovod_dpsgd.script.run import Run
 from horovod_dpsgd.script.state_sync import DECENTRALIZED
-from horovod_dpsgd.system.files import sync
+from horovod_dpsgd.system.checkpoint_files import CheckpointError
 
 log = logging.getLogger(__name__)
 
-NAME = re.compile(r"checkpoint-(\d+)\.pt")
-PARTIAL = re.compile(r"\.checkpoint-(\d+)\.pt\.\w+")
-UNREADABLE = (OSError, RuntimeError, EOFError, pickle.UnpicklingError)  # what torch.save and torch.load raise
+
+def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callable[[], object]) -> bool:
+    """Call `write` on the first learner, and on the next if that one dies in it. Collective.
+
+    Returns False on all learners if `write` does. It needs only means, which an elastic job completes without the dead,
+    and after which it chooses the first learner anew.
+    """
+    for _ in range(learners.size):
+        if outcome := learners.mean_of((-1 if write() is False else 1) if is_writer() else 0):
+            return outcome > 0
+    return True  # this learner is behind the job, whose first learner saves
+
+
+def _largest(learners: Learners, number: int) -> int:
+    """Return the largest number of any learner. An elastic job has only means, so each learner fills one column."""
+    table = torch.zeros(2, learners.size, dtype=torch.float64, device="cpu")
+    table[0, learners.rank], table[1, learners.rank] = number, 1
+    numbers, shares = learners.mean(table)
+    return round(float((numbers / shares).nan_to_num().max()))
 
 
 class Checkpoint:
@@ -39,55 +55,125 @@ class Checkpoint:
     def __init__(self, run: Run, folder: Path, every: int) -> None:
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"every is a number of steps, 1 or more, not {every!r}")
-        self._run, self._folder, self._every = run, folder.expanduser().absolute(), every
+        self._run, self._every = run, every
         self._learners, self._signals = run.algorithm.learners.patient(), DeferredSignals()
+        job = self._learners.membership.options.job if isinstance(self._learners, ElasticLearners) else uuid.uuid4().hex
+        self._folder = CheckpointFolder(folder.expanduser().absolute(), job)
+        self._writer: threading.Thread | None = None
+        self._problem: str | None = None  # why this learner's last write has failed
+        self._left_to_other = 0  # the training in the last checkpoint, if another learner was to write it
+        self._saved_classes: list[str] = []
+        self._checked = 0  # registered objects
         run.on_step = _not_entered
 
     @contextmanager
     def kept(self) -> Iterator[None]:
         run = self._run
         run.on_step = None
-        readers = self._learners.permanent  # in a fixed group only rank 0 needs to see the folder
-        if (state := readers.by_first(self._read) if readers.size > 1 else self._read()) is not None:
-            run.load_checkpoint(state)
-        del state
-        run.stop_at((run.step // self._every + 1) * self._every)
+        is_resumed, first_step = self._resume(), run.step
+        run.stop_at((first_step // self._every + 1) * self._every)
         self._at_start = survey(self._trained_tensors())  # infinities that belong to the model, as in a mask
         with self._signals.listening(), run.requests(self._signals) as self._asked:
             run.on_step = self._save_if_due
             try:
                 yield
             except SystemExit as exit_:
-                if type(exit_) is SystemExit and not exit_.code:  # the library's own exits are of a subclass
+                # The library's own exits are of a subclass, and a signal's handler runs after a save
+                if type(exit_) is SystemExit and not exit_.code and exit_ is not self._signals.handler_exit:
                     raise RuntimeError("the script has exited inside checkpointing(): use break to end it") from exit_
                 raise
             finally:
                 run.on_step = None
+                self._finish_writing()
+            if is_resumed and run.step == first_step and run.is_first:
+                log.warning("nothing was trained: %s holds a run that has ended. A new run needs its own folder",
+                            self._folder.path)  # fmt: skip
             if not self._save():
-                raise MachineError(f"the final checkpoint could not be saved in {self._folder}")
+                problem = self._problem or "see the warning of the first learner"
+                raise MachineError(f"the final checkpoint could not be saved in {self._folder.path}: {problem}")
         self._signals.deliver()
 
+    def _resume(self) -> bool:
+        """Return whether a checkpoint was loaded. Collective."""
+        readers = self._learners.permanent  # in a fixed group only rank 0 needs to see the folder
+
+        def read() -> Any:
+            return self._folder.load(self._run.progress.batches)
+
+        state = readers.by_first(read) if readers.size > 1 else read()
+        self._saved_classes = state.get("registered_classes", []) if state else []
+        self._check_registered()
+        if state:
+            self._run.load_checkpoint(state)
+        return bool(state)
+
+    def _check_registered(self) -> None:
+        """Raise now what would otherwise end the run at its first save, or load a state into the wrong object."""
+        pack(self._run.registered_states())
+        own, saved = self._registered_classes(), self._saved_classes
+        # A class that only one side has may have been renamed
+        if any(mine != its and (mine in saved or its in own) for mine, its in zip(own, saved, strict=False)):
+            raise DataError(f"register_state() was given {own}, but the checkpoint has {saved}: keep the order")
+        self._checked = len(own)
+
     def _save_if_due(self, last: int, step: int) -> None:
+        if len(self._run.registered) > self._checked:
+            self._check_registered()
+        if self._left_to_other and self._run.is_first:  # the other one may have died in writing
+            self._signals.wants_save |= not self._folder.holds(self._left_to_other)
+            self._left_to_other = 0
         asked = self._asked(last, step)
         self._run.stop_at((step // self._every + 1) * self._every)
-        if asked or step // self._every > last // self._every:
+        if asked:
             self._save()
             self._signals.deliver(must_end=asked is Asked.END)
+        elif step // self._every > last // self._every:
+            self._save(in_background=True)
 
-    def _save(self) -> bool:
-        """Return False if the state could not be saved. Collective."""
+    def _save(self, in_background: bool = False) -> bool:
+        """Return False if the state could not be saved, as far as that is known. Collective."""
         run, learners = self._run, self._learners
         with run.averaged(*self._modules()):
             # After a partition the counts differ. All take the largest, so that no later save seems to be older
-            table = torch.zeros(2, learners.size, dtype=torch.float64, device="cpu")
-            table[0, learners.rank], table[1, learners.rank] = run.progress.batches, 1
-            counts, shares = learners.mean(table)
-            run.progress.batches = round(float((counts / shares).nan_to_num().max()))
-            for _ in range(learners.size):  # if the first learner dies in writing, the mean makes another one first
-                outcome = learners.mean_of((1 if self._write() else -1) if run.is_first else 0)
-                if outcome:
-                    return outcome > 0
-        return True  # this learner is behind the job, whose first learner saves
+            self._left_to_other = run.progress.batches = _largest(learners, run.progress.batches)
+            return write_once(learners, lambda: run.is_first, lambda: self._start_writing(in_background))
+
+    def _start_writing(self, in_background: bool) -> bool:
+        self._finish_writing()  # or copies of the state would pile up behind a slow disk
+        self._left_to_other = 0
+        if not survey(self._trained_tensors()).is_as_finite_as(self._at_start):
+            return self._fail(self._run.step, "the model is not finite")
+        state, batches = self._snapshot(), self._run.progress.batches
+        if not in_background:
+            return self._write(state, batches)
+        self._writer = threading.Thread(target=self._write, args=[state, batches], name="horovod_dpsgd-checkpoint")
+        self._writer.start()
+        return True
+
+    def _finish_writing(self) -> None:
+        if self._writer is not None:
+            self._writer.join()
+
+    def _snapshot(self) -> dict[str, Any]:
+        """Return a state that training does not change."""
+        state = self._run.checkpoint()
+        optimizer = state["optimizer"]  # its tensors are copies, but not those inside tuples or other objects
+        optimizer["state"] = map_state(lambda x: x if torch.is_tensor(x) else copy.deepcopy(x), optimizer["state"])
+        about = {"step": self._run.step, "model": optimizer[DECENTRALIZED]["model"]}
+        return about | state | {"registered_classes": self._registered_classes()}
+
+    def _write(self, state: dict[str, Any], batches: int) -> bool:
+        try:
+            if path := self._folder.save(state, batches):
+                self._run.note_checkpoint(path)
+        except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
+            return self._fail(state["step"], str(error))
+        return True
+
+    def _fail(self, step: int, problem: str) -> bool:
+        log.warning("step %d is not saved: %s", step, problem)
+        self._problem = problem
+        return False
 
     def _trained_tensors(self) -> list[torch.Tensor]:
         algorithm, registered = self._run.algorithm, nn.ModuleList(self._modules())
@@ -96,54 +182,8 @@ class Checkpoint:
     def _modules(self) -> list[nn.Module]:
         return [thing for thing in self._run.registered if isinstance(thing, nn.Module)]
 
-    def _write(self) -> bool:
-        """Return whether the folder now holds this state, or one that has seen more training."""
-        batches, step = self._run.progress.batches, self._run.step
-        path = self._folder / f"checkpoint-{batches:012d}.pt"
-        partial = path.with_name(f".{path.name}.{uuid.uuid4().hex}")
-        if not survey(self._trained_tensors()).is_as_finite_as(self._at_start):
-            log.warning("step %d is not saved: the model is not finite", step)
-            return False
-        try:
-            if (newest := max(self._files(NAME).values(), default=-1)) >= batches:
-                if newest > batches:
-                    log.warning("step %d is not saved: a checkpoint in %s has seen more training", step, self._folder)
-                return True
-            state = self._run.checkpoint()
-            torch.save({"step": step, "model": state["optimizer"][DECENTRALIZED]["model"]} | state, partial)
-            torch.load(partial, map_location="cpu", weights_only=True, mmap=True)  # not only after the crash
-            sync(partial)
-            partial.rename(path)
-            sync(self._folder)
-            for older, count in (self._files(NAME) | self._files(PARTIAL)).items():
-                if count < batches or older.name.startswith(f".{path.name}"):
-                    older.unlink(missing_ok=True)
-        except UNREADABLE as error:  # a full disk must not end a run that can be saved later
-            with suppress(OSError):
-                partial.unlink()
-            log.warning("step %d is not saved in %s: %s", step, self._folder, error)
-            return path.exists()
-        self._run.note_checkpoint(path)
-        return True
-
-    def _read(self) -> Any:
-        """Return the checkpoint with the most training, if that is more than this learner's."""
-        try:
-            self._folder.mkdir(parents=True, exist_ok=True)
-            tempfile.TemporaryFile(dir=self._folder).close()
-        except OSError as error:
-            raise MachineError(f"checkpoints cannot be written to {self._folder}: {error}") from None
-        while files := {count: path for path, count in self._files(NAME).items() if count > self._run.progress.batches}:
-            path = files[max(files)]
-            try:
-                return torch.load(path, map_location="cpu", weights_only=True)
-            except UNREADABLE as error:
-                if path.exists() or path.is_symlink():  # else a newer one has just replaced it
-                    raise DataError(f"{path} cannot be loaded. Delete it to train without it: {error}") from None
-        return None
-
-    def _files(self, pattern: re.Pattern[str]) -> dict[Path, int]:
-        return {path: int(match[1]) for path in self._folder.iterdir() if (match := pattern.fullmatch(path.name))}
+    def _registered_classes(self) -> list[str]:
+        return [type(thing).__name__ for thing in self._run.registered]
 
 
 def _not_entered(_last: int, _step: int) -> None:

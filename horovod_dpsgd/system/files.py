@@ -1,23 +1,38 @@
 """Write files atomically and durably: complete or not at all, even if the machine loses power."""
 
+import errno
 import hashlib
 import json
 import math
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
+
+CANNOT_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.ENOSYS)  # what some network shares say of a folder
+
+
+@contextmanager
+def atomic_file(path: Path, suffix: str = "partial") -> Iterator[BinaryIO]:
+    """Yield a hidden file to write. After the block it is synced to disk, and renamed to `path`."""
+    partial = path.with_name(f".{path.name}.{suffix}")
+    try:
+        with partial.open("wb") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())  # of this descriptor: NFS may report a failed write to no other
+        partial.rename(path)
+    except BaseException:
+        with suppress(OSError):
+            partial.unlink()
+        raise
+    sync(path.parent)
 
 
 def write_whole(path: Path, content: str | bytes) -> None:
-    """Write a file under a temporary name, sync it to disk, rename it, and sync the folder."""
-    partial = path.with_name(f".{path.name}.partial")
-    if isinstance(content, str):
-        partial.write_text(content, encoding="utf-8")
-    else:
-        partial.write_bytes(content)
-    sync(partial)
-    partial.rename(path)
-    sync(path.parent)
+    with atomic_file(path) as file:
+        file.write(content.encode() if isinstance(content, str) else content)
 
 
 def write_json(path: Path, values: Any) -> None:
@@ -39,6 +54,9 @@ def sync(path: Path) -> None:
     handle = os.open(path, os.O_RDONLY)
     try:
         os.fsync(handle)
+    except OSError as error:
+        if error.errno not in CANNOT_SYNC or not path.is_dir():
+            raise
     finally:
         os.close(handle)
 

@@ -9,14 +9,13 @@ size and the SHA-256 of each (as `sha256sum` prints it). All learners must see t
 from __future__ import annotations
 
 import json
-import os
 import pickle
 import random
 import re
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -27,16 +26,13 @@ import torch
 
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system.checkpoint_files import write_state
 from horovod_dpsgd.system.files import sha256, sync, write_whole
 
 MANIFEST = "manifest.json"
 NAME = re.compile(r"step-\d{8,}")
 
 Keys = tuple[Any, ...]  # the path to a value in nested dictionaries
-
-
-class CheckpointError(RuntimeError):
-    """A checkpoint cannot be written."""
 
 
 @dataclass(frozen=True)
@@ -100,12 +96,11 @@ def save(
         partial.mkdir(parents=True)
     learners.barrier("the start of a checkpoint")
     file = partial / file_name(learners.rank)
-    _write(file, state | {"random": _random_state()})
+    write_state(file, state | {"random": _random_state()})
     written = learners.gather((file.name, (file.stat().st_size, sha256(file))))
     if learners.rank == 0:
         about = {"step": step, "learners": learners.size, "data": data or {}, "files": dict(written)}
         write_whole(partial / MANIFEST, json.dumps(about, indent=1) + "\n")
-        sync(partial)
         old = _put_aside(final) if final.exists() else None  # damaged, or AD-PSGD repeated this step
         partial.rename(final)
         sync(folder)
@@ -317,19 +312,6 @@ def _put_aside(checkpoint: Path) -> Path:
     aside = _hidden(checkpoint, "old")
     checkpoint.rename(aside)
     return aside
-
-
-def _write(path: Path, state: dict[str, Any]) -> None:
-    try:
-        with path.open("wb") as file:
-            torch.save(state, file)
-            file.flush()
-            os.fsync(file.fileno())
-    except (OSError, RuntimeError) as error:  # torch turns errors of the file into RuntimeError
-        with suppress(OSError):
-            path.unlink(missing_ok=True)
-        free = shutil.disk_usage(path.parent).free / 1e6
-        raise CheckpointError(f"cannot write {path} ({free:.0f} MB free there): {error}") from error
 
 
 def _random_state() -> dict[str, Any]:

@@ -61,9 +61,9 @@ def keep(network, peer, whole=Network._keep):
     return peer.close() if is_cut_off(peer) else whole(network, peer)
 
 
-def save(state, path, whole=torch.save):
-    fault("save", lambda: path.write_text("half a file"))
-    whole(state, path)
+def save(state, file, whole=torch.save):
+    fault("save", lambda: os.write(file.fileno(), b"half a file"))
+    whole(state, file)
 
 
 def leave():

@@ -1,0 +1,50 @@
+"""Write a state with `torch.save` atomically, and check the file later: the one writer of all checkpoints."""
+
+import pickle
+import shutil
+import uuid
+import zipfile
+import zlib
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from horovod_dpsgd.system.files import atomic_file
+
+
+class CheckpointError(RuntimeError):
+    """A checkpoint cannot be written."""
+
+
+def write_state(path: Path, state: Any, must_load: bool = False) -> None:
+    """Raise CheckpointError if that fails. must_load: also if `weights_only=True` would refuse the file."""
+    try:
+        with atomic_file(path, suffix=uuid.uuid4().hex) as file:  # several learners may believe that they are first
+            torch.save(state, file)
+            if must_load:
+                file.flush()
+                peek(Path(file.name))
+    except (OSError, RuntimeError, pickle.PickleError) as error:
+        cause = error.__context__ if isinstance(error.__context__, OSError) else error  # torch hides the file's error
+        free = f" ({shutil.disk_usage(path.parent).free / 1e6:.0f} MB free there)" if path.parent.is_dir() else ""
+        raise CheckpointError(f"cannot write {path}{free}: {cause}") from error
+
+
+def peek(path: Path) -> Any:
+    """Return the state in a file, without reading its tensors."""
+    return torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+
+
+def damage(path: Path) -> str | None:
+    """Return what is wrong with a file, or None. `torch.save` writes checksums, which `torch.load` ignores."""
+    with path.open("rb") as file:  # that a file cannot be opened does not show that it is damaged
+        try:
+            archive = zipfile.ZipFile(file)
+            for record in filter(lambda record: record.CRC, archive.infolist()):  # set_crc32_options(False) writes 0
+                with archive.open(record) as content:
+                    while content.read(2**20):
+                        pass
+        except (zipfile.BadZipFile, OSError, EOFError, ValueError, RuntimeError, zlib.error) as error:
+            return str(error) or repr(error)
+    return None
