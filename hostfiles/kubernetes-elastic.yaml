@@ -1,5 +1,5 @@
-# An elastic job of four pods with one learner each. NOT RUN on a cluster: it was only checked against the schema of
-# Kubernetes 1.33. Set the image, the script and the volume claim, then:
+# An elastic job of four pods with one learner each. It was checked against the API server and the Job controller of
+# Kubernetes 1.34, but NOT RUN on real nodes. Set the image, the script, the resources and the volume claim, then:
 #   kubectl create secret generic dpsgd --from-file=secret=job.secret
 #   kubectl apply -f hostfiles/kubernetes-elastic.yaml
 # See docs/elastic-cluster.md.
@@ -8,7 +8,7 @@ kind: Service
 metadata:
   name: dpsgd
 spec:
-  clusterIP: None # gives the pods their names, dpsgd-0.dpsgd and so on
+  clusterIP: None # the name dpsgd then resolves to the addresses of all pods
   publishNotReadyAddresses: true
   selector:
     app: dpsgd
@@ -21,13 +21,16 @@ kind: Job
 metadata:
   name: dpsgd
 spec:
+  # Before it retries an index, Kubernetes waits twice as long after each failure or preemption, up to ten minutes.
+  # So no index is retried: the pod of a spare index takes over at once.
   completionMode: Indexed
-  completions: 4
   parallelism: 4
-  backoffLimit: 20
+  backoffLimitPerIndex: 0
+  maxFailedIndexes: 200 # the most pods that are replaced
+  completions: 204 # parallelism + maxFailedIndexes
   podFailurePolicy:
     rules:
-      - action: Ignore # a preemption does not count as a failure
+      - action: FailIndex # a preempted pod is replaced, whatever its exit status
         onPodConditions:
           - type: DisruptionTarget
             status: "True"
@@ -43,21 +46,21 @@ spec:
       labels:
         app: dpsgd
     spec:
-      subdomain: dpsgd
       restartPolicy: Never
       terminationGracePeriodSeconds: 120 # to save a checkpoint
       containers:
         - name: learner
           image: registry.example.org/your-training:latest
-          command: [horovod-dpsgd, elastic]
+          command: [bash, -c]
           args:
-            - --learners=1
-            - --places=4
-            - --min-learners=4
-            - --meet=dpsgd-0.dpsgd:29400,dpsgd-1.dpsgd:29400,dpsgd-2.dpsgd:29400,dpsgd-3.dpsgd:29400
-            - --listen=$(POD_IP)
-            - --ports=29401
-            - train.py
+            # A pod calls those that were listed before it, and later pods call it
+            - |
+              until pods=$(getent ahosts dpsgd | cut -d ' ' -f 1 | sort -u) && grep -qxF "$POD_IP" <<<"$pods"; do
+                sleep 1
+              done
+              exec horovod-dpsgd elastic --learners=1 --places=4 --min-learners=4 --job=dpsgd \
+                --meet="$(printf '[%s]:29400\n' $pods | paste -s -d ,)" --listen="$POD_IP" --ports=29401 \
+                train.py
           env:
             - name: POD_IP
               valueFrom:
@@ -72,12 +75,20 @@ spec:
             - containerPort: 29400
             - containerPort: 29401
           resources:
+            requests: # pods without requests are the first to be evicted
+              cpu: "4"
+              memory: 16Gi
             limits:
               nvidia.com/gpu: "1"
           volumeMounts:
             - name: checkpoints
               mountPath: /checkpoints
+            - name: shm
+              mountPath: /dev/shm
       volumes:
+        - name: shm # the default of 64 MB is too little for DataLoader workers
+          emptyDir:
+            medium: Memory
         - name: checkpoints
           persistentVolumeClaim:
             claimName: dpsgd-checkpoints # with the access mode ReadWriteMany: any learner may be the one that saves

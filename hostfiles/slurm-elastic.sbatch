@@ -24,7 +24,8 @@ port=$((20000 + SLURM_ARRAY_JOB_ID % 10000)) # jobs that share a node need diffe
 read -r address _ < <(hostname -I)           # change this if the first address is not on the fast network
 
 (umask 077 && mkdir -p "$folder/hosts")
-if [ -e "$folder/done" ]; then exit 0; fi
+export DPSGD_DONE=$folder/done # created when the job ends. A task that is still starting then does not train it again
+if [ -e "$DPSGD_DONE" ]; then exit 0; fi
 
 # All tasks use the secret of the first: a link is atomic, and does not replace a file
 (umask 077 && head -c 32 /dev/urandom | base64 >"$folder/new.$task")
@@ -49,9 +50,7 @@ while kill -0 "$learner" 2>/dev/null; do wait "$learner" || true; done # a trap 
 status=0
 wait "$learner" || status=$?
 
-if [ "$status" = 0 ]; then
-    touch "$folder/done"
-elif $is_out_of_time; then
+if [ "$status" != 0 ] && $is_out_of_time; then
     scontrol requeue "${SLURM_ARRAY_JOB_ID}_$task" # one task's SLURM_JOB_ID names the whole array
 fi
 exit "$status"

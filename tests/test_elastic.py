@@ -151,12 +151,18 @@ def test_what_cannot_work_says_so(loaded_python):
     assert "register_state(scheduler)" in done.stderr
 
 
-@pytest.mark.parametrize(("status", "starts"), [(0, 1), (1, 3), (2, 1)])
+@pytest.mark.parametrize(("status", "starts"), [(0, 1), (1, 3), (2, 1), (3, 1)])
 def test_a_script_that_fails_is_given_up(tmp_path, status, starts):
     (tmp_path / "train.py").write_text(f"import sys; print(*sys.argv[1:]); sys.exit({status})")
     words = ["--learners", "1", "--max-restarts", "2", str(tmp_path / "train.py"), "--learners", "7"]
     done = run([sys.executable, *COMMAND, *words], HUNG, status or 1)
     assert done.stdout == "--learners 7\n" * starts and ("without joining the job" in done.stderr) == (status == 0)
+
+
+def test_the_command_ends_when_too_few_learners_are_left_to_begin(tmp_path):
+    (tmp_path / "train.py").write_text("import os, signal; assert os.environ['LOCAL_RANK'] == '0'; signal.pause()")
+    done = run([sys.executable, *COMMAND, "--learners", "2", str(tmp_path / "train.py")], HUNG, 1)
+    assert "too few learners" in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,9 @@ import time
 
 import pytest
 import yaml
-from conftest import HUNG, REPOSITORY
+from conftest import HUNG, REPOSITORY, environment
+
+from horovod_dpsgd.elastic.__main__ import free_address
 
 SCRIPT = REPOSITORY / "hostfiles/slurm.sbatch"
 JOB = """#!/bin/bash
@@ -77,6 +79,52 @@ def test_learners_are_asked_to_end_by_the_signal_that_their_launcher_passes_on(t
 def test_horovodrun_reads_the_hostfiles(name, hosts):
     reader = pytest.importorskip("horovod.runner.common.util.hosts")
     assert reader.parse_host_files(REPOSITORY / f"hostfiles/{name}.txt") == hosts
+
+
+def executables(folder, **scripts):
+    """Returns an environment in which these shell scripts are programs."""
+    for name, text in scripts.items():
+        (folder / name).write_text(f"#!/bin/bash\n{text}\n")
+        (folder / name).chmod(0o755)
+    return environment() | {"PATH": f"{folder}:{os.environ['PATH']}"}
+
+
+LATE_TASK = """
+import os, sys, time, torch, horovod_dpsgd as dpsgd
+open(f"started-{os.environ['SLURM_ARRAY_TASK_ID']}", "w").close()
+while not os.path.exists(sys.argv[1]):
+    time.sleep(0.02)
+model = torch.nn.Linear(1, 1)
+if dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model).is_first:
+    print("saves")
+"""
+
+
+def test_a_task_that_is_still_starting_when_the_job_ends_does_not_train_again(loaded_python, tmp_path):
+    (tmp_path / ".venv/bin").mkdir(parents=True)
+    (tmp_path / ".venv/bin/activate").touch()
+    (tmp_path / "train.py").write_text(LATE_TASK)
+    programs = {"hostname": "echo 127.0.0.1", "horovod-dpsgd": f'exec {loaded_python} -m horovod_dpsgd."$@"'}
+    number = str(free_address().port % 10000)
+    env = executables(tmp_path, **programs) | {"SLURM_ARRAY_JOB_ID": number, "SLURM_ARRAY_TASK_COUNT": "2"}
+    words = ["bash", REPOSITORY / "hostfiles/slurm-elastic.sbatch", "train.py"]
+    early, late = (
+        subprocess.Popen([*words, event], cwd=tmp_path, env=env | {"SLURM_ARRAY_TASK_ID": task}, stdout=subprocess.PIPE)
+        for task, event in [("0", "started-1"), ("1", "ended")]
+    )
+    assert early.communicate(timeout=HUNG)[0] == b"saves\n"
+    (tmp_path / "ended").touch()
+    assert (late.communicate(timeout=HUNG)[0], late.returncode, early.returncode) == (b"", 0, 0)
+
+
+def test_a_pod_meets_those_that_are_listed_once_it_is_listed_itself(tmp_path):
+    _, job = yaml.safe_load_all((REPOSITORY / "hostfiles/kubernetes-elastic.yaml").read_text())
+    (container,) = job["spec"]["template"]["spec"]["containers"]
+    getent = "cat pods; printf '127.0.0.2      %s\\n' 'STREAM dpsgd' DGRAM RAW >>pods"
+    env = executables(tmp_path, getent=getent, sleep="", **{"horovod-dpsgd": 'echo "$@"'}) | {"POD_IP": "127.0.0.2"}
+    (tmp_path / "pods").write_text("127.0.0.22     STREAM dpsgd\n")
+    words = subprocess.check_output(container["command"] + container["args"], cwd=tmp_path, env=env, timeout=HUNG).split()
+    assert b"--meet=[127.0.0.2]:29400,[127.0.0.22]:29400" in words and words[-1] == b"train.py"
 
 
 def test_the_kubernetes_manifest_fits_the_schema():

@@ -42,7 +42,7 @@ class Slot:
     """One learner of this host, and those that replace it.
 
     record: a file that the learner creates when it joins the job, and that gets its exit status. The learner
-        creates another beside it when it has agreed on the end with the others.
+        creates others beside it when it has the job's state, and when it has agreed on the end with the others.
     """
 
     def __init__(self, command: list[str], environment: dict[str, str], folder: Path) -> None:
@@ -58,6 +58,9 @@ class Slot:
     def warn(self) -> None:
         self._was_warned = True
         self.process.send_signal(signal.SIGUSR1)
+
+    def has_trained(self) -> bool:
+        return self.record.with_suffix(".trains").exists()
 
     def may_restart(self, max_restarts: int) -> bool:
         """Count the end of the process; return whether another one should follow."""
@@ -79,14 +82,15 @@ def main() -> int:
     for number in (*STOPPING, signal.SIGUSR1):
         signal.signal(number, lambda number, _frame: heard.append(signal.Signals(number)))
     with tempfile.TemporaryDirectory(prefix="dpsgd-elastic-") as folder:
-        done, command = Path(folder) / "done", [sys.executable, str(args.script), *args.arguments]
-        slots = [Slot(command, _environment(args, index, done), done.parent) for index in range(args.learners)]
+        done, command = args.done or Path(folder) / "done", [sys.executable, str(args.script), *args.arguments]
+        slots = [Slot(command, _environment(args, index, done), Path(folder)) for index in range(args.learners)]
         return supervise(slots, done, heard, args)
 
 
 def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: argparse.Namespace) -> int:
     """Replace learners until the job has ended, or all are given up. heard: signals. Returns the exit status."""
     running, failure, has_finished = list(slots), 0, False
+    needed = max(args.min_learners or args.learners, args.quorum or 1) if args.places == args.learners else 0
     while running:
         time.sleep(0.05)
         while heard:
@@ -118,6 +122,11 @@ def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: 
                 _say("an elastic job has no process group: use DecentralizedOptimizer, not DDP (docs/stragglers.md)")
             if status not in KILLED or not has_finished:
                 failure = status if status > 0 else 128 - status
+        can_begin = len(running) >= needed
+        if running and not (can_begin or done.exists() or any(slot.has_trained() for slot in running)):
+            _say("too few learners are left to begin the job (--min-learners)")
+            _stop(running, signal.SIGTERM, args.grace)
+            break
     return failure
 
 
@@ -198,6 +207,9 @@ def _arguments() -> argparse.Namespace:
         p.error("--listen, --advertise and more --places than --learners are for several hosts, which need --meet")
     if not args.script.exists():
         p.error(f"there is no script {args.script}")
+    args.done = Path(done).absolute() if (done := os.environ.get("DPSGD_DONE")) else None  # shared with other hosts
+    if args.done and not os.access(args.done.parent, os.W_OK):
+        p.error(f"DPSGD_DONE: no file can be created in {args.done.parent}")
     try:
         args.secret = options.read_secret(args.secret_file)
         if not args.meet:

@@ -23,6 +23,8 @@ from horovod_dpsgd.terminal.command_line import BAD_INPUT
 
 log = logging.getLogger(__name__)
 
+CUT_OFF = 3  # the exit status of a learner that has lost the others. Unlike status 2, it says nothing about the job
+
 
 class LeftOver(SystemExit):
     """Ends a learner for which the job has no more use."""
@@ -35,7 +37,7 @@ class Standing:
         self._network, self._options = network, network.options
         self.slack = 0
         self._known: dict[int, Peer] = {}  # by place, the last learner that has trained there with this one
-        self._is_failing = self._is_out = False
+        self._is_failing = self._is_out = self._has_state = False
 
     def watch_exit(self) -> None:
         """Note the status that the script gives to `sys.exit`: exit handlers cannot see it."""
@@ -54,6 +56,9 @@ class Standing:
         """After a step or a mean: decide who is first. places: those in the mean; by default all that train."""
         own, training = self._network.status, self._network.training()
         self._known |= training
+        if own.record and not self._has_state:  # until then the command ends a learner that waits in vain for others
+            self._has_state = True
+            Path(own.record).with_suffix(".trains").touch()
         self._is_failing = False  # the script has caught its SystemExit
         if places is None:
             statuses = [own, *(peer.status for peer in training.values())]
@@ -86,6 +91,8 @@ class Standing:
         if network.was_suspended:
             network.was_suspended = False
             self._check_after_suspension()
+        if not self._known and self.is_done():  # it has come after the others had left, but before they had exited
+            self._give_up("the job has ended without it", 0)
         for peer in self._finished():
             if step > peer.status.step + self.slack and self._has_ended_well(peer):
                 self._give_up(
@@ -114,7 +121,7 @@ class Standing:
             describe = f"learner {self._network.status.place} waits: {reason}"
             self._network.wait_for(lambda: done() or self.is_done(), lambda: describe, timeout)
         if not done():
-            self._give_up(*(("the job has ended without it", 0) if self.is_done() else (reason,)))
+            self._give_up(*(("the job has ended without it", 0) if self.is_done() else (reason, CUT_OFF)))
 
     def is_done(self) -> bool:
         """Return whether the supervisor says that the job has ended."""
