@@ -29,12 +29,15 @@ from torch.utils.data import SequentialSampler
 
 from horovod_dpsgd.integrations import process_group
 from horovod_dpsgd.integrations.elastic_accelerate import TrainingLoader, isolate
+from horovod_dpsgd.integrations.elastic_saving import numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
+from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.validation import check_arguments
 from horovod_dpsgd.system import processes
+from horovod_dpsgd.system.checkpoint_files import write_state
 
 OPTIONS = inspect.signature(DecentralizedOptimizer).parameters.keys() - {"optimizer", "model"}
 DIVIDE_THE_MODEL = (DistributedType.DEEPSPEED, DistributedType.FSDP, DistributedType.MEGATRON_LM)
@@ -78,7 +81,7 @@ class DecentralizedAccelerator(Accelerator):
         self.mean = Mean()
         self._is_elastic, self._trainer_accumulates = processes.is_elastic(), trainer_accumulates
         self.awaits_training_loader = trainer_accumulates is None
-        self._training_loader: TrainingLoader | None = None
+        self.training_loader: TrainingLoader | None = None
         if self._is_elastic:
             isolate(self)
 
@@ -119,7 +122,7 @@ class DecentralizedAccelerator(Accelerator):
         loader = super().prepare_data_loader(data_loader, *args, **kwargs)
         self.state.num_processes = places
         if is_training and isinstance(data_loader.dataset, Sized):
-            loader = self._training_loader = TrainingLoader(loader, self, None if self._trainer_accumulates else 0)
+            loader = self.training_loader = TrainingLoader(loader, self, None if self._trainer_accumulates else 0)
         return loader
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
@@ -171,33 +174,45 @@ class DecentralizedAccelerator(Accelerator):
         with self.mean.on():
             return copy.deepcopy(super().get_state_dict(model, unwrap))
 
-    def save_state(self, *args: Any, **kwargs: Any) -> Any:
+    def save_state(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
         """Save the mean, and the state that each learner needs to resume exactly. Collective."""
+        save = super().save_state
+        if self._is_elastic:
+            return save_state_atomically(self, output_dir, lambda folder: save(folder, *args, **kwargs))
         with self.mean.off():
-            folder = super().save_state(*args, **kwargs)
+            folder = save(output_dir, *args, **kwargs)
             self.save_own(folder)
         return folder
 
-    def load_state(self, *args: Any, **kwargs: Any) -> None:
+    def load_state(self, input_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
         """Resume exactly; with another number of learners, start from the saved mean. Collective."""
+        if input_dir is None and self.project_configuration.automatic_checkpoint_naming:
+            saved = numbered_folders(Path(self.project_dir, "checkpoints"), "checkpoint_")
+            input_dir = str(saved[max(saved)]) if saved else None  # accelerate would also take an unfinished one
+        training = [each for each in self.mean.optimizers if schedule_free.is_training(each.optimizer)]
         folders: list[str] = []
         hook = self.register_load_state_pre_hook(lambda _models, folder: folders.append(folder))
-        super().load_state(*args, **kwargs)
+        super().load_state(input_dir, *args, **kwargs)
         hook.remove()
         self.load_own(folders[0])
-        if (loader := self._training_loader) is not None:  # the script goes on with that epoch
-            loader.passes = self.mean.optimizers[0].participant.agreement.step // loader.steps
+        for optimizer in training if self._is_elastic else ():  # it was saved at its evaluation weights
+            optimizer.train()
+        if self.training_loader is not None and self.mean.optimizers:
+            self.training_loader.resume()
 
     def save_own(self, folder: str | Path) -> None:
-        """Save this learner's weights and optimizer state. Those of learner 0 are in the checkpoint itself."""
-        if self.process_index > 0:
+        """Save this learner's weights and optimizer state. Those of learner 0 are in the checkpoint itself.
+
+        An elastic job needs none: all its learners resume from one state.
+        """
+        if self.process_index > 0 and not self._is_elastic:
             Path(folder).mkdir(parents=True, exist_ok=True)  # learner 0 may not have created it yet
-            torch.save([optimizer.state_dict() for optimizer in self._optimizers], self._own_file(folder))
+            write_state(self._own_file(folder), [optimizer.state_dict() for optimizer in self._optimizers])
         self.wait_for_everyone()  # here without a time limit; in the next step the stall timeout would end the job
 
     def load_own(self, folder: str | Path) -> None:
         """Load the result of `save_own`, after the checkpoint is loaded."""
-        if self.process_index > 0 and self._own_file(folder).exists():
+        if self.process_index > 0 and not self._is_elastic and self._own_file(folder).exists():
             load_own(self._optimizers, torch.load(self._own_file(folder), map_location="cpu", weights_only=True))
 
     def _own_file(self, folder: str | Path) -> Path:

@@ -1,22 +1,25 @@
-"""accelerate in an elastic job. It must make no collective call, because any learner may be gone."""
+"""accelerate in an elastic job. It must not use its process group, because any learner may be gone."""
 
 from __future__ import annotations
 
 import math
 import sys
 from collections.abc import Iterator
+from types import FunctionType
 from typing import Any
 
 import torch
-from accelerate import Accelerator
+from accelerate.data_loader import skip_first_batches
 from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType
 
 from horovod_dpsgd.job.elastic.learners import connect
 from horovod_dpsgd.job.elastic.peer import Stage
 
+PLAIN_SKIP = FunctionType(skip_first_batches.__code__, skip_first_batches.__globals__)
 
-def isolate(accelerator: Accelerator) -> None:
+
+def isolate(accelerator: Any) -> None:
     """Make an accelerator count the places, but gather nothing. The main process is the learner that `is_first`."""
     learners = connect()
 
@@ -25,6 +28,13 @@ def isolate(accelerator: Accelerator) -> None:
             return learners.rank
         return 0 if learners.membership.standing.is_first() else learners.rank or learners.size
 
+    def wait_for_everyone(_state: object) -> None:
+        if not accelerator.mean.is_pinned:  # else only the learner that writes a checkpoint makes this call
+            # Later learners get the means before the first step from a record: an empty one cannot pass for another
+            learners.mean(torch.zeros(int(learners.membership.network.status.stage != Stage.STARTING), device="cpu"))
+
+    PartialState.wait_for_everyone = wait_for_everyone
+    skip_first_batches.__code__ = _skip_first_batches.__code__  # scripts and Trainer have imported it by name
     # accelerate divides the data by the index of one class, and finds the main process by that of the other
     AcceleratorState.process_index = property(lambda _: learners.rank)
     PartialState.process_index = property(index, lambda _state, _index: None)
@@ -33,6 +43,13 @@ def isolate(accelerator: Accelerator) -> None:
         state._shared_state.update(shared, distributed_type=DistributedType.NO)
     accelerator.dataloader_config.dispatch_batches = False
     accelerator.dataloader_config.use_seedable_sampler = True  # all shuffle alike without a message
+
+
+def _skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:
+    from horovod_dpsgd.integrations.elastic_accelerate import PLAIN_SKIP, TrainingLoader  # it runs in accelerate
+
+    is_ours = type(dataloader) is TrainingLoader
+    return dataloader.without_first(num_batches) if is_ours else PLAIN_SKIP(dataloader, num_batches)
 
 
 class TrainingLoader:
@@ -45,9 +62,10 @@ class TrainingLoader:
     def __init__(self, loader: Any, accelerator: Any, passes: int | None) -> None:
         self._loader, self._accelerator, self.passes = loader, accelerator, passes
         self._stream = self._all_epochs()
+        self._loaded: tuple[int, int] | None = None  # the checkpoint's step, and its batches since the epoch began
 
     @property  # type: ignore[misc]
-    def __class__(self) -> type:  # for skip_first_batches, which asks isinstance
+    def __class__(self) -> type:  # accelerate and Trainer ask isinstance
         return type(self._loader)
 
     def __getattr__(self, name: str) -> Any:
@@ -60,6 +78,34 @@ class TrainingLoader:
     def steps(self) -> int:
         """The optimizer steps of an epoch."""
         return math.ceil(len(self._loader) / self._accelerator.steps_accumulated)
+
+    def position(self, step: int) -> int:
+        """Return how many steps into its epochs the job is: `step`, unless the number of places has changed."""
+        return int(self._agreement.progress.position(step, self.steps, len(self._loader)))
+
+    @property
+    def _agreement(self) -> Any:
+        return self._accelerator.mean.optimizers[0].participant.agreement
+
+    def resume(self) -> None:
+        """Call it after `load_state`. The script's next pass is that of the checkpoint's epoch."""
+        step, progress = self._agreement.step, self._agreement.progress
+        into_epoch = (step + progress.offset) % (progress.epoch_steps or self.steps)
+        self._loaded = step, into_epoch * self._accelerator.steps_accumulated
+        self.passes = self.position(step) // self.steps
+
+    def without_first(self, count: int) -> Any:
+        """Stands for `skip_first_batches`. After a resume this loader skips by itself, to where the job is now."""
+        if self.passes is None:
+            return self
+        if self._loaded is None:
+            return PLAIN_SKIP(self._loader, count)
+        step, read = self._loaded
+        if count != read and count == step % self.steps * self._accelerator.steps_accumulated:
+            self.passes = step // self.steps  # the script divides the step by an epoch that had another length then
+        elif count and not read:
+            self.passes = self.position(step) // self.steps - 1  # it resumes at the very end of the epoch before
+        return self
 
     def __iter__(self) -> Iterator[Any]:
         if not (self._accelerator.mean.optimizers and torch.is_grad_enabled()):
@@ -83,4 +129,4 @@ class TrainingLoader:
         if self._loader.gradient_state.active_dataloader is self._loader:  # it was not read to its end
             self._loader.end()
         if number < epoch or usage.steps > before:  # else the script has only looked at the data
-            self.passes = number + 1
+            self.passes, self._loaded = number + 1, None

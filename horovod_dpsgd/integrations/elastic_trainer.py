@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import sys
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor
+from torch.optim.lr_scheduler import LambdaLR
 from transformers import DefaultFlowCallback, Trainer, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_callback import ExportableState
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd.integrations.elastic_saving import TRAINER_STATE, complete_checkpoint, trainer_state
+from horovod_dpsgd.job.signals import DeferredSignals
+from horovod_dpsgd.script.checkpoint import write_once
 
 BEST = ("best_metric", "best_global_step", "best_model_checkpoint")  # of TrainerState
 
@@ -17,9 +25,26 @@ BEST = ("best_metric", "best_global_step", "best_model_checkpoint")  # of Traine
 class ElasticTrainer(Trainer):
     """A mixin, after that of `decentralized`."""
 
-    def train(self, *args: Any, **kwargs: Any) -> Any:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._signals, self._saved_step = DeferredSignals(), 0
+        for callback in list(self.callback_handler.callbacks):
+            if type(callback).__name__ == "JITCheckpointCallback":  # it would save on one learner, and end the job
+                self.remove_callback(callback)
+                callback.on_train_end(self.args, self.state, self.control)  # which restores the handler of SIGTERM
+
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         self.accelerator.awaits_training_loader = True  # also if a subclass makes that loader
-        return super().train(*args, **kwargs)
+        checkpoint = complete_checkpoint(resume_from_checkpoint, self.args)
+        self._resumed = trainer_state(Path(checkpoint)) if checkpoint and checkpoint is not True else None
+        if args:
+            args = (checkpoint, *args)
+        elif checkpoint:
+            kwargs["resume_from_checkpoint"] = checkpoint
+        with self._signals.listening() if getattr(self.args, "enable_jit_checkpoint", False) else nullcontext():
+            output = super().train(*args, **kwargs)
+        self._signals.deliver()
+        return output
 
     def get_train_dataloader(self) -> Any:
         self.accelerator.awaits_training_loader = True
@@ -30,6 +55,10 @@ class ElasticTrainer(Trainer):
         _, steps_per_epoch, *others = super().set_initial_training_values(*args, **kwargs)
         self._flow, callbacks = _JobFlow(self, steps_per_epoch), self.callback_handler.callbacks
         callbacks[:] = [self._flow if isinstance(each, DefaultFlowCallback) else each for each in callbacks]
+        if state := self._resumed:
+            limit = self.args.max_steps
+            if state["global_step"] >= limit if limit > 0 else state["epoch"] >= self.args.num_train_epochs:
+                return 0, steps_per_epoch, *others  # Trainer would look for the end only after another step
         return sys.maxsize, steps_per_epoch, *others  # a fast learner reads more epochs than the job has
 
     def _maybe_log_save_evaluate(self, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
@@ -38,44 +67,77 @@ class ElasticTrainer(Trainer):
             tr_loss *= steps / self._flow.own_steps
             self._flow.own_steps = 0
         super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
+        if self._flow.is_asked_to_save:
+            self._flow.is_asked_to_save = False
+            if self._saved_step != self.state.global_step:
+                self._save_checkpoint(self.model, None)
+            self._signals.deliver()
 
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
-        super().save_model(*args, **kwargs)
-        if self.is_in_train:  # all wait for the folder: it may be the best checkpoint, which they look for next
-            dpsgd.init().mean_of(0)
+    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        """The first learner writes all files. If it dies meanwhile, the next one does."""
+        state, run = self.state, Path(self._get_output_dir(trial))
+        folder, save = run / f"checkpoint-{state.global_step}", partial(super()._save_checkpoint, model, trial)
+        of_earlier_run = trainer_state(folder)
+
+        def write() -> None:
+            if trainer_state(folder) in (None, of_earlier_run):  # else a learner has completed it before it died
+                (folder / TRAINER_STATE).unlink(missing_ok=True)
+                save()
+
+        with self.accelerator.mean.pinned():
+            write_once(dpsgd.init(), lambda: self.args.should_save, write)
+        self._saved_step = state.global_step
+        if trainer_state(best := run / f"checkpoint-{state.best_global_step}"):
+            state.best_model_checkpoint = os.path.join(self._get_output_dir(trial), best.name)
 
 
 class _JobFlow(DefaultFlowCallback):
     """Decides by the job's step. Its state is what a new learner must know to stop with the others, and load the best.
 
-    own_steps: of this learner, since it has logged.
+    own_steps: of this learner, since it has logged. is_asked_to_save: whether any learner has got a signal.
     """
 
     def __init__(self, trainer: Trainer, steps_per_epoch: int) -> None:
         self._trainer, self._steps_per_epoch, self.own_steps = trainer, steps_per_epoch, 0
+        self.is_asked_to_save = False
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         (self._optimizer,) = self._trainer.accelerator.mean.optimizers
         self._optimizer.register_state(self._trainer.lr_scheduler, self)
-        state.global_step = self._optimizer.steps_taken
+        self._max_steps, scheduler = state.max_steps, self._trainer.lr_scheduler
+        self._follow_job(args, state)
+        is_by_epochs = args.max_steps <= 0 and self._trainer._created_lr_scheduler
+        if self._offset and is_by_epochs and isinstance(scheduler, LambdaLR):
+            scheduler.last_epoch = state.global_step + self._offset - 1  # Trainer has made it for epochs of this length
+            scheduler.step()
+
+    def _follow_job(self, args: TrainingArguments, state: TrainerState) -> None:
+        """After a resume with another number of places the step goes on, but is `_offset` behind the epochs."""
+        state.global_step = step = self._optimizer.steps_taken
+        loader = self._trainer.accelerator.training_loader
+        self._offset = 0 if loader is None else loader.position(step) - step
+        state.epoch = (step + self._offset) / self._steps_per_epoch
+        state.max_steps = self._max_steps - (0 if args.max_steps > 0 else self._offset)
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        self._before = state.global_step
+        self._before, stop_at = state.global_step, self._optimizer._run.stop_at
         periods = [(state.eval_steps, args.eval_strategy), (state.save_steps, args.save_strategy)]
-        for every in [state.max_steps, self._steps_per_epoch, *(n for n, by in periods if n and by == "steps")]:
-            self._optimizer._run.stop_at((self._before // every + 1) * every)
+        for every in [state.max_steps, *(n for n, by in periods if n and by == "steps")]:
+            stop_at((self._before // every + 1) * every)
+        stop_at(self._before + self._steps_per_epoch - (self._before + self._offset) % self._steps_per_epoch)
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self.own_steps += 1
-        state.global_step = step = self._optimizer.steps_taken
-        state.epoch = step / self._steps_per_epoch
-        if step > self._before:
+        self._follow_job(args, state)
+        if (step := state.global_step) > self._before:
             super().on_step_end(args, state, control)
             if args.logging_strategy == "steps":
                 control.should_log |= step // state.logging_steps > self._before // state.logging_steps
-            if step % self._steps_per_epoch == 0 or control.should_training_stop:
+            if (step + self._offset) % self._steps_per_epoch == 0 or control.should_training_stop:
                 super().on_epoch_end(args, state, control)
         control.should_training_stop |= step >= state.max_steps
+        with self._optimizer._run.requests(self._trainer._signals) as asked:
+            self.is_asked_to_save = bool(asked(self._before, step))
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """This learner's own epochs decide nothing."""

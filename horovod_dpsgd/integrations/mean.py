@@ -30,7 +30,7 @@ class Mean:
         self.optimizers: list[DecentralizedOptimizer] = []
         self.followers: list[nn.Module] = []
         self._contexts: ExitStack | None = None  # the open `averaged()` contexts; None while the mean is off
-        self._keeps_changes = False
+        self._keeps_changes = self.is_pinned = False
 
     def turn_on(self, keep_changes: bool = False) -> None:
         """keep_changes: do not undo what is changed in the models until `turn_off`. For the framework's hooks."""
@@ -72,10 +72,21 @@ class Mean:
         return averaged(tensors, modules, connect_any())
 
     @contextmanager
+    def pinned(self) -> Iterator[None]:
+        """Like `on`, but `off` has no effect inside the block. So one learner alone can run code that calls both."""
+        with self.on():
+            was_pinned, self.is_pinned = self.is_pinned, True
+            try:
+                yield
+            finally:
+                self.is_pinned = was_pinned
+
+    @contextmanager
     def off(self) -> Iterator[None]:
         """Inside the block the models hold this learner's own weights, even if the mean was on before."""
         was_on, keeps_changes = self._contexts is not None, self._keeps_changes
-        self.turn_off()
+        if not self.is_pinned:
+            self.turn_off()
         yield  # not in a `try`: after an exception the other learners may not take part in the averaging
         if was_on:
             self.turn_on(keeps_changes)

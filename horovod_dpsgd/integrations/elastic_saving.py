@@ -1,0 +1,103 @@
+"""The folders that accelerate and Trainer save in an elastic job, whose learners may die at any time."""
+
+from __future__ import annotations
+
+import glob
+import json
+import logging
+import re
+import shutil
+import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from horovod_dpsgd.job.elastic.learners import connect
+from horovod_dpsgd.script.checkpoint import write_once
+from horovod_dpsgd.system.files import sync
+
+log = logging.getLogger(__name__)
+
+TRAINER_STATE = "trainer_state.json"
+
+
+def numbered_folders(parent: Path, prefix: str) -> dict[int, Path]:
+    """Return the folders whose name is `prefix` and a number, by ascending number."""
+    numbers = {path: path.name.removeprefix(prefix) for path in parent.glob(f"{prefix}*") if path.is_dir()}
+    return dict(sorted((int(number), path) for path, number in numbers.items() if number.isdigit()))
+
+
+def save_state_atomically(accelerator: Any, output_dir: Any, save: Callable[[str], object]) -> Path:
+    """Let one learner call `save`, accelerate's `save_state`, with a hidden folder, and rename that. Collective."""
+    project = accelerator.project_configuration
+    is_numbered, iteration, outdated = project.automatic_checkpoint_naming, project.iteration, []
+    if is_numbered:  # a new learner has not counted the job's checkpoints
+        earlier = numbered_folders(Path(project.project_dir, "checkpoints"), "checkpoint_")
+        iteration = max([iteration, *(number + 1 for number in earlier)])
+        output_dir = Path(project.project_dir, "checkpoints", f"checkpoint_{iteration}")
+        if project.total_limit is not None:
+            outdated = list(earlier.values())[::-1][max(0, project.total_limit - 1) :]
+    folder = Path(output_dir).absolute()
+    hidden = f".{folder.name}.partial-"
+
+    def write() -> None:
+        # A folder that exists may hold other files, or be a mount point
+        partial = (folder if folder.exists() else folder.parent) / f"{hidden}{uuid.uuid4().hex}"
+        project.automatic_checkpoint_naming = False
+        try:
+            save(str(partial))
+        finally:
+            project.automatic_checkpoint_naming = is_numbered
+        if is_writer():  # it may have been suspended meanwhile
+            _move(partial, folder)
+
+    def is_writer() -> bool:
+        return bool(accelerator.is_local_main_process if project.save_on_each_node else accelerator.is_main_process)
+
+    with accelerator.mean.pinned():
+        write_once(connect(), is_writer, write)
+        if is_writer() and folder.exists():
+            left = [path for parent in (folder, folder.parent) for path in parent.glob(f"{glob.escape(hidden)}*")]
+            for path in outdated + left:
+                shutil.rmtree(path, ignore_errors=True)  # another host may delete it, too
+    project.iteration = iteration + folder.exists()
+    return Path(output_dir)
+
+
+def _move(partial: Path, folder: Path) -> None:
+    files = [path for path in partial.rglob("*") if path.is_file()]
+    for path in files:
+        sync(path)
+    if folder.exists():
+        for path in files:
+            (target := folder / path.relative_to(partial)).parent.mkdir(parents=True, exist_ok=True)
+            path.replace(target)
+    else:
+        partial.rename(folder)
+    sync(folder)
+
+
+def trainer_state(folder: Path) -> dict[str, Any] | None:
+    """Return the state in a checkpoint of Trainer, or None if it is incomplete: Trainer writes that file last."""
+    with suppress(FileNotFoundError, json.JSONDecodeError):
+        return dict(json.loads((folder / TRAINER_STATE).read_text()))
+    return None
+
+
+def complete_checkpoint(wanted: Any, args: Any) -> Any:
+    """Return Trainer's argument `resume_from_checkpoint`, with the newest complete checkpoint for one that is not.
+
+    A learner may start while the job writes or deletes a checkpoint, or after all have died in writing one.
+    """
+    output_dir = Path(args.output_dir)
+    saved = list(numbered_folders(output_dir, "checkpoint-").values())
+    if not (wanted and saved):
+        return wanted
+    folder = saved[-1] if wanted is True else Path(wanted)
+    is_of_run = folder.parent.resolve() == output_dir.resolve() and re.fullmatch(r"checkpoint-\d+", folder.name)
+    if trainer_state(folder) or not is_of_run or not (folder.exists() or args.save_total_limit):
+        return str(folder)
+    complete = next((str(path) for path in reversed(saved) if trainer_state(path)), None)
+    log.warning("%s is incomplete or missing: this learner starts from %s", folder, complete or "the beginning")
+    return complete
