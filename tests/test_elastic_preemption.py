@@ -51,7 +51,7 @@ def test_fewer_places_train_the_remaining_epochs(loaded_python, tmp_path, name, 
     if name == "transformers":
         pytest.importorskip("transformers.trainer_jit_checkpoint")
     _, before, _ = train(loaded_python, name, tmp_path, status=2, stop=9, numbered=numbered)
-    assert len(list(tmp_path.glob("run/**/optimizer.*"))) in (1, 3)
+    assert max(path.stat().st_size for path in tmp_path.glob("run/**/optimizer.*")) < 40_000, "the base has 400 kB"
     weight, after, _ = train(loaded_python, name, tmp_path, learners=1, numbered=numbered)
     assert [step for step, _, _ in after] == list(range(9, 9 + 30)), "two and a half epochs of 12 steps"
     seen = Counter(index for step, _, batch in [*(each for each in before if each[0] < 9), *after] for index in batch)

@@ -96,10 +96,13 @@ def test_the_last_save_is_made_by_another_learner_if_the_first_dies_in_it(job):
 
 
 def test_a_save_in_the_background_is_repeated_if_the_first_learner_dies_in_it(job):
-    job.write("0.save")
-    job.start("--learners", 2, every=200)
+    job.write("0.save", PATIENCE)
+    job.write("last", 199)
+    job.start("--learners", 2, every=100)
+    job.until(lambda: job.news(0)["step"] > 100)  # it trains on while its disk hangs
+    job.signal(signal.SIGKILL, 0)
     job.until(lambda: list(job.folder.glob("kept/checkpoint-*.pt")))
-    assert not (job.folder / "0.save").exists() and 200 < saved(job)[0] < 400
+    assert 100 < saved(job)[0] < 200
 
 
 def test_a_result_that_the_first_learner_could_not_write_is_no_success(job):

@@ -123,7 +123,9 @@ def test_a_pod_meets_those_that_are_listed_once_it_is_listed_itself(tmp_path):
     getent = "cat pods; printf '127.0.0.2      %s\\n' 'STREAM dpsgd' DGRAM RAW >>pods"
     env = executables(tmp_path, getent=getent, sleep="", **{"horovod-dpsgd": 'echo "$@"'}) | {"POD_IP": "127.0.0.2"}
     (tmp_path / "pods").write_text("127.0.0.22     STREAM dpsgd\n")
-    words = subprocess.check_output(container["command"] + container["args"], cwd=tmp_path, env=env, timeout=HUNG).split()
+    words = subprocess.check_output(
+        container["command"] + container["args"], cwd=tmp_path, env=env, timeout=HUNG
+    ).split()
     assert b"--meet=[127.0.0.2]:29400,[127.0.0.22]:29400" in words and words[-1] == b"train.py"
 
 

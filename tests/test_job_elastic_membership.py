@@ -73,9 +73,19 @@ def test_a_part_without_the_quorum_waits_and_then_fails(caplog):
         networks[2].close()
         until(lambda: not first.peers)
         first.stall_timeout = 0.1
-        with pytest.raises(SystemExit, match="2"):
+        with pytest.raises(SystemExit, match="3"):
             standing.is_first()
         assert not standing.is_first() and "quorum of 2" in caplog.text
+
+
+def test_a_learner_that_began_alone_stops_when_it_hears_that_the_job_has_ended(tmp_path):
+    with Networks(2, done=tmp_path / "done") as networks:
+        standing = Standing(*networks.add_training(1))
+        standing.note_present()
+        assert standing.is_first()
+        (tmp_path / "done").touch()
+        with pytest.raises(SystemExit, match="0"):
+            standing.is_first()
 
 
 def test_a_learner_that_wakes_up_alone_is_not_first(caplog):
@@ -85,7 +95,7 @@ def test_a_learner_that_wakes_up_alone_is_not_first(caplog):
         standing.note_present()
         other.close()
         sleeper.was_suspended = True
-        with pytest.raises(SystemExit, match="2"):
+        with pytest.raises(SystemExit, match="3"):
             standing.is_first()
     assert "it was suspended" in caplog.text
 

@@ -33,7 +33,9 @@ def test_damage_anywhere_leads_to_the_checkpoint_before(tmp_path, caplog):
     for _ in range(60):
         _, newest = save(opened(tmp_path), 1, 2)
         content = bytearray(newest.read_bytes())
-        at = chance.choice([chance.randrange(len(content)), chance.randrange(600), len(content) - chance.randint(1, 600)])
+        at = chance.choice(
+            [chance.randrange(len(content)), chance.randrange(600), len(content) - chance.randint(1, 600)]
+        )
         content[at : at + 64] = chance.choice([bytes(64), chance.randbytes(64)])
         newest.write_bytes(content[: at if chance.random() < 0.2 else None])
         caplog.clear()
@@ -85,9 +87,10 @@ def test_a_folder_without_renaming_is_refused(tmp_path, monkeypatch):
 
 def test_a_full_disk_is_named(tmp_path, monkeypatch):
     save(folder := opened(tmp_path), 1)
-    with monkeypatch.context() as patch, pytest.raises(CheckpointError, match=r"MB free there.*No space left"):
-        patch.setattr(Path, "open", lambda _, mode: open("/dev/full", mode))  # noqa: SIM115
+    monkeypatch.setattr(Path, "open", lambda _, mode: open("/dev/full", mode))  # noqa: SIM115
+    with pytest.raises(CheckpointError, match=r"MB free there.*No space left"):
         save(folder, 2)
+    monkeypatch.undo()
     assert steps_in(tmp_path) == [1]
 
 

@@ -4,9 +4,9 @@
     horovod-dpsgd elastic --places 16 --meet host1:29400 --learners 8 train.py   # on each host, at any time
 
 A learner that is killed (SIGKILL, SIGTERM) is always replaced, one that fails up to --max-restarts times in a row, and
-one that exits with status 2 never. When one ends with status 0 the job has ended, and the command waits for the others.
-The command's status is 0 only if the job has reached its end. It forwards SIGUSR1 to the learners of this host. It also
-forwards SIGTERM and SIGUSR2 (and SIGINT, as SIGTERM), and then waits until they have saved and exited.
+one that exits with status 2 or 3 never. When one ends with status 0 the job has ended, and the command waits for the
+others. The command's status is 0 only if the job has reached its end. It forwards SIGUSR1 to the learners of this host.
+It also forwards SIGTERM and SIGUSR2 (and SIGINT, as SIGTERM), and then waits until they have saved and exited.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Slot:
             self._failures = 0
         self._failures += status not in KILLED
         has_obeyed = self._was_warned and status > 128  # its own handler has saved, and exited as if by a signal
-        return status != BAD_INPUT and not has_obeyed and self._failures <= max_restarts
+        return status not in (BAD_INPUT, options.CUT_OFF) and not has_obeyed and self._failures <= max_restarts
 
 
 def _prepare_learner() -> None:

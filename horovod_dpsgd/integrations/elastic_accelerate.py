@@ -12,6 +12,7 @@ import torch
 from accelerate.data_loader import skip_first_batches
 from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType
+from torch.utils.data import IterableDataset
 
 from horovod_dpsgd.job.elastic.learners import connect
 from horovod_dpsgd.job.elastic.peer import Stage
@@ -62,6 +63,8 @@ class TrainingLoader:
     def __init__(self, loader: Any, accelerator: Any, passes: int | None) -> None:
         self._loader, self._accelerator, self.passes = loader, accelerator, passes
         self._stream = self._all_epochs()
+        if not isinstance(loader.dataset, IterableDataset):
+            loader.dpsgd_seek = self._seek
         self._loaded: tuple[int, int] | None = None  # the checkpoint's step, and its batches since the epoch began
 
     @property  # type: ignore[misc]
@@ -107,6 +110,11 @@ class TrainingLoader:
             self.passes = self.position(step) // self.steps - 1  # it resumes at the very end of the epoch before
         return self
 
+    def _seek(self, count: int) -> Any:
+        rest = PLAIN_SKIP(self._loader, count)
+        rest.set_epoch(self._loader.iteration)
+        return rest
+
     def __iter__(self) -> Iterator[Any]:
         if not (self._accelerator.mean.optimizers and torch.is_grad_enabled()):
             return iter(self._loader)
@@ -126,7 +134,7 @@ class TrainingLoader:
         before = usage.steps
         if number >= epoch:
             yield from batches
-        if self._loader.gradient_state.active_dataloader is self._loader:  # it was not read to its end
-            self._loader.end()
+        while (active := self._loader.gradient_state.active_dataloader) is not None and active.dataset is self.dataset:
+            active.end()  # it was not read to its end
         if number < epoch or usage.steps > before:  # else the script has only looked at the data
             self.passes, self._loaded = number + 1, None

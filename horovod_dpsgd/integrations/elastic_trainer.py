@@ -97,7 +97,7 @@ class _JobFlow(DefaultFlowCallback):
     own_steps: of this learner, since it has logged. is_asked_to_save: whether any learner has got a signal.
     """
 
-    def __init__(self, trainer: Trainer, steps_per_epoch: int) -> None:
+    def __init__(self, trainer: ElasticTrainer, steps_per_epoch: int) -> None:
         self._trainer, self._steps_per_epoch, self.own_steps = trainer, steps_per_epoch, 0
         self.is_asked_to_save = False
 

@@ -23,7 +23,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
 from horovod_dpsgd.script.checkpoint_folder import CheckpointFolder
 from horovod_dpsgd.script.run import Run
-from horovod_dpsgd.script.state_sync import DECENTRALIZED
+from horovod_dpsgd.script.state_sync import DECENTRALIZED, from_root
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 
 log = logging.getLogger(__name__)
@@ -96,11 +96,17 @@ class Checkpoint:
     def _resume(self) -> bool:
         """Return whether a checkpoint was loaded. Collective."""
         readers = self._learners.permanent  # in a fixed group only rank 0 needs to see the folder
+        state: Any = None
 
         def read() -> Any:
-            return self._folder.load(self._run.progress.batches)
+            nonlocal state
+            state = self._folder.load(self._run.progress.batches)
+            return state and {key: part for key, part in state.items() if key not in ("model", "optimizer")}
 
-        state = readers.by_first(read) if readers.size > 1 else read()
+        if readers.size == 1:
+            read()
+        elif small_parts := readers.by_first(read):
+            state = small_parts | {"optimizer": from_root(state and state["optimizer"], readers)}
         self._saved_classes = state.get("registered_classes", []) if state else []
         self._check_registered()
         if state:
@@ -165,7 +171,7 @@ class Checkpoint:
     def _write(self, state: dict[str, Any], batches: int) -> bool:
         try:
             if path := self._folder.save(state, batches):
-                self._run.note_checkpoint(path)
+                self._run.note_checkpoint(path, state["step"])
         except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
             return self._fail(state["step"], str(error))
         return True

@@ -90,8 +90,8 @@ class ElasticRun(Run):
         else:
             super().load_optimizer(state | {DECENTRALIZED: saved | job})
 
-    def note_checkpoint(self, path: Path) -> None:
-        self._network.note(checkpoint={"step": self.algorithm.step, "path": str(path), "time": time.time()})
+    def note_checkpoint(self, path: Path, step: int) -> None:
+        self._network.note(checkpoint={"step": step, "path": str(path), "time": time.time()})
 
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
@@ -100,7 +100,7 @@ class ElasticRun(Run):
         def asked(last: int, step: int) -> Asked:
             named = [self._network.status.save_at, *(peer.status.save_at for peer in self._network.training().values())]
             soonest = min((at for at in named if at > last), default=None)
-            if signals.heard and named[0] <= last:
+            if signals.wants_save and named[0] <= last:
                 self._network.announce(save_at=soonest or step + NOTICE)
             return Asked.SAVE if soonest and soonest <= step else Asked.NOTHING
 
@@ -205,7 +205,9 @@ class ElasticRun(Run):
             "groups": [{key: value for key, value in group.items() if key != "params"} for group in groups],
             **self.registered_states(),
         }
-        return state if part == PROGRESS else state | {"layout": self._layout, "optimizer": self.optimizer_state()}
+        if part == PROGRESS:
+            return state
+        return state | {"layout": self._layout, "optimizer": self.optimizer_state(whole=True)}
 
     def _check_layout(self, state: dict[str, Any] | None) -> None:
         for what, own in self._layout.items():

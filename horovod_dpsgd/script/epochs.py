@@ -101,10 +101,12 @@ def _next_after(count: int, batches: Iterator[Any], seconds: float) -> Any:
 def _can_seek(loader: Any) -> bool:
     """Return whether batches can be skipped by their indices, without loading them."""
     is_plain = type(loader) is DataLoader and not isinstance(loader.dataset, IterableDataset)
-    return is_plain and loader.batch_sampler is not None
+    return (is_plain and loader.batch_sampler is not None) or hasattr(loader, "dpsgd_seek")
 
 
 def _without_first(count: int, loader: Any) -> Iterable[Any]:
+    if count and hasattr(loader, "dpsgd_seek"):  # accelerate's
+        return iter(loader.dpsgd_seek(count))
     rest: Iterable[Any] = copy.copy(loader) if count else loader
     if count:  # DataLoader refuses these assignments
         vars(rest).update(batch_sampler=islice(loader.batch_sampler, count, None), persistent_workers=False)

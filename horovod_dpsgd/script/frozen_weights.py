@@ -58,16 +58,18 @@ class Contents:
         self._at_start = {name: value for name, value in frozen.items() if not expected or name in expected}
 
     def save(self, whole: bool) -> dict[str, Any]:
-        (model, wrapped), frozen = self._state(), {} if whole else self._frozen()
+        (model, wrapped), frozen = self._state(), self._frozen()
         at_start = frozen if self._at_start is None else self._at_start
         unchanged = {name: value for name, value in frozen.items() if at_start.get(name) == value}
-        left_out = {name: unchanged[name] for name in model | wrapped if name in unchanged}
-        model, wrapped = ({name: t for name, t in part.items() if name not in left_out} for part in (model, wrapped))
-        return {"model": model, "wrapped": wrapped, "left_out": left_out}
+        base = {name: unchanged[name] for name in model | wrapped if name in unchanged}
+        if whole:  # the learner that loads this must know what it can leave out of its own states
+            return {"model": model, "wrapped": wrapped, "left_out": {}, "unchanged": base}
+        model, wrapped = ({name: t for name, t in part.items() if name not in base} for part in (model, wrapped))
+        return {"model": model, "wrapped": wrapped, "left_out": base}
 
     def completed(self, saved: dict[str, Any]) -> dict[str, Any]:
         """Return all weights from the result of `save`, with this model's names."""
-        (model, wrapped), left_out = self._state(), saved.get("left_out", {})
+        (model, wrapped), left_out = self._state(), saved.get("left_out") or saved.get("unchanged", {})
         weights = saved["model"] | saved.get("wrapped", {})
         names = own_names([*weights, *left_out], model | wrapped)
         self._expected = {names[name]: value for name, value in left_out.items()}

@@ -19,6 +19,7 @@ from horovod_dpsgd.script import mean, registered, schedule_free
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.state_sync import DECENTRALIZED
 from horovod_dpsgd.script.warnings import log
+from horovod_dpsgd.system import processes
 
 
 class Run:
@@ -79,9 +80,9 @@ class Run:
             registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
         del self._unclaimed[: len(things)]
 
-    def optimizer_state(self) -> dict[str, Any]:
+    def optimizer_state(self, whole: bool = False) -> dict[str, Any]:
         self.participant.usage.note_checkpoint()
-        state = self.participant.agreement.state_dict()
+        state = self.participant.agreement.state_dict(whole)
         state[DECENTRALIZED]["changes"] = self.participant.timing.state()
         return state
 
@@ -96,7 +97,7 @@ class Run:
 
     def checkpoint(self) -> dict[str, Any]:
         """Return the state, without NumPy's numbers, which schedulers leave and `weights_only` cannot load."""
-        state = self.optimizer_state()
+        state = self.optimizer_state(whole=processes.is_elastic())  # there users may load all of its "model"
         state["param_groups"], others = unpack(pack([state["param_groups"], self.registered_states()]))
         return {"optimizer": state, **others}
 
@@ -109,8 +110,8 @@ class Run:
         if was_training:  # it was saved at its evaluation weights
             optimizer.train()
 
-    def note_checkpoint(self, path: Path) -> None:
-        """Called on the learner that has written one."""
+    def note_checkpoint(self, path: Path, step: int) -> None:
+        """Called on the learner that has written one, by any thread."""
 
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:

@@ -114,10 +114,13 @@ class Agreement:
         """The algorithm's step, or that of a state that this learner has just loaded."""
         return self.algorithm.step if self._loaded.step is None else self._loaded.step
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the optimizer's state dict, with this learner's weights and step under the key `DECENTRALIZED`."""
+    def state_dict(self, whole: bool = False) -> dict[str, Any]:
+        """Return the optimizer's state dict, with this learner's weights and step under the key `DECENTRALIZED`.
+
+        whole: also with a large frozen base.
+        """
         algorithm = self.algorithm
-        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self._contents.save(whole=self._is_elastic)
+        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self._contents.save(whole)
         state |= {"beside": self._beside_the_model(), "progress": self.progress.state_dict()}
         plain = algorithm.optimizer.state_dict()
         state["fingerprint"] = _fingerprint(plain)
@@ -229,12 +232,8 @@ class Placeholder(NamedTuple):
     dtype: torch.dtype
 
 
-def state_of(root: int, algorithm: Adaptable) -> dict[str, Any]:
-    """Return a copy of the optimizer's state dict on learner `root`, in main memory. Collective.
-
-    The state of parameters that DistributedDataParallel ignores is this learner's own.
-    """
-    learners, own = algorithm.learners.permanent, algorithm.optimizer.state_dict()
+def from_root(state: Any, learners: Learners, root: int = 0) -> Any:
+    """Return a copy of the `state` of learner `root`, in main memory. Its tensors travel one by one. Collective."""
     tensors: deque[Tensor] = deque()
 
     def take_out(leaf: Any) -> Any:
@@ -252,7 +251,16 @@ def state_of(root: int, algorithm: Adaptable) -> dict[str, Any]:
         learners.broadcast_(tensor, root)
         return tensor
 
-    state: dict[str, Any] = map_state(put_in, learners.broadcast(map_state(take_out, own), root))
+    return map_state(put_in, learners.broadcast(map_state(take_out, state), root))
+
+
+def state_of(root: int, algorithm: Adaptable) -> dict[str, Any]:
+    """Return a copy of the optimizer's state dict on learner `root`, in main memory. Collective.
+
+    The state of parameters that DistributedDataParallel ignores is this learner's own.
+    """
+    own = algorithm.optimizer.state_dict()
+    state: dict[str, Any] = from_root(own, algorithm.learners.permanent, root)
     ignored = ddp.ignored(algorithm.model)
     for number, p in by_number(algorithm.optimizer, own).items():
         if id(p) in ignored:

@@ -65,7 +65,11 @@ class Model(torch.nn.Module):
             file.write(json.dumps([step, self.weight.item(), labels.tolist()]) + "\n")
         if name == "transformers" and step + 3 == settings.get("stop") and dpsgd.rank():
             os.kill(os.getpid(), signal.SIGTERM)
-        if name == "transformers" and step > settings.get("stop", 99) and not dpsgd.init().membership.network.training():
+        if (
+            name == "transformers"
+            and step > settings.get("stop", 99)
+            and not dpsgd.init().membership.network.training()
+        ):
             sys.exit(2)  # it has trained on alone
         time.sleep(settings.get("seconds", 0))
         return {"loss": -self.weight.sum()}

@@ -20,6 +20,7 @@ log = logging.getLogger(__name__)
 
 SILENCE = 10.0  # seconds
 SHORTEST_SECRET = 16  # characters. Whoever answers at a learner's address gets a proof, and can test guesses against it
+CUT_OFF = 3  # the exit status of a learner that has lost the others. Unlike status 2, it says nothing about the job
 ANY_PORT = range(1)  # port 0: the system chooses one
 ALL_INTERFACES = ("0.0.0.0", "::")
 

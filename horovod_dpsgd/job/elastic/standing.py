@@ -17,13 +17,12 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
+from horovod_dpsgd.job.elastic.options import CUT_OFF
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
 from horovod_dpsgd.job.waiting import StallError
 from horovod_dpsgd.terminal.command_line import BAD_INPUT
 
 log = logging.getLogger(__name__)
-
-CUT_OFF = 3  # the exit status of a learner that has lost the others. Unlike status 2, it says nothing about the job
 
 
 class LeftOver(SystemExit):
@@ -140,7 +139,7 @@ class Standing:
         return False
 
     def _give_up(self, reason: str, status: int = BAD_INPUT) -> NoReturn:
-        """By default exit with the status after which the command starts no replacement."""
+        """Exit with a status after which the command starts no replacement."""
         self._is_out = True
         log.error("learner %d stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
         raise LeftOver(status)
