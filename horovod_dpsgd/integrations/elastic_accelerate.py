@@ -16,6 +16,7 @@ from torch.utils.data import IterableDataset
 
 from horovod_dpsgd.job.elastic.learners import connect
 from horovod_dpsgd.job.elastic.peer import Stage
+from horovod_dpsgd.script.warnings import log
 
 PLAIN_SKIP = FunctionType(skip_first_batches.__code__, skip_first_batches.__globals__)
 
@@ -96,6 +97,8 @@ class TrainingLoader:
         into_epoch = (step + progress.offset) % (progress.epoch_steps or self.steps)
         self._loaded = step, into_epoch * self._accelerator.steps_accumulated
         self.passes = self.position(step) // self.steps
+        if self.passes != step // self.steps:
+            log.warning("the number of places has changed: start the loop at epoch %d, not by the step", self.passes)
 
     def without_first(self, count: int) -> Any:
         """Stands for `skip_first_batches`. After a resume this loader skips by itself, to where the job is now."""
