@@ -42,27 +42,33 @@ def save_state_atomically(accelerator: Any, output_dir: Any, save: Callable[[str
     hidden = f".{folder.name}.partial-"
 
     def write() -> None:
+        for parent in () if project.save_on_each_node else (folder, folder.parent):  # else other hosts may be writing
+            _delete(*parent.glob(f"{glob.escape(hidden)}*"))
         # A folder that exists may hold other files, or be a mount point
         partial = (folder if folder.exists() else folder.parent) / f"{hidden}{uuid.uuid4().hex}"
         project.automatic_checkpoint_naming = False
         try:
             save(str(partial))
+            if is_writer():  # it may have been suspended meanwhile
+                _move(partial, folder)
+                _delete(*outdated)
         finally:
             project.automatic_checkpoint_naming = is_numbered
-        if is_writer():  # it may have been suspended meanwhile
-            _move(partial, folder)
+            _delete(partial)
 
     def is_writer() -> bool:
         return bool(accelerator.is_local_main_process if project.save_on_each_node else accelerator.is_main_process)
 
     with accelerator.mean.pinned():
         write_once(connect(), is_writer, write)
-        if is_writer() and folder.exists():
-            left = [path for parent in (folder, folder.parent) for path in parent.glob(f"{glob.escape(hidden)}*")]
-            for path in outdated + left:
-                shutil.rmtree(path, ignore_errors=True)  # another host may delete it, too
     project.iteration = iteration + folder.exists()
     return Path(output_dir)
+
+
+def _delete(*folders: Path) -> None:
+    for folder in folders:
+        with suppress(FileNotFoundError):
+            shutil.rmtree(folder)
 
 
 def _move(partial: Path, folder: Path) -> None:
