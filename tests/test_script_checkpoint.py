@@ -61,6 +61,12 @@ def test_slow_disks_threads_handlers_and_registered_objects(loaded_python, tmp_p
     assert "only in the main thread" in said and said.count("nothing was trained") == 1
 
 
+def test_a_handler_that_exits_with_status_0_does_not_end_an_elastic_job(loaded_python, tmp_path):
+    words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners", "2", SCRIPT, str(tmp_path), "6=SIGUSR2"]
+    assert "with status 140: a new learner starts" in run(words, HUNG, 0).stderr
+    assert saved(tmp_path)["step"] == 72
+
+
 def test_an_elastic_job_warns_of_equal_batches(loaded_python, tmp_path):
     words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners", "2", SCRIPT, str(tmp_path), "0=same"]
     assert "they train on the same batches" in run(words, HUNG, 0).stderr

@@ -1,11 +1,13 @@
 """Trains six epochs under `checkpointing`, in any kind of job: checkpointed.py FOLDER STEP=EVENT ...
 
 An event is a signal to the last learner and its worker, "fail" (by an early exit), "nan", "full" (the disk) or
-"same" (the batches). It happens once. Each learner prints the samples of its steps.
+"same" (the batches). It happens once. SIGUSR2 has a handler that exits with status 0.
+Each learner prints the samples of its steps.
 """
 
 import multiprocessing
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -39,6 +41,8 @@ sampler = OwnOrder(range(48), dpsgd.size(), 0 if "same" in events.values() else 
 optimizer.register_state(sampler)
 assert optimizer.is_first == (dpsgd.rank() == 0)  # which joins an elastic job before anything is loaded
 
+if "SIGUSR2" in events.values():
+    signal.signal(signal.SIGUSR2, lambda *_: sys.exit(0))
 loader = DataLoader(range(48), 2, sampler=sampler, num_workers=int("SIGTERM" in events.values()))
 with optimizer.checkpointing(folder, every=5):
     optimizer.register_state(scheduler)

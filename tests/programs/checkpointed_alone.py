@@ -69,3 +69,17 @@ assert (counter, timer) == ({"n": 1}, {"n": 2})
 for things in ({"before": [Counter(n=object())]}, {"inside": [Counter(n=object())]}):
     with pytest.raises(TypeError, match="object"):
         train("unsavable", 20, after_step=pytest.fail, **things)
+
+
+def with_frozen_base():
+    model = torch.nn.ParameterList([torch.zeros(1), *(torch.nn.Parameter(torch.ones(5000), False) for _ in range(2))])
+    return model, dpsgd.DecentralizedOptimizer(torch.optim.SGD([model[0]], 1.0), model)
+
+
+# A learner that has taken over a whole state leaves out only the part of the base that training has never changed
+(model, donor), (_, newcomer) = with_frozen_base(), with_frozen_base()
+donor.step()
+model[1].add_(1)
+newcomer.load_state_dict(donor._run.optimizer_state(whole=True))
+newcomer.step()
+assert list(newcomer.state_dict()["decentralized"]["model"]) == ["0", "1"]
