@@ -20,6 +20,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
+import accelerate
 import torch
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
@@ -27,7 +28,7 @@ from accelerate.utils import DistributedType
 from torch import nn
 from torch.utils.data import SequentialSampler
 
-from horovod_dpsgd.integrations import process_group
+from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.elastic_accelerate import TrainingLoader, isolate
 from horovod_dpsgd.integrations.elastic_saving import numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
@@ -77,6 +78,7 @@ class DecentralizedAccelerator(Accelerator):
         """
         if self.distributed_type in DIVIDE_THE_MODEL:
             raise ValueError(f"{self.distributed_type.value} divides the model; in DPSGD each learner has a whole one")
+        warn_if_older(accelerate, "1.10")
         self.options = options
         self.mean = Mean()
         self._is_elastic, self._trainer_accumulates = processes.is_elastic(), trainer_accumulates

@@ -265,7 +265,8 @@ class DecentralizedOptimizer(Wrapper):
         """Resume from the checkpoint in `folder`, and keep it up to date while the `with` block trains. Collective.
 
         It holds the mean of the learners' weights, the optimizer's state and all that is registered. It is also saved
-        at the end of the block, and on SIGTERM, SIGINT, SIGUSR1 and SIGUSR2, which then have their usual effect.
+        at the end of the block, and on SIGTERM, SIGINT, SIGUSR1 and SIGUSR2, which then have their usual effect. The
+        folder keeps the two newest checkpoints, and a damaged one is skipped.
 
         Args:
             folder: A folder for this run alone. It is created if needed.
