@@ -21,6 +21,7 @@ import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
@@ -64,7 +65,7 @@ def main() -> None:
     output.close()
 
 
-def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output, ours: dict[str, str] | None) -> None:
+def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output, ours: dict[str, Any] | None) -> None:
     """Measure methods in turns at every size, and print a table. ours: the options of gossip; None: Horovod alone."""
     learners = stopwatch.learners
     rows = []

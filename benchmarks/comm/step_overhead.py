@@ -29,6 +29,7 @@ import importlib.util
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
@@ -180,7 +181,7 @@ def _steps_by(algo: str, args: argparse.Namespace, workload: Workload, learners:
     return AlgorithmSteps(workload, WITHOUT_MPI.get(algo, algo), learners, args.topology, mixing)
 
 
-def _exchange_of(algo: str, args: argparse.Namespace) -> dict[str, str]:
+def _exchange_of(algo: str, args: argparse.Namespace) -> dict[str, Any]:
     """Return the options of an algorithm's gossip exchange, or nothing if it has none."""
     if algo not in (*DPSGD, "adpsgd"):
         return {}
