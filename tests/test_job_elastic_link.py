@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from horovod_dpsgd.job.elastic import background
-from horovod_dpsgd.job.elastic.handshake import BROKEN
 from horovod_dpsgd.job.elastic.link import LONGEST_HEADER, PREFIX, PROTOCOL, Link, Message
+from horovod_dpsgd.job.elastic.malformed import Malformed
 from horovod_dpsgd.job.elastic.peer import Stage, Status
 
 quick = settings(derandomize=True, database=None, deadline=None, max_examples=150)
@@ -58,7 +58,7 @@ def test_a_damaged_message_is_read_as_it_stands_or_breaks_the_link(server, at, b
     damaged[at] = byte
     try:
         message = read(server, damaged)
-    except BROKEN:
+    except ConnectionError:
         return
     protocol, header_size, size = PREFIX.unpack_from(damaged)
     rest = damaged[PREFIX.size :]
@@ -77,21 +77,23 @@ def test_a_damaged_message_is_read_as_it_stands_or_breaks_the_link(server, at, b
     ids=["long header", "overflow", "long payload", "deep header"],
 )
 def test_absurd_sizes_break_the_link(server, data):
-    with pytest.raises(BROKEN):
+    with pytest.raises(Malformed):
         read(server, data)
 
 
 @quick
-@given(st.integers(0, 5), JSON)
+@given(st.integers(0, len(Status._fields) - 1), JSON)
 def test_a_status_that_is_accepted_can_be_compared(field, value):
-    fields = list(Status(1, {"mean": [1, 2]}, 0, Stage.TRAINING))
+    fields = json.loads(json.dumps(Status(1, {"mean": [1, 2]}, 0, Stage.TRAINING)))
+    assert Status.parse(fields).sent == {"mean": [1, 2]}
     fields[field] = value
     try:
         status = Status.parse(fields)
-    except BROKEN:
+    except Malformed:
         return
     assert status.stage in list(Stage) and isinstance(status.born + status.step + (status.place or 0), int)
     assert isinstance(status.waited, float) and all(isinstance(turn < [0], bool) for turn in status.sent.values())
+    assert isinstance(status.save_at + status.compute + (status.checkpoint or {"time": 0})["time"], int | float)
 
 
 def test_more_large_messages_than_workers_travel_at_once(server):

@@ -3,24 +3,28 @@
 import asyncio
 import json
 import os
+import re
 import socket
 import sys
+import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
 import torch
 from conftest import HUNG, error_line, run
-from elastic_networks import SECRET, Networks, in_thread, until
+from elastic_networks import SECRET, Forwarder, Networks, in_thread, together, two_hosts, until
 
 import horovod_dpsgd
 from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.errors import MachineError, UserError
-from horovod_dpsgd.job.elastic import mesh, network, options, status
+from horovod_dpsgd.job.elastic import mesh, network, options, status, tls
 from horovod_dpsgd.job.elastic.connection import Connection
-from horovod_dpsgd.job.elastic.handshake import PROTOCOL, TOKEN, Handshake
-from horovod_dpsgd.job.elastic.link import PREFIX
+from horovod_dpsgd.job.elastic.handshake import PROTOCOL, TOKEN, Handshake, Refused
+from horovod_dpsgd.job.elastic.link import PREFIX, Message
+from horovod_dpsgd.job.elastic.malformed import field
 from horovod_dpsgd.job.elastic.options import Address, Options
+from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.job.elastic.swap import WEIGHTS, Swap, advance
 
 
@@ -48,7 +52,7 @@ def answer_to(address, data):
     [
         (b"GET / HTTP/1.0\r\n\r\n", 0),
         (PREFIX.pack(b"DPSGD/1\n", 2**26, 0), len(PROTOCOL) + TOKEN),
-        (PROTOCOL + bytes(2 * TOKEN), len(PROTOCOL) + 2 * TOKEN),
+        (PROTOCOL + bytes(2 * TOKEN + 4), len(PROTOCOL) + 2 * TOKEN + 4),
     ],
     ids=["HTTP", "older version", "no proof"],
 )
@@ -66,12 +70,13 @@ def test_a_proof_is_good_for_one_connection_and_one_role(job):
         with server.accept()[0] as call:
             hello = call.recv(len(PROTOCOL) + TOKEN, socket.MSG_WAITALL)
             call.sendall(hello)
-            proof = call.recv(TOKEN, socket.MSG_WAITALL)
+            size = call.recv(4, socket.MSG_WAITALL)
+            proof = size + call.recv(int.from_bytes(size, "big") + TOKEN, socket.MSG_WAITALL)
             call.sendall(proof)
             assert call.recv(1) == b""
         until(lambda: address in caller.answers)
         assert "the secrets differ" in caller.answers[address]
-    assert answer_to(job.door, hello + proof)[len(hello) :] == bytes(TOKEN)
+    assert answer_to(job.door, hello + proof)[len(hello) :] == bytes(4 + TOKEN)
 
 
 @pytest.mark.parametrize(
@@ -107,6 +112,7 @@ def test_idle_callers_are_dropped_and_keep_nobody_out(job, monkeypatch):
     [
         ({"secret": "a guess"}, "the secrets differ"),
         ({"secret": ""}, "the secrets differ"),
+        ({"encrypt": False}, "only one side encrypts"),
         ({"job": "second"}, "its job is 'test with 3 places"),
         ({"places": 4}, "this one is 'test with 4 places"),
         ({}, "(version 9.9)"),
@@ -157,6 +163,7 @@ def test_a_message_may_take_longer_than_the_limit_for_silence(monkeypatch):
         far, near = job[1].training()[0].link, job[0].training()[1].link
         far._socket.sendall(PREFIX.pack(PROTOCOL, 2, 100) + b"{}")
         for _ in range(5):
+            job[0].training()[1].urgent.link.silent = 0  # as by a heartbeat
             job[0]._drop_silent()
             far._socket.sendall(b"1")
             until(lambda: near.silent == 0)
@@ -178,6 +185,249 @@ def test_a_turn_that_a_partner_skips_does_not_wait_for_a_heartbeat(monkeypatch, 
             until(lambda: job[1].training()[0].inbox)
             advance(job[1], WEIGHTS, [0])
         assert in_thread(swap.wait).result(HUNG) == {}
+
+
+# Urgent messages
+
+
+@contextmanager
+def weights_held_up(forwarder):
+    """Inside the block a connection stands still as soon as it carries something large."""
+    is_free = threading.Event()
+    forwarder.change = lambda data: data if len(data) < 10_000 or is_free.wait(HUNG) else b""
+    try:
+        yield
+    finally:
+        is_free.set()
+
+
+@pytest.mark.parametrize("encrypt", [True, False])
+@pytest.mark.parametrize("size", [2**14, 2**23], ids=["fits into the kernel's buffers", "larger"])
+def test_small_messages_overtake_weights_but_the_word_that_none_follow_does_not(encrypt, size):
+    with two_hosts(encrypt=encrypt) as (job, forwarder):
+        sender, weights = job[1].training()[0], torch.randn(size)
+        with weights_held_up(forwarder):
+            Swap(job[0], WEIGHTS, [0], weights, [1])
+            job[0].announce(step=1, save_at=3)
+            job[0].announce(step=2, save_at=4)
+            job[0].announce(stage=Stage.FINISHED, is_first=True)
+            job[0].training()[1].post_urgent({"tag": ["hurry"]})
+            until(lambda: sender.inbox)
+            assert list(sender.inbox) == [("hurry",)] and (sender.status.step, sender.status.save_at) == (2, 4)
+            assert sender.trains and sender.status.sent[WEIGHTS] == [-1] and not sender.status.is_first
+            steps, hear = [], sender.hear
+            sender.hear = lambda *arguments: (hear(*arguments), steps.append(sender.status.step))
+            swap = Swap(job[1], WEIGHTS, [0], weights * 2, [0])
+        assert torch.equal(in_thread(swap.wait).result(HUNG)[0], weights)
+        until(lambda: sender.status.stage == Stage.FINISHED)
+        assert sender.status.sent[WEIGHTS] == [0] and sender.status.is_first and set(steps) == {2}
+
+
+def test_what_was_sent_arrives_although_the_urgent_connection_has_closed_first():
+    with two_hosts() as (job, forwarder):
+        sender, receiver = job[1].training()[0], job[0].training()[1]
+        with weights_held_up(forwarder):
+            number = receiver.post(Message({"tag": ["last"]}, torch.ones(20_000, dtype=torch.uint8)))
+            until(lambda: receiver.has_sent(number))
+            job[0].close()
+            until(sender.urgent._sender.done)
+        until(lambda: sender.is_lost)
+        assert sender.inbox["last",].payload.sum() == 20_000
+
+
+def test_a_link_whose_urgent_connection_is_dead_is_made_anew(job, caplog):
+    job.add_training(1, silence=0.5)
+    peer = job[1].training()[0]
+    peer.urgent.link.interrupt()
+    until(lambda: peer.is_lost and (new := job[1].training().get(0)) and new.urgent)
+    assert "silent for" in caplog.text
+
+
+# Bugs, and malformed messages
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+@pytest.mark.parametrize("bug", [TypeError, KeyError, FileNotFoundError])
+def test_a_bug_in_a_handler_is_raised_in_the_training_thread(job, caplog, bug, is_urgent):
+    def handle(_peer, _message):
+        raise bug("in the handler")
+
+    job.add_training(1)
+    job[0].handlers["question"], peer = handle, job[1].training()[0]
+    waiting = in_thread(Swap(job[0], WEIGHTS, [0], torch.ones(1), [1]).wait)
+    peer.post_urgent({"tag": ["question"]}) if is_urgent else peer.post(Message({"tag": ["question"]}))
+    with pytest.raises(bug, match="in the handler"):
+        waiting.result(HUNG)
+    with pytest.raises(bug):  # a learner that never waits notes its steps
+        job[0].note(step=1)
+    until(lambda: peer.is_lost and not job[0].peers)
+    assert not [line for line in caplog.messages if line.startswith("learner 0") and "is lost" in line]
+
+
+@pytest.mark.parametrize("where", ["_note_progress", "_meet", "_report", "the sender"])
+def test_a_bug_elsewhere_on_the_network_thread_is_raised_too(job, monkeypatch, where):
+    if where == "the sender":
+        job.add_training(1)[0].training()[1].post(Message({"tag": ["question"], "no JSON": {1}}))
+    else:
+        monkeypatch.setattr(job[0], where, lambda *_: 1 + "")
+        job.add()
+        with suppress(MachineError):
+            asyncio.run(status.ask([job.door], SECRET))
+    with pytest.raises(TypeError):
+        job[0].wait_for(lambda: False, str, HUNG)
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+@pytest.mark.parametrize(
+    "header",
+    [
+        [],
+        {},
+        {"tag": 3},
+        {"tag": []},
+        {"tag": [["a"]]},
+        {"tag": [WEIGHTS, "a"]},
+        {"tag": ["question"]},
+        {"tag": ["question"], "at": [1, None]},
+        {"status": [1, {}], "serial": 9},
+    ],
+    ids=str,
+)
+def test_a_malformed_message_ends_only_its_link(job, caplog, header, is_urgent):
+    job.add_training(2)
+    job[0].handlers["question"] = lambda _, message: field(message.header, "at", list[int])
+    broken, other = job[0].training()[1], job[0].training()[2]
+    peer = job[1].training()[0]
+    (peer.urgent if is_urgent else peer._outbox).post(Message(header))
+    until(lambda: broken.is_lost)
+    job[0].note(step=1)
+    assert not other.is_lost and re.search("is lost: a (message|status) (has no valid|is malformed)", caplog.text)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"learners": []},
+        {"learners": [["127.0.0.1", 2**16]]},
+        {"learners": [["127.0.0.1", None]]},
+        {"called": 1},
+        {"job": None},
+        {"arguments": []},
+        {"status": None},
+    ],
+    ids=str,
+)
+def test_a_malformed_greeting_ends_only_its_connection(job, change):
+    async def call():
+        with socket.create_connection(job[0].address) as caller:
+            handshake = Handshake(connection := Connection(caller), SECRET, is_caller=True)
+            await handshake.authenticate()
+            await handshake.send(job[0]._greeting(called=job[0].address) | {"learners": [job.door]} | change)
+            await handshake.receive()
+            await connection.read(1)
+
+    with pytest.raises(ConnectionError):
+        asyncio.run(call())
+    job.add_training(1)
+
+
+def test_a_name_that_cannot_be_looked_up_is_no_bug():
+    assert "malformed" in error_line(MachineError, asyncio.run, status.ask([Address("a..b", 1)], SECRET))
+
+
+# Encryption
+
+
+def swap_weights(job, weights):
+    return together(lambda own: Swap(own, WEIGHTS, [0], weights[own.status.place], [0, 1]).wait(), job)
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_readable"),
+    [({}, False), ({"encrypt": False}, True), ({"secret": ""}, True)],
+    ids=["two hosts", "turned off", "no secret"],
+)
+def test_a_forwarder_between_two_hosts_sees_no_weights(settings, is_readable):
+    weights = torch.randn(2, 2**20 + 3)
+    with two_hosts(**settings) as (job, forwarder):
+        first, second = swap_weights(job, weights)
+        assert torch.equal(first[1], weights[1]) and torch.equal(second[0], weights[0])
+        assert len(asyncio.run(status.ask([job.door], job[0].options.secret))["learners"]) == 2
+        assert is_readable or job[0].training()[1].link._tls.version() == "TLSv1.3"
+    assert sum(map(len, forwarder.seen)) > weights.nbytes
+    for text in (*(row[1000:1008].numpy().tobytes() for row in weights), b'"serial"', b'"job"', b"empty_places"):
+        assert any(text in seen for seen in forwarder.seen) == is_readable
+
+
+async def is_encrypted(address):
+    with socket.create_connection(address) as caller:
+        await Handshake(connection := Connection(caller), SECRET, is_caller=True).authenticate(encrypt=True)
+        return connection._tls is not None
+
+
+def test_a_connection_within_a_host_is_not_encrypted_unless_it_is_a_tunnel(job):
+    with closing(Forwarder({(entrance := free_address()): job.door})):
+        assert asyncio.run(is_encrypted(entrance)) and not asyncio.run(is_encrypted(job.door))
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+def test_a_changed_byte_ends_the_link(caplog, is_urgent):
+    def change(data):
+        if len(data) < 5000:
+            return data
+        return data[:4000] + bytes([data[4000] ^ 1]) + data[4001:]
+
+    with two_hosts() as (job, forwarder):
+        sender, receiver, forwarder.change = job[1].training()[0], job[0].training()[1], change
+        header = {"tag": ["text"], "text": "a" * 8000}
+        receiver.post_urgent(header) if is_urgent else receiver.post(Message(header))
+        until(lambda: sender.is_lost and receiver.is_lost)
+        assert not sender.inbox and "is lost: data was changed on its way" in caplog.text
+        until(lambda: job[1].training())
+
+
+@pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "beside a busy thread"])
+@pytest.mark.parametrize("encrypt", [False, True])
+def test_the_cost_of_a_gigabyte(soak, encrypt, is_busy):
+    """With --soak -s it prints the figures of docs/elastic-security.md."""
+    payload, count = torch.randint(256, (2**26 if soak else 2**21,), dtype=torch.uint8), 16
+    with Networks(2, encrypt=encrypt).add_training(1) as job:
+        job.add_training(1, listen="127.0.0.2")
+        inbox, began = job[1].training()[0].inbox, (time.perf_counter(), time.process_time() - time.thread_time())
+        for _ in range(count):
+            job[0].training()[1].post(Message({"tag": ["weights of a test"]}, payload))
+            while is_busy and not inbox:
+                pass
+            job[1].wait_for(lambda: inbox, str, HUNG)
+            job[1].spare.append(came := inbox.popitem()[1].payload)
+        seconds, cpu = time.perf_counter() - began[0], time.process_time() - time.thread_time() - began[1]
+    assert torch.equal(came, payload)
+    size = count * len(payload)
+    print(f"\n{encrypt=}, {is_busy=}: {cpu / size * 1e9:.2f} CPU seconds a GB, {size / seconds / 1e6:.0f} MB/s")
+
+
+def test_changed_terms_do_not_turn_encryption_off():
+    with two_hosts() as (job, forwarder):
+        forwarder.change = lambda data: data.replace(b'"encrypt": true', b'"encrypt": null')
+        with pytest.raises(Refused):
+            asyncio.run(is_encrypted(job.door))
+
+
+def test_another_certificate_than_the_signed_one_is_refused(monkeypatch):
+    with two_hosts() as (job, _):
+        signed, (other_context, _) = tls.server()[1], tls.server.__wrapped__()
+        monkeypatch.setattr(tls, "server", lambda: (other_context, signed))
+        with pytest.raises(Refused, match="not the one that it has signed"):
+            asyncio.run(is_encrypted(job.door))
+
+
+def test_without_cryptography_a_learner_fails_and_does_not_send_clear_text(monkeypatch):
+    monkeypatch.setattr(tls, "server", tls.server.__wrapped__)
+    monkeypatch.setitem(sys.modules, "cryptography.x509", None)
+    with Networks(2, meet=[free_address()._replace(host="127.0.0.2")], listen="127.0.0.2") as job:
+        listener = job.add()
+        job.add(listen="127.0.0.3")
+        assert "pip install cryptography" in error_line(UserError, listener.wait_for, lambda: False, str, HUNG)
 
 
 # Addresses
@@ -214,6 +464,7 @@ def test_learners_use_the_advertised_name_and_the_range_of_ports():
         ({"PORTS": "29400"}, "needs one besides 29400"),
         ({"ADVERTISE": "host1:29400"}, "has a port"),
         ({"LISTEN": "0.0.0.0"}, "--advertise"),
+        ({"ENCRYPT": "of"}, "is neither 0 nor 1"),
         ({"SECRET_FILE": "/dev/null"}, "is empty"),
         ({"SECRET_FILE": "no such file"}, "cannot read the secret"),
     ],
@@ -260,7 +511,7 @@ def test_status_shows_who_is_waited_for(job, monkeypatch, capsys):
     _, first, _, empty, checkpoint = done.stdout.splitlines()
     assert first.split() == ["0", socket.gethostname(), str(job[0].address), "training", "0", "-", "-"]
     assert empty == "empty places: 2" and checkpoint.startswith("last checkpoint: runs/a, step 5, ")
-    assert " asyncio\n" in done.stderr and " torch\n" not in done.stderr
+    assert " asyncio\n" in done.stderr and " torch\n" not in done.stderr and "cryptography" not in done.stderr
 
 
 def test_status_needs_the_secret_and_a_job(job, monkeypatch, capsys):

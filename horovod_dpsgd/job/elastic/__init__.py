@@ -2,8 +2,10 @@
 
 options      what a learner is told by its environment
 background   the event loop, and the workers for large transfers
-connection   bytes over TCP
-handshake    prove the secret, and exchange greetings
+malformed    check what a peer has sent
+connection   bytes over TCP, in the clear or by TLS
+tls          the settings of TLS, and this process's certificate
+handshake    prove the secret, start TLS, and exchange greetings
 status       the command that asks a job who is there; it and the modules above need no PyTorch
 link         messages over a connection
 peer         another learner: what it says of itself, and the messages to and from it

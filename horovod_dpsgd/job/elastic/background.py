@@ -27,11 +27,17 @@ def loop() -> asyncio.AbstractEventLoop:
     return events
 
 
-def start(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-    """Run a coroutine concurrently. Call this on the loop's thread."""
+def start(coroutine: Coroutine[Any, Any, None], fail: Callable[[BaseException], None]) -> asyncio.Task[None]:
+    """Run a coroutine concurrently, and pass an exception of it to `fail`. Call this on the loop's thread."""
+
+    def finish(task: asyncio.Task[None]) -> None:
+        _tasks.remove(task)
+        if not task.cancelled() and (error := task.exception()):
+            fail(error)
+
     task = asyncio.create_task(coroutine)
     _tasks.add(task)
-    task.add_done_callback(_tasks.discard)
+    task.add_done_callback(finish)
     return task
 
 
@@ -63,6 +69,6 @@ def _work() -> None:
         future, transfer = _transfers.get()
         try:
             future.set_result(transfer())
-        except OSError as error:
+        except Exception as error:
             future.set_exception(error)
         del future, transfer  # they refer to a message's memory

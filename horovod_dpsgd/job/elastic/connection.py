@@ -9,20 +9,25 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import ssl
 import struct
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic.background import in_idle_worker
+from horovod_dpsgd.job.elastic.malformed import Malformed, decoding
 from horovod_dpsgd.job.elastic.options import Address, family_of
 
 LARGE = 2**20  # bytes from which a worker moves them, in one call without the GIL
 SLICE = struct.pack("ll", 0, 250_000)  # a timeval, after which such a call returns with what it has moved
+PIECE = 2**20  # bytes that are encrypted or decrypted before other connections have their turn
 IP_BIND_ADDRESS_NO_PORT = 24  # in `socket` from Python 3.12
+
+Received = TypeVar("Received", int, bytes)
 
 _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
@@ -36,6 +41,8 @@ class Connection:
     def __init__(self, connection: socket.socket) -> None:
         self._socket, self._reason = connection, "the connection was closed"
         self.silent = 0.0
+        self._tls: ssl.SSLObject | None = None
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         connection.settimeout(None)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, SLICE)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, SLICE)
@@ -47,10 +54,51 @@ class Connection:
         return bytes(data)
 
     async def read_into(self, memory: memoryview) -> None:
-        await self._move(memory, is_reading=True)
+        if self._tls is None:
+            return await self._move(memory, is_reading=True)
+        while memory:
+            try:
+                size: Any = self._tls.read(min(len(memory), PIECE), memory)  # an int, as it gets a buffer
+            except ssl.SSLWantReadError:
+                await self._receive_encrypted()
+            except ssl.SSLError as error:
+                raise Malformed(f"data was changed on its way ({error.reason})") from error
+            else:
+                if not size:
+                    raise ConnectionError(self._reason)
+                memory = memory[size:]
 
     async def write(self, data: bytes | memoryview) -> None:
-        await self._move(memoryview(data), is_reading=False)
+        memory = memoryview(data)
+        if self._tls is None:
+            return await self._move(memory, is_reading=False)
+        while memory:
+            memory = memory[self._tls.write(memory[:PIECE]) :]
+            await self._send_encrypted()
+
+    async def start_tls(self, context: ssl.SSLContext) -> bytes:
+        """Encrypt all that follows. Returns the other side's certificate, if it has shown one."""
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, context.protocol == ssl.PROTOCOL_TLS_SERVER)
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                self._tls.do_handshake()
+                return self._tls.getpeercert(binary_form=True) or b""  # the next write sends what is left
+            await self._send_encrypted()
+            await self._receive_encrypted()
+
+    async def _send_encrypted(self) -> None:
+        await self._move(memoryview(self._outgoing.read()), is_reading=False)
+        await asyncio.sleep(0)
+
+    async def _receive_encrypted(self) -> None:
+        await _until_ready(self._socket, is_reading=True)
+        with suppress(BlockingIOError):
+            self._incoming.write(self._heard(self._socket.recv(PIECE, socket.MSG_DONTWAIT)))
+
+    def local_route(self) -> list[Any] | None:
+        """Return the IP address and the two ports if both ends have that address, so that no network is between."""
+        (own, own_port, *_), (other, other_port, *_) = self._socket.getsockname(), self._socket.getpeername()
+        return [own, *sorted([own_port, other_port])] if own == other else None
 
     def interrupt(self, reason: str | None = None) -> None:
         """Break the connection, and wake the coroutines that use it. The one that reads raises `reason`."""
@@ -68,7 +116,9 @@ class Connection:
             timer.cancel()
 
     def _receive(self, memory: memoryview, flags: int) -> int:
-        received = self._socket.recv_into(memory, 0, flags)
+        return self._heard(self._socket.recv_into(memory, 0, flags))
+
+    def _heard(self, received: Received) -> Received:
         if not received:
             raise ConnectionError(self._reason)
         self.silent = 0.0
@@ -108,8 +158,9 @@ async def connect(address: Address, timeout: float, source: str | None = None) -
     loop = asyncio.get_running_loop()
     try:
         found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    except socket.gaierror:  # a name, whose lookup may block
-        found = await loop.getaddrinfo(*address, type=socket.SOCK_STREAM)
+    except (socket.gaierror, ValueError):  # a name, whose lookup may block
+        with decoding("the address"):
+            found = await loop.getaddrinfo(*address, type=socket.SOCK_STREAM)
     own_family = family_of(source or "")
     for family, kind, _, _, target in sorted(found, key=lambda entry: entry[0] == own_family, reverse=True):
         connection = not_inherited(socket.socket(family, kind))

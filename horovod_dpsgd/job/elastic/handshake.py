@@ -1,17 +1,20 @@
-"""The start of every connection: both sides prove that they know the job's secret, and then exchange greetings.
+"""The start of every connection: both sides prove that they know the job's secret, start TLS, and exchange greetings.
 
     caller                                     listener
     protocol, nonce                    ->
                                        <-      protocol, nonce
-    HMAC(nonces, "caller")             ->
-                                       <-      HMAC(nonces, "listener")
-    greeting, with its HMAC            ->
-                                       <-      greeting, with its HMAC
+    signed terms                       ->
+                                       <-      signed terms, with its certificate
+                        TLS 1.3 from here on, if the terms say so
+    signed greeting                    ->
+                                       <-      signed greeting
 
-The caller proves first, so a stranger who connects gets nothing to guess the secret from. One who listens at the job's
-port does, which is why the secret must be long. A proof is valid for one connection and one role, so it cannot be
-replayed or reflected. Greetings are signed because they decide whether a connection is kept: such a listener cannot
-turn a call that it relays into a link of its own.
+A signature is an HMAC of the message, the sender's role and all that came before, so it cannot be replayed or
+reflected. The caller signs first, so a stranger who connects gets nothing to guess the secret from. One who listens at
+the job's port does, which is why the secret must be long.
+
+Somebody in between can pass the terms on, but cannot take part in TLS. The caller accepts only the certificate that
+was signed. The listener accepts only a signed greeting, which the caller sends to nobody but that certificate's owner.
 """
 
 from __future__ import annotations
@@ -22,14 +25,14 @@ import os
 import secrets
 from typing import Any
 
+from horovod_dpsgd.job.elastic import tls
 from horovod_dpsgd.job.elastic.connection import Connection
+from horovod_dpsgd.job.elastic.malformed import Malformed, decoding, field
 
-PROTOCOL = b"DPSGD/2\n"
+PROTOCOL = b"DPSGD/3\n"
 TOKEN = 32  # bytes of a nonce, and of an HMAC-SHA256
-LONGEST_CALL, LONGEST_ANSWER = 2**16, 2**22  # bytes of a greeting
-PATIENCE = 5.0  # seconds for the whole handshake
-# Raised by a connection that breaks, and by a message that no learner has written
-BROKEN = (OSError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError, RuntimeError)
+LONGEST_CALL, LONGEST_ANSWER = 2**16, 2**22  # bytes of a signed message
+PATIENCE = 10.0  # seconds for the whole handshake, whose four round trips may queue behind other learners' weights
 
 
 class Refused(ConnectionError):
@@ -37,15 +40,42 @@ class Refused(ConnectionError):
 
 
 class Handshake:
-    """One side of the handshake. With an empty secret it admits whoever speaks the protocol."""
+    """One side of the handshake. With an empty secret it admits whoever speaks the protocol, and does not encrypt."""
 
     def __init__(self, connection: Connection, secret: str, is_caller: bool) -> None:
         self._connection, self._secret, self._is_caller = connection, os.fsencode(secret), is_caller
         self._own, self._other = (b"caller", b"listener") if is_caller else (b"listener", b"caller")
-        self._nonces = b""
+        self._transcript = b""
 
-    async def authenticate(self) -> None:
-        """Raises Refused for another version or secret, and ConnectionError for another program."""
+    async def authenticate(self, encrypt: bool | None = None) -> None:
+        """Raises Refused for another version, secret or `encrypt`, and ConnectionError for another program.
+
+        encrypt: whether to use TLS, unless the connection stays within this host. None: as the listener's job does.
+        """
+        await self._exchange_nonces()
+        encrypt, route = encrypt and bool(self._secret), self._connection.local_route()
+        terms: dict[str, Any] = {"encrypt": encrypt, "route": route}
+        if self._is_caller:
+            await self.send(terms)
+        try:
+            other = await self.receive()
+        except Malformed:
+            if not self._is_caller:
+                await self._connection.write(bytes(4 + TOKEN))  # an empty message that is not signed
+            raise Refused("the secrets differ (DPSGD_SECRET, --secret-file)") from None
+        wishes = {encrypt, field(other, "encrypt", bool | None)}
+        # A tunnel may look local to both sides, but they then see different ports
+        uses_tls = wishes - {None} == {True} and not (route and route == other.get("route"))
+        if not self._is_caller:
+            await self.send(terms | {"certificate": tls.server()[1].hex() if uses_tls else None})
+        if wishes >= {True, False}:
+            raise Refused("only one side encrypts: give --no-encrypt (DPSGD_ENCRYPT=0) on all hosts or on none")
+        if uses_tls:
+            shown = await self._connection.start_tls(tls.client() if self._is_caller else tls.server()[0])
+            if self._is_caller and shown.hex() != field(other, "certificate", str):
+                raise Refused("its certificate is not the one that it has signed: the connection is intercepted")
+
+    async def _exchange_nonces(self) -> None:
         read, write, nonce = self._connection.read, self._connection.write, secrets.token_bytes(TOKEN)
         if self._is_caller:
             await write(PROTOCOL + nonce)
@@ -57,28 +87,23 @@ class Handshake:
         if protocol != PROTOCOL:
             raise Refused("it runs another version of horovod_dpsgd: install the same on all hosts")
         other_nonce = await read(TOKEN)
-        self._nonces = nonce + other_nonce if self._is_caller else other_nonce + nonce
-
-        if self._is_caller:
-            await write(self._signature(self._own))
-        is_proven = hmac.compare_digest(await read(TOKEN), self._signature(self._other))
-        if not self._is_caller:
-            await write(self._signature(self._own) if is_proven else bytes(TOKEN))
-        if not is_proven:
-            raise Refused("the secrets differ (DPSGD_SECRET, --secret-file)")
+        self._transcript = PROTOCOL + (nonce + other_nonce if self._is_caller else other_nonce + nonce)
 
     async def send(self, greeting: dict[str, Any]) -> None:
         text = json.dumps(greeting).encode()
-        await self._connection.write(len(text).to_bytes(4, "big") + text + self._signature(self._own + text))
+        await self._connection.write(len(text).to_bytes(4, "big") + text + self._sign(self._own + text))
 
-    async def receive(self) -> Any:
+    async def receive(self) -> dict[str, Any]:
         size = int.from_bytes(await self._connection.read(4), "big")
         if size > (LONGEST_ANSWER if self._is_caller else LONGEST_CALL):
-            raise ConnectionError(f"a greeting of {size} bytes is too long")
+            raise Malformed(f"a greeting of {size} bytes is too long")
         text = await self._connection.read(size)
-        if not hmac.compare_digest(await self._connection.read(TOKEN), self._signature(self._other + text)):
-            raise ConnectionError("the greeting was changed on its way")
-        return json.loads(text)
+        if not hmac.compare_digest(await self._connection.read(TOKEN), self._sign(self._other + text)):
+            raise Malformed("the greeting was changed on its way")
+        with decoding("a greeting"):
+            return {**json.loads(text)}
 
-    def _signature(self, text: bytes) -> bytes:
-        return hmac.digest(self._secret, self._nonces + text, "sha256")
+    def _sign(self, text: bytes) -> bytes:
+        signature = hmac.digest(self._secret, self._transcript + text, "sha256")
+        self._transcript += signature
+        return signature

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from horovod_dpsgd.job.elastic.connection import Connection
 from horovod_dpsgd.job.elastic.handshake import PROTOCOL
+from horovod_dpsgd.job.elastic.malformed import Malformed, decoding
 
 PREFIX = struct.Struct("!8sIQ")  # the protocol, and the bytes of the header and of the payload
 LONGEST_HEADER = 2**26  # bytes
@@ -41,10 +42,12 @@ class Link(Connection):
         """Return the next message. allocate: returns memory for a payload of so many bytes."""
         protocol, header_size, size = PREFIX.unpack(await self.read(PREFIX.size))
         if protocol != PROTOCOL or header_size > LONGEST_HEADER:
-            raise ConnectionError("a message is malformed")
-        header = json.loads(await self.read(header_size))
-        if not size:
-            return Message(header)
-        payload = allocate(size)
+            raise Malformed("a message is malformed")
+        text = await self.read(header_size)
+        with decoding("a message"):
+            header = json.loads(text)
+            if not size:
+                return Message(header)
+            payload = allocate(size)
         await self.read_into(payload.numpy().data)
         return Message(header, payload)

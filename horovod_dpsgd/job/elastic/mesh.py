@@ -9,6 +9,7 @@ newcomers find the job, and so the parts of a job find each other after a networ
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import logging
 import socket
 import sys
@@ -16,21 +17,24 @@ import threading
 import time
 import zlib
 from abc import ABC, abstractmethod
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 from typing import Any
 
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.job.elastic import background
+from horovod_dpsgd.job.elastic import background, tls
 from horovod_dpsgd.job.elastic.connection import accept, connect, listen
-from horovod_dpsgd.job.elastic.handshake import BROKEN, PATIENCE, Handshake, Refused
+from horovod_dpsgd.job.elastic.handshake import PATIENCE, Handshake, Refused
 from horovod_dpsgd.job.elastic.link import Link
+from horovod_dpsgd.job.elastic.malformed import decoding, field
 from horovod_dpsgd.job.elastic.options import Address, Options
-from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
+from horovod_dpsgd.job.elastic.peer import Outbox, Peer, Stage, Status
 
 log = logging.getLogger(__name__)
 
 MOST_STRANGERS = 128  # callers in the handshake. One more displaces the oldest, so idle ones cannot block the port
+RETRY = 0.5  # seconds
 MOST_WARNINGS = 100  # so that strangers cannot fill the log
 
 
@@ -42,6 +46,8 @@ class Mesh(ABC):
     """
 
     def __init__(self, options: Options) -> None:
+        if options.secret and options.encrypt and not ipaddress.ip_address(options.listen).is_loopback:
+            tls.server()  # fail now, and not when another host calls
         self.options = options
         self.changed = threading.Condition()
         self.status = Status(time.time_ns(), {}, host=socket.gethostname())
@@ -64,6 +70,14 @@ class Mesh(ABC):
         """Serve a link until it is broken."""
 
     @abstractmethod
+    async def _keep_urgent(self, peer: Peer, link: Link) -> None:
+        """Serve a link's connection for urgent messages until it is broken."""
+
+    @abstractmethod
+    def _fail(self, error: BaseException) -> None:
+        """Handle a bug on the network's thread."""
+
+    @abstractmethod
     def _report(self) -> dict[str, Any]:
         """Return what `horovod-dpsgd status` shows."""
 
@@ -76,19 +90,20 @@ class Mesh(ABC):
 
     def _open_door(self) -> None:
         with suppress(MachineError):  # it is open already
-            self._services.append(background.start(self._accept(listen(self.options.listen, [self._door.port]))))
+            door = listen(self.options.listen, [self._door.port])
+            self._services.append(background.start(self._accept(door), self._fail))
 
     async def _accept(self, listener: socket.socket) -> None:
         with listener:
             while True:
                 try:
-                    background.start(self._answer(*await accept(listener)))
+                    background.start(self._answer(*await accept(listener)), self._fail)
                 except OSError as error:
                     self._warn_once(error.errno, f"cannot accept a connection: {error}")
-                    await asyncio.sleep(0.5)
+                    await asyncio.sleep(RETRY)
 
     async def _answer(self, connection: socket.socket, origin: tuple[Any, ...]) -> None:
-        with connection, suppress(*BROKEN):  # it is for the caller to report
+        with connection, suppress(OSError):  # it is for the caller to report
             link = Link(connection)
             self._strangers.append(link)
             if len(self._strangers) > MOST_STRANGERS:
@@ -104,19 +119,25 @@ class Mesh(ABC):
                 if not peer:
                     link.interrupt()  # closing with unread bytes would look like a crash to the caller
             if peer:
-                await self._keep(peer)
+                await (self._keep(peer) if link is peer.link else self._keep_urgent(peer, link))
 
     async def _greet_caller(self, link: Link) -> Peer | None:
         handshake = Handshake(link, self.options.secret, is_caller=False)
-        await handshake.authenticate()
+        await handshake.authenticate(self.options.encrypt)
         greeting = await handshake.receive()
         if greeting.get("wants") == "status":
             await handshake.send(self._report())
             return None
+        with decoding("a greeting"):
+            caller, called = _address(greeting["learners"][0]), _address(greeting["called"])
+        if greeting.get("wants") == "urgent":
+            if (peer := self.peers.get(caller)) and not peer.urgent:
+                await handshake.send({})
+                return peer
+            return None
         # If both call at once, the pair keeps the call of the lower address. A call at a door only asks who is there
-        caller = Address(*greeting["learners"][0])
         is_crossed = caller in self._calling and self.address < caller
-        is_at_door = Address(*greeting["called"]) != self.address
+        is_at_door = called != self.address
         is_kept = not is_at_door and not is_crossed
         await handshake.send(self._greeting(is_kept=is_kept))
         peer, learners = self._meet(greeting, link, is_kept)
@@ -131,28 +152,43 @@ class Mesh(ABC):
             return
         for address in addresses - {self.address, *self.peers, *self._calling}:
             self._calling.add(address)
-            background.start(self._call(address))
+            background.start(self._call(address), self._fail)
+
+    @asynccontextmanager
+    async def _dial(self, address: Address, **more: Any) -> AsyncIterator[tuple[Link, dict[str, Any]]]:
+        """Yield a new connection, and the greeting that has come over it."""
+        with await connect(address, self.options.silence, self.options.listen) as connection:
+            link = Link(connection)
+            with link.within(PATIENCE):
+                handshake = Handshake(link, self.options.secret, is_caller=True)
+                await handshake.authenticate(self.options.encrypt)
+                await handshake.send(self._greeting(called=address, **more))
+                greeting = await handshake.receive()
+            yield link, greeting
 
     async def _call(self, address: Address) -> None:
         try:
-            with await connect(address, self.options.silence, self.options.listen) as connection:
-                link = Link(connection)
-                with link.within(PATIENCE):
-                    handshake = Handshake(link, self.options.secret, is_caller=True)
-                    await handshake.authenticate()
-                    await handshake.send(self._greeting(called=address))
-                    greeting = await handshake.receive()
-                peer, learners = self._meet(greeting, link, greeting["is_kept"])
+            async with self._dial(address) as (link, greeting):
+                peer, learners = self._meet(greeting, link, field(greeting, "is_kept", bool))
                 self._note_answer(address, learners)
                 self._call_all(learners)
                 if peer:
+                    background.start(self._call_urgent(peer), self._fail)
                     await self._keep(peer)
-        except BROKEN as error:
+        except OSError as error:
             self._note_answer(address, str(error))
             if isinstance(error, Refused):
                 self._warn_once(address, f"cannot join the learner at {address}: {error}")
         finally:
             self._calling.remove(address)
+
+    async def _call_urgent(self, peer: Peer) -> None:
+        """Add the second connection to a link. Until that succeeds the link works without it."""
+        while self.peers.get(peer.address) is peer:
+            with suppress(OSError):
+                async with self._dial(peer.address, wants="urgent") as (link, _):
+                    return await self._keep_urgent(peer, link)
+            await asyncio.sleep(RETRY)
 
     def _note_answer(self, called: Address, answer: set[Address] | str) -> None:
         if called in self._doors:
@@ -170,18 +206,25 @@ class Mesh(ABC):
 
     def _meet(self, greeting: dict[str, Any], link: Link, is_kept: bool) -> tuple[Peer | None, set[Address]]:
         """Return the sender of a greeting if the link is to be kept, and the learners that it lists."""
-        if greeting["job"] != self._job:
+        if field(greeting, "job", str) != self._job:
             raise Refused(f"its job is {greeting['job']!r:.200}, and this one is {self._job!r}")
-        other, *listed = (Address(str(host), int(port)) for host, port in greeting["learners"])
-        status = Status.parse(greeting["status"])
+        with decoding("a greeting"):
+            other, *listed = map(_address, greeting["learners"])
+        status = Status.parse(greeting.get("status"))
         if other == self.address and status.born != self.status.born:
             raise Refused(f"it advertises {other}, too: give each its own --advertise or --ports")
         if Stage.ENDED in (self.status.stage, status.stage):
             return None, {other, *listed}
-        if greeting["arguments"] != self._arguments:  # only a warning: paths and devices may differ between hosts
+        if field(greeting, "arguments", int) != self._arguments:  # only a warning: paths and devices may differ
             self._warn_once(
                 ("arguments", greeting["arguments"]),
                 f"the script of the learner at {other} has other arguments, and their weights will be averaged. "
                 "If these are two experiments, stop them and give each its own port in --meet",
             )
-        return Peer(other, link, status, self.changed) if is_kept else None, {other, *listed}
+        peer = Peer(other, Outbox(link, self.changed, self._fail), status, self.changed) if is_kept else None
+        return peer, {other, *listed}
+
+
+def _address(pair: Any) -> Address:
+    host, port = pair
+    return Address(str(host), range(2**16).index(port))  # which raises ValueError for what is no port

@@ -15,11 +15,11 @@ from typing import Any
 from torch import Tensor
 
 from horovod_dpsgd.job.elastic import background
-from horovod_dpsgd.job.elastic.handshake import BROKEN
-from horovod_dpsgd.job.elastic.link import Message, new_bytes
+from horovod_dpsgd.job.elastic.link import Link, Message, new_bytes
+from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.job.elastic.mesh import Mesh
 from horovod_dpsgd.job.elastic.options import Address, Options
-from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
+from horovod_dpsgd.job.elastic.peer import Outbox, Peer, Stage
 from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
 
 log = logging.getLogger(__name__)
@@ -36,7 +36,8 @@ class Network(Mesh):
     has_seen_end: whether the last learner to stop training came to the end of its script.
     was_suspended: whether this process has stood still for so long that others may have dropped it.
     handlers: by the first word of a tag, a function that gets such messages instead of the peer's inbox. It runs on the
-        network's thread with `changed` held, so it may post an answer but must not wait.
+        network's thread with `changed` held, so it may post an answer but must not wait. It reads the header by
+        `malformed.field`, whose exception ends the link. Any other exception is raised in the training thread.
     spare: payloads that were used. Receiving into new memory would cost a page fault for every page.
     stall_timeout: seconds for which this learner may keep others waiting (0: for ever).
     """
@@ -48,6 +49,7 @@ class Network(Mesh):
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
         self.stall_timeout = 0.0
+        self._failure: BaseException | None = None
         self._last_active = time.monotonic()
         self._empty_since = time.monotonic()
         self._late: Callable[[], Iterable[Peer]] = tuple
@@ -64,11 +66,13 @@ class Network(Mesh):
     def note(self, **changes: Any) -> None:
         """Change this learner's status. Others hear of it with the next heartbeat."""
         with self.changed:
+            self._raise_failure()
             self.status = self.status._replace(**changes)
             self._last_active = time.monotonic()
 
     def note_awake(self) -> None:
         with self.changed:
+            self._raise_failure()
             before, self._awake_at = self._awake_at, time.clock_gettime(time.CLOCK_BOOTTIME)  # it counts hibernation
             self.was_suspended |= self._awake_at - before > self.options.silence - 2 * HEARTBEAT
 
@@ -131,18 +135,31 @@ class Network(Mesh):
 
     def _tell(self, *peers: Peer) -> None:
         for peer in peers:
-            peer.post(Message({"status": self.status}))
+            peer.tell(self.status)
+
+    def _raise_failure(self) -> None:
+        if self._failure:
+            raise self._failure
 
     # What the network's thread does
 
     def _start(self) -> None:
-        self._services += [background.start(self._accept(self._listener)), background.start(self._beat())]
+        self._services += [background.start(work, self._fail) for work in (self._accept(self._listener), self._beat())]
+
+    def _fail(self, error: BaseException) -> None:
+        """Keep the exception for the training thread, and break all links: the others go on as after a death."""
+        with self.changed:
+            if not self._failure:
+                log.error("learner %s fails on the network's thread", self.status.place, exc_info=error)
+                self._failure = error
+                self._stop()
+                self.changed.notify_all()
 
     def _stop(self) -> None:
         for service in self._services:
             service.cancel()
         with self.changed:
-            self.note(stage=Stage.ENDED)
+            self.status = self.status._replace(stage=Stage.ENDED)
             for peer in self.peers.values():
                 peer.link.interrupt()
 
@@ -171,10 +188,11 @@ class Network(Mesh):
 
     def _drop_silent(self) -> None:
         for peer in self.peers.values():
-            # Counted, and not read from a clock, which also runs while this process is stopped
-            if peer.link.silent >= self.options.silence:
-                peer.link.interrupt(f"silent for {peer.link.silent:g} s")
-            peer.link.silent += HEARTBEAT
+            for link in (peer.link, peer.urgent.link) if peer.urgent else (peer.link,):
+                # Counted, and not read from a clock, which also runs while this process is stopped
+                if link.silent >= self.options.silence:
+                    peer.link.interrupt(f"silent for {link.silent:g} s")
+                link.silent += HEARTBEAT
 
     def _look_for_others(self) -> None:
         there = {self.status.place, *self.training()}
@@ -237,10 +255,8 @@ class Network(Mesh):
             self._tell(peer)
             self.changed.notify_all()
         try:
-            while peer.status.stage != Stage.ENDED:
-                self._take(peer, await peer.link.receive(self._allocate))
-        except BROKEN as error:
-            if peer.trains and self.status.stage == Stage.TRAINING:
+            error = await self._receive_all(peer, peer.link)
+            if error and peer.trains and self.status.stage == Stage.TRAINING:
                 log.warning("learner %d, step %d: %s is lost: %s", self.status.place, self.status.step, peer, error)
         finally:
             await peer.close()
@@ -252,16 +268,47 @@ class Network(Mesh):
                     del self.peers[peer.address]
                 self.changed.notify_all()
 
-    def _take(self, peer: Peer, message: Message) -> None:
+    async def _keep_urgent(self, peer: Peer, link: Link) -> None:
+        if self.peers.get(peer.address) is not peer:
+            return
         with self.changed:
-            tag = tuple(message.header.get("tag", ()))
+            peer.urgent = Outbox(link, self.changed, self._fail)
+            self._tell(peer)
+        # If it is only closed, the main connection may still hold the peer's last messages. Silence ends the link then
+        if isinstance(error := await self._receive_all(peer, link), Malformed):
+            peer.link.interrupt(str(error))
+        await peer.urgent.close()
+
+    async def _receive_all(self, peer: Peer, link: Link) -> OSError | None:
+        """Return what has broken the connection, if it is the peer's or the network's fault."""
+        while peer.status.stage != Stage.ENDED and not peer.is_lost:
+            try:
+                message = await link.receive(self._allocate)
+            except OSError as error:
+                return error.with_traceback(None)  # its frames hold a payload
+            try:
+                self._take(peer, message, is_urgent=link is not peer.link)
+            except Malformed as error:
+                return error
+            except Exception as error:
+                self._fail(error)  # before the training thread can see a lost peer
+            del message  # its payload may be a whole model
+        return None
+
+    def _take(self, peer: Peer, message: Message, is_urgent: bool) -> None:
+        with self.changed:
+            is_status = isinstance(message.header, dict) and "tag" not in message.header
+            tag = () if is_status else tuple(field(message.header, "tag", list[str | float | None]))
             if tag and tag[0] in self.handlers:
                 self.handlers[tag[0]](peer, message)
             elif tag:
+                if tag[0] in self.status.sent:
+                    field({"turn": list(tag[1:])}, "turn", list[int])
                 self.release(peer, tag)
                 peer.inbox[tag] = message
             else:
-                trained, peer.status = peer.trains, Status.parse(message.header["status"])
+                trained = peer.trains
+                peer.hear(message.header, is_urgent)
                 self.has_seen_end |= trained and peer.status.stage == Stage.FINISHED
                 if peer.trains and not trained:
                     self._tell(peer)  # which turns it need not wait for

@@ -49,6 +49,7 @@ class Options:
     done: a file that exists once the job has ended, so that a latecomer does not begin it again.
     advertise: the name or address at which others reach this learner, if not `listen`. ports: it listens on one.
     secret: what learners prove to each other; empty if anybody may join. It may come from DPSGD_SECRET_FILE.
+    encrypt: whether links between hosts use TLS, if there is a secret.
     """
 
     meet: Sequence[Address]
@@ -63,6 +64,7 @@ class Options:
     ports: range = ANY_PORT
     secret: str = field(default="", repr=False)
     quorum: int = 1
+    encrypt: bool = True
 
     @classmethod
     def from_environment(cls) -> Options:
@@ -94,6 +96,7 @@ class Options:
             ports=own_ports,
             secret=secret,
             quorum=quorum,
+            encrypt=_read("ENCRYPT", _switch, True),
         )
 
 
@@ -103,6 +106,12 @@ def _read(name: str, parse: Callable[[str], Any], default: Any = None) -> Any:
         return parse(text) if text else default
     except argparse.ArgumentTypeError as error:
         raise UserError(f"DPSGD_{name}: {error}") from None
+
+
+def _switch(text: str) -> bool:
+    if text not in ("0", "1"):
+        raise argparse.ArgumentTypeError(f"{text!r} is neither 0 nor 1")
+    return text == "1"
 
 
 def addresses(text: str) -> list[Address]:

@@ -1,16 +1,20 @@
-"""Another learner, for as long as the link to it lasts: what it says of itself, and the messages to and from it."""
+"""Another learner, for as long as the link to it lasts: what it says of itself, and the messages to and from it.
+
+A link has two connections. The main one keeps the order of its messages. The other is for urgent messages: on the main
+one they would wait behind weights, also in the buffers of the kernel and of tunnels, where nothing can overtake.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_type_hints
 
 from horovod_dpsgd.job.elastic import background
-from horovod_dpsgd.job.elastic.handshake import BROKEN
 from horovod_dpsgd.job.elastic.link import Link, Message
+from horovod_dpsgd.job.elastic.malformed import decoding, field
 from horovod_dpsgd.job.elastic.options import Address
 
 
@@ -60,32 +64,63 @@ class Status(NamedTuple):
 
     @classmethod
     def parse(cls, fields: Any) -> Status:
-        """Raises TypeError or ValueError for a status that would make this learner fail later, in another thread."""
-        status = cls(*fields)
-        sent = {kind: list(turn) for kind, turn in status.sent.items()}
-        turns = [number for turn in sent.values() for number in turn]
-        place = 0 if status.place is None else status.place
-        if not all(type(number) is int for number in (status.born, status.step, place, *turns)):
-            raise ValueError("a status is malformed")
-        return status._replace(sent=sent, stage=Stage(status.stage), waited=float(status.waited))
+        """Raises Malformed for a status that would make this learner fail later, in another thread."""
+        with decoding("a status"):
+            named = dict(zip(cls._fields, fields, strict=True))
+            status = cls(*(field(named, name, kind) for name, kind in STATUS_TYPES.items()))
+            if status.checkpoint:
+                field(status.checkpoint, "time", float)
+            return status._replace(stage=Stage(status.stage), waited=float(status.waited))
+
+
+STATUS_TYPES = get_type_hints(Status)
+
+
+class Outbox:
+    """Sends messages over one connection, in the order in which they were posted."""
+
+    def __init__(self, link: Link, changed: threading.Condition, fail: Callable[[BaseException], None]) -> None:
+        self.link, self._changed = link, changed
+        self.posted = self.sent = 0
+        self._queue: asyncio.Queue[Message | None] = asyncio.Queue()
+        self._sender = background.start(self._send_all(), fail)
+
+    def post(self, message: Message) -> None:
+        background.loop().call_soon_threadsafe(self._queue.put_nowait, message)
+        self.posted += 1
+
+    async def close(self) -> None:
+        self.link.interrupt()
+        self._queue.put_nowait(None)
+        await asyncio.wait([self._sender])
+
+    async def _send_all(self) -> None:
+        while (message := await self._queue.get()) is not None:
+            try:
+                await self.link.send(message)
+            except OSError:
+                return self.link.interrupt()  # the receiver reports it
+            del message  # its payload may be a whole model
+            self.sent += 1
+            background.notify_soon(self._changed)
 
 
 class Peer:
     """A learner that this one has a link to. After a broken link the same learner is a new `Peer`.
 
+    link: the main connection. urgent: the outbox of the other one, which is made a few round trips later.
     inbox: the messages that have come, by their tags. It and `status` are guarded by `changed`.
     last_posted: by the first word of a tag, the last such tag that was posted.
     """
 
-    def __init__(self, address: Address, link: Link, status: Status, changed: threading.Condition) -> None:
-        self.address, self.link, self.status = address, link, status
+    def __init__(self, address: Address, outbox: Outbox, status: Status, changed: threading.Condition) -> None:
+        self.address, self.link, self.status = address, outbox.link, status
+        self.urgent: Outbox | None = None
         self.inbox: dict[tuple[Any, ...], Message] = {}
         self.last_posted: dict[Any, tuple[Any, ...]] = {}
         self.is_lost = False
-        self._changed = changed
-        self._posted = self._sent = 0
-        self._outbox: asyncio.Queue[Message | None] = asyncio.Queue()
-        self._sender = background.start(self._send_all())
+        self._outbox, self._changed = outbox, changed
+        self._told = self._heard = 0  # the serial numbers of the newest status that was sent, and that was received
 
     def __str__(self) -> str:
         return f"learner {self.status.place} at {self.address}"
@@ -99,26 +134,37 @@ class Peer:
         with self._changed:
             if tag := message.header.get("tag"):
                 self.last_posted[tag[0]] = tuple(tag)
-            background.loop().call_soon_threadsafe(self._outbox.put_nowait, message)
-            self._posted += 1
-            return self._posted
+            self._outbox.post(message)
+            return self._outbox.posted
+
+    def post_urgent(self, header: dict[str, Any]) -> None:
+        """Send a small message that does not wait for those of `post`. Nothing may depend on its order among them."""
+        with self._changed:
+            (self.urgent or self._outbox).post(Message(header))
 
     def has_sent(self, number: int) -> bool:
         """Return whether the payload of a message may be overwritten."""
-        return self._sent >= number or self.is_lost
+        return self._outbox.sent >= number or self.is_lost
+
+    def tell(self, status: Status) -> None:
+        """Send this learner's status over both connections. Call it with `changed` held."""
+        self._told += 1
+        for outbox in filter(None, (self.urgent, self._outbox)):
+            outbox.post(Message({"status": status, "serial": self._told}))
+
+    def hear(self, header: Any, is_urgent: bool) -> None:
+        """Take in what the other side's `tell` has sent.
+
+        `sent` and `stage` say that no tensor follows, so only the main connection changes them. The other fields are
+        the newest from either connection, but never of another stage, in which they mean something else.
+        """
+        status, serial = Status.parse(field(header, "status", list)), field(header, "serial", int)
+        sent = self.status.sent if is_urgent else status.sent
+        if serial > self._heard if status.stage == self.status.stage else not is_urgent:
+            self.status, self._heard = status, serial
+        self.status = self.status._replace(sent=sent)
 
     async def close(self) -> None:
-        self.link.interrupt()
-        self._outbox.put_nowait(None)
-        await self._sender
-
-    async def _send_all(self) -> None:
-        while (message := await self._outbox.get()) is not None:
-            try:
-                await self.link.send(message)
-            except BROKEN as error:
-                self.link.interrupt(None if isinstance(error, OSError) else repr(error))  # the receiver reports it
-                return
-            del message  # its payload may be a whole model
-            self._sent += 1
-            background.notify_soon(self._changed)
+        if self.urgent:
+            self.urgent.link.interrupt()
+        await self._outbox.close()

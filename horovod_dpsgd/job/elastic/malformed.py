@@ -1,0 +1,41 @@
+"""Check what a peer has sent before it is used. Bad data then ends only its link, and any other exception is a bug."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import UnionType
+from typing import Any, get_args, get_origin
+
+DECODING_ERRORS = (ValueError, TypeError, LookupError, ArithmeticError, AttributeError, RuntimeError)
+
+
+class Malformed(ConnectionError):
+    """The other side has sent something that no learner sends."""
+
+
+@contextmanager
+def decoding(what: str) -> Iterator[None]:
+    """Turn errors into Malformed. The block must do nothing but decode, or a bug in it would be blamed on the peer."""
+    try:
+        yield
+    except DECODING_ERRORS as error:
+        raise Malformed(f"{what} is malformed: {error!r:.200}") from error
+
+
+def field(header: Any, name: str, kind: Any) -> Any:
+    """Return `header[name]`. Raises Malformed unless it is there and has the type `kind`, such as `list[int]`."""
+    if not (isinstance(header, dict) and name in header and _has_type(header[name], kind)):
+        raise Malformed(f"a message has no valid {name!r}")
+    return header[name]
+
+
+def _has_type(value: Any, kind: Any) -> bool:
+    origin, inner = get_origin(kind), get_args(kind)
+    if origin is None:
+        return kind is Any or isinstance(value, int | float if kind is float else kind)
+    if origin is UnionType:
+        return any(_has_type(value, each) for each in inner)
+    if origin is dict:
+        return isinstance(value, dict) and all(_has_type(item, inner[1]) for item in value.values())
+    return isinstance(value, list) and all(_has_type(item, inner[0]) for item in value)

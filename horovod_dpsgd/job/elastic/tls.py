@@ -1,0 +1,40 @@
+"""Settings for TLS 1.3, with a certificate that lasts as long as the process. `handshake` binds it to the secret."""
+
+from __future__ import annotations
+
+import functools
+import secrets
+import ssl
+import tempfile
+from datetime import datetime
+
+from horovod_dpsgd.terminal.installed import require
+
+
+@functools.cache
+def client() -> ssl.SSLContext:
+    """It accepts any certificate whose key the server has. The caller must compare it with the one that it expects."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version, context.check_hostname, context.verify_mode = ssl.TLSVersion.TLSv1_3, False, ssl.CERT_NONE
+    return context
+
+
+@functools.cache
+def server() -> tuple[ssl.SSLContext, bytes]:
+    """Return a context and its new certificate, in DER. Raises UserError if `cryptography` is not installed."""
+    x509 = require("cryptography.x509", "encrypting links", "pip install cryptography")
+    from cryptography.hazmat.primitives import hashes
+    from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
+
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=horovod_dpsgd")
+    builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key())
+    builder = builder.serial_number(1).not_valid_before(datetime(2000, 1, 1)).not_valid_after(datetime(9999, 1, 1))
+    certificate, password = builder.sign(key, hashes.SHA256()), secrets.token_hex().encode()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version, context.num_tickets = ssl.TLSVersion.TLSv1_3, 0
+    with tempfile.NamedTemporaryFile(buffering=0) as file:  # `ssl` reads keys only from files, hence the password
+        file.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password)))
+        file.write(certificate.public_bytes(Encoding.PEM))
+        context.load_cert_chain(file.name, password=password)
+    return context, certificate.public_bytes(Encoding.DER)
