@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.job.elastic.handshake import BROKEN
 from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.malformed import DECODING_ERRORS
 
 SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
 MAPPINGS: dict[str, Any] = {"counter": Counter, "dict": dict}  # MultiStepLR has a Counter
@@ -66,7 +66,7 @@ def unpack(message: Message) -> Any:
 
     try:
         state = value_of(message.header)
-    except BROKEN as error:
+    except DECODING_ERRORS as error:
         raise ValueError(f"a learner has sent a malformed state: {error!r:.200}") from error
     if len(rest):
         raise ValueError(f"a learner has sent a state with {len(rest)} bytes too many")

@@ -18,7 +18,7 @@ from typing import Any
 from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.elastic import options
 from horovod_dpsgd.job.elastic.connection import Connection, connect
-from horovod_dpsgd.job.elastic.handshake import BROKEN, PATIENCE, Handshake
+from horovod_dpsgd.job.elastic.handshake import PATIENCE, Handshake
 from horovod_dpsgd.terminal.command_line import OneLineParser, complain
 
 PROGRAM = "horovod-dpsgd status"
@@ -35,7 +35,7 @@ async def ask(meet: Sequence[options.Address], secret: str) -> Any:
                 await handshake.authenticate()
                 await handshake.send({"wants": "status"})
                 return await handshake.receive()
-        except BROKEN as error:
+        except OSError as error:
             reasons.append(f"{address}: {error}")
     raise MachineError(f"no status from {'; '.join(reasons)}")
 
