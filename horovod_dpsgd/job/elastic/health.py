@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.malformed import field
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.pytorch.tensors import is_wrapper
@@ -102,7 +103,7 @@ class Health:
         network, self._answers = self._network, {}
         asked = network.training().values()
         for peer in asked:
-            peer.post(Message({"tag": [LARGEST], "at": self._checked_at}))
+            peer.post_urgent({"tag": [LARGEST], "at": self._checked_at})
 
         def healthy() -> list[Peer]:
             return [peer for peer in asked if peer.trains and peer.status.is_healthy]
@@ -112,12 +113,12 @@ class Health:
 
     def _receive(self, peer: Peer, message: Message) -> None:
         if "at" in message.header:
-            self._questions[peer] = message.header["at"]
+            self._questions[peer] = field(message.header, "at", list[int])
             self._answer()
         else:
-            self._answers[peer] = message.header["largest"]
+            self._answers[peer] = field(message.header, "largest", float)
 
     def _answer(self) -> None:
         for peer in [peer for peer, at in self._questions.items() if at <= self._checked_at]:
             del self._questions[peer]
-            peer.post(Message({"tag": [LARGEST], "largest": self._largest}))
+            peer.post_urgent({"tag": [LARGEST], "largest": self._largest})
