@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import UnionType
-from typing import Any, get_args, get_origin
+from typing import Any
 
 DECODING_ERRORS = (ValueError, TypeError, LookupError, ArithmeticError, AttributeError, RuntimeError)
 
@@ -31,11 +31,13 @@ def field(header: Any, name: str, kind: Any) -> Any:
 
 
 def _has_type(value: Any, kind: Any) -> bool:
-    origin, inner = get_origin(kind), get_args(kind)
+    if type(value) is kind:  # the usual case, and every heartbeat has dozens
+        return True
+    origin, inner = getattr(kind, "__origin__", None), getattr(kind, "__args__", ())
+    if isinstance(kind, UnionType):
+        return type(value) in inner or any(_has_type(value, each) for each in inner)
     if origin is None:
         return kind is Any or isinstance(value, int | float if kind is float else kind)
-    if origin is UnionType:
-        return any(_has_type(value, each) for each in inner)
     if origin is dict:
         return isinstance(value, dict) and all(_has_type(item, inner[1]) for item in value.values())
     return isinstance(value, list) and all(_has_type(item, inner[0]) for item in value)
