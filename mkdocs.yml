@@ -24,6 +24,7 @@ nav:
       - MPI and GPUs: docs/cluster.md
       - Elastic jobs: docs/elastic.md
       - Elastic jobs on a cluster: docs/elastic-cluster.md
+      - The secret and encryption: docs/elastic-security.md
       - Stragglers and frameworks: docs/stragglers.md
   - Training commands:
       - Recipes, data and runs: docs/training.md
