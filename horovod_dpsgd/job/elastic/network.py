@@ -271,9 +271,7 @@ class Network(Mesh):
     async def _keep_urgent(self, peer: Peer, link: Link) -> None:
         if self.peers.get(peer.address) is not peer:
             return
-        with self.changed:
-            peer.urgent = Outbox(link, self.changed, self._fail)
-            self._tell(peer)
+        peer.urgent = Outbox(link, self.changed, self._fail)
         # If it is only closed, the main connection may still hold the peer's last messages. Silence ends the link then
         if isinstance(error := await self._receive_all(peer, link), Malformed):
             peer.link.interrupt(str(error))
@@ -307,8 +305,10 @@ class Network(Mesh):
                 self.release(peer, tag)
                 peer.inbox[tag] = message
             else:
-                trained = peer.trains
+                trained, before = peer.trains, peer.status
                 peer.hear(message.header, is_urgent)
+                if peer.status == before:  # the second copy, which need not wake anybody
+                    return
                 self.has_seen_end |= trained and peer.status.stage == Stage.FINISHED
                 if peer.trains and not trained:
                     self._tell(peer)  # which turns it need not wait for
