@@ -68,5 +68,6 @@ def example(job, hosts):
 
 if __name__ == "__main__":
     assert os.uname().nodename == "host1", "this changes the network: it is for emulated hosts only"
+    os.environ["DPSGD_SECRET"] = os.urandom(16).hex()  # so that the links between the hosts are encrypted
     with Job(*sys.argv[2:4]) as job:
         {"cut": cut, "example": example}[sys.argv[1]](job, int(sys.argv[4]))
