@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
+from horovod_dpsgd.job.elastic.options import CUT_OFF
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
 from horovod_dpsgd.job.waiting import StallError
 from horovod_dpsgd.terminal.command_line import BAD_INPUT
@@ -35,7 +36,7 @@ class Standing:
         self._network, self._options = network, network.options
         self.slack = 0
         self._known: dict[int, Peer] = {}  # by place, the last learner that has trained there with this one
-        self._is_failing = self._is_out = False
+        self._is_failing = self._is_out = self._has_state = False
 
     def watch_exit(self) -> None:
         """Note the status that the script gives to `sys.exit`: exit handlers cannot see it."""
@@ -54,6 +55,9 @@ class Standing:
         """After a step or a mean: decide who is first. places: those in the mean; by default all that train."""
         own, training = self._network.status, self._network.training()
         self._known |= training
+        if own.record and not self._has_state:  # until then the command ends a learner that waits in vain for others
+            self._has_state = True
+            Path(own.record).with_suffix(".trains").touch()
         self._is_failing = False  # the script has caught its SystemExit
         if places is None:
             statuses = [own, *(peer.status for peer in training.values())]
@@ -86,6 +90,8 @@ class Standing:
         if network.was_suspended:
             network.was_suspended = False
             self._check_after_suspension()
+        if not self._known and self.is_done():  # it has come after the others had left, but before they had exited
+            self._give_up("the job has ended without it", 0)
         for peer in self._finished():
             if step > peer.status.step + self.slack and self._has_ended_well(peer):
                 self._give_up(
@@ -114,7 +120,7 @@ class Standing:
             describe = f"learner {self._network.status.place} waits: {reason}"
             self._network.wait_for(lambda: done() or self.is_done(), lambda: describe, timeout)
         if not done():
-            self._give_up(*(("the job has ended without it", 0) if self.is_done() else (reason,)))
+            self._give_up(*(("the job has ended without it", 0) if self.is_done() else (reason, CUT_OFF)))
 
     def is_done(self) -> bool:
         """Return whether the supervisor says that the job has ended."""
@@ -133,7 +139,7 @@ class Standing:
         return False
 
     def _give_up(self, reason: str, status: int = BAD_INPUT) -> NoReturn:
-        """By default exit with the status after which the command starts no replacement."""
+        """Exit with a status after which the command starts no replacement."""
         self._is_out = True
         log.error("learner %d stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
         raise LeftOver(status)
