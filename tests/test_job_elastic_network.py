@@ -16,6 +16,7 @@ from conftest import HUNG, error_line, run
 from elastic_networks import SECRET, Forwarder, Networks, in_thread, together, two_hosts, until
 
 import horovod_dpsgd
+from horovod_dpsgd.elastic import __main__ as command
 from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.elastic import mesh, network, options, status, tls
@@ -404,6 +405,14 @@ def test_the_cost_of_a_gigabyte(soak, encrypt, is_busy):
     assert torch.equal(came, payload)
     size = count * len(payload)
     print(f"\n{encrypt=}, {is_busy=}: {cpu / size * 1e9:.2f} CPU seconds a GB, {size / seconds / 1e6:.0f} MB/s")
+
+
+@pytest.mark.parametrize(("flags", "given", "value"), [([], "", True), (["--no-encrypt"], "1", False), ([], "0", False)])
+def test_the_command_passes_on_whether_to_encrypt(monkeypatch, tmp_path, flags, given, value):
+    monkeypatch.setenv("DPSGD_ENCRYPT", given)
+    monkeypatch.setattr(sys, "argv", ["elastic", "--learners", "1", *flags, __file__])
+    monkeypatch.setattr(os, "environ", command._environment(command._arguments(), 0, tmp_path))
+    assert Options.from_environment().encrypt == value
 
 
 def test_changed_terms_do_not_turn_encryption_off():

@@ -156,6 +156,7 @@ def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, 
         "DPSGD_ADVERTISE": args.advertise or "",
         "DPSGD_PORTS": f"{args.ports[0]}-{args.ports[-1]}" if args.ports else "",
         "DPSGD_SECRET": args.secret,
+        "DPSGD_ENCRYPT": "0" if args.no_encrypt else os.environ.get("DPSGD_ENCRYPT", ""),
         "DPSGD_JOB": args.job,
         "DPSGD_PLACES": args.places,
         "DPSGD_PLACE": index if args.places == args.learners else "",
@@ -185,6 +186,7 @@ def _arguments() -> argparse.Namespace:
     add("--places", type=count, metavar="N", help="the most learners on all hosts together; needed with --meet")
     add("--meet", type=options.addresses, metavar="HOST:PORT,...", help="hosts of the job; the same words on all")
     add("--secret-file", type=Path, metavar="FILE", help="only learners that know it may join (default: DPSGD_SECRET)")
+    add("--no-encrypt", action="store_true", help="no TLS between hosts, for a trusted network; the same on all hosts")
     add("--listen", type=options.host, metavar="ADDRESS", help="of this host (default: from which it reaches --meet)")
     add("--advertise", type=options.host, metavar="HOST", help="at which others reach this host (default: --listen)")
     add("--ports", type=options.ports, metavar="FIRST-LAST", help="one for each learner of this host (default: any)")
