@@ -407,7 +407,9 @@ def test_the_cost_of_a_gigabyte(soak, encrypt, is_busy):
     print(f"\n{encrypt=}, {is_busy=}: {cpu / size * 1e9:.2f} CPU seconds a GB, {size / seconds / 1e6:.0f} MB/s")
 
 
-@pytest.mark.parametrize(("flags", "given", "value"), [([], "", True), (["--no-encrypt"], "1", False), ([], "0", False)])
+@pytest.mark.parametrize(
+    ("flags", "given", "value"), [([], "", True), (["--no-encrypt"], "1", False), ([], "0", False)]
+)
 def test_the_command_passes_on_whether_to_encrypt(monkeypatch, tmp_path, flags, given, value):
     monkeypatch.setenv("DPSGD_ENCRYPT", given)
     monkeypatch.setattr(sys, "argv", ["elastic", "--learners", "1", *flags, __file__])

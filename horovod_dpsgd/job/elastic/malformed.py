@@ -33,11 +33,10 @@ def field(header: Any, name: str, kind: Any) -> Any:
 def _has_type(value: Any, kind: Any) -> bool:
     if type(value) is kind:  # the usual case, and every heartbeat has dozens
         return True
-    origin, inner = getattr(kind, "__origin__", None), getattr(kind, "__args__", ())
     if isinstance(kind, UnionType):
-        return type(value) in inner or any(_has_type(value, each) for each in inner)
-    if origin is None:
+        return type(value) in kind.__args__ or any(_has_type(value, each) for each in kind.__args__)
+    if not hasattr(kind, "__origin__"):
         return kind is Any or isinstance(value, int | float if kind is float else kind)
-    if origin is dict:
-        return isinstance(value, dict) and all(_has_type(item, inner[1]) for item in value.values())
-    return isinstance(value, list) and all(_has_type(item, inner[0]) for item in value)
+    if kind.__origin__ is dict:
+        return isinstance(value, dict) and all(_has_type(item, kind.__args__[1]) for item in value.values())
+    return isinstance(value, list) and all(_has_type(item, kind.__args__[0]) for item in value)
