@@ -11,7 +11,7 @@ from dataclasses import dataclass, fields
 from numbers import Integral, Real
 from typing import Any, Literal, TypeAlias
 
-Compression: TypeAlias = Literal["none", "bfloat16"] | float
+Compression: TypeAlias = Literal["none", "bfloat16", "auto"] | float
 
 
 @dataclass(frozen=True)
@@ -19,7 +19,7 @@ class Mixing:
     """How learners mix their weights. Raises ValueError for values of a wrong type or size.
 
     compression: "bfloat16" exchanges weights rounded to bfloat16. With a number N an exchange sends at most 1/N of
-        their float32 size (see `gossip.modulo`).
+        their float32 size (see `gossip.modulo`). With "auto" each pair sends what its link carries in a step.
     local_steps: average only at every so many steps; nothing is sent in between.
     mixing_strength: move only this fraction of the way to the average. A number, or a function of the step.
     mixing_delay: mix what was published so many steps before, so that an exchange may take longer than a step. It must
@@ -38,10 +38,9 @@ class Mixing:
     outer_momentum: float = 0.9
 
     def __post_init__(self) -> None:
-        if self.compression not in ("none", "bfloat16"):
-            self._check("compression", Real, lambda x: 2 <= x < math.inf, '"none", "bfloat16" or a number, 2 or more')
-            if self.outer_lr is not None:
-                raise ValueError("outer_lr needs the average of all weights, and a numeric compression sends a share")
+        if self.compression not in ("none", "bfloat16", "auto"):
+            wanted = '"none", "bfloat16", "auto" or a number, 2 or more'
+            self._check("compression", Real, lambda x: 2 <= x < math.inf, wanted)
         self._check("local_steps", Integral, lambda x: x >= 1, "a whole number, 1 or more")
         self._check("mixing_delay", Integral, lambda x: x >= 0, "a whole number, 0 or more")
         self._check("outer_momentum", Real, lambda x: 0 <= x < 1, "a number from 0 to below 1")
@@ -66,3 +65,32 @@ class Mixing:
 
 
 DEFAULTS: dict[str, Any] = {field.name: field.default for field in fields(Mixing)}
+ASYNCHRONOUS = ("compression", "local_steps")  # the keys that AD-PSGD takes
+
+# The pairs of features that exclude each other, with the reason. `refusal` says what the features are
+REFUSED: dict[tuple[str, str], str] = {
+    **{
+        ("asynchronous", key): f"asynchronous takes topology, {' and '.join(ASYNCHRONOUS)}, but not {key}"
+        for key in DEFAULTS
+        if key not in (*ASYNCHRONOUS, "outer_momentum")
+    },
+    ("synchronous", "compression=auto"): 'compression "auto" needs asynchronous=True (in a recipe, algo adpsgd), as '
+    "synchronous learners all wait for the slowest link. Give them a number, such as 64",
+    ("compression=N", "outer_lr"): "outer_lr needs the average of all weights, and a numeric compression sends a share",
+    ("hierarchical", "compression"): "topology hierarchical exchanges no compressed weights: choose one with few "
+    "partners",
+    ("elastic", "hierarchical"): "the topology hierarchical cannot work in an elastic job, whose learners come and go: "
+    "use matching",
+    ("elastic", "mesh"): "a sharded model (mesh) cannot work in an elastic job, whose learners come and go: see "
+    "docs/elastic.md",
+}
+
+
+def refusal(
+    mixing: Mixing, topology: str, asynchronous: bool = False, elastic: bool = False, mesh: bool = False
+) -> str | None:
+    """Return why these options do not work together, or None. topology: its name."""
+    features = {topology, *mixing.used(), "asynchronous" if asynchronous else "synchronous"}
+    features.add(f"compression={mixing.compression if isinstance(mixing.compression, str) else 'N'}")
+    features.update(name for name, is_used in (("elastic", elastic), ("mesh", mesh)) if is_used)
+    return next((reason for pair, reason in REFUSED.items() if features.issuperset(pair)), None)

@@ -22,7 +22,9 @@ MOVES = {
     ("horovod_dpsgd", "horovod_dpsgd.system"): "cgroups files launching limits=cgroups machine processes text_files",
     ("horovod_dpsgd", "horovod_dpsgd.terminal"): "command_line installed progress",
     ("horovod_dpsgd", "horovod_dpsgd.training"): "schedules",
-    ("horovod_dpsgd.algorithms", "horovod_dpsgd.algorithms"): "ssgd_ddp=gradients_ddp ssgd_script=gradients",
+    ("horovod_dpsgd.algorithms", "horovod_dpsgd.algorithms"): (
+        "elastic_adpsgd=adpsgd ssgd_ddp=gradients_ddp ssgd_script=gradients"
+    ),
     ("horovod_dpsgd.diagnostics", "benchmarks.paper"): "points",
     ("horovod_dpsgd.diagnostics", "benchmarks.paper.landscape"): (
         "hessian lanczos landscape=planes objective planes smoothing stability"

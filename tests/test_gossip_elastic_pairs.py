@@ -1,24 +1,130 @@
-"""The asynchronous exchange of an elastic job, with learners as threads."""
+"""The asynchronous exchange of an elastic job: on a simulated network, and with learners as threads."""
 
+import random
+from functools import partial
 from types import SimpleNamespace
 
+import pytest
 import torch
 from elastic_jobs import PATIENCE
-from elastic_networks import Networks, in_thread, until
+from elastic_networks import Networks, in_thread, together, until
+from simulated_pairs import COUNTERS, NUMEL, Job
 from torch.overrides import TorchFunctionMode
 
+from horovod_dpsgd.gossip.codec import CopyCodec
 from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
+from horovod_dpsgd.gossip.pair_coding import PairCoding
+from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.health import Health
+from horovod_dpsgd.job.elastic.status import describe
 from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.topology import Matching
+
+WHOLE = 4 * NUMEL  # bytes
+
+
+def two_sites(rate):
+    """Places 0 and 1 are neighbours, and so are 2 and 3."""
+    return lambda one, other: (1e9, 1e-4) if one // 2 == other // 2 else (rate, 0.02)
+
+
+def disturb(job):
+    learner, event = job.random.choice(job.living), job.random.choice(["death", "partition", "rebuild", "nothing"])
+    if event == "death":  # its replacement begins with weights that are old when they arrive
+        job.kill(learner)
+        old = job.random.choice(job.living).weights.clone()
+        job.run(job.random.uniform(0, 1))
+        job.start(learner.place, learner.seconds, old).exchange.renew()
+    elif event == "partition":
+        job.cut(job.random.sample(job.living, 2))
+        job.run(job.random.uniform(0, 1))
+        job.connect()
+    elif event == "rebuild":  # as when a layer is unfrozen
+        learner.is_waiting = True
+        learner.exchange.close()
+        learner.build_exchange()
+        learner.is_waiting = False
+
+
+@pytest.mark.parametrize("compression", ["none", "bfloat16", 16, "auto"])
+def test_the_mean_holds_every_batch_of_every_living_learner_once(monkeypatch, soak, compression):
+    for seed in range(100 if soak else 2):
+        chance = random.Random(seed)
+        links = [[(WHOLE * 10 ** chance.uniform(-0.5, 3), chance.uniform(0, 0.2)) for _ in "abcd"] for _ in "abcd"]
+        seconds = [chance.choice([0.05, 0.1, 0.5]) for _ in links]
+        job = Job(monkeypatch, seed, compression, seconds, lambda one, other, links=links: links[one][other])
+        for round_ in range(4):
+            for _ in range(2):
+                job.run(chance.uniform(0, 1))
+                if round_:
+                    disturb(job)
+            total = job.sum_of_weights()
+            # Beside its batches a learner has only what it has started with, and what it has exchanged with the dead
+            expected = sum(
+                each.updates + each.first + each.taken + sum(d for other, d in each.gained.items() if not other.is_alive)
+                for each in job.living
+            )
+            torch.testing.assert_close(total, expected, rtol=0, atol=0.02, msg=f"seed {seed}, round {round_}")
+        assert any(difference.any() for learner in job.living for difference in learner.gained.values())
+
+
+def test_a_newcomer_takes_weights_before_it_gives_any(monkeypatch):
+    job = Job(monkeypatch, 0, "none", [0.05, 0.05], lambda *_: (WHOLE / 2, 0.01))
+    old, leaving = job.living
+    job.kill(leaving)
+    job.run(10)
+    before, new = old.weights[0].item(), job.start(1, 0.05, torch.zeros(NUMEL))
+    new.exchange.renew()
+    job.run(2.5)
+    assert not old.gained[new].any() and new.weights[0] == pytest.approx(before, abs=2) and before > 150
+    assert new.weights[new.number] == new.updates[new.number] > 30, "it has trained meanwhile"
+
+
+def test_neighbours_average_while_they_wait_for_another_site(monkeypatch):
+    job = Job(monkeypatch, 0, "none", [0.05] * 4, two_sites(WHOLE / 20))
+    one, other, *_ = job.living
+    for _ in range(10):
+        job.run(2)
+        assert (one.weights - other.weights)[:COUNTERS].abs().max() < 20  # of 400 batches each
+    assert sum(kind == "request" for sender, place, kind, _ in job.sent if sender == 0 and place > 1) <= 2
+
+
+def test_auto_sends_what_each_link_carries_in_a_step(monkeypatch):
+    job = Job(monkeypatch, 0, "auto", [0.1] * 4, two_sites(20_000), drift=1)
+    job.run(20)
+    job.sent.clear()
+    job.run(10)
+    requests = [(one // 2 == other // 2, size) for one, other, kind, size in job.sent if kind == "request"]
+    assert {size for is_near, size in requests if is_near} == {WHOLE}
+    distant = sorted(size for is_near, size in requests if not is_near)
+    assert 1000 < distant[len(distant) // 2] <= distant[-1] <= 2200
+    first, _, third, _ = job.living
+    assert (first.weights - third.weights).std() < (first.updates - third.updates).std() / 5
+    rates = first.network.status.link_rates
+    assert rates["2"] == pytest.approx(20_000, rel=0.3) and rates["1"] > 1e7
+
+
+def test_status_shows_the_rates_of_links():
+    with Networks(2) as networks:
+        networks.add_training(2)[0].note(link_rates={"1": 2.5e6, "2": None})
+        assert describe(networks[0]._report()).endswith("\nMbit/s from 0: 20.0 to 1")
 
 
 def exchange_of(network, value):
     network.has_reunited = False  # as after its first step
     weights = torch.nn.ParameterList([torch.full((16,), value)])
-    membership = SimpleNamespace(network=network, health=Health(network))
-    exchange = ElasticPairs(SimpleNamespace(membership=membership), FlatParameters(weights))
-    exchange.publish(None)
+    membership = SimpleNamespace(network=network, health=Health(network), count=BatchCount(network))
+    parameters = FlatParameters(weights)
+    coding = PairCoding(parameters, partial(CopyCodec, parameters), False, Matching(2), 0)
+    exchange = ElasticPairs(membership, parameters, coding, Matching(2))
+    step(exchange)
     return exchange, weights[0]
+
+
+def step(exchange, partner=None):
+    exchange.begin(partner)
+    with exchange.mixed():
+        pass
 
 
 def test_a_learner_answers_while_it_waits_for_its_device():
@@ -26,20 +132,20 @@ def test_a_learner_answers_while_it_waits_for_its_device():
         (busy, weights), (partner, others) = map(exchange_of, networks.add_training(2), (0.0, 8.0))
 
         def ask(mean):
-            partner.publish(0)
-            until(lambda: partner.settle() or others[0] == mean)
+            step(partner, 0)
+            until(lambda: step(partner) or others[0] == mean)
 
         class SlowCopy(TorchFunctionMode):
             """A copy to a GPU returns when the queued kernels have run. This one, when the partner has its answer."""
 
             def __torch_function__(self, function, types, args=(), kwargs=None):
-                if function is torch.Tensor.to:
+                if function is torch.Tensor.to and others[0] == 4:
                     others.data.fill_(6)
                     in_thread(ask, 5).result(PATIENCE)
                 return function(*args, **(kwargs or {}))
 
         ask(4)
         with SlowCopy():
-            busy.settle()
-        busy.settle()
+            step(busy)
+        together(ElasticPairs.settle, [busy, partner])
         assert weights.tolist() == others.tolist() == [5] * 16

@@ -9,9 +9,16 @@ No learner waits for another's step, so a slow learner does not slow the others 
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
+
+import torch
 
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.gossip import PairAveraging
+from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
+from horovod_dpsgd.gossip.pair_coding import PairCoding
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.topology import Matching, restrict
 
 
 class ADPSGD(Decentralized):
@@ -22,19 +29,26 @@ class ADPSGD(Decentralized):
     keep the same pace. As in DPSGD, the optimizer's update is applied to the averaged weights, and its state stays
     local.
 
-    Learners take as many steps as they can. `step` counts this learner's.
+    Learners take as many steps as they can. `step` counts this learner's. In an elastic job it is the step of
+    the job, which may stay the same over a step of this learner, or advance by several (see `job.elastic.count`).
     """
 
     name = "adpsgd"
     asynchronous = True
-    exchange: PairAveraging
+    exchange: PairAveraging | ElasticPairs
 
-    def make_exchange(self) -> PairAveraging:
-        self.learners.check_mpi("AD-PSGD")
-        return PairAveraging(self.learners, self.parameters, self.settings.ahead)
+    def make_exchange(self) -> PairAveraging | ElasticPairs:
+        learners, is_auto = self.learners, self.settings.compressed == "auto"
+        # Whatever the topology, a learner has one partner in a step
+        make_codec = partial(self.make_codec, Matching(2), torch.device("cpu"))
+        coding = PairCoding(self.parameters, make_codec, is_auto, self.topology, learners.rank)
+        if isinstance(learners, ElasticLearners):
+            return ElasticPairs(learners.membership, self.parameters, coding, self.topology)
+        learners.check_mpi("AD-PSGD")
+        return PairAveraging(learners, self.parameters, self.settings.ahead, coding)
 
     @property
-    def staleness(self) -> Counter[int]:
+    def staleness(self) -> Counter[int] | None:
         return self.exchange.staleness
 
     @property
@@ -42,9 +56,11 @@ class ADPSGD(Decentralized):
         return self.exchange.skipped
 
     def begin_step(self) -> None:
-        rank = self.learners.rank
-        partner = self.topology.partner(self.step, rank)
-        round_ = self.step // self.topology.period  # every pair meets at most once in a round
+        rank, step = self.learners.rank, self.exchange.step
+        if isinstance(self.learners, ElasticLearners):
+            restrict(self.topology, {rank, *self.learners.membership.network.training()})
+        partner = self.topology.partner(step, rank)
+        round_ = step // self.topology.period  # every pair meets at most once in a round
         self.exchange.begin(partner if partner is not None and initiates(rank, partner, round_) else None)
 
     def end_step(self, update: bool = True) -> None:
@@ -54,21 +70,32 @@ class ADPSGD(Decentralized):
             if update:
                 with self.rescaled():
                     self.update()  # x_j <- x_j - alpha grad L_j(w_j)
+            if isinstance(self.learners, ElasticLearners):  # in the block, so that this step's request tells of it
+                self.step = self.learners.membership.count.add_batch(self.step)
+            else:
+                self.step += 1
         self.exposed_seconds = self.exchange.exposed_seconds
-        self.step += 1
 
     def settle(self) -> None:
         self.exchange.settle()
         self.masters.write_back(updated=False)
 
+    def _settle_exchanges(self) -> None:
+        if isinstance(self.exchange, PairAveraging):  # a learner of an elastic job restarts by itself
+            self.exchange.settle()
+
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
-        """Return the size of the model, which both learners of a pair send: one its weights, the other the difference.
+        """Return the size of the message that both learners of a pair send. On one node they read whole weights.
 
         With several possible partners this is the expected value, since each draws its own partner.
         """
         partners = self.topology.partners(step, self.learners.rank)
-        counted = self.learners.on_other_nodes(partners) if between_nodes else partners
-        return self.parameters.nbytes * len(counted) // max(1, len(partners))
+        distant = len(self.learners.on_other_nodes(partners))
+        near = 0 if between_nodes else len(partners) - distant
+        return (self.parameters.nbytes * near + self.exchange.coding.nbytes * distant) // max(1, len(partners))
+
+
+ElasticADPSGD = ADPSGD  # its released name in elastic jobs
 
 
 def initiates(rank: int, partner: int, round_: int) -> bool:

@@ -14,8 +14,8 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
-from typing import Any, NamedTuple
+from dataclasses import dataclass, field
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import nn
@@ -40,7 +40,7 @@ class Settings:
     """The options of all algorithms. Each algorithm reads those that concern it.
 
     topology: which learners mix their weights at each step.
-    compressed: True for bfloat16, or the number that `Mixing.compression` is.
+    compressed: True for bfloat16, or the number or "auto" that `Mixing.compression` is.
     mixing_delay, mix_after_update, outer: see `Mixing`, from which `of` makes them.
     noise_std: standard deviation of SSGD*'s weight noise.
     seed: of all random numbers.
@@ -51,10 +51,11 @@ class Settings:
     rescale_updates: decentralized algorithms lengthen the steps of Adam and its like to SSGD's (see `rescaling`).
         None: the script has not chosen, which counts as False.
     ahead: nothing but the algorithm changes the weights between two steps, as in the training loop.
+    mixing: what `of` was given, by which the learners of an elastic job compare their options.
     """
 
     topology: Topology | None = None
-    compressed: bool | float = False
+    compressed: bool | float | Literal["auto"] = False
     noise_std: float = 0.0
     seed: int = 0
     clip_norm: float | None = None
@@ -66,11 +67,12 @@ class Settings:
     ahead: bool = True
     power_sgd_rank: int = 0
     rescale_updates: bool | None = False
+    mixing: Mixing = field(default_factory=Mixing)
 
     @property
     def compression_ratio(self) -> float | None:
-        """The N of `compression=N`, or None."""
-        return None if isinstance(self.compressed, bool) else self.compressed
+        """The N of `compression=N`, or None. "auto" may send the codes of all weights, as the least N does."""
+        return None if isinstance(self.compressed, bool) else 2 if self.compressed == "auto" else self.compressed
 
     @classmethod
     def of(cls, graph: Topology, mixing: Mixing, **others: Any) -> Settings:
@@ -78,10 +80,11 @@ class Settings:
         compression = mixing.compression
         return cls(
             lazy(graph, mixing.local_steps, mixing.mixing_strength),
-            compressed=compression == "bfloat16" if isinstance(compression, str) else float(compression),
+            compressed=compression == "bfloat16" if compression in ("none", "bfloat16") else compression,
             mixing_delay=mixing.mixing_delay,
             mix_after_update=mixing.mix_after_update or mixing.outer_lr is not None,
             outer=None if mixing.outer_lr is None else Outer(mixing.outer_lr, mixing.outer_momentum),
+            mixing=mixing,
             **others,
         )
 

@@ -54,14 +54,14 @@ class Decentralized(Adaptable):
         """Return the n of `rescaling`: the number of learners over which the noise of an update is averaged."""
         return self.count_learners() / (1 if self.settings.compression_ratio else self.topology.local_steps)
 
-    def make_codec(self) -> Codec:
-        """Return the codec for `parameters` that `settings.compressed` asks for."""
+    def make_codec(self, topology: Topology | None = None, device: torch.device | None = None) -> Codec:
+        """Return the codec for `parameters` that `settings.compressed` asks for. Arguments: see `ModuloCodec`."""
         if not (ratio := self.settings.compression_ratio):
             return CopyCodec(self.parameters, bool(self.settings.compressed))
         group_of = {id(p): index for index, group in enumerate(self.optimizer.param_groups) for p in group["params"]}
         group_of |= {id(copy): group_of.get(id(p), 0) for p, copy in self.masters.of.values()}
         groups = [group_of.get(id(p), 0) for p in self.parameters.parameters]
-        return ModuloCodec(self.parameters, ratio, self.topology, groups)
+        return ModuloCodec(self.parameters, ratio, topology or self.topology, groups, device)
 
     def count_learners(self) -> int:
         """Return the number of learners that are training."""

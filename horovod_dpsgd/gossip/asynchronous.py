@@ -5,8 +5,8 @@ Learner j's weights x_j lie in the window, under a lock. The learner computes on
 On the same node, one of the two learners takes both locks and sets both x to their mean. It keeps its own lock until
 its update is in x_j, too.
 
-Between nodes, learner i sends a snapshot x_i' of its weights. The progress engine of partner k takes the lock of x_k,
-adds d = (x_i' - x_k) / 2 to x_k, and sends d back. Learner i subtracts d from x_i at the end of its current step.
+Between nodes the progress engines of both learners follow `pair_protocol`, each under the lock of its own x. Only these
+messages are compressed.
 
 In both cases one side gains what the other loses, so the mean of all weights, with messages in flight, is preserved.
 """
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import cast
@@ -23,44 +23,49 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.engine import Pending, ProgressEngine
+from horovod_dpsgd.gossip.codec import CopyCodec
+from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.exchange import looks_finite, mix_into
 from horovod_dpsgd.gossip.messages import IDLE, MOVING, Job, MPIMessages, completion
+from horovod_dpsgd.gossip.pair_coding import PairCoding
+from horovod_dpsgd.gossip.pair_protocol import NOTHING, Header, PairProtocol, can_average
 from horovod_dpsgd.gossip.window import Window
-from horovod_dpsgd.job.groups.mpi import all_done, parts
+from horovod_dpsgd.job.groups.mpi import all_done
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, difference
+from horovod_dpsgd.topology import Matching
 
 AVERAGES = 0  # the counter: how many averages have changed x_j; written under its lock
-REQUEST, ANSWER = 1, 2  # message tags
+HEADER, PAYLOAD = 1, 2  # message tags
 
 
-class PairAveraging:
+class PairAveraging(PairProtocol[int]):
     """Averages x_j in shared memory; w_j is the model's parameters. Creating, settling and closing it is collective.
 
     staleness: a histogram of steps by the number of averages that changed x_j between the copy w_j, at which the
         gradient was taken, and the update. The step's own average counts; under DPSGD it would be 1 for all steps.
-    skipped: averages that were not begun because an earlier one, with another node, was still in progress.
     exposed_seconds: exposed communication of the last step: waiting for locks, and averaging.
     ahead: only the block of `mixed` changes w_j. If False, changes to w_j since the last step are added to x_j.
+    coding: of the messages between nodes. By default they are exact copies.
     """
 
-    def __init__(self, learners: Learners, parameters: FlatParameters, ahead: bool = False) -> None:
+    def __init__(
+        self, learners: Learners, parameters: FlatParameters, ahead: bool = False, coding: PairCoding | None = None
+    ) -> None:
+        exact = partial(CopyCodec, parameters)
+        super().__init__(parameters, coding or PairCoding(parameters, exact, False, Matching(learners.size), 0))
         self.learners = learners
-        self.parameters = parameters
         self.window = Window(learners, lambda _: [parameters.numel], parameters.dtype)
-        self.shared = self.window.areas[0].zero_()  # copies skip the padding
+        self.shared = self.weights = self.window.areas[0].zero_()  # copies skip the padding
         self._last: Tensor | None = None if ahead else parameters.zeros()  # w_j at the end of the last step
         self.staleness: Counter[int] = Counter()
-        self.skipped = 0
         self.exposed_seconds = 0.0
         self._closed = False
-        self._pending: Pending | None = None  # an average with another node
+        self._jobs: list[Job] = []  # for messages from and to other nodes
         self._serving = learners.nodes > 1
         self._engine = ProgressEngine(learners) if self._serving else None
         if self._engine:
             self._messages = cast(MPIMessages, self._engine.messages)
-            self._outbox, self._inbox, self._request = (torch.zeros_like(self.shared) for _ in range(3))
             self._service = self._engine.submit(self._serve())
         self.restart(0)
 
@@ -75,17 +80,12 @@ class PairAveraging:
     def begin(self, partner: int | None) -> None:
         """Set the partner of this step, or None. If it is on another node, ask it for an average; return at once."""
         self._partner = partner
-        if partner is None or self.learners.shares_memory_with(partner):
-            return
-        if self._pending is not None:
-            self.skipped += 1
-        elif self._engine:
-            self._asked = partner
-            self._pending = self._engine.submit(self._ask(partner))
+        if partner is not None and not self.learners.shares_memory_with(partner):
+            self._jobs.append(self._under_own_lock(partial(self._ask, partner)))
 
     @contextmanager
     def mixed(self) -> Iterator[None]:
-        """Average x_j with a partner on this node, and add the answer of one on another node.
+        """Average x_j with a partner on this node.
 
         Inside the block w_j holds the result, and is to be updated. Afterwards x_j = w_j.
         """
@@ -93,18 +93,16 @@ class PairAveraging:
         near = partner if partner is not None and self.learners.shares_memory_with(partner) else None
         if (device := self.parameters.device).type != "cpu":  # the locks must not be held during the backward pass
             getattr(torch, device.type).current_stream(device).synchronize()
-        answer = self._take_answer()
+        if self._engine:
+            self.coding.note_step()
+            _ = self._service.ended  # raises the exception of `_serve`, if there was one
         start = time.perf_counter()
         with self._locked({self.learners.rank} | ({near} if near is not None else set())) as held:
-            if answer is not None:
-                self._count(self.learners.rank)
             if near is not None:
                 self._count(self.learners.rank, near)
             self.staleness[self.averages - self._averages_at_copy] += 1
             self._averages_at_copy = self.averages
             self._add_changes()
-            if answer is not None:
-                self.shared.sub_(answer)
             if near is not None:
                 self._average_with(near)
                 self._unlock(near, held)
@@ -118,7 +116,7 @@ class PairAveraging:
     def _average_with(self, partner: int) -> None:
         """Set x_j and the partner's weights to their mean, unless one of the two may go back to good weights."""
         partner_weights = self.window.area(partner, 0)
-        if _can_average(self.shared, partner_weights):
+        if can_average(self.shared, partner_weights):
             mix_into([self.shared], [[self.shared], [partner_weights]], [0.5, 0.5])
             partner_weights.copy_(self.shared)
 
@@ -126,15 +124,9 @@ class PairAveraging:
         """Finish all averages in progress; afterwards w_j = x_j on every learner. Collective."""
         if self._closed:
             return
-        answer = None
-        if self._pending is not None:
-            self.learners.wait_for(self._pending.done, lambda: f"{self._here()}: no answer from learner {self._asked}")
-            answer = self._take_answer()
-            assert answer is not None
+        if self._engine:
+            self.learners.wait_for(self._has_all_answers, self._name_awaited)
         with self._locked({self.learners.rank}):
-            if answer is not None:
-                self._count(self.learners.rank)
-                self.shared.sub_(answer)
             self._add_changes()
         self.learners.barrier("the settling of averages")
         self.parameters.scatter(self.shared)
@@ -196,61 +188,50 @@ class PairAveraging:
 
     # Between nodes, in the progress engine
 
-    def _ask(self, partner: int) -> Job:
-        """Send a snapshot of x_j to a partner, and receive the difference d."""
-        yield from self._own_lock()
-        try:
-            self._outbox.copy_(self.shared)
-        finally:
-            self.window.unlock(self.learners.rank)
-        answer = self._messages.swap({}, {partner: self._inbox}, ANSWER)
-        yield from self._messages.swap({partner: self._outbox}, {}, REQUEST)
-        yield from answer
+    def _has_all_answers(self) -> bool:
+        return self._service.ended or not (self._jobs or self._requests or self._probes)
 
-    def _take_answer(self) -> Tensor | None:
-        """Return the difference d from a partner on another node, once, or None if there is no new one."""
-        if self._engine:
-            _ = self._service.ended  # raises the exception of `_serve`, if there was one
-        if self._pending is None or not self._pending.ended:
-            return None
-        self._pending = None
-        return self._inbox
+    def _name_awaited(self) -> str:
+        return f"{self._here()}: no answer from learner {' or '.join(map(str, {*self._requests, *self._probes}))}"
+
+    def _before_change(self) -> None:
+        self._count(self.learners.rank)
+
+    def _send(self, partner: int, header: Header, payload: Tensor = NOTHING) -> None:
+        request = self._messages.world.isend((header, len(payload)), partner, HEADER)
+        self._jobs.append(completion(all_done([request])))
+        if len(payload):
+            self._jobs.append(self._messages.swap({partner: payload}, {}, PAYLOAD))
+
+    def _receiving(self, partner: int, header: Header, size: int) -> Job:
+        payload = torch.empty(size, dtype=torch.uint8, device="cpu")
+        if size:
+            yield from self._messages.swap({}, {partner: payload}, PAYLOAD)
+        yield from self._under_own_lock(partial(self._receive, partner, header, payload, time.monotonic()))
 
     def _serve(self) -> Job:
-        """Answer partners on other nodes: add d = (x_i' - x_j) / 2 to x_j, and send d back."""
+        """Advance all transfers side by side, so that one over a slow link does not hold up the others."""
         from mpi4py import MPI
 
         status = MPI.Status()
-        while self._serving:
-            message = self._messages.world.Improbe(tag=REQUEST, status=status)
-            if message is None:
-                yield IDLE
-                continue
-            first, *rest = parts(self._request)
-            others = [self._messages.world.Irecv(part, status.source, REQUEST) for part in rest]
-            yield from completion(all_done([message.Irecv(first), *others]))
-            yield from self._own_lock()
-            try:
-                self._count(self.learners.rank)
-                if _can_average(self._request, self.shared):
-                    self._request.sub_(self.shared).mul_(0.5).nan_to_num_(0, 0, 0)  # infinite weights stay as they are
-                else:
-                    self._request.zero_()
-                self.shared.add_(self._request)
-            finally:
-                self.window.unlock(self.learners.rank)
-            yield from self._messages.swap({status.source: self._request}, {}, ANSWER)
+        while self._serving or self._jobs:
+            while message := self._messages.world.improbe(tag=HEADER, status=status):
+                self._jobs.append(self._receiving(status.source, *message.recv()))
+            for job in list(self._jobs):
+                if next(job, None) is None:
+                    self._jobs.remove(job)
+            yield MOVING if self._jobs else IDLE
 
-    def _own_lock(self) -> Job:
+    def _under_own_lock(self, work: Callable[[], None]) -> Job:
         while not self.window.try_lock(self.learners.rank):
             yield MOVING
+        try:
+            work()
+        finally:
+            self.window.unlock(self.learners.rank)
 
     def _is_locked(self, rank: int) -> str:
         return f"{self._here()}: learner {self.window.holder(rank)} has locked learner {rank}'s weights"
 
     def _here(self) -> str:
         return f"learner {self.learners.rank}, step {self.step}"
-
-
-def _can_average(one: Tensor, other: Tensor) -> bool:
-    return looks_finite(one, other) and looks_finite(other, one)

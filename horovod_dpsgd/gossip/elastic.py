@@ -125,7 +125,8 @@ class Stragglers:
             if may_warn and name not in self._named and seconds > max(SLOWER * usual, usual + LATER):
                 self._named.add(name)
                 log.warning(
-                    "%s is a straggler: its step takes %.2g s instead of %.2g s, and all learners wait for it. Pass "
-                    "asynchronous=True to DecentralizedOptimizer, or stop that learner",
+                    "%s is a straggler: its step takes %.2g s instead of %.2g s, and all learners wait for it. If the "
+                    "others can read its data too, stop it or pass asynchronous=True to DecentralizedOptimizer. Either "
+                    "way, data that only this learner has would hardly be learned",
                     name, seconds, usual,
                 )  # fmt: skip

@@ -1,86 +1,232 @@
-"""The asynchronous exchange of an elastic job: two learners average at any time, without waiting for a step.
+"""The asynchronous exchange of an elastic job: `pair_protocol` over links that break, with partners that come and go.
 
-One sends its weights x_j. The other's network thread answers with x_k at once. Each then adds half of (received - sent)
-to its own weights, which keeps their mean. If both begin at the same moment, each message is the other's answer.
-
-So a slow learner's x_k follows the others while it computes, and only its gradient is old. In a simulation with speeds
-1, 1, 1/2 and 1/5 this reached the loss of a fixed group. Averaging with the weights of the partner's last step did not,
-even if they were weighted by their age (docs/stragglers.md).
+The network's thread answers, so a slow learner's x_j follows the others while it computes, and only its gradient is
+old. If two learners send each other whole copies at the same moment, each request is the other's answer. An answer is
+kept until its receipt arrives, so that an exchange can be finished after a broken link.
 """
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.gossip.pair_coding import EXACT, SHARE, PairCoding
+from horovod_dpsgd.gossip.pair_protocol import ANSWER, NOTHING, REQUEST, Header, PairProtocol, Request
 from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.mean import meet
+from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
-from horovod_dpsgd.parameters import FlatParameters, difference
+from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.topology import Topology
 
 PAIR = "pair"  # the tag of the messages
+RECEIPT, REMINDER = "receipt", "reminder"
+
+Process = tuple[int | None, int]  # a learner's place and start time, which outlast its links
 
 
-class ElasticPairs:
-    """Holds x_j in main memory: the weights that were published last, plus what averages have added since.
+class ElasticPairs(PairProtocol[Process]):
+    """Holds x_j in host memory: the weights that were published last, plus what averages have added since.
 
-    The network's lock guards all of it.
+    The network's lock guards all of it. step: counts this learner's steps.
     """
 
-    def __init__(self, learners: ElasticLearners, parameters: FlatParameters) -> None:
-        self.learners, self.parameters = learners, parameters
-        self._network = learners.membership.network
-        self._weights, self._added = (torch.zeros(parameters.numel, dtype=parameters.dtype, device="cpu") for _ in "wa")
-        self._asked: tuple[Peer, Tensor] | None = None  # whose answer is awaited, and what was sent
+    staleness = None
+    exposed_seconds = 0.0
+
+    def __init__(self, membership: Membership, parameters: FlatParameters, coding: PairCoding, topology: Topology):
+        super().__init__(parameters, coding)
+        self._network, self._health, self._count = membership.network, membership.health, membership.count
+        self._topology = topology
+        self.weights = torch.zeros(parameters.numel, dtype=parameters.dtype, device="cpu")
+        self._peers: dict[Process, Peer] = {}
+        self._answers: dict[Process, tuple[int, Tensor]] = {}  # that may not have arrived, with their numbers
         self.restart(0)
-        self._network.handlers[PAIR] = self._receive
+        self._network.handlers[PAIR] = self._handle
 
     def restart(self, step: int) -> None:
-        """Forget the averages so far. None take place until the next `publish`."""
+        """Forget the averages so far. None take place until the end of the next step."""
         with self._network.changed:
-            self._added.zero_()
-            self._is_published = self._has_news = False
-            self._asked = self._asked and (self._asked[0], self._added[:0])
+            self.step, self._is_published = step, False
+            self._unmixed: Tensor | None = None  # x_j without the averages that the model does not have yet
+            self._outdated: Tensor | None = None  # the weights that `renew` replaces
+            for request in self._requests.values():
+                request.message = None
 
-    @torch.no_grad()
+    def renew(self) -> None:
+        """Replace the model's weights by a partner's, and give none until then. Updates in the meantime are kept."""
+        outdated = self.parameters.gather().cpu()
+        with self._network.changed:
+            self._outdated, self._tried = outdated, set[Process]()
+            self.weights.copy_(outdated)
+            self._ask_for_weights()
+
+    def begin(self, partner: int | None) -> None:
+        """Set the partner whom this learner asks at the end of this step, or None."""
+        self._partner = partner
+
+    @contextmanager
+    def mixed(self) -> Iterator[None]:
+        """Inside the block the model has the averages so far, and is to be updated. Afterwards x_j has the update."""
+        self._add_averages()
+        yield
+        self.coding.note_step()
+        if self._topology.exchange(self.step) is not None:
+            self._publish()
+        self.step += 1
+
     def settle(self) -> None:
-        """Add the averages so far to the model's weights."""
-        with self._network.changed:
-            if not self._has_news:
-                return
-            self._weights += self._added
-            added, self._added, self._has_news = self._added, torch.zeros_like(self._added), False
-        # Without the lock: a copy to a GPU waits for the backward pass, and partners need their answers meanwhile
-        torch._foreach_add_(self.parameters.parameters, self.parameters.views(added.to(self.parameters.device)))
-
-    def publish(self, partner: int | None) -> None:
-        """Give x_j the model's updates. Ask `partner` for an average, unless an earlier one is still on its way."""
-        on_gpu = None if self._weights.device == self.parameters.device else self.parameters.gather().cpu()
-        with self._network.changed:
-            self._weights = self.parameters.gather(out=self._weights) if on_gpu is None else on_gpu
-            self._is_published = False  # the check releases the lock if it has to ask other learners
-            self._is_published = self.learners.membership.health.check([self._weights])
-            peer = None if partner is None else self._network.training().get(partner)
-            if peer and (self._asked is None or self._asked[0].is_lost):
-                self._asked = peer, self._send(peer)
+        """Finish the exchanges of all learners that make this call, and add them to the model's weights. Collective."""
+        self._wait_for_answers()
+        meet(self._network)
+        self._add_averages()
 
     def close(self) -> None:
-        """Nothing ends: others may still ask, and get the last weights."""
+        """Finish this learner's exchanges, and decline further ones."""
+        with self._network.changed:
+            self._is_published = False
+        self._wait_for_answers()
+        self._add_averages()
 
-    def _send(self, peer: Peer) -> Tensor:
-        """Send x_j and return it. A learner whose weights may be outdated or broken sends none."""
-        status = self._network.status
-        is_fit = self._is_published and status.stage == Stage.TRAINING and not self._network.has_reunited
-        sent = self._weights + self._added if is_fit else self._added[:0]
-        peer.post(Message({"tag": [PAIR], "batches": status.batches}, sent.view(torch.uint8)))
-        return sent
+    @torch.no_grad()
+    def _add_averages(self) -> None:
+        with self._network.changed:
+            added = self._take_averages()
+        # Without the lock: a copy to a GPU waits for the backward pass, and partners need their answers meanwhile
+        if added is not None:
+            torch._foreach_add_(self.parameters.parameters, self.parameters.views(added.to(self.parameters.device)))
 
-    def _receive(self, peer: Peer, message: Message) -> None:
-        peer.status = peer.status._replace(batches=message.header["batches"])  # sooner than its next heartbeat
-        if self._asked and self._asked[0] is peer:
-            (_, sent), self._asked = self._asked, None
+    def _take_averages(self) -> Tensor | None:
+        unmixed, self._unmixed = self._unmixed, None
+        return None if unmixed is None else torch.sub(self.weights, unmixed, out=unmixed).nan_to_num_(0, 0, 0)
+
+    def _before_change(self) -> None:
+        if self._unmixed is None:
+            self._unmixed = self.weights.clone()
+
+    def _publish(self) -> None:
+        """Give x_j the model's updates, and ask this step's partner."""
+        on_gpu = None if self.weights.device == self.parameters.device else self.parameters.gather().cpu()
+        with self._network.changed:
+            added = self._take_averages()
+            self.weights = self.parameters.gather(out=self.weights) if on_gpu is None else on_gpu
+            if added is not None:  # they have arrived during the update
+                self._before_change()
+                self.weights += added
+            self._is_published = False  # the check releases the lock if it has to ask other learners
+            self._is_published = self._health.check([self.weights])
+            self._follow_links()
+            peer = None if self._partner is None else self._network.training().get(self._partner)
+            if peer and self._may_give():
+                self._ask(self._process(peer), **self._about())
+            rates = {str(place): link.bytes_per_second for (place, _), link in self._links.items()}
+            self._network.note(link_rates=rates)
+
+    def _about(self) -> Header:
+        """Return what must be equal on both partners. After an unfreezing or a resume it differs for a while."""
+        return {"about": [self.parameters.numel, str(self.parameters.dtype), self._count.origin]}
+
+    def _may_give(self) -> bool:
+        """Return False if the weights may be outdated or broken."""
+        is_training = self._network.status.stage == Stage.TRAINING and not self._network.has_reunited
+        return is_training and self._is_published and self._outdated is None
+
+    def _wait_for_answers(self) -> None:
+        def late() -> list[Peer]:
+            return [self._peers[process] for process in self._awaited()]
+
+        def is_done() -> bool:
+            self._follow_links()
+            return not late()
+
+        self._network.wait_for(is_done, lambda: f"no answer to an average yet from {late()[0]}", late=late)
+
+    # Partners and links
+
+    def _awaited(self) -> dict[Process, Request]:
+        return {process: request for process, request in self._requests.items() if not self._peers[process].is_lost}
+
+    def _process(self, peer: Peer) -> Process:
+        """Return who is at the other end. If the link is new, ask again for an answer that the old one has lost."""
+        process = peer.status.place, peer.status.born
+        if self._peers.get(process) is not peer:
+            for old in [old for old, its in self._peers.items() if old[0] == process[0] and its.is_lost]:
+                for known in (self._peers, self._links, self._requests, self._answers) if old != process else ():
+                    known.pop(old, None)  # it has been replaced
+            self._peers[process] = peer
+            self._probes.pop(process, None)
+            if request := self._requests.get(process):
+                request.header = request.header | {"kind": REMINDER}
+                self._send(process, request.header)
+        return process
+
+    def _follow_links(self) -> None:
+        for peer in self._network.peers.values():
+            if (peer.status.place, peer.status.born) in self._requests:
+                self._process(peer)
+        self._ask_for_weights()
+
+    def _ask_for_weights(self) -> None:
+        """Go on with `renew`. The oldest learner of this host is asked first. If all decline, the weights stay."""
+        if self._outdated is None or any(request.message is self._outdated for request in self._awaited().values()):
+            return
+        own, training = self._network.status, self._network.training().values()
+        peers = sorted(training, key=lambda peer: (peer.status.host != own.host, peer.status.born))
+        if not (untried := [process for process in map(self._process, peers) if process not in self._tried]):
+            self._outdated = None
+        elif untried[0] not in self._requests:
+            self._tried.add(untried[0])
+            self._request(untried[0], self._about() | {"coding": {"kind": EXACT}}, self._outdated)
+
+    # Messages
+
+    def _send(self, partner: Process, header: Header, payload: Tensor = NOTHING) -> None:
+        if header["kind"] == ANSWER and len(payload):
+            self._answers[partner] = header["number"], payload
+        batches = self._network.status.batches  # they arrive sooner than the next heartbeat
+        self._peers[partner].post(Message(header | {"tag": [PAIR], "batches": batches}, payload))
+
+    def _handle(self, peer: Peer, message: Message) -> None:
+        if self._network.peers.get(peer.address) is not peer:  # the rest of a link that a new one has replaced
+            return
+        header, partner = message.header, self._process(peer)
+        self._count.hear(header["batches"], self._network.status.step)
+        number, answer = self._answers.get(partner, (None, NOTHING))
+        if header["kind"] == REMINDER:
+            answer = answer if number == header["number"] else NOTHING
+            self._send(partner, {"kind": ANSWER, "number": header["number"]}, answer)
+        elif header["kind"] != RECEIPT:
+            self._receive(partner, header, message.payload, time.monotonic())
+        elif number == header["number"]:
+            del self._answers[partner]
+        if header["kind"] == ANSWER and len(message.payload):
+            self._send(partner, {"kind": RECEIPT, "number": header["number"]})
+
+    def _answer(self, partner: Process, header: Header, payload: Tensor, arrived_at: float) -> None:
+        own = self._requests.get(partner)
+        if own and _cross(own.header, header):
+            self._answers[partner] = header["number"], NOTHING if own.message is None else own.message.view(torch.uint8)
+            self._complete(partner, payload)
+            self._send(partner, {"kind": RECEIPT, "number": own.header["number"]})
+        elif self._may_give() and header["about"] == self._about()["about"]:
+            super()._answer(partner, header, payload, arrived_at)
         else:
-            sent = self._send(peer)
-        if 0 < sent.nbytes == len(message.payload):
-            self._added.add_(difference(message.payload.view(sent.dtype), sent), alpha=0.5)
-            self._has_news = True
+            self._send(partner, {"kind": ANSWER, "number": header["number"]})
+
+    def _complete(self, partner: Process, payload: Tensor) -> None:
+        if (request := self._requests[partner]).header["is_one_way"]:
+            if request.message is not self._outdated:  # another learner has answered first
+                request.message = None
+            elif len(payload):
+                self._outdated = None
+        super()._complete(partner, payload)
+
+
+def _cross(one: Header, other: Header) -> bool:
+    """Return whether two requests in opposite directions can stand for each other's answers."""
+    is_whole = one["kind"] == REQUEST and one["coding"]["kind"] != SHARE and not one["is_one_way"]
+    return is_whole and all(one[key] == other[key] for key in ("coding", "about", "is_one_way"))

@@ -16,6 +16,7 @@ finer. d depends only on the two messages, so it keeps the mean even where it is
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -57,24 +58,49 @@ class ModuloCodec(Codec):
     """Sends at most 1/`ratio` of the weights' float32 size to all partners together, but at least one chunk to each.
 
     groups: the optimizer's group of each parameter. No chunk spans two, since all its weights get the same noise.
+    device: where it codes, if not on the parameters' device.
     """
 
     dtype = torch.uint8
 
-    def __init__(self, parameters: FlatParameters, ratio: float, topology: Topology, groups: Sequence[int]) -> None:
-        graph, device = topology.graph, parameters.device
+    def __init__(
+        self,
+        parameters: FlatParameters,
+        ratio: float,
+        topology: Topology,
+        groups: Sequence[int],
+        device: torch.device | None = None,
+    ) -> None:
+        graph, device = topology.graph, device or parameters.device
         partners = max(len(graph.partners(t, rank)) for t in range(graph.period) for rank in range(graph.size))
         budget = 4 * sum(p.numel() for p in parameters.parameters) / ratio / max(1, partners) - HEADER_BYTES
         budget = max(ALIGNMENT, budget // ALIGNMENT * ALIGNMENT)
         length = min(LONGEST, max(SHORTEST, 2 ** int(math.log2(budget / 4))))
         self._chunks = Chunks(parameters, groups, length)
-        self._count = min(len(self._chunks), int(budget // (length // 2 + CHUNK_HEADER)))  # in a message
-        self.numel = -(-self._count * (length // 2 + CHUNK_HEADER) // ALIGNMENT) * ALIGNMENT
+        self._resize(budget)
+        self._first, self._stride = 0, self._count  # in chunks: where the first share begins, and how far the next
         # Otherwise a chunk could always meet the same partner of a periodic topology
         self._exchanges_per_share = graph.period
         signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SIGN_PATTERNS, length))
         self._signs = torch.from_numpy(signs).to(device)
         self._scales = torch.full((len(self._chunks), 1), FIRST_SCALE, dtype=torch.uint8, device=device)
+
+    def _resize(self, budget: float) -> None:
+        chunk_bytes = self._chunks.length // 2 + CHUNK_HEADER
+        self._count = max(1, min(len(self._chunks), int(budget // chunk_bytes)))  # in a message
+        self.numel = -(-self._count * chunk_bytes // ALIGNMENT) * ALIGNMENT
+
+    def part(self, position: float, budget: float) -> ModuloCodec:
+        """Return a codec with the same grids, whose share begins at this fraction of the weights in every exchange."""
+        part = copy.copy(self)
+        part._resize(budget)
+        part._first, part._stride = round(position * len(self._chunks)), 0
+        return part
+
+    @property
+    def end(self) -> float:
+        """The fraction of the weights at which the first share ends."""
+        return (self._first + self._count) / len(self._chunks) % 1
 
     @torch.no_grad()
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
@@ -106,7 +132,7 @@ class ModuloCodec(Codec):
 
     def _share(self, exchange: int) -> Iterator[tuple[slice, slice]]:
         """Yield the chunks of an exchange in runs, each with its rows in the message."""
-        first, row = exchange // self._exchanges_per_share * self._count, 0
+        first, row = self._first + exchange // self._exchanges_per_share * self._stride, 0
         while row < self._count:
             start = (first + row) % len(self._chunks)
             count = min(self._count - row, len(self._chunks) - start, self._chunks.at_once)

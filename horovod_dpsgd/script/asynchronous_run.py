@@ -2,29 +2,61 @@
 
 from __future__ import annotations
 
-from horovod_dpsgd.algorithms.elastic_adpsgd import ElasticADPSGD
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from horovod_dpsgd.job.elastic.membership import Membership
+from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.job.elastic.swap import MEAN
-from horovod_dpsgd.script.elastic_run import ElasticRun
+from horovod_dpsgd.job.signals import Asked, DeferredSignals
+from horovod_dpsgd.script.elastic_run import NOTICE, ElasticRun
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.schedules import Schedule, schedulers_among
 
+log = logging.getLogger(__name__)
+
+FEW = 1 / 3  # of an equal share of the batches
+WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: news of others' batches may take a heartbeat
+
 
 class AsynchronousRun(ElasticRun):
-    algorithm: ElasticADPSGD
-
     def __init__(self, participant: Participant) -> None:
         super().__init__(participant)
         self._membership.mean_turn = self._mean_turn
+        self._count, self._shares = self._membership.count, Shares(self._membership)
         self._schedules: dict[int, Schedule] = {}  # by the id of the scheduler
-        self._began_at = 0
+        self._began_at = self._saved_for = 0
 
     def stop_at(self, step: int) -> None:
-        self.algorithm.stops |= {step}
+        self._count.stops.add(step)
+
+    def note_ends(self, ends: int) -> None:
+        for schedule in self._schedules.values():
+            schedule.note_ends(ends)
+
+    @contextmanager
+    def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
+        """A learner that has got a signal names a step. One that hears of it beyond that step saves at once."""
+
+        def asked(_last: int, step: int) -> Asked:
+            named = [self._network.status.save_at, *(peer.status.save_at for peer in self._network.training().values())]
+            soonest = min((at for at in named if at > self._saved_for), default=None)
+            if signals.heard and named[0] <= self._saved_for:
+                self._network.announce(save_at=soonest or max(step, self._count.furthest()) + NOTICE)
+            if soonest is None or step < soonest:
+                return Asked.NOTHING
+            self._saved_for = soonest
+            return Asked.SAVE
+
+        yield asked
 
     def prepare_step(self) -> bool:
         step = self.algorithm.step
         for schedule in self._schedules.values():
-            schedule.correct(is_at_stop=step in self.algorithm.stops)
+            schedule.correct(is_at_stop=step in self._count.stops)
         keeps_weights = super().prepare_step()
         self._began_at = self.algorithm.step
         if self._began_at != step:  # it has caught up: the schedulers are another learner's, and the stops outdated
@@ -37,8 +69,18 @@ class AsynchronousRun(ElasticRun):
 
     def end_step(self) -> None:
         super().end_step()
+        self.progress.began_at = self._began_at
         for each in schedulers_among(self.registered):
             self._schedules.setdefault(id(each), Schedule(each)).note_step(self.algorithm.step - self._began_at)
+        self._shares.check()
+
+    def _state(self, part: str) -> dict[str, Any]:
+        return super()._state(part) | {"counts": self._network.status.batches, "saved_for": self._saved_for}
+
+    def _go_to(self, state: dict[str, Any]) -> None:
+        super()._go_to(state)
+        self._count.hear(state["counts"], state["step"])
+        self._saved_for = state["saved_for"]
 
     def _mean_turn(self, _step: int) -> int:
         """Return the turn of the next means. Learners reach them at different steps, so their meetings are numbered.
@@ -51,3 +93,30 @@ class AsynchronousRun(ElasticRun):
             is_over = status is own or status.step < self.algorithm.step
             turn = max(turn, last + (calls > 0 and is_over))
         return turn
+
+
+class Shares:
+    """Names a learner that trains on far fewer batches than the others, once."""
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership, self._named = membership, set[int]()
+        self._watched: tuple[dict[int, Peer], int] | None = None  # the other learners, and the origin of the counts
+
+    def check(self) -> None:
+        membership, counts = self._membership, self._membership.count.by_place
+        training = membership.network.training()
+        if self._watched != (training, membership.count.origin):
+            self._watched, self._before, self._since = (training, membership.count.origin), counts, time.monotonic()
+        batches = {place: counts[place] - self._before[place] for place in (membership.place, *training)}
+        total, is_early = sum(batches.values()), time.monotonic() < self._since + WATCHED_SECONDS
+        if is_early or total < WATCHED_STEPS * len(batches) or not membership.is_first:
+            return
+        for place in batches.keys() - self._named:
+            if batches[place] < FEW * total / len(batches):
+                self._named.add(place)
+                log.warning(
+                    "learner %d has trained on %.0f %% of the batches instead of %.0f %%. If it has its own part of "
+                    "the data, the model hardly learns that part. Let every learner draw from all data (with a "
+                    "DistributedSampler, shuffle and call set_epoch), or do not pass asynchronous=True",
+                    place, 100 * batches[place] / total, 100 / len(batches),
+                )  # fmt: skip

@@ -8,7 +8,6 @@ from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.adpsgd import ADPSGD
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.elastic_adpsgd import ElasticADPSGD
 from horovod_dpsgd.algorithms.gradients import AfterBackward
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job.learners import Learners
@@ -24,7 +23,7 @@ def choose_algorithm(job: Learners, asynchronous: bool) -> Callable[..., Adaptab
     if name not in (None, "", "ssgd", "dpsgd"):
         raise ValueError(f"{ALGO} is {name!r}: ssgd averages gradients, dpsgd does what the script says")
     if name != "ssgd" and asynchronous:
-        return ElasticADPSGD if processes.is_elastic() else ADPSGD
+        return ADPSGD
     if name != "ssgd":
         return DPSGD
     if job.rank == 0:  # the word may be left over from another run

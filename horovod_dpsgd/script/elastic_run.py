@@ -243,12 +243,8 @@ def _is_ahead(step: int, batches: int, job: dict[str, Any], slack: int) -> bool:
     return bool(step > job["step"] + slack and batches > job["progress"]["batches"])
 
 
-def check_options(topology: object, is_sharded: bool, algorithm: str | None) -> None:
+def check_options(algorithm: str | None) -> None:
     """Raise MachineError for what needs a fixed group. algorithm: the value of DPSGD_ALGO."""
-    if getattr(topology, "name", topology) == "hierarchical":
-        refuse("the topology hierarchical", "use matching")
-    if is_sharded:
-        refuse("a sharded model (mesh)")
     if algorithm not in (None, "", "dpsgd"):
         refuse(f"DPSGD_ALGO={algorithm}", "unset it")
     if ElasticRun.exists:

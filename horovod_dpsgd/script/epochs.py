@@ -35,20 +35,26 @@ class Epochs:
     def _position(self) -> int:
         return self._progress.position(self._step(), self._steps, self._batches)
 
-    def until(self, count: int, stop_at: Callable[[int], None]) -> Iterator[tuple[int, Iterator[Any]]]:
-        """Yield what is left of `count` epochs. stop_at: is told the step at which each of them ends."""
+    def until(
+        self, count: int, stop_at: Callable[[int], None], note_ends: Callable[[int], None] = lambda _ends: None
+    ) -> Iterator[tuple[int, Iterator[Any]]]:
+        """Yield what is left of `count` epochs.
+
+        stop_at: is told the step at which each of them ends.
+        note_ends: is told after its last batch how many epochs have ended: a straggler skips those that are over.
+        """
         if self._is_one_pass and not self._progress.own_steps and 0 < self._position() < count * self._steps:
             log.warning("epochs() does not skip the batches of an iterator: seed or position it by steps_taken")
         while (epoch := self._position() // self._steps) < count:
             before = self._position(), self._progress.own_steps
-            yield epoch, self._rest_of_epoch(stop_at)
+            yield epoch, self._rest_of_epoch(stop_at, note_ends)
             if (self._position(), self._progress.own_steps) == before:
                 raise RuntimeError(f"no step was taken in epoch {epoch}, so it would never end")
 
-    def _rest_of_epoch(self, stop_at: Callable[[int], None]) -> Iterator[Any]:
-        """Yield batches until the job is at the end of an epoch.
+    def _rest_of_epoch(self, stop_at: Callable[[int], None], note_ends: Callable[[int], None]) -> Iterator[Any]:
+        """Yield batches until the job is at the end of an epoch, or a step of this learner has passed one.
 
-        A learner that has jumped over an end continues to the next, to evaluate and step its scheduler with the others.
+        A learner that takes over a state beyond an end continues to the next: that state has stepped its schedulers.
         """
         progress, start = self._progress, self._position()
         from_beginning = start % self._steps == 0
@@ -58,8 +64,13 @@ class Epochs:
                 progress.read = -progress.pending
             for batch in self._one_pass():
                 stop_at((self._position() // self._steps + 1) * self._steps - progress.offset)
+                progress.began_at = None
                 yield batch
-                if (position := self._position()) != start and position % self._steps == 0:
+                position = self._position()
+                began = position if progress.began_at is None else progress.began_at + progress.offset
+                ends = position // self._steps - began // self._steps
+                if ends or (position != start and position % self._steps == 0):
+                    note_ends(ends)
                     return
             if from_beginning and progress.own_steps == own_steps:  # the loader is empty, or the script takes no steps
                 return

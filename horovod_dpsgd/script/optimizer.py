@@ -16,14 +16,15 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd import topology
-from horovod_dpsgd.algorithms import ALGORITHMS, Settings, averaging
+from horovod_dpsgd.algorithms import Settings, averaging
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.ssgd import SSGD
+from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import connecting
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
-from horovod_dpsgd.mixing import Compression, Mixing
+from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.pytorch import ddp, devices, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import elastic_run, lifetime, mean, state_sync
@@ -58,7 +59,8 @@ class DecentralizedOptimizer(Wrapper):
         seed: The seed of a random topology. It must be the same on all learners.
         stall_timeout: Abort the job if a learner waits this many seconds for another (default: 300). 0 waits forever.
         compression: A number N, such as 64, makes each exchange send at most 1/N of the weights' float32 size. With
-            `"bfloat16"`, all weights are sent, rounded. Not for `"hierarchical"`.
+            `"bfloat16"`, all weights are sent, rounded. With `"auto"`, which needs `asynchronous`, each pair sends what
+            its link carries in about a step. Not for `"hierarchical"`.
         local_steps: The number of steps per exchange. Nothing is sent in between.
         mixing_strength: The fraction of the way that the weights move to the average, or a function of the step.
         mix_after_update: Update first and average afterwards. The exchange then does not overlap with the computation.
@@ -66,7 +68,7 @@ class DecentralizedOptimizer(Wrapper):
             it. It implies `mix_after_update`.
         outer_momentum: The Nesterov momentum of the outer optimizer.
         asynchronous: Train with AD-PSGD, in which no learner waits for a straggler. It needs MPI or an elastic job. Of
-            the arguments that change the averaging, it supports only `topology` and `local_steps`.
+            the arguments that change the averaging, it supports only `topology`, `compression` and `local_steps`.
         mesh: For a model that is sharded with `fully_shard`, the mesh across its replicas, such as `mesh["replicate"]`.
         mixing_delay: Send the weights this many steps before they are averaged. It must be less than `local_steps`.
         rescale_updates: Give Adam and similar optimizers the step size that they have under DDP, so that you can keep
@@ -97,13 +99,16 @@ class DecentralizedOptimizer(Wrapper):
         rescale_updates: bool | None = None,
     ) -> None:
         mixing = Mixing.among(locals())
-        if asynchronous and not ALGORITHMS["adpsgd"].takes.issuperset(mixing.used()):
-            raise ValueError("asynchronous takes topology and local_steps, and none of the other ways of mixing")
+        refused = partial(refusal, mixing, str(getattr(topology, "name", topology)), asynchronous)
+        if reason := refused():
+            raise ValueError(reason)
         if rescale_updates not in (None, True, False):
             raise ValueError(f"rescale_updates must be True or False, not {rescale_updates!r}")
         job = learners = replace(connecting.connect_any(), stall_timeout=stall_timeout)
         if is_elastic := isinstance(job, ElasticLearners):
-            elastic_run.check_options(topology, mesh is not None, os.environ.get(ALGO))
+            if reason := refused(elastic=True, mesh=mesh is not None):
+                raise MachineError(reason)
+            elastic_run.check_options(os.environ.get(ALGO))
         check_arguments(optimizer, model, is_sharded=mesh is not None)
         super().__init__(optimizer)
         scaler.ask_for_every_step(self)
@@ -245,7 +250,8 @@ class DecentralizedOptimizer(Wrapper):
             loader: This learner's batches: a `DataLoader` or any other iterable.
             steps: The steps of an epoch, equal on all learners. By default `len(loader)`.
         """
-        return Epochs(loader, steps, self._run.progress, lambda: self.steps_taken).until(count, self._run.stop_at)
+        run = self._run
+        return Epochs(loader, steps, run.progress, lambda: self.steps_taken).until(count, run.stop_at, run.note_ends)
 
     @property
     def is_first(self) -> bool:

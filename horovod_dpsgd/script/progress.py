@@ -18,12 +18,14 @@ class Progress:
     read: the batches of the current pass over the loader that finished steps have used.
     pending, taken, own_steps: not saved. The batches that this process has drawn since its last step, and in its
         current pass; and its steps.
+    began_at: not saved. In an asynchronous job, the job's step at which this learner's last step began.
     """
 
     def __init__(self, size: int) -> None:
         self._learners = self.size = size
         self.batches = self.epoch_steps = self.epoch_batches = self.offset = self.read = 0
         self.pending = self.taken = self.own_steps = 0
+        self.began_at: int | None = None
 
     def state_dict(self) -> dict[str, int]:
         return {name: getattr(self, name) for name in SAVED}

@@ -55,6 +55,9 @@ class Run:
     def stop_at(self, step: int) -> None:
         """Let no step of an asynchronous job jump over `step`."""
 
+    def note_ends(self, ends: int) -> None:
+        """Called after the last batch of an epoch, with the number of epochs that its step has ended."""
+
     # The state
 
     def register(self, thing: Any) -> None:

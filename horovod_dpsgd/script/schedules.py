@@ -10,38 +10,47 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 
 class Schedule:
-    """Corrects a scheduler that the script steps after each of its own steps, and leaves any other alone."""
+    """Corrects a scheduler that the script steps after each of its own steps or epochs, and leaves any other alone."""
 
     def __init__(self, scheduler: LRScheduler) -> None:
         self._scheduler, self._is_per_step, self._missed = scheduler, False, 0
+        self._has_rested = self._is_due = False  # whether a step has left it alone; whether `correct` is to come
 
     def note_step(self, advance: int) -> None:
         """Call it after a learner's step, before the script steps the scheduler. advance: the job's steps in it."""
-        self._advance, self._position = advance, _position(self._scheduler)
+        self._advance, self._position, self._ends, self._is_due = advance, _position(self._scheduler), 0, True
         if not advance:
             groups = self._scheduler.optimizer.param_groups
             values = [{key: value for key, value in group.items() if key != "params"} for group in groups]
             self._state, self._values = copy.deepcopy((self._scheduler.state_dict(), values))
+
+    def note_ends(self, ends: int) -> None:
+        """Call it between the last batch of an epoch and the script's code after it. ends: the epochs that are over."""
+        self._is_per_step |= _position(self._scheduler) > self._position and not self._has_rested
+        self._ends = ends
 
     def correct(self, is_at_stop: bool) -> None:
         """Undo or repeat the script's call. That waits for the next step, as OneCycleLR cannot go beyond its end.
 
         is_at_stop: whether the step may have ended an epoch, after which scripts step other schedulers, too.
         """
-        scheduler = self._scheduler
+        if not self._is_due:  # with a closure a step is prepared twice
+            return
+        scheduler, self._is_due = self._scheduler, False
         moved = _position(scheduler) - self._position  # accelerate steps it once for each learner
-        if moved > 0:
-            self._is_per_step |= not is_at_stop
-            self._missed += moved * max(0, self._advance - 1)
-        if moved > 0 and self._is_per_step:
-            if not self._advance:
-                scheduler.load_state_dict(self._state)
-                for group, values in zip(scheduler.optimizer.param_groups, self._values, strict=True):
-                    group.update(values)
-            for _ in range(self._missed):
-                scheduler.step()
+        if moved <= 0:
+            self._has_rested = True
+            return
+        self._is_per_step |= not (is_at_stop or self._ends)
+        self._missed += moved * max(0, self._advance - 1)
+        if self._is_per_step and not self._advance:
+            scheduler.load_state_dict(self._state)
+            for group, values in zip(scheduler.optimizer.param_groups, self._values, strict=True):
+                group.update(values)
+        for _ in range(self._missed if self._is_per_step else self._ends - moved):
+            scheduler.step()
+        if self._is_per_step:
             self._missed = 0
-        self._position = _position(scheduler)  # with a closure a step is prepared twice
 
 
 def schedulers_among(things: Iterable[object]) -> list[LRScheduler]:

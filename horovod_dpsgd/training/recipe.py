@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validat
 from horovod_dpsgd.algorithms import ALGORITHMS, taking
 from horovod_dpsgd.diagnostics import intervals
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.mixing import Compression, Mixing
+from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.topology import TOPOLOGIES
 from horovod_dpsgd.training import recipe_yaml
 
@@ -142,9 +142,6 @@ class Recipe(BaseModel):
             raise ValueError(f"noise_std must be above 0 for {taking('noise_std')}, and belongs to no other algo")
         if self.diagnostics and algorithm.asynchronous:
             raise ValueError(f"diagnostics need synchronous steps, but {self.algo} is asynchronous")
-        if self.compression != "none" and ("compression" not in algorithm.takes or TOPOLOGIES[self.topology].summed):
-            summed = " and ".join(name for name, topology in TOPOLOGIES.items() if topology.summed)
-            raise ValueError(f"compression is for algo {taking('compression')}, and topologies other than {summed}")
         if self.mix_moments and ("mix_moments" not in algorithm.takes or self.compression != "none"):
             raise ValueError(f"mix_moments is for algo {taking('mix_moments')}, without compression")
         if self.power_sgd_rank and "power_sgd_rank" not in algorithm.takes:
@@ -180,6 +177,8 @@ class Recipe(BaseModel):
         used = self.mixing.used() + ["mixing_strength"] * (self.mixing_strength_end is not None)
         for key in (key for key in used if key not in takes):
             raise ValueError(f"{key} is for algo {taking(key)}")
+        if reason := refusal(self.mixing, self.topology, ALGORITHMS[self.algo].asynchronous):
+            raise ValueError(reason)
         if self.mixing_delay >= self.local_steps:
             raise ValueError(f"mixing_delay must be below local_steps, which is {self.local_steps}")
         if self.outer_lr is not None and not self.mix_after_update:

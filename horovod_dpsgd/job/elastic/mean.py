@@ -59,6 +59,12 @@ def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True) -
     return Mean(call.tensor, call.counted)
 
 
+def meet(network: Network) -> None:
+    """Wait for the learners that would take part in a mean now. It counts as one, but has only the roll call."""
+    step, calls, *_ = network.status.sent.get(MEAN, [-1, 0])
+    _Call(network, [step, calls + 1], torch.empty(0, device="cpu"), counts=False).roll_call(0, is_finished=False)
+
+
 class _Call:
     """One learner's part in one mean. members: what each learner has said in the roll call, by place."""
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
@@ -42,7 +43,7 @@ class Membership:
     def __init__(self, network: Network) -> None:
         self.network, self.options = network, network.options
         self._started = time.monotonic()
-        self.standing, self.health = Standing(network), Health(network)
+        self.standing, self.health, self.count = Standing(network), Health(network), BatchCount(network)
         self.mean_turn: Callable[[int], int] = lambda step: step
         self.place = self._take_place()
 
@@ -188,6 +189,7 @@ class Membership:
         def have_all() -> bool:
             return all(other.stage != Stage.READY for other in self._others())
 
+        self.count.restart(step)
         self._train_from(step)
         while not have_all():
             self.network.wait_for(lambda: have_all() or self._asking(), lambda: "others take over the first weights")
@@ -197,6 +199,7 @@ class Membership:
         """Train from a checkpoint that is ahead of the job. The others take this learner's state over."""
         log.warning("learner %d has a checkpoint that is ahead of the job: all resume from step %d", self.place, step)
         self.network.note(resumed=step)
+        self.count.restart(step)
         self._train_from(step)
 
     def _resumed(self) -> int:

@@ -41,7 +41,7 @@ async def ask(meet: Sequence[options.Address], secret: str) -> Any:
 
 
 def describe(report: dict[str, Any]) -> str:
-    """Return a table of the learners, with the empty places and the last checkpoint below it."""
+    """Return a table of the learners, with the empty places, the last checkpoint and the links' rates below it."""
     rows = [[name.replace("_", " ") for name in COLUMNS]]
     rows += [[_cell(learner[name]) for name in COLUMNS] for learner in report["learners"]]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
@@ -49,6 +49,11 @@ def describe(report: dict[str, Any]) -> str:
     saved = report["checkpoint"]
     checkpoint = saved and f"{saved['path']}, step {saved['step']}, {time.time() - saved['time']:.0f} s ago"
     lines += [f"empty places: {_cell(report['empty_places'])}", f"last checkpoint: {_cell(checkpoint)}"]
+    for learner in report["learners"]:
+        rates = sorted((int(place), rate) for place, rate in learner.get("link_bytes_per_second", {}).items())
+        if rates:
+            links = ", ".join(f"{8e-6 * rate:,.1f} to {place}" for place, rate in rates)
+            lines.append(f"Mbit/s from {learner['place']}: {links}")
     return "\n".join(lines)
 
 

@@ -1,0 +1,111 @@
+"""What an asynchronous learner sends over each link, from the measured times of its exchanges.
+
+Links are sorted into tiers of similar speed. Each tier has its own exchange in progress, so that a distant partner does
+not hold up the near ones. It also has its own codec, whose grids suit the distance between such partners.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable
+from typing import Any
+
+from horovod_dpsgd.gossip.codec import Codec, CopyCodec
+from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.topology import Topology
+
+TIER_FACTOR = 8  # between the speeds of two tiers
+UNMEASURED = -1  # the tier of a link before its first exchange
+PROBE_BYTES = 2**18  # more than the burst that a rate limiter usually lets through
+GROWTH = 16  # times the largest recent message on a link: the rate of small messages says little about large ones
+EXACT, ROUNDED, SHARE = "exact", "rounded", "share"
+
+
+class LinkRate:
+    """The speed of a link. latency: the seconds of its quickest round trip."""
+
+    def __init__(self) -> None:
+        self.latency = math.inf
+        self._trips: deque[tuple[int, float]] = deque(maxlen=8)
+
+    def note(self, nbytes: int, seconds: float) -> None:
+        """Note a round trip. nbytes: of both directions together."""
+        self.latency = min(self.latency, seconds)
+        if nbytes:
+            self._trips.append((nbytes, seconds))
+
+    @property
+    def bytes_per_second(self) -> float | None:
+        """The rate that this pair gets, beside the other traffic on its link. None until it is measured."""
+        # The latency is uncertain, so little is learned from a round trip that is hardly longer
+        seconds = sum(max(seconds - self.latency, seconds / 4) for _, seconds in self._trips)
+        return sum(nbytes for nbytes, _ in self._trips) / seconds if seconds else None
+
+    def carries(self, seconds: float) -> float:
+        """Return the bytes that it is known to carry in so many seconds, or in its latency if that is longer."""
+        rate = self.bytes_per_second
+        return min(rate * max(seconds, self.latency), GROWTH * max(self._trips)[0]) if rate else 0
+
+
+class PairCoding:
+    """Chooses the codec of each request. The choice travels in its header, from which both partners get the codec.
+
+    make_codec: returns a new codec for weights in host memory.
+    is_auto: whether to send what the link carries in a step: exact weights, rounded ones, or a share of that codec's.
+    nbytes: of the last request.
+    """
+
+    def __init__(
+        self, parameters: FlatParameters, make_codec: Callable[[], Codec], is_auto: bool, topology: Topology, rank: int
+    ) -> None:
+        self._codecs: defaultdict[int, Codec] = defaultdict(make_codec)
+        self._copies = {EXACT: CopyCodec(parameters), ROUNDED: CopyCodec(parameters, is_rounded=True)}
+        self._is_auto, self._topology = is_auto, topology
+        self.nbytes = self._codecs[UNMEASURED].nbytes
+        self._largest = parameters.nbytes if is_auto else self.nbytes
+        self.probe_bytes = min(PROBE_BYTES, self._largest)
+        # Learners begin in different places, or simultaneous exchanges between two sites would correct the same weights
+        self._positions: defaultdict[int, float] = defaultdict(lambda: rank / topology.size)
+        self._requests: defaultdict[int, int] = defaultdict(int)
+        self._stepped_at, self._intervals = time.monotonic(), deque[float](maxlen=15)
+        self._seconds = 1e-3  # between two exchanges of the topology
+
+    def note_step(self) -> None:
+        before, self._stepped_at = self._stepped_at, time.monotonic()
+        self._intervals.append(self._stepped_at - before)
+        self._seconds = statistics.median_low(self._intervals) * self._topology.local_steps
+
+    def tier(self, link: LinkRate) -> int:
+        """Return 0 for a link that carries the largest message in about a step, and more for slower ones."""
+        if (rate := link.bytes_per_second) is None:
+            return UNMEASURED
+        steps = (link.latency + self._largest / rate) / self._seconds
+        return math.ceil(math.log(max(1, steps), TIER_FACTOR))
+
+    def choose(self, link: LinkRate) -> dict[str, Any]:
+        """Return the coding of the next request over this link."""
+        tier = self.tier(link)
+        codec, nbytes = self._codecs[tier], link.carries(self._seconds) if self._is_auto else math.inf
+        for kind, copy in self._copies.items():
+            if copy.nbytes <= nbytes if self._is_auto else copy.dtype == codec.dtype:
+                self.nbytes = copy.nbytes
+                return {"kind": kind}
+        coding = {"kind": SHARE, "tier": tier, "position": self._positions[tier], "bytes": min(nbytes, codec.nbytes)}
+        share = self._share(coding)
+        self.nbytes = share.nbytes
+        self._requests[tier] += 1
+        if self._requests[tier] % self._topology.graph.period == 0:  # or a share could always meet the same partner
+            self._positions[tier] = share.end
+        return coding
+
+    def codec(self, coding: dict[str, Any]) -> Codec:
+        return self._share(coding) if coding["kind"] == SHARE else self._copies[coding["kind"]]
+
+    def _share(self, coding: dict[str, Any]) -> ModuloCodec:
+        codec = self._codecs[coding["tier"]]
+        assert isinstance(codec, ModuloCodec)
+        return codec.part(coding["position"], coding["bytes"])

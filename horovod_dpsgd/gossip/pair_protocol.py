@@ -1,0 +1,142 @@
+"""The requests and answers by which two learners average at any time, without waiting for each other's step.
+
+Learner j sends m_j = encode(x_j). A background thread of learner k answers with m_k at once. Each then adds half of
+d(sent, received) to its own weights (see `codec`), which keeps their sum. An exchange is half done while its answer is
+in flight: a mean of all learners is right only if all have their answers.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from abc import ABC, abstractmethod
+from collections import Counter, defaultdict
+from collections.abc import Hashable
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.gossip.codec import Codec
+from horovod_dpsgd.gossip.exchange import looks_finite
+from horovod_dpsgd.gossip.pair_coding import UNMEASURED, LinkRate, PairCoding
+from horovod_dpsgd.parameters import FlatParameters
+
+REQUEST, ANSWER, PROBE, ECHO = "request", "answer", "probe", "echo"
+NOTHING = torch.empty(0, dtype=torch.uint8, device="cpu")
+
+Header = dict[str, Any]
+Partner = TypeVar("Partner", bound=Hashable)
+
+_numbers = itertools.count()  # of requests. An answer may arrive after the exchange has been rebuilt
+
+
+@dataclass
+class Request:
+    """A request whose answer is awaited. message: this learner's, or None if the answer is no longer wanted."""
+
+    header: Header
+    message: Tensor | None
+    tier: int
+    sent_at: float
+
+
+class PairProtocol(ABC, Generic[Partner]):
+    """One learner's side of all its exchanges. A subclass moves the messages, and holds a lock during each call.
+
+    weights: x_j, flat and in host memory.
+    skipped: averages that were not begun, because an earlier one over a similar link was still in progress.
+    """
+
+    weights: Tensor
+
+    def __init__(self, parameters: FlatParameters, coding: PairCoding) -> None:
+        self.parameters, self.coding = parameters, coding
+        self.skipped = 0
+        self._requests: dict[Partner, Request] = {}
+        self._links: defaultdict[Partner, LinkRate] = defaultdict(LinkRate)
+        self._probes: Counter[Partner] = Counter()  # whose echoes are awaited
+
+    @abstractmethod
+    def _send(self, partner: Partner, header: Header, payload: Tensor = NOTHING) -> None:
+        """Start to send a message. payload: bytes [n], which do not change afterwards."""
+
+    @abstractmethod
+    def _before_change(self) -> None:
+        """Called before a correction is added to `weights`."""
+
+    def _awaited(self) -> dict[Partner, Request]:
+        return self._requests
+
+    def _ask(self, partner: Partner, **header: Any) -> None:
+        """Begin an average with `partner`, unless one is in progress with it, or over another link of its tier."""
+        link = self._links[partner]
+        tier = self.coding.tier(link)
+        if tier == UNMEASURED and not self._probes[partner]:
+            self._probe(partner, 0)
+            self._probe(partner, self.coding.probe_bytes)
+        if partner in self._requests or any(request.tier == tier for request in self._awaited().values()):
+            self.skipped += 1
+            return
+        if tier > 0:  # earlier probes may have queued behind other messages
+            self._probe(partner, 0)
+        self._request(partner, header | {"coding": self.coding.choose(link)})
+
+    def _probe(self, partner: Partner, size: int) -> None:
+        """Time a message of so many bytes. An empty one measures the latency."""
+        self._probes[partner] += 1
+        payload = torch.zeros(size, dtype=torch.uint8, device="cpu")
+        self._send(partner, {"kind": PROBE, "sent_at": time.monotonic()}, payload)
+
+    def _request(self, partner: Partner, header: Header, base: Tensor | None = None) -> None:
+        """base: send no weights, and add the whole difference between the partner's and these."""
+        header = header | {"kind": REQUEST, "number": next(_numbers), "is_one_way": base is not None}
+        message = self._encode(header) if base is None else base
+        self._requests[partner] = Request(header, message, self.coding.tier(self._links[partner]), time.monotonic())
+        self._send(partner, header, message.view(torch.uint8) if base is None else NOTHING)
+
+    def _receive(self, partner: Partner, header: Header, payload: Tensor, arrived_at: float) -> None:
+        if header["kind"] == REQUEST:
+            self._answer(partner, header, payload, arrived_at)
+        elif header["kind"] == PROBE:
+            self._send(partner, header | {"kind": ECHO, "bytes": len(payload), "held": time.monotonic() - arrived_at})
+        elif header["kind"] == ECHO:
+            self._links[partner].note(header["bytes"], max(1e-6, arrived_at - header["sent_at"] - header["held"]))
+            self._probes -= Counter([partner])
+        elif (request := self._requests.get(partner)) and request.header["number"] == header["number"]:
+            if len(payload) and "held" in header:  # the time for coding is no property of the link
+                nbytes = len(payload) * (1 if request.header["is_one_way"] else 2)
+                self._links[partner].note(nbytes, max(1e-6, arrived_at - request.sent_at - header["held"]))
+            self._complete(partner, payload)
+
+    def _answer(self, partner: Partner, header: Header, payload: Tensor, arrived_at: float) -> None:
+        message = self._encode(header)
+        answer = {"kind": ANSWER, "number": header["number"], "held": time.monotonic() - arrived_at}
+        self._send(partner, answer, message.view(torch.uint8))
+        if not header["is_one_way"]:
+            self._correct(header, message, payload)
+
+    def _complete(self, partner: Partner, payload: Tensor) -> None:
+        """Finish the request to `partner` with its message, which is empty if it has declined."""
+        request = self._requests[partner]
+        if len(payload) and request.message is not None:
+            self._correct(request.header, request.message, payload, 1.0 if request.header["is_one_way"] else 0.5)
+        del self._requests[partner]
+
+    def _encode(self, header: Header) -> Tensor:
+        codec = self.coding.codec(header["coding"])
+        message = torch.zeros(codec.numel, dtype=codec.dtype, device="cpu")
+        return codec.encode(header["number"], self.parameters.views(self.weights), message)
+
+    def _correct(self, header: Header, own: Tensor, payload: Tensor, share: float = 0.5) -> None:
+        codec: Codec = self.coding.codec(header["coding"])
+        other = payload.view(codec.dtype)
+        self._before_change()
+        if not codec.is_whole or can_average(own, other):
+            codec.correct(header["number"], self.parameters.views(self.weights), own, [(other, share)])
+
+
+def can_average(one: Tensor, other: Tensor) -> bool:
+    """Return False if one of two learners has weights that are not finite: it may go back to good ones."""
+    return looks_finite(one, other) and looks_finite(other, one)

@@ -1,0 +1,185 @@
+"""The learners of an asynchronous elastic job in one thread, on a simulated network with a simulated clock.
+
+Weight i of a learner counts the batches of the i-th learner that was ever started. The other weights drift at random.
+"""
+
+import heapq
+import itertools
+import json
+import random
+import threading
+from collections import defaultdict
+from functools import partial
+from types import SimpleNamespace
+
+import torch
+
+from horovod_dpsgd.gossip import elastic_pairs, pair_coding, pair_protocol
+from horovod_dpsgd.gossip.codec import CopyCodec
+from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.job.elastic.count import BatchCount
+from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.network import Network
+from horovod_dpsgd.job.elastic.peer import Stage, Status
+from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.topology import Matching
+
+NUMEL, COUNTERS = 8192, 32
+
+
+class Wire:
+    """One direction of a link, which stands for the `Peer` at its far end."""
+
+    def __init__(self, job, sender, receiver):
+        self.job, self.sender, self.receiver, self.address = job, sender, receiver, receiver.number
+        self.is_lost, self._free_at = False, 0.0
+        self.rate, self.latency = job.link(sender.place, receiver.place)
+
+    status = property(lambda self: self.receiver.network.status)
+    trains = property(lambda self: not self.is_lost)
+
+    def post(self, message):
+        message = Message(json.loads(json.dumps(message.header)), message.payload.clone())
+        self._free_at = max(self._free_at, self.job.now) + len(message.payload) / self.rate
+        self.job.sent.append((self.sender.place, self.receiver.place, message.header["kind"], len(message.payload)))
+        self.job.at(self._free_at + self.latency, partial(self._deliver, message))
+
+    def _deliver(self, message):
+        if not self.is_lost:
+            self.receiver.receive(self.sender, message)
+
+
+class SimulatedNetwork:
+    training = Network.training
+    has_reunited = False
+
+    def __init__(self, job, status):
+        self.job, self.status, self.peers, self.handlers = job, status, {}, {}
+        self.changed, self.options = threading.RLock(), SimpleNamespace(places=job.places)
+
+    def note(self, **changes):
+        self.status = self.status._replace(**changes)
+
+    def wait_for(self, done, describe, late):
+        deadline = self.job.now + 1000
+        while not done():
+            assert self.job.now < deadline, describe()
+            self.job.next_event()
+
+
+class Learner:
+    """gained: what averages have added to its weights, by partner. taken: what has replaced its first weights."""
+
+    def __init__(self, job, place, seconds, weights):
+        self.job, self.place, self.seconds, self.number = job, place, seconds, len(job.started)
+        self.weights, self.first, self.updates = weights.clone(), weights.clone(), torch.zeros_like(weights)
+        self.gained, self.taken = defaultdict(lambda: torch.zeros_like(weights)), torch.zeros_like(weights)
+        self.is_alive, self.is_waiting = True, False
+        self.network = SimulatedNetwork(job, Status(self.number, {}, place, Stage.TRAINING))
+        self.count = BatchCount(self.network)
+        self.count.restart(0)
+        self.build_exchange()
+        job.at(job.now + seconds, self._step)
+
+    def build_exchange(self):
+        compression, topology = self.job.compression, Matching(self.job.places)
+        parameters = FlatParameters(torch.nn.Module(), [self.weights])
+        make_codec = partial(CopyCodec, parameters, compression == "bfloat16")
+        if compression not in ("none", "bfloat16"):
+            make_codec = partial(ModuloCodec, parameters, 2 if compression == "auto" else compression, topology, [0])
+        coding = pair_coding.PairCoding(parameters, make_codec, compression == "auto", topology, self.place)
+        health = SimpleNamespace(check=lambda _: True)
+        membership = SimpleNamespace(network=self.network, count=self.count, health=health)
+        self.exchange = elastic_pairs.ElasticPairs(membership, parameters, coding, topology)
+
+    def receive(self, sender, message):
+        before, is_new = self.exchange.weights.clone(), self.exchange._outdated is not None
+        self.network.handlers["pair"](self.network.peers[sender.number], message)
+        (self.taken if is_new else self.gained[sender]).add_(self.exchange.weights - before)
+
+    def _step(self):
+        job = self.job
+        if not self.is_alive:
+            return
+        job.at(job.now + self.seconds * job.random.uniform(0.8, 1.2), self._step)
+        if self.is_waiting:
+            return
+        others = [place for place in range(job.places) if place != self.place]
+        self.exchange.begin(job.random.choice(others) if job.random.random() < 0.5 else None)
+        update = torch.randn(NUMEL, generator=job.generator) * job.drift
+        update[:COUNTERS] = torch.eye(COUNTERS)[self.number]
+        with self.exchange.mixed():
+            if job.random.random() < 0.3:  # messages also arrive during an update
+                job.deliver_due()
+            self.weights += update
+            self.updates += update
+            self.network.note(step=self.count.add_batch(self.network.status.step))
+
+
+class Job:
+    """link: returns the bytes per second and the latency from one place to another. seconds: of each place's step."""
+
+    def __init__(self, monkeypatch, seed, compression, seconds, link, drift=0.1):
+        self.random, self.generator = random.Random(seed), torch.Generator().manual_seed(seed)
+        self.compression, self.places, self.link, self.drift = compression, len(seconds), link, drift
+        self.now, self._events, self._order, self.started, self.sent = 0.0, [], itertools.count(), [], []
+        for module in (elastic_pairs, pair_coding, pair_protocol):
+            monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
+        monkeypatch.setattr(elastic_pairs, "meet", lambda _: self._bring_the_next_to_the_mean())
+        for place, step_seconds in enumerate(seconds):
+            self.start(place, step_seconds, torch.zeros(NUMEL))
+
+    @property
+    def living(self):
+        return [learner for learner in self.started if learner.is_alive]
+
+    def at(self, when, event):
+        heapq.heappush(self._events, (when, next(self._order), event))
+
+    def next_event(self):
+        self.now, _, event = heapq.heappop(self._events)
+        event()
+
+    def deliver_due(self):
+        while self._events and isinstance(self._events[0][2], partial):
+            self.next_event()
+
+    def run(self, seconds):
+        end = self.now + seconds
+        while self._events[0][0] < end:
+            self.next_event()
+
+    def start(self, place, seconds, weights):
+        self.started.append(Learner(self, place, seconds, weights))
+        self.connect()
+        return self.started[-1]
+
+    def connect(self):
+        for one, other in itertools.permutations(self.living, 2):
+            if other.number not in one.network.peers:
+                one.network.peers[other.number] = Wire(self, one, other)
+
+    def cut(self, side):
+        """Breaks the links between these learners and the others, with all that is in flight."""
+        for one, other in itertools.permutations(self.living, 2):
+            if (one in side) != (other in side) and other.number in one.network.peers:
+                one.network.peers.pop(other.number).is_lost = True
+
+    def kill(self, learner):
+        self.cut([learner])
+        learner.is_alive = False
+
+    def sum_of_weights(self):
+        """Lets the learners come to a mean one after the other, while the rest train on."""
+        self._absent = self.random.sample(self.living, len(self.living))
+        self._bring_the_next_to_the_mean()
+        for learner in self.living:
+            learner.is_waiting = False
+        return sum(learner.weights for learner in self.living)
+
+    def _bring_the_next_to_the_mean(self):
+        if self._absent:
+            self.run(self.random.uniform(0, 0.2))
+            learner = self._absent.pop()
+            learner.is_waiting = True
+            learner.exchange.settle()
