@@ -1,5 +1,6 @@
 """Elastic jobs with empty places and slow learners, and under frameworks."""
 
+import itertools
 import json
 import sys
 from importlib.util import find_spec
@@ -41,6 +42,33 @@ def test_asynchronous_learners_follow_the_progress_of_all(loaded_python, tmp_pat
     (saved,) = (tmp_path / "checkpoint").iterdir()
     assert torch.load(saved)["model"]["weight"][0].tolist() == pytest.approx(fast["mean"], abs=1e-5)
     assert (fast["is_first"], slow["is_first"]) == (True, False)
+
+
+def means_in(folder):
+    return [json.loads(line) for line in (folder / "0.means").read_text().splitlines()]
+
+
+def test_each_mean_holds_every_batch_once_and_a_straggler_skips_epochs(loaded_python, tmp_path):
+    done = elastic(loaded_python, 3, 3, "elastic_counts.py", tmp_path, 32)
+    means, learners = means_in(tmp_path), written(tmp_path, 0, 1, 2)
+    assert [mean["what"] for mean in means].count("evaluation") == 8 and len(means) > 10
+    for mean in means:
+        assert mean["weights"] == pytest.approx(mean["tally"], abs=1e-3)
+    assert means[-1]["weights"] == pytest.approx([learner["batches"] / 3 for learner in learners], abs=1e-3)
+    assert set(range(3, 32, 4)) <= set(learners[2]["entered"]) and len(learners[2]["entered"]) < 28
+    (warning,) = (line for line in done.stderr.splitlines() if "of the batches instead of 33 %" in line)
+    assert warning.startswith("learner 2 ") and "is without" not in done.stderr
+
+
+def test_means_between_deaths_hold_every_batch_once(loaded_python, tmp_path, soak):
+    if not soak:
+        pytest.skip("tests/test_gossip_elastic_pairs.py simulates this")
+    elastic(loaded_python, 3, 3, "elastic_counts.py", tmp_path, 400, "deaths", restarts=100)
+    pairs = [pair for pair in itertools.pairwise(means_in(tmp_path)) if pair[0]["members"] == pair[1]["members"]]
+    assert len(pairs) > 30 and len({before["members"] for before, _ in pairs}) > 2
+    for before, after in pairs:
+        weights, tally = (torch.tensor(after[key]) - torch.tensor(before[key]) for key in ("weights", "tally"))
+        torch.testing.assert_close(weights, tally, rtol=0, atol=0.05)
 
 
 @pytest.mark.parametrize(("name", "way"), [("accelerate", []), ("transformers", ["asynchronous"])])

@@ -60,10 +60,8 @@ def test_the_mean_holds_every_batch_of_every_living_learner_once(monkeypatch, so
                     disturb(job)
             total = job.sum_of_weights()
             # Beside its batches a learner has only what it has started with, and what it has exchanged with the dead
-            expected = sum(
-                each.updates + each.first + each.taken + sum(d for other, d in each.gained.items() if not other.is_alive)
-                for each in job.living
-            )
+            expected = sum(each.updates + each.first + each.taken for each in job.living)
+            expected += sum(d for each in job.living for other, d in each.gained.items() if not other.is_alive)
             torch.testing.assert_close(total, expected, rtol=0, atol=0.02, msg=f"seed {seed}, round {round_}")
         assert any(difference.any() for learner in job.living for difference in learner.gained.values())
 

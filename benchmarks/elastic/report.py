@@ -52,9 +52,9 @@ def runs_of(folder: Path, what: str) -> Runs:
 def _deaths(runs: Runs) -> str:
     lines = ["| | longest pause after a death, s | steps | loss of the last 5 s of training |", "|---|---|---|---|"]
     for method, seeds in runs.items():
-        pauses = _spread([pause for run in seeds for pause in run["pauses"]], 2)
-        steps = _spread([run["step"][-1] for run in seeds], 0)
-        loss = _spread([np.mean([x for x in run["loss"] if x is not None][-5:]) for run in seeds], 3)
+        pauses = spread([pause for run in seeds for pause in run["pauses"]], 2)
+        steps = spread([run["step"][-1] for run in seeds], 0)
+        loss = spread([np.mean([x for x in run["loss"] if x is not None][-5:]) for run in seeds], 3)
         lines.append(f"| {NAMES[method]} | {pauses} | {steps} | {loss} |")
     return "\n".join(lines)
 
@@ -62,8 +62,8 @@ def _deaths(runs: Runs) -> str:
 def _stragglers(runs: Runs) -> str:
     lines = ["| | seconds | work done, % | batches | final loss |", "|---|---|---|---|---|"]
     for method, seeds in runs.items():
-        share = _spread([100 * run["share"] for run in seeds if "share" in run], 1)
-        batches, loss = _spread([run["batches"][-1] for run in seeds], 0), _spread([r["final_loss"] for r in seeds], 3)
+        share = spread([100 * run["share"] for run in seeds if "share" in run], 1)
+        batches, loss = spread([run["batches"][-1] for run in seeds], 0), spread([r["final_loss"] for r in seeds], 3)
         seconds = len(seeds[0]["batches"]) if share else ""
         lines.append(f"| {NAMES[method]} | {seconds} | {share} | {batches} | {loss} |")
     return "\n".join(lines)
@@ -73,12 +73,12 @@ def _cost(runs: Runs) -> str:
     lines = ["| model | elastic, ms a step | over torchrun's | over mpirun's |", "|---|---|---|---|"]
     for model in dict.fromkeys(run["model"] for run in runs["elastic"]):
         ms = {method: [run["ms"] for run in seeds if run["model"] == model] for method, seeds in runs.items()}
-        ratios = (_spread(np.divide(ms["elastic"], ms[fixed]).tolist(), 2) for fixed in ("torchrun", "mpirun"))
-        lines.append(f"| {model} | {_spread(ms['elastic'], 1)} | {' | '.join(ratios)} |")
+        ratios = (spread(np.divide(ms["elastic"], ms[fixed]).tolist(), 2) for fixed in ("torchrun", "mpirun"))
+        lines.append(f"| {model} | {spread(ms['elastic'], 1)} | {' | '.join(ratios)} |")
     return "\n".join(lines)
 
 
-def _spread(values: Sequence[Any], digits: int) -> str:
+def spread(values: Sequence[Any], digits: int) -> str:
     return f"{np.median(values):.{digits}f} ({min(values):.{digits}f} - {max(values):.{digits}f})" if values else ""
 
 

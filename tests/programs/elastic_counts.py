@@ -1,0 +1,84 @@
+"""Each batch of an asynchronous job adds 1 to a weight of its learner, and to a tally that is averaged only in means.
+
+So the means of both are equal if no batch is lost or counted twice. A death or a join shifts their difference once.
+Learner 2 is slow, and the answers of learner 1 are late. Learners send themselves signals: SIGUSR1 asks for a
+checkpoint, and with `deaths` SIGKILL ends them.
+
+usage: elastic_counts.py FOLDER EPOCHS [deaths]
+"""
+
+import json
+import os
+import random
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+
+import torch
+from torch.optim.lr_scheduler import ExponentialLR, LambdaLR
+
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.job.elastic.peer import Peer
+
+STEPS, EVALUATE_EVERY = 5, 4
+folder, epochs, has_deaths = Path(sys.argv[1]), int(sys.argv[2]), "deaths" in sys.argv
+place, size, post = dpsgd.rank(), dpsgd.size(), Peer.post
+chance = random.Random(place)
+
+
+def post_late(peer, message):
+    if place == 1 and message.header.get("kind") == "answer":
+        return threading.Timer(0.1, post, [peer, message]).start()
+    return post(peer, message)
+
+
+class Tally(torch.nn.Module):
+    """Its state is asked for inside the mean of each checkpoint."""
+
+    def __init__(self):
+        super().__init__()
+        self.batches = torch.nn.Parameter(torch.zeros(size + 1), requires_grad=False)
+
+    def state_dict(self):
+        if self.batches[-1] != os.getpid():
+            self.note("checkpoint")
+        return super().state_dict()
+
+    def note(self, what):
+        seen = {"what": what, "members": self.batches[-1].item(), "weights": model[0].tolist()}
+        print(json.dumps(seen | {"tally": self.batches[:-1].tolist()}), file=lines, flush=True)
+
+
+Peer.post = post_late
+model, tally = torch.nn.ParameterList([torch.zeros(size)]), Tally()
+tally.batches[-1] = os.getpid()
+optimizer = dpsgd.DecentralizedOptimizer(
+    torch.optim.SGD(model.parameters(), lr=1), model, asynchronous=True, compression="auto"
+)
+per_step = LambdaLR(torch.optim.SGD([torch.zeros(1)], lr=1), lambda step: step)
+per_epoch = ExponentialLR(torch.optim.SGD([torch.zeros(1)], lr=1), 0.5)
+optimizer.register_state(tally, per_step, per_epoch)
+entered = []
+with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(folder / "checkpoint", every=10**6):
+    for epoch, batches in optimizer.epochs(epochs, range(STEPS)):
+        entered.append(epoch)
+        for _ in batches:
+            time.sleep(chance.uniform(0.5, 1) * (0.6 if place == 2 else 0.01))
+            model[0].grad, step = -torch.eye(size)[place], optimizer.steps_taken
+            optimizer.step()
+            tally.batches[place] += 1
+            tally.batches[-1] = os.getpid()
+            assert has_deaths or (per_step.last_epoch, per_epoch.last_epoch) == (step, epoch)
+            per_step.step()
+            if place == 0 and tally.batches[0] % 25 == 10 and epoch < epochs - EVALUATE_EVERY:
+                os.kill(os.getpid(), signal.SIGUSR1)
+        per_epoch.step()
+        if epoch % EVALUATE_EVERY == EVALUATE_EVERY - 1:
+            with optimizer.averaged(tally):
+                if optimizer.is_first:
+                    tally.note("evaluation")
+            if has_deaths and place and len(entered) > 20 and random.Random(epoch).randrange(12) == place:
+                os.kill(os.getpid(), signal.SIGKILL)
+(folder / f"{place}.json").write_text(json.dumps({"entered": entered, "batches": tally.batches[place].item()}))
