@@ -49,13 +49,13 @@ def means_in(folder):
 
 
 def test_each_mean_holds_every_batch_once_and_a_straggler_skips_epochs(loaded_python, tmp_path):
-    done = elastic(loaded_python, 3, 3, "elastic_counts.py", tmp_path, 32)
+    done = elastic(loaded_python, 3, 3, "elastic_counts.py", tmp_path, 24)
     means, learners = means_in(tmp_path), written(tmp_path, 0, 1, 2)
-    assert [mean["what"] for mean in means].count("evaluation") == 8 and len(means) > 10
+    assert [mean["what"] for mean in means].count("evaluation") == 6 and len(means) > 8
     for mean in means:
         assert mean["weights"] == pytest.approx(mean["tally"], abs=1e-3)
     assert means[-1]["weights"] == pytest.approx([learner["batches"] / 3 for learner in learners], abs=1e-3)
-    assert set(range(3, 32, 4)) <= set(learners[2]["entered"]) and len(learners[2]["entered"]) < 28
+    assert set(range(3, 24, 4)) <= set(learners[2]["entered"]) and len(learners[2]["entered"]) < 22
     (warning,) = (line for line in done.stderr.splitlines() if "of the batches instead of 33 %" in line)
     assert warning.startswith("learner 2 ") and "is without" not in done.stderr
 

@@ -187,8 +187,9 @@ class ElasticPairs(PairProtocol[Process]):
     def _send(self, partner: Process, header: Header, payload: Tensor = NOTHING) -> None:
         if header["kind"] == ANSWER and len(payload):
             self._answers[partner] = header["number"], payload
-        batches = self._network.status.batches  # they arrive sooner than the next heartbeat
-        self._peers[partner].post(Message(header | {"tag": [PAIR], "batches": batches}, payload))
+        # The counts arrive sooner than the next heartbeat
+        news = {"batches": self._network.status.batches, "answered": self._answers.get(partner, (None,))[0]}
+        self._peers[partner].post(Message(header | news | {"tag": [PAIR]}, payload))
 
     def _handle(self, peer: Peer, message: Message) -> None:
         if self._network.peers.get(peer.address) is not peer:  # the rest of a link that a new one has replaced
@@ -228,5 +229,6 @@ class ElasticPairs(PairProtocol[Process]):
 
 def _cross(one: Header, other: Header) -> bool:
     """Return whether two requests in opposite directions can stand for each other's answers."""
-    is_whole = one["kind"] == REQUEST and one["coding"]["kind"] != SHARE and not one["is_one_way"]
-    return is_whole and all(one[key] == other[key] for key in ("coding", "about", "is_one_way"))
+    is_unanswered = one["kind"] == REQUEST and other["answered"] != one["number"]
+    is_whole = one["coding"]["kind"] != SHARE and not one["is_one_way"]
+    return is_unanswered and is_whole and all(one[key] == other[key] for key in ("coding", "about", "is_one_way"))

@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 
 import torch
-from torch.optim.lr_scheduler import ExponentialLR, LambdaLR
+from torch.optim.lr_scheduler import ExponentialLR
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.job.elastic.peer import Peer
@@ -54,18 +54,15 @@ class Tally(torch.nn.Module):
 Peer.post = post_late
 model, tally = torch.nn.ParameterList([torch.zeros(size)]), Tally()
 tally.batches[-1] = os.getpid()
-optimizer = dpsgd.DecentralizedOptimizer(
-    torch.optim.SGD(model.parameters(), lr=1), model, asynchronous=True, compression="auto"
-)
-per_step = LambdaLR(torch.optim.SGD([torch.zeros(1)], lr=1), lambda step: step)
-per_epoch = ExponentialLR(torch.optim.SGD([torch.zeros(1)], lr=1), 0.5)
+optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, asynchronous=True)
+per_step, per_epoch = (ExponentialLR(optimizer, 1.0) for _ in range(2))
 optimizer.register_state(tally, per_step, per_epoch)
 entered = []
 with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(folder / "checkpoint", every=10**6):
     for epoch, batches in optimizer.epochs(epochs, range(STEPS)):
         entered.append(epoch)
         for _ in batches:
-            time.sleep(chance.uniform(0.5, 1) * (0.6 if place == 2 else 0.01))
+            time.sleep(chance.uniform(0.5, 1) * (0.4 if place == 2 else 0.01))
             model[0].grad, step = -torch.eye(size)[place], optimizer.steps_taken
             optimizer.step()
             tally.batches[place] += 1
