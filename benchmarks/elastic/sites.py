@@ -2,7 +2,7 @@
 
     python -m benchmarks.elastic.sites --seeds 3
 
-Four learners, two on each site, train a network of 300,000 weights on the labels of a random teacher, with AdamW and
+Four learners, two on each site, train a network of 280,000 weights on the labels of a random teacher, with AdamW and
 rescale_updates. Each sleeps until its forward and backward pass have taken 0.1 s, so that they need no four cores. That
 time counts as computing, and all of `step()` does not. The fixed group runs under torchrun, without a slow link.
 """
@@ -29,14 +29,14 @@ from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.system import launching
 from horovod_dpsgd.terminal.command_line import OneLineParser, count
 
-BATCH, INPUTS, CLASSES, STEP_SECONDS = 32, 32, 10, 0.1
+BATCH, INPUTS, CLASSES, STEP_SECONDS = 32, 16, 10, 0.1
 NAMES = {"sites": "asynchronous, two sites", "fixed": "a fixed group"}
 
 
 def learn(args: argparse.Namespace) -> None:
     method, seed, folder = args.learner[0], int(args.learner[1]), Path(args.learner[2])
     torch.manual_seed(0)
-    teacher = nn.Sequential(nn.Linear(INPUTS, 128), nn.Tanh(), nn.Linear(128, CLASSES, bias=False))
+    teacher = nn.Sequential(nn.Linear(INPUTS, 64), nn.Tanh(), nn.Linear(64, CLASSES, bias=False))
     teacher.requires_grad_(False)[0].weight.mul_(4)
     held_out = torch.randn(10_000, INPUTS)
 
@@ -49,7 +49,7 @@ def learn(args: argparse.Namespace) -> None:
     options = {"asynchronous": True, "compression": compression} if method == "sites" else {}
     adamw = torch.optim.AdamW(model.parameters(), fused=True)
     optimizer = dpsgd.DecentralizedOptimizer(adamw, model, rescale_updates=True, **options)
-    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 5e-3, args.steps + 1, cycle_momentum=False)
+    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1e-2, args.steps + 1, cycle_momentum=False)
     optimizer.register_state(scheduler)
     torch.manual_seed(hash((seed, dpsgd.rank())))
     computing, batches, started = 0.0, 0, time.perf_counter()

@@ -16,10 +16,12 @@ import torch
 from torch import nn
 
 from horovod_dpsgd import topology
-from horovod_dpsgd.algorithms.adpsgd import initiates
+from horovod_dpsgd.algorithms.adpsgd import ADPSGD, initiates
+from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.gossip import PairAveraging
 from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters
 
 mpi.LARGEST = 2**20  # so that weights travel in several messages
@@ -70,6 +72,27 @@ def check(learners: Learners) -> None:
     assert (net.weights == net.weights[0]).all()
     if learners.rank == 0:
         print("exact after", averages)
+    if learners.nodes > 1 and given.numel <= 10_000:
+        for compression in ("bfloat16", 16, "auto"):
+            check_compressed(learners, compression)
+
+
+def check_compressed(learners: Learners, compression: str | int) -> None:
+    """Learners take one step apart, and then only average."""
+    net = nn.ParameterList([torch.zeros(4000, device=problems.DEVICE)])
+    settings = Settings.of(topology.create("ring", learners.size), Mixing(compression))
+    algorithm = ADPSGD(torch.optim.SGD(net.parameters(), lr=1), net, learners, settings)
+    net[0].grad = torch.randn(4000, generator=torch.Generator().manual_seed(learners.rank)).to(problems.DEVICE)
+    mean = -learners.mean(net[0].grad)
+    for step in range(60):
+        algorithm.begin_step()
+        algorithm.end_step(update=step == 0)
+        if step % 2:
+            algorithm.settle()
+    torch.testing.assert_close(learners.mean(net[0].detach()), mean, rtol=0, atol=1e-5)
+    assert (net[0] - mean).std() < 0.2, (compression, (net[0] - mean).std())
+    assert compression != 16 or algorithm.bytes_sent(0, between_nodes=True) <= 4 * 4000 / 16
+    algorithm.close()
 
 
 problems.on_each(given.nodes, check)
