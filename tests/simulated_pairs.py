@@ -90,7 +90,7 @@ class Learner:
         coding = pair_coding.PairCoding(parameters, make_codec, compression == "auto", topology, self.place)
         health = SimpleNamespace(check=lambda _: True)
         membership = SimpleNamespace(network=self.network, count=self.count, health=health)
-        self.exchange = elastic_pairs.ElasticPairs(membership, parameters, coding, topology)
+        self.exchange = elastic_pairs.ElasticPairs(SimpleNamespace(membership=membership), parameters, coding, topology)
 
     def receive(self, sender, message):
         before, is_new = self.exchange.weights.clone(), self.exchange._outdated is not None

@@ -98,13 +98,13 @@ def test_auto_sends_what_each_link_carries_in_a_step(monkeypatch):
     assert 1000 < distant[len(distant) // 2] <= distant[-1] <= 2200
     first, _, third, _ = job.living
     assert (first.weights - third.weights).std() < (first.updates - third.updates).std() / 5
-    rates = first.network.status.link_rates
-    assert rates["2"] == pytest.approx(20_000, rel=0.3) and rates["1"] > 1e7
+    rates = first.network.status.link_kbits
+    assert rates[2] == pytest.approx(160, rel=0.3) and rates[1] > 1e5
 
 
 def test_status_shows_the_rates_of_links():
     with Networks(2) as networks:
-        networks.add_training(2)[0].note(link_rates={"1": 2.5e6, "2": None})
+        networks.add_training(2)[0].note(link_kbits=[0, 20_000])
         assert describe(networks[0]._report()).endswith("\nMbit/s from 0: 20.0 to 1")
 
 
@@ -114,7 +114,7 @@ def exchange_of(network, value):
     membership = SimpleNamespace(network=network, health=Health(network), count=BatchCount(network))
     parameters = FlatParameters(weights)
     coding = PairCoding(parameters, partial(CopyCodec, parameters), False, Matching(2), 0)
-    exchange = ElasticPairs(membership, parameters, coding, Matching(2))
+    exchange = ElasticPairs(SimpleNamespace(membership=membership), parameters, coding, Matching(2))
     step(exchange)
     return exchange, weights[0]
 

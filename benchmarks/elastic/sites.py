@@ -18,6 +18,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
@@ -36,8 +37,8 @@ NAMES = {"sites": "asynchronous, two sites", "fixed": "a fixed group"}
 def learn(args: argparse.Namespace) -> None:
     method, seed, folder = args.learner[0], int(args.learner[1]), Path(args.learner[2])
     torch.manual_seed(0)
-    teacher = nn.Sequential(nn.Linear(INPUTS, 64), nn.Tanh(), nn.Linear(64, CLASSES, bias=False))
-    teacher.requires_grad_(False)[0].weight.mul_(4)
+    teacher = nn.Sequential(first := nn.Linear(INPUTS, 64), nn.Tanh(), nn.Linear(64, CLASSES, bias=False))
+    first.weight.detach().mul_(4)
     held_out = torch.randn(10_000, INPUTS)
 
     def loss_on(inputs: torch.Tensor) -> torch.Tensor:
@@ -46,7 +47,7 @@ def learn(args: argparse.Namespace) -> None:
     torch.manual_seed(seed + 1)
     model = nn.Sequential(nn.Linear(INPUTS, 512), nn.GELU(), nn.Linear(512, 512), nn.GELU(), nn.Linear(512, CLASSES))
     compression = float(args.compression) if args.compression.isdigit() else args.compression
-    options = {"asynchronous": True, "compression": compression} if method == "sites" else {}
+    options: dict[str, Any] = {"asynchronous": True, "compression": compression} if method == "sites" else {}
     adamw = torch.optim.AdamW(model.parameters(), fused=True)
     optimizer = dpsgd.DecentralizedOptimizer(adamw, model, rescale_updates=True, **options)
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1e-2, args.steps + 1, cycle_momentum=False)

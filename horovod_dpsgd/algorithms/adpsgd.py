@@ -43,7 +43,7 @@ class ADPSGD(Decentralized):
         make_codec = partial(self.make_codec, Matching(2), torch.device("cpu"))
         coding = PairCoding(self.parameters, make_codec, is_auto, self.topology, learners.rank)
         if isinstance(learners, ElasticLearners):
-            return ElasticPairs(learners.membership, self.parameters, coding, self.topology)
+            return ElasticPairs(learners, self.parameters, coding, self.topology)
         learners.check_mpi("AD-PSGD")
         return PairAveraging(learners, self.parameters, self.settings.ahead, coding)
 

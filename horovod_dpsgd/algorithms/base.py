@@ -80,7 +80,7 @@ class Settings:
         compression = mixing.compression
         return cls(
             lazy(graph, mixing.local_steps, mixing.mixing_strength),
-            compressed=compression == "bfloat16" if compression in ("none", "bfloat16") else compression,
+            compressed=True if compression == "bfloat16" else False if compression == "none" else compression,
             mixing_delay=mixing.mixing_delay,
             mix_after_update=mixing.mix_after_update or mixing.outer_lr is not None,
             outer=None if mixing.outer_lr is None else Outer(mixing.outer_lr, mixing.outer_momentum),

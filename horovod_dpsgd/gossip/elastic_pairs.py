@@ -16,9 +16,9 @@ from torch import Tensor
 
 from horovod_dpsgd.gossip.pair_coding import EXACT, SHARE, PairCoding
 from horovod_dpsgd.gossip.pair_protocol import ANSWER, NOTHING, REQUEST, Header, PairProtocol, Request
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.mean import meet
-from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Topology
@@ -38,10 +38,12 @@ class ElasticPairs(PairProtocol[Process]):
     staleness = None
     exposed_seconds = 0.0
 
-    def __init__(self, membership: Membership, parameters: FlatParameters, coding: PairCoding, topology: Topology):
+    def __init__(
+        self, learners: ElasticLearners, parameters: FlatParameters, coding: PairCoding, topology: Topology
+    ) -> None:
         super().__init__(parameters, coding)
+        self.learners, self._topology, membership = learners, topology, learners.membership
         self._network, self._health, self._count = membership.network, membership.health, membership.count
-        self._topology = topology
         self.weights = torch.zeros(parameters.numel, dtype=parameters.dtype, device="cpu")
         self._peers: dict[Process, Peer] = {}
         self._answers: dict[Process, tuple[int, Tensor]] = {}  # that may not have arrived, with their numbers
@@ -123,8 +125,10 @@ class ElasticPairs(PairProtocol[Process]):
             peer = None if self._partner is None else self._network.training().get(self._partner)
             if peer and self._may_give():
                 self._ask(self._process(peer), **self._about())
-            rates = {str(place): link.bytes_per_second for (place, _), link in self._links.items()}
-            self._network.note(link_rates=rates)
+            rates = [0] * self._topology.size
+            for place, peer in self._network.training().items():
+                rates[place] = round((self._links[place, peer.status.born].bytes_per_second or 0) / 125)
+            self._network.note(link_kbits=rates)
 
     def _about(self) -> Header:
         """Return what must be equal on both partners. After an unfreezing or a resume it differs for a while."""

@@ -210,7 +210,7 @@ class Network(Mesh):
             {"place": status.place, "host": status.host, "address": str(address), "step": status.step}
             | {"stage": Stage(status.stage).name.lower(), "steps_per_second": status.speed}
             | {"waits_for": status.waits_for, "waited_seconds": round(status.waited, 1)}
-            | {"link_bytes_per_second": {place: rate for place, rate in (status.link_rates or {}).items() if rate}}
+            | {"link_kbits_per_second": [rate or None for rate in status.link_kbits]}
             for address, status in sorted(statuses.items(), key=lambda item: (item[1].place is None, item[1].place))
         ]
         saved = [status.checkpoint for status in statuses.values() if status.checkpoint]

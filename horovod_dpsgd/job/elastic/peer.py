@@ -32,7 +32,7 @@ class Status(NamedTuple):
     waits_for: the places of those learners. speed: its recent steps per second.
     checkpoint: the last one that it knows of, as {"step": ..., "path": ..., "time": seconds since the epoch}.
     batches: in an asynchronous job, how many were trained at each place (see `count`).
-    link_rates: in such a job, the bytes per second that its exchanges get, by the partner's place.
+    link_kbits: in such a job, the kbit/s that its exchanges get with each place; 0 if that is not known.
     compute: the median seconds of its steps, without waiting.
     is_first, is_healthy: see `standing` and `health`. record: the file in which the command notes its exit status.
     resumed: the step of its checkpoint, if that was ahead of the job. save_at: the step at which it asks for one.
@@ -58,7 +58,7 @@ class Status(NamedTuple):
     save_at: int = 0
     means: Sequence[list[float]] = ()
     offer: list[float] | None = None
-    link_rates: dict[str, float | None] | None = None
+    link_kbits: Sequence[int] = ()
 
     @classmethod
     def parse(cls, fields: Any) -> Status:

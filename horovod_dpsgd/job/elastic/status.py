@@ -50,10 +50,9 @@ def describe(report: dict[str, Any]) -> str:
     checkpoint = saved and f"{saved['path']}, step {saved['step']}, {time.time() - saved['time']:.0f} s ago"
     lines += [f"empty places: {_cell(report['empty_places'])}", f"last checkpoint: {_cell(checkpoint)}"]
     for learner in report["learners"]:
-        rates = sorted((int(place), rate) for place, rate in learner.get("link_bytes_per_second", {}).items())
-        if rates:
-            links = ", ".join(f"{8e-6 * rate:,.1f} to {place}" for place, rate in rates)
-            lines.append(f"Mbit/s from {learner['place']}: {links}")
+        rates = enumerate(learner["link_kbits_per_second"])
+        if links := [f"{rate / 1000:.1f} to {place}" for place, rate in rates if rate]:
+            lines.append(f"Mbit/s from {learner['place']}: {', '.join(links)}")
     return "\n".join(lines)
 
 
