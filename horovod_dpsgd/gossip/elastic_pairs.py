@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -19,6 +20,7 @@ from horovod_dpsgd.gossip.pair_protocol import ANSWER, NOTHING, REQUEST, Header,
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.mean import meet
+from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Topology
@@ -27,6 +29,9 @@ PAIR = "pair"  # the tag of the messages
 RECEIPT, REMINDER = "receipt", "reminder"
 
 Process = tuple[int | None, int]  # a learner's place and start time, which outlast its links
+
+# The answers that may not have arrived, with their numbers. They outlast an exchange that is rebuilt for new parameters
+_unconfirmed: WeakKeyDictionary[Network, dict[Process, tuple[int, Tensor]]] = WeakKeyDictionary()
 
 
 class ElasticPairs(PairProtocol[Process]):
@@ -46,7 +51,7 @@ class ElasticPairs(PairProtocol[Process]):
         self._network, self._health, self._count = membership.network, membership.health, membership.count
         self.weights = torch.zeros(parameters.numel, dtype=parameters.dtype, device="cpu")
         self._peers: dict[Process, Peer] = {}
-        self._answers: dict[Process, tuple[int, Tensor]] = {}  # that may not have arrived, with their numbers
+        self._answers = _unconfirmed.setdefault(self._network, {})
         self.restart(0)
         self._network.handlers[PAIR] = self._handle
 
