@@ -32,6 +32,7 @@ from horovod_dpsgd.topology import Topology
 
 LEVELS = 16  # of a code
 SHORTEST, LONGEST = 64, 1024  # weights in a chunk. Short chunks rotate badly, and are only for tiny models
+LONGEST_STRIDE = 15  # beyond it, each weight that is read would cost a whole cache line
 CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
 # A scale is a byte that stands for 2^(scale / 4 + FINEST). The grid is the next lower power of two
@@ -73,12 +74,14 @@ class ModuloCodec(Codec):
     ) -> None:
         graph, device = topology.graph, device or parameters.device
         partners = max(len(graph.partners(t, rank)) for t in range(graph.period) for rank in range(graph.size))
-        budget = 4 * sum(p.numel() for p in parameters.parameters) / ratio / max(1, partners) - HEADER_BYTES
+        weights = sum(p.numel() for p in parameters.parameters)
+        budget = 4 * weights / ratio / max(1, partners) - HEADER_BYTES
         budget = max(ALIGNMENT, budget // ALIGNMENT * ALIGNMENT)
         length = min(LONGEST, max(SHORTEST, 2 ** int(math.log2(budget / 4))))
-        self._chunks = Chunks(parameters, groups, length)
+        stride = min(LONGEST_STRIDE, round(weights / (2 * budget)) | 1)  # odd: an even one may stay in one column
+        self._chunks = Chunks(parameters, groups, length, stride)
         self._resize(budget)
-        self._first, self._stride = 0, self._count  # in chunks: where the first share begins, and how far the next
+        self._first, self._advance = 0, self._count  # in chunks: where the first share begins, and how far the next
         # Otherwise a chunk could always meet the same partner of a periodic topology
         self._exchanges_per_share = graph.period
         signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SIGN_PATTERNS, length))
@@ -94,7 +97,7 @@ class ModuloCodec(Codec):
         """Return a codec with the same grids, whose share begins at this fraction of the weights in every exchange."""
         part = copy.copy(self)
         part._resize(budget)
-        part._first, part._stride = round(position * len(self._chunks)), 0
+        part._first, part._advance = round(position * len(self._chunks)), 0
         return part
 
     @property
@@ -132,7 +135,7 @@ class ModuloCodec(Codec):
 
     def _share(self, exchange: int) -> Iterator[tuple[slice, slice]]:
         """Yield the chunks of an exchange in runs, each with its rows in the message."""
-        first, row = self._first + exchange // self._exchanges_per_share * self._stride, 0
+        first, row = self._first + exchange // self._exchanges_per_share * self._advance, 0
         while row < self._count:
             start = (first + row) % len(self._chunks)
             count = min(self._count - row, len(self._chunks) - start, self._chunks.at_once)
