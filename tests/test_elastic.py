@@ -139,6 +139,8 @@ def test_who_is_let_in_and_where_learners_listen(job, loaded_python):
         ("1", {}, "place 1 is taken"),
         ("2", {"inputs": 9}, "the model of learner 2 is not that of the job"),
         ("2", {"seed": 1}, "the topology of learner 2 is not that of the job"),
+        ("2", {"asynchronous": True}, "the option asynchronous of learner 2 is not that of the job: True instead of"),
+        ("2", {"mixing_strength": 0.5}, "the option mixing_strength of learner 2 is not that of the job"),
     ]:
         done = run([loaded_python, *job.script(**keywords)], HUNG, 1, env=by_hand | {"DPSGD_PLACE": place})
         assert line in done.stderr

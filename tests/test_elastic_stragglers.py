@@ -71,6 +71,12 @@ def test_means_between_deaths_hold_every_batch_once(loaded_python, tmp_path, soa
         torch.testing.assert_close(weights, tally, rtol=0, atol=0.05)
 
 
+@pytest.mark.parametrize("keywords", [{"compression": 8}, {"asynchronous": True}], ids=["synchronous", "asynchronous"])
+def test_a_newcomer_with_old_weights_does_not_set_the_job_back(loaded_python, tmp_path, keywords):
+    done = elastic(loaded_python, 2, 2, "elastic_newcomer.py", tmp_path, json.dumps(keywords), restarts=1)
+    assert done.stdout == "True\n" * 2
+
+
 @pytest.mark.parametrize(("name", "way"), [("accelerate", []), ("transformers", ["asynchronous"])])
 def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_path, name, way):
     if not find_spec(name):

@@ -71,8 +71,8 @@ class Settings:
 
     @property
     def compression_ratio(self) -> float | None:
-        """The N of `compression=N`, or None. "auto" may send the codes of all weights, as the least N does."""
-        return None if isinstance(self.compressed, bool) else 2 if self.compressed == "auto" else self.compressed
+        """The N of `compression=N`, or None. "auto" lays its shares out as N = 64 does, and then varies them."""
+        return None if isinstance(self.compressed, bool) else 64 if self.compressed == "auto" else self.compressed
 
     @classmethod
     def of(cls, graph: Topology, mixing: Mixing, **others: Any) -> Settings:

@@ -89,12 +89,13 @@ class PairCoding:
     def choose(self, link: LinkRate) -> dict[str, Any]:
         """Return the coding of the next request over this link."""
         tier = self.tier(link)
-        codec, nbytes = self._codecs[tier], link.carries(self._seconds) if self._is_auto else math.inf
+        codec = self._codecs[tier]
+        nbytes = link.carries(self._seconds) if self._is_auto else codec.nbytes
         for kind, copy in self._copies.items():
             if copy.nbytes <= nbytes if self._is_auto else copy.dtype == codec.dtype:
                 self.nbytes = copy.nbytes
                 return {"kind": kind}
-        coding = {"kind": SHARE, "tier": tier, "position": self._positions[tier], "bytes": min(nbytes, codec.nbytes)}
+        coding = {"kind": SHARE, "tier": tier, "position": self._positions[tier], "bytes": nbytes}
         share = self._share(coding)
         self.nbytes = share.nbytes
         self._requests[tier] += 1

@@ -6,8 +6,9 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
+from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.job.elastic.swap import MEAN
@@ -29,6 +30,7 @@ class AsynchronousRun(ElasticRun):
         self._count, self._shares = self._membership.count, Shares(self._membership)
         self._schedules: dict[int, Schedule] = {}  # by the id of the scheduler
         self._began_at = self._saved_for = 0
+        self._lag = self._stale  # after a short partition the counts add up, and the exchanges are finished
 
     def stop_at(self, step: int) -> None:
         self._count.stops.add(step)
@@ -44,7 +46,7 @@ class AsynchronousRun(ElasticRun):
         def asked(_last: int, step: int) -> Asked:
             named = [self._network.status.save_at, *(peer.status.save_at for peer in self._network.training().values())]
             soonest = min((at for at in named if at > self._saved_for), default=None)
-            if signals.heard and named[0] <= self._saved_for:
+            if signals.wants_save and named[0] <= self._saved_for:
                 self._network.announce(save_at=soonest or max(step, self._count.furthest()) + NOTICE)
             if soonest is None or step < soonest:
                 return Asked.NOTHING
@@ -74,8 +76,15 @@ class AsynchronousRun(ElasticRun):
             self._schedules.setdefault(id(each), Schedule(each)).note_step(self.algorithm.step - self._began_at)
         self._shares.check()
 
-    def _state(self, part: str) -> dict[str, Any]:
-        return super()._state(part) | {"counts": self._network.status.batches, "saved_for": self._saved_for}
+    def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
+        """Nobody waits for current weights: they replace this learner's in a later step."""
+        self._go_to(progress)
+        if is_stale or is_new:
+            cast(ElasticPairs, self.algorithm.exchange).renew()
+        return True
+
+    def _state(self, request: dict[str, Any]) -> dict[str, Any]:
+        return super()._state(request) | {"counts": self._network.status.batches, "saved_for": self._saved_for}
 
     def _go_to(self, state: dict[str, Any]) -> None:
         super()._go_to(state)

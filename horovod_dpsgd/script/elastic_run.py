@@ -2,7 +2,8 @@
 
 A new learner joins in two stages, so that nobody waits while its state travels, or while it warms up. When the script
 first asks for the step, it takes over a whole state. In its first `step()` it asks how far the job has come since,
-which is a small message, and only from then on is it waited for.
+which is a small message, and only from then on is it waited for. If the job has come far, its weights would set the
+others back. It then gets current ones, and for that one transfer the job waits.
 """
 
 from __future__ import annotations
@@ -12,11 +13,13 @@ import time
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.job.elastic.learners import connect, refuse
@@ -32,7 +35,7 @@ from horovod_dpsgd.script.state_sync import DECENTRALIZED
 
 log = logging.getLogger(__name__)
 
-WHOLE, PROGRESS = "whole", "progress"  # the parts of a state that a learner can ask for
+WHOLE, WEIGHTS, PROGRESS = "whole", "weights", "progress"  # the parts of a state that a learner can ask for
 STALE = 20  # exchanges: weights that have missed more would set the job back, and are replaced
 NOTICE = 2  # steps from a signal to its checkpoint: a partner may have begun the next step already
 
@@ -51,6 +54,7 @@ class ElasticRun(Run):
         self._network.stall_timeout = self.algorithm.learners.stall_timeout
         self._standing, self._health = self._membership.standing, self._membership.health
         self._standing.slack = self._stale = STALE * self.algorithm.topology.local_steps
+        self._lag = self.algorithm.topology.local_steps  # steps behind the job that a learner makes up by itself
         self._layout = _layout(self.algorithm)
         self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
 
@@ -141,7 +145,7 @@ class ElasticRun(Run):
         if self._network.status.stage != Stage.STARTING:
             return False
         membership, step = self._membership, super().step
-        state = membership.first_state(step, WHOLE)
+        state = membership.first_state(step, WHOLE, known=self.participant.agreement.contents.frozen())
         keeps_own = state is None or _is_ahead(step, self.progress.batches, state, self._stale)
         if keeps_own:
             self._check_layout(state)
@@ -153,7 +157,7 @@ class ElasticRun(Run):
         if state is not None and keeps_own:
             membership.resume_job(self.algorithm.step)
         elif state is None or state.get("is_beginning"):
-            membership.begin_job(self.algorithm.step, lambda part: self._state(part) | {"is_beginning": True})
+            membership.begin_job(self.algorithm.step, lambda request: self._state(request) | {"is_beginning": True})
         else:
             self._weights_taken = checksum(self.algorithm.parameters.parameters)
             self._network.announce(stage=Stage.JOINING, step=self.algorithm.step)
@@ -167,7 +171,7 @@ class ElasticRun(Run):
 
     def _is_behind(self) -> bool:
         is_joining = self._network.status.stage == Stage.JOINING
-        return is_joining or self._membership.is_behind(self.algorithm.topology.local_steps)
+        return is_joining or self._membership.is_behind(self._lag)
 
     def _needs_state(self) -> bool:
         """A new learner's script may have loaded its old checkpoint over the weights that it got from the job."""
@@ -177,27 +181,42 @@ class ElasticRun(Run):
 
     def _catch_up(self, needs_state: bool) -> bool:
         """Go to the job's step, or stay if all others have died. Returns whether this learner has kept its weights."""
+        is_new = self._network.status.stage == Stage.JOINING
         self._network.announce(stage=Stage.JOINING)
         algorithm, fetch = self.algorithm, self._membership.fetch
         progress = fetch(PROGRESS)
         while needs_state and progress and progress["step"] < algorithm.step:  # no learner's step may go back
             progress = fetch(PROGRESS)
         keeps_weights = True
-        is_stale = progress and (needs_state or progress["step"] > algorithm.step + self._stale)
-        if is_stale and (state := fetch(WHOLE)) and state["step"] >= algorithm.step:
+        if progress and needs_state and (state := self._fetch_whole()) and state["step"] >= algorithm.step:
             self._take_over(state)
             keeps_weights, progress = False, fetch(PROGRESS)
         if progress and progress["step"] >= algorithm.step:
-            self._go_to(progress)
+            is_stale = progress["step"] > algorithm.step + self._stale
+            keeps_weights &= self._join_at(progress, is_stale, is_new or needs_state)
         log.warning("learner %d joins the job at step %d", self._membership.place, algorithm.step)
         self._has_jumped = True  # it is too late for a checkpoint at this step
         self._membership.begin_step(algorithm.step)
         return keeps_weights
 
+    def _fetch_whole(self, hold: bool = False) -> Any:
+        return self._membership.fetch(WHOLE, known=self.participant.agreement.contents.frozen(), hold=hold)
+
+    def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
+        """Go to the job's step, with its weights if this learner's are stale. Returns whether it has kept its own."""
+        if is_stale:  # optimizers that are not PyTorch's may hold weights in their state
+            is_plain = is_of_pytorch(self.algorithm.optimizer)
+            state = self._membership.fetch(WEIGHTS, hold=True) if is_plain else self._fetch_whole(hold=True)
+            if state and state["step"] >= self.algorithm.step:
+                self._go_to(state) if is_plain else self._take_over(state)
+                return False
+        self._go_to(progress)
+        return True
+
     def _tensors(self) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
         return list(self.algorithm.parameters.parameters), list(self.algorithm.model.buffers())
 
-    def _state(self, part: str) -> dict[str, Any]:
+    def _state(self, request: dict[str, Any]) -> dict[str, Any]:
         groups = self.algorithm.optimizer.param_groups
         state = {
             "step": self.algorithm.step,
@@ -205,14 +224,20 @@ class ElasticRun(Run):
             "groups": [{key: value for key, value in group.items() if key != "params"} for group in groups],
             **self.registered_states(),
         }
-        if part == PROGRESS:
-            return state
-        return state | {"layout": self._layout, "optimizer": self.optimizer_state(whole=True)}
+        if request["part"] == WHOLE:
+            state |= {"layout": self._layout, "optimizer": self.optimizer_state(request["known"])}
+        elif request["part"] == WEIGHTS:
+            state |= {"weights": self.algorithm.parameters.named(), "own": self._own_state()}
+        return state
+
+    def _own_state(self) -> dict[str, Any]:
+        return {key: value for key, value in self.algorithm.own_state().items() if key != "published"}
 
     def _check_layout(self, state: dict[str, Any] | None) -> None:
         for what, own in self._layout.items():
-            if state is not None and state["layout"][what] != own:
-                raise ModelError(f"the {what} of learner {self._membership.place} is not that of the job")
+            if state is not None and (its := state["layout"][what]) != own:
+                values = "" if what == "model" else f": {own!r} instead of {its!r}"
+                raise ModelError(f"the {what} of learner {self._membership.place} is not that of the job{values}")
 
     @torch.inference_mode(False)  # the first use may be in an evaluation, whose tensors cannot be trained
     def _take_over(self, state: dict[str, Any]) -> None:
@@ -222,8 +247,13 @@ class ElasticRun(Run):
         self._go_to(state)
 
     def _go_to(self, state: dict[str, Any]) -> None:
-        own = self.algorithm.own_state()  # an outer optimizer's, which `go_on` resets
-        own.pop("published", None)
+        own = state.get("own") or self._own_state()  # an outer optimizer's, which `go_on` resets
+        if "weights" in state:
+            weights = self.algorithm.parameters.named()
+            for name in weights.keys() & state["weights"]:  # the job may have unfrozen more since
+                weights[name].detach().copy_(state["weights"][name])
+            self.algorithm.masters.write_back(updated=False)
+            self._health.accept(*self._tensors())
         self.algorithm.go_on(state["step"])
         self.algorithm.load_own_state(own)
         self.participant.note_new_exchange()
@@ -234,7 +264,7 @@ class ElasticRun(Run):
 
     def _check_registered(self) -> None:
         """Find mistakes in the first step that would otherwise show after the first death."""
-        pack(self._state(PROGRESS))
+        pack(self._state({"part": PROGRESS}))
         has_schedule = "initial_lr" in self.algorithm.optimizer.param_groups[0]
         if has_schedule and not any(hasattr(thing, "optimizer") for thing in self.registered):
             log.warning("a new learner would begin the schedule anew: call optimizer.register_state(scheduler)")
@@ -253,12 +283,13 @@ def check_options(algorithm: str | None) -> None:
         refuse("a second DecentralizedOptimizer", "give one optimizer several parameter groups")
 
 
-def _layout(algorithm: Decentralized) -> dict[str, int]:
-    """Return checksums of what has to be equal on all learners."""
+def _layout(algorithm: Decentralized) -> dict[str, Any]:
+    """Return what has to be equal on all learners. A function of the step is compared by its first values."""
     topology, settings = algorithm.topology, algorithm.settings
-    described = {
-        "model": [(name, tuple(p.shape), p.dtype) for name, p in algorithm.named_weights().items()],
-        "topology": (topology.name, topology.seed, topology.local_steps),
-        "way of mixing": (settings.compressed, settings.mixing_delay, settings.mix_after_update),
-    }
-    return {what: zlib.crc32(repr(description).encode()) for what, description in described.items()}
+    options = {field.name: getattr(settings.mixing, field.name) for field in fields(settings.mixing)}
+    options |= {"asynchronous": algorithm.asynchronous, "rescale_updates": bool(settings.rescale_updates)}
+    model = [(name, tuple(p.shape), p.dtype) for name, p in algorithm.named_weights().items()]
+    layout = {"model": zlib.crc32(repr(model).encode()), "topology": f"{topology.name} with seed {topology.seed}"}
+    for key, value in options.items():
+        layout[f"option {key}"] = [float(value(step)) for step in range(4)] if callable(value) else value
+    return layout

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
@@ -36,7 +37,7 @@ class Contents:
         model, wrapped = self._algorithm.model.state_dict(), dict(unwrapped(wrappers.items()))
         return {name: t for name, t in model.items() if name not in wrappers and name not in wrapped}, wrapped
 
-    def _frozen(self) -> dict[str, int]:
+    def frozen(self) -> dict[str, int]:
         """Return the fingerprints of the tensors that are not trained; none if they are few, or the smaller part."""
         tensors, exchanged = self._tensors(), {id(p) for p in self._algorithm.exchanged()}
         frozen = {name: t for name, t in tensors.items() if not (t.requires_grad or id(t) in exchanged)}
@@ -45,7 +46,7 @@ class Contents:
 
     def begin(self) -> None:
         """Call it when training begins or resumes."""
-        frozen, expected, self._expected = self._frozen(), self._expected, {}
+        frozen, expected, self._expected = self.frozen(), self._expected, {}
         unfrozen = expected.keys() - frozen
         now = frozen | {name: fingerprint(t) for name, t in self._tensors().items() if name in unfrozen}
         if differing := [name for name, saved in expected.items() if now.get(name, saved) != saved]:
@@ -57,19 +58,21 @@ class Contents:
         # What a loaded state held had changed before, and has to be saved again
         self._at_start = {name: value for name, value in frozen.items() if not expected or name in expected}
 
-    def save(self, whole: bool) -> dict[str, Any]:
-        (model, wrapped), frozen = self._state(), self._frozen()
+    def save(self, known: Mapping[str, int] | None = None) -> dict[str, Any]:
+        """known: the result of `frozen` on the learner that will load this. By default it has the whole base."""
+        (model, wrapped), frozen = self._state(), self.frozen()
         at_start = frozen if self._at_start is None else self._at_start
         unchanged = {name: value for name, value in frozen.items() if at_start.get(name) == value}
         base = {name: unchanged[name] for name in model | wrapped if name in unchanged}
-        if whole:  # the learner that loads this must know what it can leave out of its own states
-            return {"model": model, "wrapped": wrapped, "left_out": {}, "unchanged": base}
-        model, wrapped = ({name: t for name, t in part.items() if name not in base} for part in (model, wrapped))
-        return {"model": model, "wrapped": wrapped, "left_out": base}
+        left_out = {name: value for name, value in base.items() if known is None or known.get(name) == value}
+        model, wrapped = ({name: t for name, t in part.items() if name not in left_out} for part in (model, wrapped))
+        saved = {"model": model, "wrapped": wrapped, "left_out": left_out}
+        # The learner that loads this must know what it can leave out of its own states
+        return saved if known is None else saved | {"unchanged": base}
 
     def completed(self, saved: dict[str, Any]) -> dict[str, Any]:
         """Return all weights from the result of `save`, with this model's names."""
-        (model, wrapped), left_out = self._state(), saved.get("left_out") or saved.get("unchanged", {})
+        (model, wrapped), left_out = self._state(), saved.get("unchanged") or saved.get("left_out", {})
         weights = saved["model"] | saved.get("wrapped", {})
         names = own_names([*weights, *left_out], model | wrapped)
         self._expected = {names[name]: value for name, value in left_out.items()}

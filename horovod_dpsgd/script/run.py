@@ -83,9 +83,9 @@ class Run:
             registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
         del self._unclaimed[: len(things)]
 
-    def optimizer_state(self, whole: bool = False) -> dict[str, Any]:
+    def optimizer_state(self, known: dict[str, int] | None = None) -> dict[str, Any]:
         self.participant.usage.note_checkpoint()
-        state = self.participant.agreement.state_dict(whole)
+        state = self.participant.agreement.state_dict(known)
         state[DECENTRALIZED]["changes"] = self.participant.timing.state()
         return state
 
@@ -100,7 +100,7 @@ class Run:
 
     def checkpoint(self) -> dict[str, Any]:
         """Return the state, without NumPy's numbers, which schedulers leave and `weights_only` cannot load."""
-        state = self.optimizer_state(whole=processes.is_elastic())  # there users may load all of its "model"
+        state = self.optimizer_state({} if processes.is_elastic() else None)  # there users may load all of its "model"
         state["param_groups"], others = unpack(pack([state["param_groups"], self.registered_states()]))
         return {"optimizer": state, **others}
 

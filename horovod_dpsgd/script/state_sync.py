@@ -102,7 +102,7 @@ class Agreement:
         self.algorithm = algorithm
         self.weights_may_differ = weights_may_differ
         self.is_reached = False
-        self._contents = Contents(algorithm)
+        self.contents = Contents(algorithm)
         learners, topology = algorithm.learners, algorithm.topology
         mixing = f"{topology.name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
         self.progress = Progress(learners.size)
@@ -114,13 +114,13 @@ class Agreement:
         """The algorithm's step, or that of a state that this learner has just loaded."""
         return self.algorithm.step if self._loaded.step is None else self._loaded.step
 
-    def state_dict(self, whole: bool = False) -> dict[str, Any]:
+    def state_dict(self, known: dict[str, int] | None = None) -> dict[str, Any]:
         """Return the optimizer's state dict, with this learner's weights and step under the key `DECENTRALIZED`.
 
-        whole: also with a large frozen base.
+        known: the part of a large frozen base to leave out (see `Contents.save`). By default all of it.
         """
         algorithm = self.algorithm
-        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self._contents.save(whole)
+        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self.contents.save(known)
         state |= {"beside": self._beside_the_model(), "progress": self.progress.state_dict()}
         plain = algorithm.optimizer.state_dict()
         state["fingerprint"] = _fingerprint(plain)
@@ -149,13 +149,13 @@ class Agreement:
                 "the optimizer's state has changed since state_dict() made it. torch.distributed.checkpoint mixes the "
                 "states of learners, unless it is given the result of its own get_state_dict()"
             )
-        weights = self._contents.completed(own_state) if own_state else {}
-        if own_state and self._contents.has_dtypes_of(weights):
+        weights = self.contents.completed(own_state) if own_state else {}
+        if own_state and self.contents.has_dtypes_of(weights):
             load_unrounded(self.algorithm.optimizer, plain)
         else:
             self.algorithm.optimizer.load_state_dict(plain)
         if own_state.get("saved_by") == self._loaded.name:
-            self._contents.restore(weights)
+            self.contents.restore(weights)
             for p, saved in zip(self._beside_the_model(), own_state.get("beside", ()), strict=False):
                 p.copy_(saved)
         if own_state:
@@ -167,7 +167,7 @@ class Agreement:
     def reach(self) -> bool:
         """Bring all learners to a common initial state, as `_reach` describes. Collective."""
         keeps_weights = self._reach()
-        self._contents.begin()
+        self.contents.begin()
         return keeps_weights
 
     def _reach(self) -> bool:

@@ -80,6 +80,13 @@ def with_frozen_base():
 (model, donor), (_, newcomer) = with_frozen_base(), with_frozen_base()
 donor.step()
 model[1].add_(1)
-newcomer.load_state_dict(donor._run.optimizer_state(whole=True))
+newcomer.load_state_dict(donor._run.optimizer_state(known={}))
 newcomer.step()
 assert list(newcomer.state_dict()["decentralized"]["model"]) == ["0", "1"]
+
+# Of the base it is sent only what it lacks
+(_, donor), (own, newcomer) = with_frozen_base(), with_frozen_base()
+own[2].zero_()
+sent = donor._run.optimizer_state(known=newcomer.participant.agreement.contents.frozen())
+newcomer.load_state_dict(sent)
+assert list(sent["decentralized"]["model"]) == ["0", "2"] and own[1].all() and own[2].all()

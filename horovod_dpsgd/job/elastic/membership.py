@@ -139,8 +139,8 @@ class Membership:
             network.announce(offer=None, means=[*means, mean])
         return mean
 
-    def first_state(self, step: int, part: str) -> Any:
-        """Return a part of the job's state, or None if this learner is to begin the job. step: of its checkpoint."""
+    def first_state(self, step: int, part: str, **details: Any) -> Any:
+        """`fetch` the job's state, or return None if this learner is to begin the job. step: of its checkpoint."""
         self._note_joined()
         self.network.announce(stage=Stage.READY, step=step)
         while True:
@@ -148,7 +148,7 @@ class Membership:
                 self._wait_while(lambda: self._why_not_fetch() if self.network.training() else self._why_not_begin())
                 if not self.network.training():
                     return None
-            if (state := self.fetch(part)) is not None:
+            if (state := self.fetch(part, **details)) is not None:
                 return state
 
     def _placed(self) -> list[Status]:
@@ -183,7 +183,7 @@ class Membership:
         first = min(placed, key=lambda status: (-status.step, status.place))
         return self._why_not_connected() if first is self.network.status else f"learner {first.place} begins the job"
 
-    def begin_job(self, step: int, state_of: Callable[[str], Any]) -> None:
+    def begin_job(self, step: int, state_of: Callable[[dict[str, Any]], Any]) -> None:
         """Hand the first state over until all learners that are ready have it, so that they begin together."""
 
         def have_all() -> bool:
@@ -233,36 +233,47 @@ class Membership:
             steps = sorted(status.step for status in (network.status, *self._others()) if status.stage >= Stage.JOINING)
             return steps[len(steps) // 2] > network.status.step + slack
 
-    def fetch(self, part: str) -> Any:
-        """Return a part of the state of a learner at the job's step; None if nobody trains."""
+    def fetch(self, part: str, **details: Any) -> Any:
+        """Return a part of the state of a learner at the job's step; None if nobody trains.
+
+        details: more entries of the request. With `hold=True` that learner trains no further until this one has joined.
+        """
         while peers := sorted(self.network.training().values(), key=lambda peer: peer.status.step):
             peers = [peer for peer in peers if peer.status.step >= self._resumed()] or peers
             peers = [peer for peer in peers if peer.status.is_healthy] or peers
             donor, parent = peers[len(peers) // 2], self._parent()
             if parent and parent in peers and parent.status.step == donor.status.step:
                 donor = parent
-            if reply := self._ask(donor, part):
+            if reply := self._ask(donor, part, details):
                 return unpack(Message(reply.header["state"], reply.payload))
         self._exit_if_ended()
         return None
 
-    def _ask(self, peer: Peer, part: str) -> Message | None:
+    def _ask(self, peer: Peer, part: str, details: dict[str, Any]) -> Message | None:
         tag = (*REPLY, part)
         with self.network.changed:
             peer.inbox.pop(tag, None)  # the late reply to a request that was given up
-            peer.post(Message({"tag": REQUEST, "part": part}))
+            peer.post(Message({"tag": REQUEST, "part": part} | details))
             self.network.wait_for(lambda: tag in peer.inbox or not peer.trains, lambda: f"no state yet from {peer}")
             return peer.inbox.pop(tag, None)
 
-    def hand_over(self, state_of: Callable[[str], Any]) -> None:
-        """Send `state_of(part)` to the learners that have asked for a part. It travels while this one trains on."""
+    def hand_over(self, state_of: Callable[[dict[str, Any]], Any]) -> None:
+        """Send `state_of(request)` to the learners that have asked for a state. Usually this one trains on at once."""
         packed: dict[str, Message] = {}
+        held_by = []
         for peer in self._asking():
             with self.network.changed:
-                part = peer.inbox.pop(REQUEST).header["part"]
-            if part not in packed:
-                packed[part] = pack(state_of(part))
-            peer.post(Message({"tag": (*REPLY, part), "state": packed[part].header}, packed[part].payload))
+                request = peer.inbox.pop(REQUEST).header
+            if (key := repr(request)) not in packed:
+                packed[key] = pack(state_of(request))
+            peer.post(Message({"tag": (*REPLY, request["part"]), "state": packed[key].header}, packed[key].payload))
+            held_by += [peer] if request.get("hold") else []
+
+        def joining() -> list[Peer]:
+            return [p for p in held_by if p.status.stage == Stage.JOINING and not (p.is_lost or REQUEST in p.inbox)]
+
+        if held_by:
+            self.network.wait_for(lambda: not joining(), lambda: f"{joining()[0]} receives the weights", late=joining)
 
     def _asking(self) -> list[Peer]:
         with self.network.changed:
