@@ -129,7 +129,8 @@ class PairAveraging(PairProtocol[int]):
         with self._locked({self.learners.rank}):
             self._add_changes()
         self.learners.barrier("the settling of averages")
-        self.parameters.scatter(self.shared)
+        with self._locked({self.learners.rank}):  # the engine sends an answer before it adds its own correction
+            self.parameters.scatter(self.shared)
         self._save_last()
         self._averages_at_copy = self.averages
         self.learners.barrier("the end of the settling")  # before any learner averages again
