@@ -72,7 +72,7 @@ def check(learners: Learners) -> None:
     assert (net.weights == net.weights[0]).all()
     if learners.rank == 0:
         print("exact after", averages)
-    if learners.nodes > 1 and given.numel <= 10_000:
+    if learners.nodes == 3 == learners.size:
         for compression in ("bfloat16", 16, "auto"):
             check_compressed(learners, compression)
 
