@@ -35,7 +35,8 @@ class Status(NamedTuple):
     waited: the seconds for which it has been waiting for others.
     waits_for: the places of those learners. speed: its recent steps per second.
     checkpoint: the last one that it knows of, as {"step": ..., "path": ..., "time": seconds since the epoch}.
-    batches: in an asynchronous job, how many were trained at each place.
+    batches: in an asynchronous job, how many were trained at each place (see `count`).
+    link_kbits: in such a job, the kbit/s that its exchanges get with each place; 0 if that is not known.
     compute: the median seconds of its steps, without waiting.
     is_first, is_healthy: see `standing` and `health`. record: the file in which the command notes its exit status.
     resumed: the step of its checkpoint, if that was ahead of the job. save_at: the step at which it asks for one.
@@ -61,6 +62,7 @@ class Status(NamedTuple):
     save_at: int = 0
     means: Sequence[list[float]] = ()
     offer: list[float] | None = None
+    link_kbits: Sequence[int] = ()
 
     @classmethod
     def parse(cls, fields: Any) -> Status:
