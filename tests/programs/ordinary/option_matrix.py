@@ -1,0 +1,56 @@
+"""Every combination of the ways of averaging keeps the learners' mean, or is refused by `mixing.REFUSED`."""
+
+from __future__ import annotations
+
+import itertools
+import re
+
+import pytest
+import torch
+from ordinary.common import RATE, learners, wrap
+from torch import nn
+
+from horovod_dpsgd.mixing import Mixing, refusal
+
+COMPRESSIONS = ("none", "bfloat16", 8, "auto")
+TOPOLOGIES = ("matching", "ring", "complete", "hierarchical")
+OTHERS = (
+    {},
+    {"local_steps": 2},
+    {"local_steps": 2, "mixing_delay": 1},
+    {"mix_after_update": True, "mixing_strength": 0.5},
+    {"outer_lr": 1.0, "outer_momentum": 0.0},  # any other outer optimizer is meant to move the mean
+)
+STEPS = 4
+
+
+def try_all_options(asynchronous: bool) -> None:
+    gradients = torch.randn(learners.size, 1, 600, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    for compression, topology, others in itertools.product(COMPRESSIONS, TOPOLOGIES, OTHERS):
+        mixing = others | {"compression": compression}
+        options = mixing | {"topology": topology, "asynchronous": asynchronous}
+        model = nn.Linear(600, 1, bias=False).double()
+        nn.init.zeros_(model.weight)
+        if reason := refusal(Mixing(**mixing), topology, asynchronous):
+            with pytest.raises(ValueError, match=re.escape(reason)):
+                wrap(model, **options)
+            continue
+        optimizer = wrap(model, **options)
+        for _ in range(STEPS):
+            optimizer.zero_grad()
+            model(gradients[learners.rank]).sum().backward()
+            optimizer.step()
+        with optimizer.averaged():
+            error = (model.weight + RATE * STEPS * gradients.mean(0)).abs().max()
+        rounds_distances = (compression, topology) == ("bfloat16", "complete")  # see CompressedAllReduceExchange
+        assert error < (5e-3 if rounds_distances else 1e-6), (options, error)
+        optimizer.close()
+
+
+def check_synchronous_options_keep_the_mean() -> None:
+    try_all_options(asynchronous=False)
+
+
+def check_asynchronous_options_keep_the_mean() -> None:
+    if learners.group.uses_mpi:  # tests/test_gossip_elastic_pairs.py has the elastic jobs
+        try_all_options(asynchronous=True)
