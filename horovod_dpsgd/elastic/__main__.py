@@ -89,7 +89,7 @@ def main() -> int:
 
 def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: argparse.Namespace) -> int:
     """Replace learners until the job has ended, or all are given up. heard: signals. Returns the exit status."""
-    running, failure, has_finished = list(slots), 0, False
+    running, failure, has_finished, has_failed_at_start = list(slots), 0, False, False
     needed = max(args.min_learners or args.learners, args.quorum or 1) if args.places == args.learners else 0
     while running:
         time.sleep(0.05)
@@ -117,9 +117,7 @@ def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: 
                 slot.start()
                 continue
             running.remove(slot)
-            is_for_ddp = args.script.is_file() and b"init_process_group(" in args.script.read_bytes()
-            if status == 1 and is_for_ddp and not (has_joined or running):
-                _say("an elastic job has no process group: use DecentralizedOptimizer, not DDP (docs/stragglers.md)")
+            has_failed_at_start |= status == 1 and not has_joined
             if status not in KILLED or not has_finished:
                 failure = status if status > 0 else 128 - status
         can_begin = len(running) >= needed
@@ -127,6 +125,8 @@ def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: 
             _say("too few learners are left to begin the job (--min-learners)")
             _stop(running, signal.SIGTERM, args.grace)
             break
+    if has_failed_at_start and args.script.is_file() and b"init_process_group(" in args.script.read_bytes():
+        _say("an elastic job has no process group: use DecentralizedOptimizer, not DDP (docs/stragglers.md)")
     return failure
 
 
