@@ -119,7 +119,7 @@ def test_a_run_that_was_made_anew_replaces_the_one_that_was_kept(packed, tmp_pat
 def add(tmp_path, before, *names):
     """Start a process that puts a file into the archive under each of these names."""
     code = (
-        "import os, signal, sys; from pathlib import Path; from horovod_dpsgd import files\n"
+        "import os, signal, sys; from pathlib import Path\n"
         "from benchmarks.paper import keeping\n"
         f"{before}\n"
         "for name in sys.argv[1:]: keeping.put(Path('kept'), {f'{name}/result.json': Path('file')})"
@@ -131,7 +131,7 @@ def test_an_interruption_loses_nothing(packed, tmp_path):
     """The process is killed after it has written the new archive, before it replaces the old one."""
     (tmp_path / "file").write_text("{}")
     there = names_in(tmp_path / "kept.zip")
-    killed = add(tmp_path, "files.sync = lambda path: os.kill(os.getpid(), signal.SIGKILL)", "new")
+    killed = add(tmp_path, "os.fsync = lambda file: os.kill(os.getpid(), signal.SIGKILL)", "new")
     assert killed.wait() == -9
     assert names_in(tmp_path / "kept.zip") == there
     assert add(tmp_path, "", "new").wait() == 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 import math
+import os
 from pathlib import Path
 
 import pytest
@@ -128,12 +129,12 @@ def test_result_is_written_whole_or_not_at_all(tmp_path, monkeypatch):
     log = RunLog(tmp_path, RECIPE, 0, 40)
     log.result({"steps": 10})
 
-    def full_disk(path, text, **options):
-        path.open("w").write(text[: len(text) // 2])
+    def full_disk(file):
+        os.ftruncate(file, 5)
         raise OSError("No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "write_text", full_disk)
+        patch.setattr(os, "fsync", full_disk)
         with pytest.raises(OSError, match="No space"):
             log.result({"steps": 20})
     assert strict_json((tmp_path / "result.json").read_text()) == {"steps": 10}

@@ -82,7 +82,7 @@ again.step()
 again.close()
 rounding = dpsgd.DecentralizedOptimizer(inner, net, topology="ring", compression="bfloat16")
 assert job.size == 1 or rounding.algorithm.exchange.compressed
-with pytest.raises(ValueError, match='compression is "none" or "bfloat16"'):
+with pytest.raises(ValueError, match='compression is "none", "bfloat16"'):
     dpsgd.DecentralizedOptimizer(inner, net, compression="fp16")
 problems.loss(net, problems.batch(0, dpsgd.rank())).backward()
 rounding.step()

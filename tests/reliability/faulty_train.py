@@ -148,7 +148,7 @@ def fail_in_all_reduce() -> None:
 
 def fail_in_checkpoint() -> None:
     """Kill this learner when half of a checkpoint file is written."""
-    write = checkpoint._write
+    write = checkpoint.write_state
 
     def faulty(path: Path, state: dict) -> None:
         if due():
@@ -157,7 +157,7 @@ def fail_in_checkpoint() -> None:
             kill()
         write(path, state)
 
-    checkpoint._write = faulty
+    checkpoint.write_state = faulty
 
 
 if __name__ == "__main__":
