@@ -78,6 +78,14 @@ def test_a_newcomer_takes_weights_before_it_gives_any(monkeypatch):
     assert new.weights[new.number] == new.updates[new.number] > 30, "it has trained meanwhile"
 
 
+def test_a_slow_link_does_not_drive_learners_apart_that_train_alike(monkeypatch):
+    job = Job(monkeypatch, 0, "none", [0.05, 0.05], lambda *_: (WHOLE / 5, 0.01))
+    for _ in range(40):
+        job.run(1)
+        one, other = (learner.weights[:COUNTERS].sum() for learner in job.living)
+        assert abs(one - other) < 20  # a transfer takes 100 steps
+
+
 def test_neighbours_average_while_they_wait_for_another_site(monkeypatch):
     job = Job(monkeypatch, 0, "none", [0.05] * 4, two_sites(WHOLE / 20))
     one, other, *_ = job.living

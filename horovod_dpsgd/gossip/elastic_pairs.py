@@ -1,8 +1,10 @@
 """The asynchronous exchange of an elastic job: `pair_protocol` over links that break, with partners that come and go.
 
 The network's thread answers, so a slow learner's x_j follows the others while it computes, and only its gradient is
-old. If two learners send each other whole copies at the same moment, each request is the other's answer. An answer is
-kept until its receipt arrives, so that an exchange can be finished after a broken link.
+old. If two learners send each other whole copies at the same moment, each request is the other's answer. Over a slow
+link an invitation brings that about: an answer that is a whole transfer newer than its request would make the two
+learners differ by the training in between. An answer is kept until its receipt arrives, so that an exchange can be
+finished after a broken link.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Topology
 
 PAIR = "pair"  # the tag of the messages
-RECEIPT, REMINDER = "receipt", "reminder"
+INVITATION, RECEIPT, REMINDER = "invitation", "receipt", "reminder"
 
 Process = tuple[int | None, int]  # a learner's place and start time, which outlast its links
 
@@ -42,6 +44,7 @@ class ElasticPairs(PairProtocol[Process]):
 
     staleness = None
     exposed_seconds = 0.0
+    _is_settling = False
 
     def __init__(
         self, learners: ElasticLearners, parameters: FlatParameters, coding: PairCoding, topology: Topology
@@ -88,8 +91,10 @@ class ElasticPairs(PairProtocol[Process]):
 
     def settle(self) -> None:
         """Finish the exchanges of all learners that make this call, and add them to the model's weights. Collective."""
+        self._is_settling = True
         self._wait_for_answers()
         meet(self._network)
+        self._is_settling = False
         self._add_averages()
 
     def close(self) -> None:
@@ -200,6 +205,12 @@ class ElasticPairs(PairProtocol[Process]):
         news = {"batches": self._network.status.batches, "answered": self._answers.get(partner, (None,))[0]}
         self._peers[partner].post(Message(header | news | {"tag": [PAIR]}, payload))
 
+    def _request(self, partner: Process, header: Header, base: Tensor | None = None) -> None:
+        is_whole = base is None and header["coding"]["kind"] != SHARE
+        if is_whole and not self.coding.is_auto and self.coding.tier(self._links[partner]):
+            self._send(partner, header | {"kind": INVITATION})
+        super()._request(partner, header, base)
+
     def _handle(self, peer: Peer, message: Message) -> None:
         if self._network.peers.get(peer.address) is not peer:  # the rest of a link that a new one has replaced
             return
@@ -209,6 +220,10 @@ class ElasticPairs(PairProtocol[Process]):
         if header["kind"] == REMINDER:
             answer = answer if number == header["number"] else NOTHING
             self._send(partner, {"kind": ANSWER, "number": header["number"]}, answer)
+        elif header["kind"] == INVITATION:
+            is_free = not self._is_settling and self._is_free_for(partner)
+            if is_free and self._may_give() and header["about"] == self._about()["about"]:
+                super()._request(partner, self._about() | {"coding": header["coding"]})
         elif header["kind"] != RECEIPT:
             self._receive(partner, header, message.payload, time.monotonic())
         elif number == header["number"]:

@@ -64,7 +64,7 @@ class PairCoding:
     ) -> None:
         self._codecs: defaultdict[int, Codec] = defaultdict(make_codec)
         self._copies = {EXACT: CopyCodec(parameters), ROUNDED: CopyCodec(parameters, is_rounded=True)}
-        self._is_auto, self._topology = is_auto, topology
+        self.is_auto, self._topology = is_auto, topology
         self.nbytes = self._codecs[UNMEASURED].nbytes
         self._largest = parameters.nbytes if is_auto else self.nbytes
         self.probe_bytes = min(PROBE_BYTES, self._largest)
@@ -90,9 +90,9 @@ class PairCoding:
         """Return the coding of the next request over this link."""
         tier = self.tier(link)
         codec = self._codecs[tier]
-        nbytes = link.carries(self._seconds) if self._is_auto else codec.nbytes
+        nbytes = link.carries(self._seconds) if self.is_auto else codec.nbytes
         for kind, copy in self._copies.items():
-            if copy.nbytes <= nbytes if self._is_auto else copy.dtype == codec.dtype:
+            if copy.nbytes <= nbytes if self.is_auto else copy.dtype == codec.dtype:
                 self.nbytes = copy.nbytes
                 return {"kind": kind}
         coding = {"kind": SHARE, "tier": tier, "position": self._positions[tier], "bytes": nbytes}

@@ -69,6 +69,10 @@ class PairProtocol(ABC, Generic[Partner]):
     def _awaited(self) -> dict[Partner, Request]:
         return self._requests
 
+    def _is_free_for(self, partner: Partner) -> bool:
+        tier = self.coding.tier(self._links[partner])
+        return partner not in self._requests and all(request.tier != tier for request in self._awaited().values())
+
     def _ask(self, partner: Partner, **header: Any) -> None:
         """Begin an average with `partner`, unless one is in progress with it, or over another link of its tier."""
         link = self._links[partner]
@@ -76,7 +80,7 @@ class PairProtocol(ABC, Generic[Partner]):
         if tier == UNMEASURED and not self._probes[partner]:
             self._probe(partner, 0)
             self._probe(partner, self.coding.probe_bytes)
-        if partner in self._requests or any(request.tier == tier for request in self._awaited().values()):
+        if not self._is_free_for(partner):
             self.skipped += 1
             return
         if tier > 0:  # earlier probes may have queued behind other messages
