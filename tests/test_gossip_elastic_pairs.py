@@ -80,6 +80,8 @@ def test_a_newcomer_takes_weights_before_it_gives_any(monkeypatch):
 
 def test_a_slow_link_does_not_drive_learners_apart_that_train_alike(monkeypatch):
     job = Job(monkeypatch, 0, "none", [0.05, 0.05], lambda *_: (WHOLE / 5, 0.01))
+    passive = job.living[1].exchange  # or their requests would cross by themselves
+    passive.begin = lambda _: ElasticPairs.begin(passive, None)
     for _ in range(40):
         job.run(1)
         one, other = (learner.weights[:COUNTERS].sum() for learner in job.living)
