@@ -82,7 +82,8 @@ def test_a_slow_link_does_not_drive_learners_apart_that_train_alike(monkeypatch)
     job = Job(monkeypatch, 0, "none", [0.05, 0.05], lambda *_: (WHOLE / 5, 0.01))
     passive = job.living[1].exchange  # or their requests would cross by themselves
     passive.begin = lambda _: ElasticPairs.begin(passive, None)
-    for _ in range(40):
+    job.run(25)  # the first request waits behind the probe
+    for _ in range(20):
         job.run(1)
         one, other = (learner.weights[:COUNTERS].sum() for learner in job.living)
         assert abs(one - other) < 20  # a transfer takes 100 steps
