@@ -16,6 +16,8 @@ from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
 from horovod_dpsgd.gossip.pair_coding import PairCoding
 from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.health import Health
+from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.malformed import Malformed
 from horovod_dpsgd.job.elastic.status import describe
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Matching
@@ -87,6 +89,13 @@ def test_a_slow_link_does_not_drive_learners_apart_that_train_alike(monkeypatch)
         job.run(1)
         one, other = (learner.weights[:COUNTERS].sum() for learner in job.living)
         assert abs(one - other) < 20  # a transfer takes 100 steps
+
+
+@pytest.mark.parametrize("header", [{}, {"kind": "other"}, {"kind": "answer"}, {"kind": "probe", "sent_at": "now"}])
+def test_a_malformed_message_is_blamed_on_its_sender(monkeypatch, header):
+    one, other = Job(monkeypatch, 0, "none", [0.05, 0.05], two_sites(WHOLE)).living
+    with pytest.raises(Malformed):
+        one.receive(other, Message(header | {"batches": [0, 0], "answered": None}))
 
 
 def test_neighbours_average_while_they_wait_for_another_site(monkeypatch):

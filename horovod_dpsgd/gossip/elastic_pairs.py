@@ -18,9 +18,10 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.pair_coding import EXACT, SHARE, PairCoding
-from horovod_dpsgd.gossip.pair_protocol import ANSWER, NOTHING, REQUEST, Header, PairProtocol, Request
+from horovod_dpsgd.gossip.pair_protocol import ANSWER, ECHO, NOTHING, PROBE, REQUEST, Header, PairProtocol, Request
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.job.elastic.mean import meet
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
@@ -29,6 +30,13 @@ from horovod_dpsgd.topology import Topology
 
 PAIR = "pair"  # the tag of the messages
 INVITATION, RECEIPT, REMINDER = "invitation", "receipt", "reminder"
+FIELDS: dict[str, dict[str, type]] = {  # that each kind of message must have
+    REQUEST: {"number": int, "about": list, "coding": dict, "is_one_way": bool},
+    INVITATION: {"about": list, "coding": dict},
+    PROBE: {"sent_at": float},
+    ECHO: {"sent_at": float, "held": float, "bytes": int},
+    **{kind: {"number": int} for kind in (ANSWER, RECEIPT, REMINDER)},
+}
 
 Process = tuple[int | None, int]  # a learner's place and start time, which outlast its links
 
@@ -215,6 +223,10 @@ class ElasticPairs(PairProtocol[Process]):
         if self._network.peers.get(peer.address) is not peer:  # the rest of a link that a new one has replaced
             return
         header, partner = message.header, self._process(peer)
+        if field(header, "kind", str) not in FIELDS:
+            raise Malformed("a message has no valid 'kind'")
+        for name, kind in (FIELDS[header["kind"]] | {"batches": list[int], "answered": int | None}).items():
+            field(header, name, kind)
         self._count.hear(header["batches"], self._network.status.step)
         number, answer = self._answers.get(partner, (None, NOTHING))
         if header["kind"] == REMINDER:

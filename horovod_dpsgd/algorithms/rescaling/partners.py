@@ -14,6 +14,7 @@ from horovod_dpsgd.algorithms.rescaling.rescaler import FIRST, Rescaler
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.malformed import field
 from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import Topology
@@ -60,7 +61,7 @@ class Sketches:
                 for i, piece in enumerate(pieces, 1):
                     self._mailbox.send((step, piece.numpy().tobytes(), i == len(pieces)), k)
             elif peer := self._network.training().get(k):
-                peer.post(Message({"tag": [SKETCH, step]}, payload))
+                peer.post(Message({"tag": [SKETCH], "step": step}, payload))
 
     def compare(self, step: int) -> None:
         """After the weights of `step` were mixed: let the rescaler compare the sketches, if that is due."""
@@ -85,7 +86,7 @@ class Sketches:
         return step in self._arrived or self._mailbox.is_lost
 
     def _take(self, _: Peer, message: Message) -> None:
-        self._arrived = {message.header["tag"][1]: message.payload.numpy().tobytes()}
+        self._arrived = {field(message.header, "step", int): message.payload.numpy().tobytes()}
 
     def close(self) -> None:
         while self._learners.group.uses_mpi and self._mailbox.receive():
