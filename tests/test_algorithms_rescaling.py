@@ -11,6 +11,7 @@ from torch import nn, optim
 
 from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
 from horovod_dpsgd.algorithms.rescaling.optimizers import Rule, rules_of
+from horovod_dpsgd.algorithms.rescaling.signal import SignalShare
 from horovod_dpsgd.lamb import LAMB
 from horovod_dpsgd.topology import Matching
 
@@ -447,6 +448,20 @@ if hasattr(optim, "Muon"):
 @pytest.mark.parametrize("name", PROGRESS)
 def test_the_mean_weights_make_ddps_progress(name):
     assert progress(*PROGRESS[name]) == pytest.approx(1, abs=0.15)
+
+
+def test_a_signal_that_has_grown_lately_is_not_taken_for_shared_noise():
+    torch.manual_seed(0)
+    signal, weight, shares = torch.randn(1024), nn.Parameter(torch.zeros(1024)), [SignalShare(), SignalShare()]
+    for step in range(60):
+        for share in shares:
+            weight.grad = signal * (step >= 49) + torch.randn(1024)
+            share.observe([weight], [0.0], [(0.0, 0.0)], step)
+            if step % 10 == 9:
+                share.collect([weight], [0.999], [(0.0, 0.0)])
+    shares[0].compare(shares[0].sketch, shares[1].sketch)
+    _, shared, _ = shares[0].estimate([weight])
+    assert shared == 0
 
 
 @pytest.mark.parametrize("make", [optim.SparseAdam, optim.Adagrad])

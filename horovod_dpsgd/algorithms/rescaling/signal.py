@@ -10,7 +10,7 @@ too. So the steps of a tensor that is becoming unstable get shorter, as they do 
 moment miss this, and training collapses with them. |p| would count the noise of p as signal, and give too short steps.
 
 Two corrections follow. Noise that learners share, such as the task of a step, does not average out either. It shows in
-the inner product with a partner's gradient of the same step, which replaces r where it is clearly larger. And Lion,
+the inner product with a partner's gradient of the same step, where that is clearly larger than <g_t, g_t-1>. And Lion,
 Muon and LAMB normalize the momentum m = sum_k a_k g_t-k, in which the share of the noise is smaller:
 
     1 - r_m = (1 - r) sum_k a_k^2 |g_t-k|^2 / |m|^2
@@ -48,7 +48,8 @@ class SignalShare:
         # [4, PROJECTIONS, tensors]; which tensors had a gradient; the step's place in the sketch
         self._pending: list[tuple[Tensor, list[bool], int]] = []
         self._sums = torch.zeros(10, 0, dtype=torch.float64, device="cpu")  # see `_updated`
-        self._shared = torch.zeros(3, 0, dtype=torch.float64, device="cpu")  # see `compare`
+        self._shared = torch.zeros(4, 0, dtype=torch.float64, device="cpu")  # see `compare`
+        self._recent = torch.zeros(1, 0, dtype=torch.float64, device="cpu")  # r in the steps of the sketch
         self.sketch = torch.zeros(WINDOW * PROJECTIONS, 0, dtype=torch.float64, device="cpu")
 
     @torch.no_grad()
@@ -94,15 +95,17 @@ class SignalShare:
         for rows, is_usable, place in zip(products, usable, places, strict=True):
             self._sums = torch.where(is_usable, _updated(self._sums, *rows[:3].sum(1), *rates.T), self._sums)
             sketch.split(PROJECTIONS)[place].copy_(rows[3].where(is_usable, 0))
-        self.sketch = sketch
+        with_last, with_itself = products[:, :2].sum(2).where(usable[:, None], 0).sum(0, keepdim=True).unbind(1)
+        self.sketch, self._recent = sketch, (with_last / with_itself).nan_to_num(0).clamp(0, 1)
 
     def compare(self, own: Tensor, other: Tensor) -> None:
         """Take into the estimate how an own sketch agrees with a partner's of the same steps, which has any scale."""
         if own.shape == other.shape == self.sketch.shape:
             other = other.to(own)
             products = (own * other * own.norm(dim=0) / other.norm(dim=0)).nan_to_num(0)
-            new = torch.stack([products.sum(0), own.square().sum(0) * other.any(0), products.square().sum(0)])
-            self._shared = new + self._shared * own.new_tensor([SKETCH_DECAY, SKETCH_DECAY, SKETCH_DECAY**2])[:, None]
+            power = own.square().sum(0) * other.any(0)
+            new = torch.stack([products.sum(0), self._recent[0] * power, power, products.square().sum(0)])
+            self._shared = new + self._shared * SKETCH_DECAY ** own.new_tensor([1, 1, 1, 2])[:, None]
 
     def estimate(self, parameters: Sequence[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
         """Return for each tensor r_m, the part of r that only a partner shows, and the mean square of the gradient.
@@ -111,8 +114,9 @@ class SignalShare:
         """
         signal, square, weight, _, white, normalized = self._sums[4:]
         own = (signal / square).nan_to_num(1.0).clamp(0, 1)
-        product, power, variance = self._shared
-        shared = (product / power - own).where(product - own * power > SIGNIFICANT * variance.sqrt(), 0)
+        product, expected, power, variance = self._shared
+        excess = product - expected.maximum(own * power)  # a signal that has grown lately is no shared noise
+        shared = (excess / power).where(excess > SIGNIFICANT * variance.sqrt(), 0)
         noise = (1 - own - shared) * (white / normalized).nan_to_num(1.0)
         sampled = torch.tensor([min(SAMPLES, p.numel()) for p in parameters], device="cpu")
         return (1 - noise).clamp(0, 1), shared, (square / weight / sampled).nan_to_num(0.0)
@@ -120,15 +124,15 @@ class SignalShare:
     def _resize(self, count: int) -> None:
         """Follow an optimizer that has gained or lost parameters at the end, as by `add_param_group`."""
         self._last, self._momentum = (_padded(t, count, SAMPLES) for t in (self._last, self._momentum))
-        self._sums, self._shared, self.sketch = (
-            _padded(t, len(t), count) for t in (self._sums, self._shared, self.sketch)
+        self._sums, self._shared, self._recent, self.sketch = (
+            _padded(t, len(t), count) for t in (self._sums, self._shared, self._recent, self.sketch)
         )
         self._pending = []
 
     def state_dict(self) -> dict[str, Any]:
         lists = {key: [step[i] for step in self._pending] for i, key in enumerate(("pending", "present", "places"))}
         tensors = {"last": self._last, "momentum": self._momentum, "sums": self._sums, "shared": self._shared}
-        return lists | tensors | {"sketch": self.sketch}
+        return lists | tensors | {"recent": self._recent, "sketch": self.sketch}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`. What earlier versions did not save starts at zero."""
@@ -136,9 +140,8 @@ class SignalShare:
         self._resize(count)
         self._last, self._momentum = state["last"], state.get("momentum", self._momentum)
         self._sums = _padded(state["sums"].to(torch.float64), len(self._sums), count)
-        self._shared, self.sketch = (
-            state.get(key, zeros).to(zeros) for key, zeros in (("shared", self._shared), ("sketch", self.sketch))
-        )
+        zeros = {"shared": self._shared, "recent": self._recent, "sketch": self.sketch}
+        self._shared, self._recent, self.sketch = (state.get(key, zero).to(zero) for key, zero in zeros.items())
         steps = [t if t.dim() == 3 else _in_parts(t) for t in state["pending"]]
         self._pending = list(zip(steps, state["present"], state.get("places", [0] * len(steps)), strict=True))
 
