@@ -30,7 +30,7 @@ from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.on_gpu import SAMPLE, GPUMixer
 from horovod_dpsgd.gossip.staging import Staging
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import FlatParameters, difference
+from horovod_dpsgd.parameters import FlatParameters, copy_by_dtype, difference
 from horovod_dpsgd.topology import Topology
 
 log = logging.getLogger(__name__)
@@ -74,7 +74,7 @@ class Exchange(ABC):
         self._on_device: Tensor | None = None  # the message on the GPU, if it is published in main memory
         self._staging = Staging(parameters.device)
         self._allocate()
-        self._gpu = None if parameters.device.type == "cpu" else GPUMixer(parameters)
+        self._gpu = None if parameters.device.type == "cpu" else GPUMixer(parameters, self.codec.dtype)
         self.restart(0)
 
     @property
@@ -354,4 +354,4 @@ def mix_into(out: list[Tensor], terms: Sequence[list[Tensor]], coefficients: Seq
     total = torch._foreach_mul(first, coefficients[0])
     for term, coefficient in zip(others, coefficients[1:], strict=True):
         torch._foreach_add_(total, term, alpha=coefficient)
-    torch._foreach_copy_(out, total)
+    copy_by_dtype(out, total)

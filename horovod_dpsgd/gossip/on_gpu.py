@@ -19,16 +19,14 @@ SAMPLE = 1000  # numbers by which weights are judged to be finite
 class GPUMixer:
     """Computes with flat buffers [numel] of published weights, all of one dtype. Mixing overwrites the buffers."""
 
-    def __init__(self, parameters: FlatParameters) -> None:
+    def __init__(self, parameters: FlatParameters, dtype: torch.dtype) -> None:
         self._parameters = parameters
-        self._compared: Blocks | None = None
+        self._compared = Blocks(parameters, scratch_elements(parameters.nbytes, dtype))
         self._converted = Blocks(parameters, scratch_elements(parameters.nbytes, parameters.dtype))
         self._were_finite: list[Readback] = []
 
     def equal(self, published: Tensor) -> bool:
         """Return whether the weights, rounded to its dtype, have the bits of `published`. The host waits once."""
-        size = scratch_elements(self._parameters.nbytes, published.dtype)
-        self._compared = self._compared or Blocks(self._parameters, size)
         blocks = self._compared.now()
         scratch = published.new_zeros(max(block.stop - block.start for block in blocks))
         differs = published.new_empty(len(blocks), dtype=torch.bool)
