@@ -354,4 +354,4 @@ def mix_into(out: list[Tensor], terms: Sequence[list[Tensor]], coefficients: Seq
     total = torch._foreach_mul(first, coefficients[0])
     for term, coefficient in zip(others, coefficients[1:], strict=True):
         torch._foreach_add_(total, term, alpha=coefficient)
-    copy_by_dtype(out, total)
+    copy_by_dtype(out, list(total))
