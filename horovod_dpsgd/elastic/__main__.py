@@ -1,12 +1,15 @@
-"""Train with learners that come and go: start some on this host, and a new one for each that dies.
+"""Run a fault-tolerant training job: start learners on this host, and restart each one that dies.
 
     horovod-dpsgd elastic --learners 4 train.py ARGUMENTS                        # one host
     horovod-dpsgd elastic --places 16 --meet host1:29400 --learners 8 train.py   # on each host, at any time
+    horovod-dpsgd elastic --learners 2 --ranks-per-learner 4 train.py            # DDP or FSDP2 within each learner
 
-A learner that is killed (SIGKILL, SIGTERM) is always replaced, one that fails up to --max-restarts times in a row, and
-one that exits with status 2 or 3 never. When one ends with status 0 the job has ended, and the command waits for the
-others. The command's status is 0 only if the job has reached its end. It forwards SIGUSR1 to the learners of this host.
-It also forwards SIGTERM and SIGUSR2 (and SIGINT, as SIGTERM), and then waits until they have saved and exited.
+Each learner has its own process group. If one of its ranks dies, the whole learner restarts while the others train on.
+A learner is always restarted after SIGKILL or SIGTERM, up to --max-restarts times in a row after an error, and never
+after exit status 2 or 3. Status 0 ends the job. The command exits with status 0 only if the job has reached its end.
+
+The command forwards SIGUSR1, SIGUSR2 and SIGTERM (and SIGINT, as SIGTERM) to the learners of this host. Except after
+SIGUSR1, it then waits until they have saved a checkpoint and exited.
 """
 
 from __future__ import annotations
@@ -82,14 +85,16 @@ def main() -> int:
     for number in (*STOPPING, signal.SIGUSR1):
         signal.signal(number, lambda number, _frame: heard.append(signal.Signals(number)))
     with tempfile.TemporaryDirectory(prefix="dpsgd-elastic-") as folder:
-        done, command = args.done or Path(folder) / "done", [sys.executable, str(args.script), *args.arguments]
+        done, ranks = args.done or Path(folder) / "done", args.ranks_per_learner
+        torchrun = ["-m", "horovod_dpsgd.pytorch.torchrun", str(ranks)] if ranks > 1 else []
+        command = [sys.executable, *torchrun, str(args.script), *args.arguments]
         slots = [Slot(command, _environment(args, index, done), Path(folder)) for index in range(args.learners)]
         return supervise(slots, done, heard, args)
 
 
 def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: argparse.Namespace) -> int:
     """Replace learners until the job has ended, or all are given up. heard: signals. Returns the exit status."""
-    running, failure, has_finished, has_failed_at_start = list(slots), 0, False, False
+    running, failure, has_finished = list(slots), 0, False
     needed = max(args.min_learners or args.learners, args.quorum or 1) if args.places == args.learners else 0
     while running:
         time.sleep(0.05)
@@ -117,7 +122,6 @@ def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: 
                 slot.start()
                 continue
             running.remove(slot)
-            has_failed_at_start |= status == 1 and not has_joined
             if status not in KILLED or not has_finished:
                 failure = status if status > 0 else 128 - status
         can_begin = len(running) >= needed
@@ -125,8 +129,6 @@ def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: 
             _say("too few learners are left to begin the job (--min-learners)")
             _stop(running, signal.SIGTERM, args.grace)
             break
-    if has_failed_at_start and args.script.is_file() and b"init_process_group(" in args.script.read_bytes():
-        _say("an elastic job has no process group: use DecentralizedOptimizer, not DDP (docs/stragglers.md)")
     return failure
 
 
@@ -164,9 +166,15 @@ def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, 
         "DPSGD_QUORUM": args.quorum or os.environ.get("DPSGD_QUORUM", ""),
         "DPSGD_SILENCE": args.silence,
         "DPSGD_DONE": done,
+        "DPSGD_RANKS_PER_LEARNER": args.ranks_per_learner,
+        # A single rank needs no torchrun for its process group. With more, torchrun replaces these six
+        "RANK": 0,
+        "WORLD_SIZE": 1,
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": 0,  # any free one
         "LOCAL_RANK": index,
         "LOCAL_WORLD_SIZE": args.learners,
-        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or max(1, int(cpus / args.learners)),
+        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or max(1, int(cpus / args.learners / args.ranks_per_learner)),
     }
     return os.environ | {name: str(value) for name, value in variables.items()}
 
@@ -182,23 +190,27 @@ def free_address() -> options.Address:
 def _arguments() -> argparse.Namespace:
     p = OneLineParser(PROGRAM, description=__doc__)
     add = p.add_argument
-    add("--learners", type=count, required=True, metavar="N", help="on this host")
-    add("--places", type=count, metavar="N", help="the most learners on all hosts together; needed with --meet")
-    add("--meet", type=options.addresses, metavar="HOST:PORT,...", help="hosts of the job; the same words on all")
-    add("--secret-file", type=Path, metavar="FILE", help="only learners that know it may join (default: DPSGD_SECRET)")
-    add("--no-encrypt", action="store_true", help="no TLS between hosts, for a trusted network; the same on all hosts")
-    add("--listen", type=options.host, metavar="ADDRESS", help="of this host (default: from which it reaches --meet)")
-    add("--advertise", type=options.host, metavar="HOST", help="at which others reach this host (default: --listen)")
-    add("--ports", type=options.ports, metavar="FIRST-LAST", help="one for each learner of this host (default: any)")
-    add("--job", default="", metavar="NAME", help="learners of another name are not let in (default: that of --meet)")
-    add("--min-learners", type=count, metavar="N", help="that it takes to begin the job (default: --learners)")
-    add("--quorum", type=count, metavar="N", help="fewer learners than this wait, and then fail (default: 1)")
+    add("--learners", type=count, required=True, metavar="N", help="the number of learners to start on this host")
+    add("--ranks-per-learner", type=count, default=1, metavar="K",
+        help="the number of processes of each learner, the same on all hosts (default: 1)")  # fmt: skip
+    add("--places", type=count, metavar="N", help="the maximum number of learners on all hosts; required with --meet")
+    add("--meet", type=options.addresses, metavar="HOST:PORT,...", help="rendezvous addresses, the same on all hosts")
+    add("--secret-file", type=Path, metavar="FILE", help="holds the job's shared secret (default: $DPSGD_SECRET)")
+    add("--no-encrypt", action="store_true", help="use no TLS between hosts; pass it on all hosts of a trusted network")
+    add("--listen", type=options.host, metavar="ADDRESS",
+        help="the address on which learners listen (default: the one from which this host reaches --meet)")  # fmt: skip
+    add("--advertise", type=options.host, metavar="HOST", help="the address other hosts connect to (default: --listen)")
+    add("--ports", type=options.ports, metavar="FIRST-LAST", help="ports to listen on, one per learner (default: any)")
+    add("--job", default="", metavar="NAME", help="only learners with the same job name can join (default: --meet)")
+    add("--min-learners", type=count, metavar="N", help="start training once N have connected (default: --learners)")
+    add("--quorum", type=count, metavar="N", help="with fewer than N learners, pause and finally fail (default: 1)")
     add("--silence", type=options.silence, default=options.SILENCE, metavar="SECONDS",
-        help="after which a learner counts as dead (default: %(default)s)")  # fmt: skip
-    add("--max-restarts", type=count_from_zero, default=3, metavar="N", help="default: %(default)s")
-    add("--grace", type=amount, default=0, metavar="SECONDS", help="from SIGTERM to SIGKILL (default: no limit)")
-    add("script", type=Path)
-    add("arguments", nargs=argparse.REMAINDER, help="of the script").required = False
+        help="the heartbeat timeout, after which a learner counts as dead (default: %(default)s)")  # fmt: skip
+    add("--max-restarts", type=count_from_zero, default=3, metavar="N",
+        help="how often in a row a learner is restarted after an error (default: %(default)s)")  # fmt: skip
+    add("--grace", type=amount, default=0, metavar="SECONDS", help="time from SIGTERM to SIGKILL (default: no limit)")
+    add("script", type=Path, help="the training script")
+    add("arguments", nargs=argparse.REMAINDER, help="the arguments of the script").required = False
     args = p.parse_args()
     if args.meet and not args.places:
         p.error("--meet needs --places: the most learners on all hosts together")

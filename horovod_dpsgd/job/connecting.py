@@ -9,6 +9,8 @@ import sys
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import hardware, shutdown
 from horovod_dpsgd.job.elastic import learners as elastic
+from horovod_dpsgd.job.elastic import ranks
+from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.job.groups.find import TORCHRUN, find
 from horovod_dpsgd.job.groups.group import packed
@@ -21,7 +23,9 @@ from horovod_dpsgd.system import processes
 
 def connect_any() -> Learners:
     """Return the learners of this job, whether it is elastic or a fixed group."""
-    return elastic.connect() if processes.is_elastic() and sys.platform == "linux" else connect()
+    if not processes.is_elastic() or sys.platform != "linux":
+        return connect()
+    return ranks.connect() if ranks_per_learner() > 1 else elastic.connect()
 
 
 def connect() -> Learners:

@@ -52,11 +52,11 @@ def _largest(learners: Learners, number: int) -> int:
 class Checkpoint:
     """See `DecentralizedOptimizer.checkpointing`."""
 
-    def __init__(self, run: Run, folder: Path, every: int) -> None:
+    def __init__(self, run: Run, folder: Path, every: int, signals: DeferredSignals | None = None) -> None:
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"every is a number of steps, 1 or more, not {every!r}")
         self._run, self._every = run, every
-        self._learners, self._signals = run.algorithm.learners.patient(), DeferredSignals()
+        self._learners, self._signals = run.algorithm.learners.patient(), signals or DeferredSignals()
         job = self._learners.membership.options.job if isinstance(self._learners, ElasticLearners) else uuid.uuid4().hex
         self._folder = CheckpointFolder(folder.expanduser().absolute(), job)
         self._writer: threading.Thread | None = None

@@ -23,6 +23,7 @@ from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.job.elastic.learners import connect, refuse
+from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
@@ -56,6 +57,7 @@ class ElasticRun(Run):
         self._standing.slack = self._stale = STALE * self.algorithm.topology.local_steps
         self._lag = self.algorithm.topology.local_steps  # steps behind the job that a learner makes up by itself
         self._layout = _layout(self.algorithm)
+        self._optimizer = getattr(self.algorithm.optimizer, "of_whole_tensors", self.algorithm.optimizer)  # the script's
         self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
 
     @property
@@ -205,7 +207,7 @@ class ElasticRun(Run):
     def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
         """Go to the job's step, with its weights if this learner's are stale. Returns whether it has kept its own."""
         if is_stale:  # optimizers that are not PyTorch's may hold weights in their state
-            is_plain = is_of_pytorch(self.algorithm.optimizer)
+            is_plain = is_of_pytorch(self._optimizer)
             state = self._membership.fetch(WEIGHTS, hold=True) if is_plain else self._fetch_whole(hold=True)
             if state and state["step"] >= self.algorithm.step:
                 self._go_to(state) if is_plain else self._take_over(state)
@@ -258,7 +260,7 @@ class ElasticRun(Run):
         self.algorithm.load_own_state(own)
         self.participant.note_new_exchange()
         self.progress.load_state_dict(state["progress"])
-        for group, values in zip(self.algorithm.optimizer.param_groups, state["groups"], strict=True):
+        for group, values in zip(self._optimizer.param_groups, state["groups"], strict=True):
             group.update(values)
         self.load_registered(state)
 
@@ -290,6 +292,7 @@ def _layout(algorithm: Decentralized) -> dict[str, Any]:
     options |= {"asynchronous": algorithm.asynchronous, "rescale_updates": bool(settings.rescale_updates)}
     model = [(name, tuple(p.shape), p.dtype) for name, p in algorithm.named_weights().items()]
     layout = {"model": zlib.crc32(repr(model).encode()), "topology": f"{topology.name} with seed {topology.seed}"}
+    layout["number of ranks"] = ranks_per_learner()
     for key, value in options.items():
         layout[f"option {key}"] = [float(value(step)) for step in range(4)] if callable(value) else value
     return layout

@@ -27,6 +27,10 @@ class Progress:
         self.pending = self.taken = self.own_steps = 0
         self.began_at: int | None = None
 
+    def count_ranks(self, size: int) -> None:
+        """Before a state is loaded: say among how many processes the data is divided, if a learner has several."""
+        self._learners = self.size = size
+
     def state_dict(self) -> dict[str, int]:
         return {name: getattr(self, name) for name in SAVED}
 
@@ -56,6 +60,8 @@ class Progress:
 
 def progress_in(state: dict[str, Any]) -> dict[str, int]:
     """Return the progress in the "decentralized" part of an optimizer's state. Version 0.1 saved only the step."""
-    size = int(state["saved_by"].split()[3].rstrip(","))  # "learner 0 of 4, topology ..."
-    old = Progress(size).state_dict() | {"batches": state["step"] * size}
-    return dict(state.get("progress", old))
+    if "progress" in state:
+        return dict(state["progress"])
+    # Those files have the number of learners nowhere but in this text: "learner 0 of 4, topology ..."
+    size = int(state["saved_by"].split()[3].rstrip(","))
+    return Progress(size).state_dict() | {"batches": state["step"] * size}

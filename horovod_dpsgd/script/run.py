@@ -22,10 +22,18 @@ from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
 
 
+def stateful(thing: Any) -> Any:
+    """Return the object that saves and loads the state of a registered one. Raises TypeError if it has no state."""
+    if not (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
+        raise TypeError(f"a {type(thing).__name__} has no state_dict() and load_state_dict() to register it by")
+    return registered.DataState(thing) if isinstance(thing, DataLoader | Dataset | Sampler) else thing
+
+
 class Run:
     """The state of a run beyond the optimizer's, and the hooks that `Participant` calls in every step.
 
     registered: the objects given to `register_state`.
+    loads: how often a state was loaded, or taken over from another learner.
     on_step: if set, it is called when a step begins, with the job's step at the last call and now.
     """
 
@@ -35,7 +43,7 @@ class Run:
         self.registered: list[Any] = []
         self.on_step: Callable[[int, int], None] | None = None
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
-        self._last_step = 0
+        self._last_step = self.loads = 0
         self._has_jumped = True  # the step is not the successor of the last
         participant.attach(self)
 
@@ -62,10 +70,7 @@ class Run:
     # The state
 
     def register(self, thing: Any) -> None:
-        if not (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
-            raise TypeError(f"a {type(thing).__name__} has no state_dict() and load_state_dict() to register it by")
-        is_data = isinstance(thing, DataLoader | Dataset | Sampler)
-        self.registered.append(registered.DataState(thing) if is_data else thing)
+        self.registered.append(stateful(thing))
         self._claim(self.registered[-1:])
 
     def registered_states(self) -> dict[str, list[Any]]:
@@ -82,6 +87,7 @@ class Run:
         for thing, (state, on_gpu) in zip(things, self._unclaimed, strict=False):
             registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
         del self._unclaimed[: len(things)]
+        self.loads += 1
 
     def optimizer_state(self, known: dict[str, int] | None = None) -> dict[str, Any]:
         self.participant.usage.note_checkpoint()
@@ -92,7 +98,7 @@ class Run:
     def load_optimizer(self, state: dict[str, Any], is_for_all: bool = False) -> None:
         self.participant.refresh()
         self.participant.agreement.load_state_dict(state, is_for_all)
-        self._has_jumped = True
+        self._has_jumped, self.loads = True, self.loads + 1
         if "changes" in (own := state.get(DECENTRALIZED, {})):
             self.participant.timing.load_state(own["changes"])
 

@@ -16,7 +16,7 @@ from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic.mean import mean
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.network import Network
-from horovod_dpsgd.job.elastic.options import Options
+from horovod_dpsgd.job.elastic.options import Options, ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.learners import Learners
@@ -79,13 +79,21 @@ class ElasticLearners(Learners):
         refuse("MPI")
 
 
+def check_process() -> None:
+    """Raise MachineError unless this process can be a rank of a learner."""
+    if processes.learner_above() is not None:
+        raise MachineError('a worker of a learner cannot train: put the training under `if __name__ == "__main__":`')
+    if (size := max(1, processes.size_by_pytorch())) != ranks_per_learner():
+        raise MachineError(
+            f"the process group has {size} ranks, but a learner of this elastic job has {ranks_per_learner()} "
+            "(--ranks-per-learner, DPSGD_RANKS_PER_LEARNER): each learner needs a process group of its own"
+        )
+
+
 @functools.cache
 def connect() -> ElasticLearners:
     """Find the job that the environment names, and take a place in it. Returns the same object every time."""
-    if processes.learner_above() is not None:
-        raise MachineError('a worker of a learner cannot train: put the training under `if __name__ == "__main__":`')
-    if processes.size_by_pytorch() > 1:
-        refuse("a process group of several learners", "start each learner by itself")
+    check_process()
     options = Options.from_environment()
     if not options.secret and os.environ.get("LOCAL_RANK", "0") == "0":
         log.warning(

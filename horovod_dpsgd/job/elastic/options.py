@@ -101,6 +101,11 @@ class Options:
         )
 
 
+def ranks_per_learner() -> int:
+    """Return the number of processes that each learner of this elastic job consists of."""
+    return int(_read("RANKS_PER_LEARNER", count, 1))
+
+
 def _read(name: str, parse: Callable[[str], Any], default: Any = None) -> Any:
     text = os.environ.get(f"DPSGD_{name}")
     try:
