@@ -83,14 +83,29 @@ REFUSED: dict[tuple[str, str], str] = {
     "use matching",
     ("elastic", "mesh"): "a sharded model (mesh) cannot work in an elastic job, whose learners come and go: see "
     "docs/elastic.md",
+    ("ranks_per_learner", "mesh"): "with mesh, each replica is a learner already: leave ranks_per_learner out",
+    ("ranks_per_learner", "hierarchical"): "topology hierarchical averages the learners of a host, and "
+    "ranks_per_learner makes them one learner: use matching",
+    ("ranks_per_learner", "asynchronous"): "asynchronous learners of a fixed group have one rank each: leave "
+    "ranks_per_learner out",
+    ("ranks_per_learner", "elastic"): "the learners of an elastic job have one rank each: leave ranks_per_learner out",
 }
 
 
 def refusal(
-    mixing: Mixing, topology: str, asynchronous: bool = False, elastic: bool = False, mesh: bool = False
+    mixing: Mixing,
+    topology: str,
+    asynchronous: bool = False,
+    elastic: bool = False,
+    mesh: bool = False,
+    ranks_per_learner: object = None,
 ) -> str | None:
     """Return why these options do not work together, or None. topology: its name."""
+    is_number = isinstance(ranks_per_learner, Integral) and ranks_per_learner is not True and int(ranks_per_learner) > 0
+    if not (is_number or ranks_per_learner in (None, "host")):
+        return f'ranks_per_learner is "host" or a whole number, 1 or more, not {ranks_per_learner!r}'
     features = {topology, *mixing.used(), "asynchronous" if asynchronous else "synchronous"}
     features.add(f"compression={mixing.compression if isinstance(mixing.compression, str) else 'N'}")
-    features.update(name for name, is_used in (("elastic", elastic), ("mesh", mesh)) if is_used)
+    modes = {"elastic": elastic, "mesh": mesh, "ranks_per_learner": ranks_per_learner not in (None, 1)}
+    features.update(name for name, is_used in modes.items() if is_used)
     return next((reason for pair, reason in REFUSED.items() if features.issuperset(pair)), None)

@@ -52,10 +52,14 @@ class Decentralized(Adaptable):
         self.rescaler = Rescaler(whole, model, self._averaged_learners, is_enabled, step, may_warn=learners.rank == 0)
         # Asynchronous learners have no steps in common, and a delay is there so that nobody waits for a recent message
         is_in_step = not (self.asynchronous or settings.mixing_delay)
-        compares = is_in_step and self.rescaler.is_active and learners.size > self._steps_per_average()
+        compares = is_in_step and self.rescaler.is_active and self._places() > self._steps_per_average()
         all_compare = all(learners.permanent.gather(compares))
         self._sketches = Sketches(self.rescaler, learners, self.topology) if all_compare else None
         self.exchange = self.make_exchange()
+
+    def _places(self) -> int:
+        """Return the number of learners if none is missing."""
+        return self.learners.size
 
     def _averaged_learners(self) -> float:
         """Return the n of `rescaling`: the number of learners over which the noise of an update is averaged."""

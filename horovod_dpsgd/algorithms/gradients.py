@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -11,6 +12,7 @@ from torch.distributed.algorithms.join import Join, Joinable
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.job.groups.nccl import duplicate_for
 from horovod_dpsgd.pytorch import ddp
 
@@ -90,32 +92,42 @@ class AfterBackward(Gradients):
 
     def average(self, has_own: bool) -> bool:
         if late := self.late():
-            self._sum(late, has_own)
+            learners = self.algorithm.learners
+            wait = partial(learners.wait_until, what="the sum of the gradients")
+            average_gradients(late, has_own, learners.size, self._group, wait)
         # Now they are equal everywhere: if they are not finite, nobody takes the update
         gradients = (p.grad for p in self.algorithm.held_parameters() if p.grad is not None)
         return has_own or all(bool(g.to_dense().isfinite().all()) for g in gradients)
-
-    @torch.no_grad()
-    def _sum(self, parameters: list[Tensor], has_own: bool) -> None:
-        """A gradient that no learner has becomes None, and one that is sparse on all that have it stays sparse."""
-        learners, count = self.algorithm.learners, len(parameters)
-        wide = torch.float64 if any(p.dtype == torch.float64 for p in parameters) else torch.float32
-        own = [p.grad if has_own else None for p in parameters]
-        numbers = [torch.zeros_like(p) if g is None else g.to_dense() for p, g in zip(parameters, own, strict=True)]
-        kinds = torch.tensor([(g is not None, g is not None and g.is_sparse) for g in own], device="cpu")
-        total = torch.cat([t.reshape(-1).to(self._group.device, wide) for t in (*numbers, kinds)])
-        learners.wait_until(self._group.all_reduce(total), "the sum of the gradients")
-        *sums, counts = total.split([*(p.numel() for p in parameters), 2 * count])
-        for p, part, (given, sparse) in zip(parameters, sums, counts.view(count, 2).tolist(), strict=True):
-            mean = (part / learners.size).view(p.shape)
-            if not given:
-                p.grad = None
-            elif sparse == given:
-                p.grad = mean.to(p).to_sparse(1)
-            else:
-                p.grad = (torch.empty_like(p) if p.grad is None or p.grad.is_sparse else p.grad).copy_(mean)
 
     def close(self) -> None:
         self._group.free()
         if self.uneven is not None:
             Join(self._ddp, enable=False)
+
+
+@torch.no_grad()
+def average_gradients(
+    parameters: list[Tensor], has_own: bool, divisor: int, group: Group, wait: Callable[[Done], None]
+) -> None:
+    """Set each gradient to its sum over the group, divided by `divisor`. has_own: False adds zeros. Collective.
+
+    A gradient that no rank has becomes None, and one that is sparse on all that have it stays sparse.
+    """
+    count = len(parameters)
+    wide = torch.float64 if any(p.dtype == torch.float64 for p in parameters) else torch.float32
+    own = [p.grad if has_own else None for p in parameters]
+    numbers = [torch.zeros_like(p) if g is None else g.to_dense() for p, g in zip(parameters, own, strict=True)]
+    kinds = torch.tensor([(g is not None, g is not None and g.is_sparse) for g in own], device="cpu")
+    total = torch.cat([t.reshape(-1).to(group.device, wide) for t in (*numbers, kinds)])
+    wait(group.all_reduce(total))
+    *sums, counts = total.split([*(p.numel() for p in parameters), 2 * count])
+    for p, part, (given, sparse) in zip(parameters, sums, counts.view(count, 2).tolist(), strict=True):
+        mean = (part / divisor).view(p.shape)
+        if not given:
+            p.grad = None
+        elif sparse == given:
+            p.grad = mean.to(p).to_sparse(1)
+        elif p.grad is None or p.grad.is_sparse:
+            p.grad = torch.empty_like(p).copy_(mean)
+        else:
+            p.grad.data.copy_(mean)  # a write that autograd counts would look like clipping to `script.passes`

@@ -1,19 +1,21 @@
-"""Models under PyTorch's DistributedDataParallel (DDP): turn its averaging of gradients off, and on again."""
+"""Models under PyTorch's DistributedDataParallel (DDP): turn its averaging of gradients off, or confine it."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, NoReturn, cast
 
+import torch
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from horovod_dpsgd.pytorch import private
+from horovod_dpsgd.pytorch import never_compiled, private
 
 # With a static graph DDP averages in the first backward pass, whatever the other two say (pytorch/pytorch#143580)
 SWITCHES = ("require_backward_grad_sync", "require_forward_param_sync", "static_graph")
+REGROUP = "let DistributedDataParallel average among the ranks of a learner"
 _OFF: Any = property(lambda _model: False, lambda _model, _wanted: None)
 
 
@@ -50,7 +52,7 @@ class Unsynchronized(DistributedDataParallel):
     def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
         """No optimizer averages the weights of a copy or a pickle, so these average gradients again."""
         state = self.__getstate__() | {"require_forward_param_sync": False}  # one rank alone may evaluate it
-        return object.__new__, (self.original,), state
+        return object.__new__, (self.original,), {key: value for key, value in state.items() if key != "may_reduce"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Load a pickle of a released version, which names this class."""
@@ -58,9 +60,63 @@ class Unsynchronized(DistributedDataParallel):
         self.__setstate__(state)
 
 
+class InSubgroup(Unsynchronized):
+    """DDP whose buckets are all-reduced in a subgroup, in the passes for which `may_reduce` allows it.
+
+    is_reducing: whether the next backward pass does that. is_accumulating: whether it is one of `no_sync()`.
+    """
+
+    may_reduce: Callable[[], bool] | None = None
+    is_reducing = is_accumulating = False
+
+    @property
+    def require_backward_grad_sync(self) -> bool:
+        return self.is_reducing
+
+    @require_backward_grad_sync.setter
+    def require_backward_grad_sync(self, is_wanted: bool) -> None:
+        self.would_synchronize = is_wanted
+
+    def forward(self, *inputs: Any, **named: Any) -> Any:
+        if torch.is_grad_enabled():
+            never_compiled(self._decide)()
+        return super().forward(*inputs, **named)
+
+    def _decide(self) -> None:
+        # A communication hook has a process group of its own. A pass in evaluation mode may be that of a single rank
+        is_plain = self.training and not (vars(self).get("_comm_hooks") or vars(self).get("_use_python_reducer"))
+        self.is_accumulating = not self.would_synchronize
+        self.is_reducing = bool(is_plain and self.would_synchronize and self.may_reduce and self.may_reduce())
+
+    def end_step(self) -> None:
+        """Collective. DDP reorders its buckets once, in the next forward pass, which some ranks may never run."""
+        self.is_reducing = self.is_accumulating = False
+        if self.may_reduce:
+            private(self.reducer, "_rebuild_buckets", REGROUP)()
+
+
 @functools.cache
-def _unsynchronized(kind: type[DistributedDataParallel]) -> type[Unsynchronized]:
-    return type(kind.__name__, (Unsynchronized, kind), {"original": kind})
+def _derived(base: type[Unsynchronized], kind: type[DistributedDataParallel]) -> type[Unsynchronized]:
+    return type(kind.__name__, (base, kind), {"original": kind})
+
+
+def keep_within(
+    model: DistributedDataParallel, group: distributed.ProcessGroup | None, may_reduce: Callable[[], bool]
+) -> InSubgroup:
+    """Let the model average gradients in `group` only. Without a group, or with a static graph, it averages nothing."""
+    stop_synchronizing([model])
+    confined: Any = model
+    confined.__class__ = _derived(InSubgroup, confined.original)
+    if group is not None and not vars(model)["static_graph"]:
+        private(model.reducer, "_update_process_group", REGROUP)(group)
+        confined.may_reduce = may_reduce
+    return cast(InSubgroup, model)
+
+
+def in_buckets(model: DistributedDataParallel) -> set[int]:
+    """Return the ids of the parameters whose gradients DDP averages: not those that were frozen when it was made."""
+    buckets = private(model.reducer, "_get_zeros_like_grad_buckets", REGROUP)()
+    return {id(p) for bucket in buckets for p in bucket.parameters()}
 
 
 def found_in(model: nn.Module, learners: int) -> list[DistributedDataParallel]:
@@ -95,14 +151,16 @@ def stop_synchronizing(models: Iterable[DistributedDataParallel]) -> None:
         for switch in SWITCHES:
             private(model, switch, "keep DistributedDataParallel from averaging gradients")
         if not isinstance(model, Unsynchronized):
-            model.__class__ = _unsynchronized(type(model))
+            model.__class__ = _derived(Unsynchronized, type(model))
 
 
 def synchronize(model: nn.Module) -> None:
-    """Undo `stop_synchronizing`."""
+    """Undo `stop_synchronizing` and `keep_within`."""
     for module in model.modules():
         if isinstance(module, Unsynchronized):
             cast("Any", module).__class__ = module.original
+            if vars(module).pop("may_reduce", None) and distributed.is_initialized():
+                private(module, "_update_process_group", REGROUP)(module.process_group)
             if module.static_graph and distributed.is_initialized():
                 _forget_graph(module)
 

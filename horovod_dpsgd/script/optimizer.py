@@ -21,7 +21,7 @@ from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.job import connecting
+from horovod_dpsgd.job import connecting, subgroups
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
@@ -73,6 +73,9 @@ class DecentralizedOptimizer(Wrapper):
         mixing_delay: Send the weights this many steps before they are averaged. It must be less than `local_steps`.
         rescale_updates: Give Adam and similar optimizers the step size that they have under DDP, so that you can keep
             your learning rate. It has no effect on SGD. `None` is like `False`, but logs a hint if `True` would help.
+        ranks_per_learner: The number of ranks that form one learner, or `"host"` for all ranks of a host. They average
+            their gradients as under DDP, and together send one model per exchange. `None` is like 1, but logs a hint if
+            `"host"` would help.
 
     Raises:
         ValueError: If an argument is invalid, the learners' models or topologies differ, the model or optimizer
@@ -97,16 +100,18 @@ class DecentralizedOptimizer(Wrapper):
         mesh: DeviceMesh | None = None,
         mixing_delay: int = 0,
         rescale_updates: bool | None = None,
+        ranks_per_learner: subgroups.RanksPerLearner = None,
     ) -> None:
         mixing = Mixing.among(locals())
-        refused = partial(refusal, mixing, str(getattr(topology, "name", topology)), asynchronous)
+        name = str(getattr(topology, "name", topology))
+        refused = partial(refusal, mixing, name, asynchronous, mesh=mesh is not None, ranks_per_learner=ranks_per_learner)
         if reason := refused():
             raise ValueError(reason)
         if rescale_updates not in (None, True, False):
             raise ValueError(f"rescale_updates must be True or False, not {rescale_updates!r}")
         job = learners = replace(connecting.connect_any(), stall_timeout=stall_timeout)
         if is_elastic := isinstance(job, ElasticLearners):
-            if reason := refused(elastic=True, mesh=mesh is not None):
+            if reason := refused(elastic=True):
                 raise MachineError(reason)
             elastic_run.check_options(os.environ.get(ALGO))
         check_arguments(optimizer, model, is_sharded=mesh is not None)
@@ -120,15 +125,17 @@ class DecentralizedOptimizer(Wrapper):
             learners, optimizer, module, refresh = sharded.replica(job, optimizer, module, mesh)
         with job.inside("DecentralizedOptimizer()"), learners.inside("DecentralizedOptimizer()"):
             lifetime.before_new_optimizer(job, module)
-            make = choose_algorithm(job.permanent, asynchronous)
+            make, ranks = choose_algorithm(job.permanent, asynchronous, ranks_per_learner)
             learners = replace(learners, while_waiting=partial(attend, job.group))
             was_trained = state_sync.start_from_mean(module, learners.permanent)
-            graph = choose_topology(topology, learners, seed)
+            graph = choose_topology(topology, learners, seed, ranks)
             settings = Settings.of(graph, mixing, ahead=False, rescale_updates=rescale_updates)
             self.algorithm = make(optimizer, module, learners, settings)
             if not was_trained:
                 state_sync.broadcast_state(self.algorithm)
             self.participant = Participant(self.algorithm, model, job.group, refresh)
+        if ranks_per_learner is None and self.algorithm.topology and not refused(ranks_per_learner="host"):
+            subgroups.suggest(job.permanent)
         elastic = AsynchronousRun if asynchronous else elastic_run.ElasticRun
         self._run = (elastic if is_elastic else Run)(self.participant)
         lifetime.close_at_exit(job.group)

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.job.connecting import describe
+from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.state import by_number
@@ -62,9 +62,7 @@ def replicas(learners: Learners, mesh: DeviceMesh) -> Learners:
         raise ValueError(f'the mesh has {mesh.ndim} dimensions: give the one over the replicas, as mesh["replicate"]')
     if not isinstance(learners.group, TorchGroup):
         raise MachineError("shards are averaged by torch.distributed: start the script by torchrun")
-    alike = describe(learners.group.among(mesh.mesh.tolist()), learners.stall_timeout)
-    alike.whereabouts.of_job = learners.whereabouts
-    return alike
+    return subgroups.among(learners, mesh.mesh.tolist())
 
 
 class Shards(nn.Module):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pickle
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn
 
 import torch
@@ -78,6 +78,10 @@ class Group(ABC):
     @abstractmethod
     def duplicate(self) -> Group:
         """Return a group of the same learners whose operations may be started in another order. Collective."""
+
+    def among(self, ranks: Sequence[int]) -> Group:
+        """Return a group of this learner and some others, in this order. Collective: each names its own group."""
+        return self.duplicate()  # a single learner has no others
 
     @abstractmethod
     def mailbox(self) -> Mailbox:

@@ -104,6 +104,10 @@ class MPIGroup(Group):
         duplicate.world = self.world.Dup()
         return duplicate
 
+    def among(self, ranks: Sequence[int]) -> MPIGroup:
+        world, local = (whole.Split(ranks[0], ranks.index(self.rank)) for whole in (self.world, self.local))
+        return MPIGroup(cast("MPI.Intracomm", world), cast("MPI.Intracomm", local))
+
     def mailbox(self) -> MPIMailbox:
         return MPIMailbox(self.world.Dup())
 

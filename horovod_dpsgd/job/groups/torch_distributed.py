@@ -162,7 +162,6 @@ class TorchGroup(Group):
         return self.among(range(self.size))
 
     def among(self, ranks: Sequence[int]) -> TorchGroup:
-        """Return a group of this learner and some others, in this order. Collective: each names its own group."""
         return TorchGroup(self.new_store(ranks[0]), ranks.index(self.rank), len(ranks), notices=self.notices)
 
     def new_store(self, first: int) -> distributed.Store:

@@ -1,0 +1,194 @@
+"""Average gradients among the ranks of one learner, so that they are equal when `backward()` returns, as under DDP.
+
+Clipping and GradScaler then decide alike on all ranks. The script's DistributedDataParallel (DDP) does the averaging if
+there is one, overlapped with the backward pass. Whatever it leaves out is averaged when that pass ends.
+
+Ranks may be at different points: one has run out of batches, or has skipped a step. So each of their collective
+operations begins with a *roll call*, a tiny all-reduce that tells where they are. Those that are ahead repeat it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from enum import IntEnum
+from functools import partial
+from itertools import compress
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
+
+from horovod_dpsgd.algorithms.gradients import average_gradients
+from horovod_dpsgd.job.groups import Done
+from horovod_dpsgd.job.groups.nccl import duplicate_for
+from horovod_dpsgd.job.learners import CallError, Learners
+from horovod_dpsgd.pytorch import backward, ddp, hooks
+
+Optimizer = torch.optim.Optimizer
+
+
+class Point(IntEnum):
+    """Where a rank is, in the order of a step."""
+
+    FORWARD, BACKWARD, STEP, UPDATE, JOIN = range(5)
+
+
+class Roll(NamedTuple):
+    """The answers to a roll call. Each field is the largest number that any rank has given."""
+
+    minus_point: float
+    point: float
+    optimizer: float  # the index of the one that steps
+    is_stepping: float
+    has_joined: float
+    has_own_gradients: float
+    declines_update: float
+    rank_with_batch: float  # -1 if there is none
+    minus_lr: float
+    lr: float
+
+
+class LearnerGradients:
+    """The gradients of all models and optimizers of a learner. Creating one is collective among its ranks.
+
+    ranks: those of the learner. process_group: the same ranks, for DDP. Without one, DDP's buckets are not used.
+    has_joined: whether this rank has no batches left. It then adds nothing to the mean.
+    """
+
+    def __init__(self, ranks: Learners, device: torch.device, process_group: distributed.ProcessGroup | None) -> None:
+        self.ranks, self.group, self._process_group = ranks, duplicate_for(ranks.group, device), process_group
+        self.has_joined = self._is_paused = False
+        self._models: dict[Optimizer, nn.Module] = {}
+        self._ddp: dict[ddp.InSubgroup, set[int]] = {}  # with the ids of the parameters in its buckets
+        self._hooks: dict[Tensor, RemovableHandle] = {}
+        self._fresh: set[int] = set()  # ids of the parameters that backward passes have given gradients
+        self._equal: set[int] = set()  # and of those whose gradients are means
+        self._pass = -1
+
+    def add(self, optimizer: Optimizer, model: nn.Module) -> None:
+        """Average their gradients in `meet`. All ranks must add the same ones, in the same order."""
+        self._models[optimizer] = model
+
+    def remove(self, optimizer: Optimizer) -> None:
+        del self._models[optimizer]
+        for p in self._hooks.keys() - set(self._parameters()):
+            self._hooks.pop(p).remove()
+        self._ddp = {model: ids for model, ids in self._ddp.items() if ids & set(map(id, self._hooks))}
+
+    def watch(self, models: Sequence[DistributedDataParallel] = ()) -> None:
+        """Average in every backward pass, and not only in `meet`. models: those under DDP, which do it themselves."""
+        for p in self._parameters():
+            if p.requires_grad and p not in self._hooks:
+                self._hooks[p] = hooks.after_gradient(p, partial(self._note_gradient, id(p)))
+        for model in (model for model in models if model not in self._ddp):
+            self._ddp[ddp.keep_within(model, self._process_group, self._are_all_in_forward)] = ddp.in_buckets(model)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Inside the block a rank may run backward passes alone."""
+        before, self._is_paused = self._is_paused, True
+        try:
+            yield
+        finally:
+            self._is_paused = before
+
+    def _parameters(self) -> list[Tensor]:
+        """Return all, in a common order. Also those that no optimizer holds count when gradients are clipped."""
+        own = {key for model in self._models.values() for key in ddp.ignored(model)}
+        everything = (p for it, model in self._models.items() for p in (*model.parameters(), *_held_by(it)))
+        return [p for p in dict.fromkeys(everything) if id(p) not in own]
+
+    # Passes
+
+    def _are_all_in_forward(self) -> bool:
+        return not self._is_paused and self.meet(Point.FORWARD).point == Point.FORWARD
+
+    def _note_gradient(self, key: int, _gradient: Tensor) -> None:
+        self._equal.discard(key)
+        if not self._is_paused:
+            self._fresh.add(key)
+            if self._pass != (current := backward.current_pass()):
+                self._pass = current
+                backward.call_at_end(self._after_backward)
+
+    def _after_backward(self) -> None:
+        fresh, self._fresh = self._fresh, set()
+        used = [model for model, ids in self._ddp.items() if ids & fresh]
+        for model in (model for model in used if model.is_reducing):
+            self._equal |= self._ddp[model]
+            model.is_reducing = backward.is_nested()
+        if not any(model.is_accumulating for model in used):
+            own = self._own(p for p in self._parameters() if id(p) in fresh or p not in self._hooks)
+            if own:
+                self._call(Point.BACKWARD, own)
+
+    def _own(self, parameters: Iterable[Tensor]) -> set[int]:
+        """Return the ids of those parameters whose gradients are still this rank's own."""
+        ids = {id(p) for p in parameters if p.grad is not None} - self._equal
+        return set() if self.has_joined or not ids else ids & set(map(id, self._parameters()))
+
+    # Roll calls
+
+    def meet(self, point: Point, optimizer: Optimizer | None = None, update: bool = True) -> Roll:
+        """Return when no rank is at an earlier point. The gradients of `optimizer` are means then. Collective.
+
+        At `Point.JOIN` it returns as soon as other ranks begin a step, or all have joined.
+        update: False if this rank wants to leave the update out.
+        """
+        roll = self._call(point, self._own(_held_by(optimizer)) if optimizer else set(), optimizer, update)
+        if optimizer and point is Point.UPDATE:
+            self._equal -= set(map(id, _held_by(optimizer)))  # a script may set the next ones without a backward pass
+            for model in self._ddp:
+                model.end_step()
+        return roll
+
+    def stepping(self, roll: Roll) -> Optimizer | None:
+        """Return the optimizer whose step the ranks take, or None."""
+        return None if roll.optimizer < 0 else list(self._models)[int(roll.optimizer)]
+
+    def _call(self, point: Point, own: set[int], optimizer: Optimizer | None = None, update: bool = True) -> Roll:
+        index, has_batch = list(self._models).index(optimizer) if optimizer else -1, not self.has_joined
+        lr = float(optimizer.param_groups[0].get("lr") or 0) if optimizer and point is Point.UPDATE else 0
+        answer = Roll(
+            -point, point, index, has_batch and point >= Point.STEP, self.has_joined, bool(own),
+            has_batch and not update, self.ranks.rank if has_batch else -1, -lr, lr,
+        )  # fmt: skip
+        while True:
+            numbers = torch.tensor(answer, dtype=torch.float64, device="cpu")
+            self.wait(self.ranks.group.all_reduce(numbers, largest=True))
+            roll = Roll(*numbers.tolist())
+            earliest = -roll.minus_point
+            if earliest == Point.BACKWARD and roll.is_stepping:
+                raise CallError(
+                    "some ranks of a learner call step(), and others backward(). As under DDP, they must run the same "
+                    "number of backward passes in a step, and skip steps together"
+                )
+            if roll.has_own_gradients and earliest != Point.FORWARD:
+                self._average(own)
+            if earliest >= (Point.STEP if point is Point.JOIN else point):
+                return roll
+
+    def _average(self, own: set[int]) -> None:
+        parameters = self._parameters()
+        counts = torch.tensor([not self.has_joined, *(id(p) in own for p in parameters)], device="cpu").long()
+        self.wait(self.ranks.group.all_reduce(counts))
+        with_batches, *are_wanted = counts.tolist()
+        chosen = list(compress(parameters, are_wanted))
+        average_gradients(chosen, not self.has_joined, with_batches, self.group, self.wait)
+        self._equal |= set(map(id, chosen))
+        for p in chosen if self.has_joined else ():
+            p.grad = None  # or the script's next backward pass might add to them
+        if self._hooks and not all(p in self._hooks for p in chosen):
+            self.watch()  # they have been unfrozen or added
+
+    def wait(self, done: Done) -> None:
+        """Wait for an operation among the learner's ranks. Stall messages use the ranks of the whole job."""
+        job = self.ranks.whereabouts.of_job
+        job.wait_for(done, lambda: f"rank {job.rank} waits for the other ranks of its learner", self.ranks.stall_timeout)
+
+
+def _held_by(optimizer: Optimizer) -> Iterator[Tensor]:
+    return (p for group in optimizer.param_groups for p in group["params"])

@@ -1,0 +1,175 @@
+"""DPSGD for learners of k ranks each (`ranks_per_learner`): eq. 2, with a batch that is those of the k ranks together.
+
+    g_j = the mean of the gradients of learner j's ranks          an all-reduce inside the learner
+    w_j = sum_l T_t[j,l] w_l                                      each rank mixes 1/k of it, then all gather the rest
+    w_j = w_j - alpha g_j                                         on every rank, with whole tensors
+
+So a learner sends one model per step, and all its ranks hold the same weights and optimizer state. For everything but
+the exchange, such as the mean of the weights and checkpoints, each rank counts as a learner of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from horovod_dpsgd import gossip
+from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Point
+from horovod_dpsgd.gossip.codec import CopyCodec
+from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.gossip.share import Share
+from horovod_dpsgd.job import subgroups
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.topology import Topology
+
+_gradients: dict[object, LearnerGradients] = {}  # all optimizers of a learner share one
+
+
+class Counterparts(Topology):
+    """A topology of learners, as one of their ranks: each rank's partners are at its place in the other learners."""
+
+    def __init__(self, inner: Topology, members: list[list[int]]) -> None:
+        if inner.size != len(members):
+            raise ValueError(f"the topology is for {inner.size} learners, but there are {len(members)}")
+        super().__init__(len(members) * len(members[0]), inner.seed)
+        self.name, self.local_steps = f"{inner.name} of {len(members[0])} ranks each", inner.local_steps
+        self.inner, self._members = inner, members
+        self.places = {rank: (j, place) for j, ranks in enumerate(members) for place, rank in enumerate(ranks)}
+
+    @property
+    def period(self) -> int:
+        return self.inner.period
+
+    def exchange(self, step: int) -> int | None:
+        return self.inner.exchange(step)
+
+    def row(self, step: int, rank: int) -> dict[int, float]:
+        learner, place = self.places[rank]
+        return {self._members[other][place]: share for other, share in self.inner.row(step, learner).items()}
+
+    def partner(self, step: int, rank: int) -> int | None:
+        """All ranks of a learner draw the same partner, or `rescale_updates` would give them different factors."""
+        learner, place = self.places[rank]
+        other = self.inner.partner(step, learner)
+        return None if other is None else self._members[other][place]
+
+
+class MultiRankDPSGD(DPSGD):
+    """learners: all ranks of the job. members: the ranks of each learner. `settings.topology` is one of learners.
+
+    updated_by: the rank of this learner that has taken updates for those without batches, or None.
+    """
+
+    topology: Counterparts
+
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        model: nn.Module,
+        learners: Learners,
+        settings: Settings,
+        members: list[list[int]],
+    ) -> None:
+        assert settings.topology is not None
+        topology = Counterparts(settings.topology, members)
+        learner, self._place = topology.places[learners.rank]
+        counterparts = subgroups.among(learners, [ranks[self._place] for ranks in members])
+        self._counterparts = replace(counterparts, while_waiting=learners.while_waiting)
+        self._count = len(members[0])
+        self.updated_by: int | None = None
+        super().__init__(optimizer, model, learners, replace(settings, topology=topology, ahead=False))
+        if (key := (learners.group, self._count, self.parameters.device)) not in _gradients:
+            for_ddp = distributed.new_subgroups_by_enumeration(members)[0] if _has_default_group(learners) else None
+            _gradients[key] = LearnerGradients(subgroups.among(learners, members[learner]), key[-1], for_ddp)
+        self.gradients = _gradients[key]
+        self.gradients.ranks = replace(self.gradients.ranks, stall_timeout=learners.stall_timeout)
+        self.gradients.add(optimizer, model)
+
+    def count_learners(self) -> int:
+        return self._counterparts.size
+
+    _places = count_learners
+
+    def take_ddp(self, models: Sequence[DistributedDataParallel], is_uneven: bool = True) -> None:
+        self.gradients.watch(models)
+
+    def make_exchange(self) -> gossip.Exchange:
+        self._share = share = Share(self.parameters, self._place, self._count)
+        settings, topology = self.settings, self.topology.inner
+        codec: ModuloCodec | CopyCodec = CopyCodec(share.parameters, bool(settings.compressed))
+        if ratio := settings.compression_ratio:
+            group_of = {p: index for index, group in enumerate(self.optimizer.param_groups) for p in group["params"]}
+            group_of |= {copy: group_of.get(p, 0) for p, copy in self.masters.of.values()}
+            codec = ModuloCodec(share.parameters, ratio, topology, [group_of.get(p, 0) for p in share.origins])
+        chosen = codec if settings.compressed else False
+        return gossip.create(self._counterparts, share.parameters, topology, chosen, delay=settings.mixing_delay)
+
+    def _has_partners(self, step: int) -> bool:
+        return bool(self.topology.partners(step, self.learners.rank))
+
+    def _publish(self) -> None:
+        if any(map(self._has_partners, range(self.step, self.step + self.settings.mixing_delay + 1))):
+            self._share.read()
+        super()._publish()
+
+    def keep_restored_weights(self) -> bool:
+        if self._has_partners(self.step):
+            self._share.read()
+        return super().keep_restored_weights()
+
+    def end_step(self, update: bool = True) -> None:
+        """A learner leaves its update out if one of its ranks does, unless that rank has no batches left."""
+        roll = self.gradients.meet(Point.UPDATE, self.optimizer, update)
+        # Ranks that have had fewer batches may have stepped their schedulers less often
+        is_uneven = roll.rank_with_batch >= 0 and (roll.has_joined or roll.lr != -roll.minus_lr)
+        self._root = int(roll.rank_with_batch) if is_uneven else None
+        super().end_step(update and not roll.declines_update)
+        if update and roll.declines_update:
+            self.masters.write_back(updated=False)
+
+    def _mix(self) -> None:
+        if has_partners := self._has_partners(self.step):
+            self._share.read()
+        with self._counterparts.inside("step()"):
+            super()._mix()
+        if has_partners:
+            self._take(dict(enumerate(self._share.rows)))
+
+    def _update(self, update: bool) -> None:
+        super()._update(update)
+        if self._root is not None:
+            self._take({self._root: self.parameters.gather(out=self._share.flat)})
+            self.rescaler.load_state_dict(self.gradients.ranks.broadcast(self.rescaler.state_dict(), self._root))
+            self.updated_by = self._root
+
+    def _take(self, parts: dict[int, torch.Tensor]) -> None:
+        """Let each of these ranks broadcast its part of the flat copy, then set the weights to that copy."""
+        group = self.gradients.group
+        staged = {root: part.to(group.device) for root, part in parts.items()}  # without NCCL: in main memory
+        for done in [group.broadcast(part, root) for root, part in staged.items()]:
+            self.gradients.wait(done)
+        for root, part in parts.items():
+            if staged[root] is not part:
+                part.copy_(staged[root])
+        self.parameters.scatter(self._share.flat)
+
+    def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
+        """Add what a ring sends inside the learner: all of it to average gradients, and half to gather the weights."""
+        ring = self.gradients.ranks.ring_all_reduce_bytes(self.parameters.nbytes, between_nodes)
+        return super().bytes_sent(step, between_nodes) + ring + self._has_partners(step) * ring // 2
+
+    def close(self) -> None:
+        super().close()
+        self.gradients.remove(self.optimizer)
+
+
+def _has_default_group(learners: Learners) -> bool:
+    """Return whether the script has made PyTorch's default process group, with the ranks of the job. Collective."""
+    place = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else None
+    return all(learners.gather(place == (learners.rank, learners.size)))

@@ -1,0 +1,60 @@
+"""Divide a job's ranks among learners of several ranks each.
+
+The ranks at the same place in their learners are *counterparts*. They exchange their part of the model among
+themselves: a shard under `fully_shard`, or a share of the weights with `ranks_per_learner`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from typing import Literal, TypeAlias
+
+from horovod_dpsgd.job.connecting import describe
+from horovod_dpsgd.job.learners import Learners
+
+log = logging.getLogger(__name__)
+
+RanksPerLearner: TypeAlias = int | Literal["host"] | None
+
+_has_suggested = False
+
+
+def among(job: Learners, ranks: Sequence[int]) -> Learners:
+    """Return this rank and some others as a group, numbered in this order. Collective: each names its own group."""
+    group = describe(job.group.among(ranks), job.stall_timeout)
+    group.whereabouts.of_job = job.whereabouts
+    return group
+
+
+def members(node_of: Sequence[int], ranks_per_learner: RanksPerLearner) -> list[list[int]]:
+    """Return the ranks of each learner. Raises ValueError if they cannot be divided equally.
+
+    A learner's ranks are on as few hosts as possible, also if the launcher has dealt them out to the hosts in turn.
+    """
+    size, counts = ranks_per_learner or 1, list(Counter(node_of).values())
+    if size == "host":
+        if len(set(counts)) > 1:
+            raise ValueError(
+                f'ranks_per_learner="host" needs the same number of ranks on each host, but the hosts have {counts}: '
+                "give a number that divides all of these"
+            )
+        size = counts[0]
+    if len(node_of) % size:
+        raise ValueError(f"ranks_per_learner={size} does not divide the job's {len(node_of)} ranks")
+    order = sorted(range(len(node_of)), key=node_of.__getitem__)
+    return [order[first : first + size] for first in range(0, len(order), size)]
+
+
+def suggest(job: Learners) -> None:
+    """Log a hint, once and on rank 0, if several hosts have the same number of ranks, and more than one."""
+    global _has_suggested
+    if job.rank == 0 and job.nodes > 1 and set(Counter(job.node_of).values()) == {job.local_size} != {1}:
+        if not _has_suggested:
+            log.warning(
+                'each of the %d ranks on a host exchanges the whole model. With ranks_per_learner="host" they '
+                "all-reduce their gradients, and together send one model per step. ranks_per_learner=1 hides this hint",
+                job.local_size,
+            )
+        _has_suggested = True
