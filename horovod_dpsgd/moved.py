@@ -45,9 +45,10 @@ MOVES = {
     ("horovod_dpsgd.report", "benchmarks.paper.landscape"): "landscape_figures=drawing landscapes=drawing",
     ("horovod_dpsgd.script", "horovod_dpsgd.script"): (
         "agreement=state_sync callers=dcp_callers changes=participant contents=frozen_weights joining=uneven_inputs "
-        "lasting=erased_averages loads=loaded_weights mistakes=warnings refusals=validation skipping=skipped_steps "
+        "loads=loaded_weights mistakes=warnings refusals=validation skipping=skipped_steps "
         "uneven=participant usage=model_hooks"
     ),
+    ("horovod_dpsgd.script", "horovod_dpsgd.script.checks"): "drift erased_averages lasting=erased_averages",
     ("horovod_dpsgd.training", "horovod_dpsgd.job"): "requests=signals signals",
     ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency outcome=result",
     ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape",

@@ -150,7 +150,7 @@ class DecentralizedAccelerator(Accelerator):
         check_arguments(optimizer, model)
         optimizer.load_state_dict(optimizer.state_dict())  # moves its state to the device of the model
         wrapped = DecentralizedOptimizer(optimizer, model, **self.options)
-        wrapped.participant.check.rates_may_differ = self.scaler is not None  # each has overflows of its own
+        wrapped.participant.checks.partners.rates_may_differ = self.scaler is not None  # overflows differ
         wrapped.register_state(*filter(None, [self.scaler]))
         self.mean.optimizers.append(wrapped)
         prepared = super().prepare_optimizer(wrapped, device_placement=False)

@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 
 def is_called_by_dcp() -> bool:
@@ -59,3 +59,8 @@ def load_unrounded(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> N
         for key, saved in state.get("state", {}).get(number, {}).items():
             if type(saved) is type(loaded.get(key)) is Tensor and saved.dtype != loaded[key].dtype:
                 loaded[key] = saved.to(loaded[key].device)
+
+
+def non_persistent_buffers(model: nn.Module) -> list[Tensor | None]:
+    """Return the buffers that the model's state dict leaves out."""
+    return [module._buffers.get(name) for module in model.modules() for name in module._non_persistent_buffers_set]

@@ -10,7 +10,7 @@ from horovod_dpsgd.script.warnings import log
 PATIENCE = 9.0  # seconds for which rank 0 waits for the first of the others: less than until a warning of a stall
 
 
-class Callers:
+class StateDictCallers:
     """Rank 0 waits a while for another caller, and tells the others what it has decided. Creating one is collective."""
 
     def __init__(self, learners: Learners) -> None:

@@ -16,7 +16,7 @@ from horovod_dpsgd.script.warnings import listed, log
 LARGE = 4096  # numbers: fewer are not worth leaving out
 
 
-class Contents:
+class SavedWeights:
     """Leaves out the frozen weights and buffers that training has not changed, if they are most of the model."""
 
     def __init__(self, algorithm: Adaptable) -> None:

@@ -9,19 +9,24 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.samples import Sample
 from horovod_dpsgd.gossip.exchange import ROUNDING
-from horovod_dpsgd.script.publishing import HABIT
+from horovod_dpsgd.script.observer import StepObserver
+from horovod_dpsgd.script.publishing import REPEAT_WINDOW
 
 JUMP = 0.1  # relative to a tensor's norm: a larger change is a load even if the script changes the tensor often
 
 
-class Loads:
+class WeightLoadDetector(StepObserver):
     """Compares a sample of the weights between steps. The host reads the results once a round."""
 
     def __init__(self, algorithm: DPSGD) -> None:
-        self._algorithm, self._sample = algorithm, Sample(algorithm.parameters.parameters)
+        self._algorithm = algorithm
+
+    def note_new_exchange(self) -> None:
+        self._sample = Sample(self._algorithm.parameters.parameters)
         self._left: Tensor | None = None
         self._pairs: list[Tensor] = []
         self._changed_at = torch.full((len(self._sample.tensors),), -torch.inf, dtype=torch.float64, device="cpu")
@@ -40,11 +45,17 @@ class Loads:
         self._pairs.clear()
         changes, sizes = sample.norms(found - left).nan_to_num(torch.inf), sample.norms(found)
         is_changed = changes > ROUNDING * sizes
-        is_habit = (is_changed.sum(0) > 1) | (algorithm.step - self._changed_at <= max(HABIT, len(changes)))
-        is_load = torch.where(is_habit, changes > JUMP * sizes, is_changed)
+        is_repeated = (is_changed.sum(0) > 1) | (algorithm.step - self._changed_at <= max(REPEAT_WINDOW, len(changes)))
+        is_load = torch.where(is_repeated, changes > JUMP * sizes, is_changed)
         self._changed_at[is_changed.any(0)] = algorithm.step
         if is_load.any():
             loaded = [p for p, was_loaded in zip(sample.tensors, is_load.any(0).tolist(), strict=True) if was_loaded]
             # What is loaded before the weights are published is part of them
             delay = algorithm.settings.mixing_delay
             algorithm.keep_loaded_weights(loaded, are_published=bool(delay and is_load[-delay:].any()))
+
+
+def load_detectors(algorithm: Algorithm) -> list[WeightLoadDetector]:
+    """Return a detector if the algorithm keeps weights from the start of a round, and otherwise none."""
+    has_rounds = algorithm.settings.outer or algorithm.settings.mixing_delay
+    return [WeightLoadDetector(algorithm)] if has_rounds and isinstance(algorithm, DPSGD) else []

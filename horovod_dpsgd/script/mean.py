@@ -12,9 +12,8 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.moving import moving_averages
 from horovod_dpsgd.pytorch.state import wait_for_staging
-from horovod_dpsgd.script import drift, schedule_free
+from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.participant import Participant
-from horovod_dpsgd.script.warnings import listed, log
 
 Weights: TypeAlias = nn.Module | Tensor | Iterable["Weights"] | Mapping[str, "Weights"]
 
@@ -44,22 +43,10 @@ def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[No
             weights = {id(t): t for t in (*trained, *held, *tensors, *moving)}
             floating = [t for t in weights.values() if t.is_floating_point()]
             until_done.enter_context(averaging.averaged(floating, [model, *modules], learners))
-            _name_unaveraged(participant)
+            participant.checks.unaveraged.compare_buffers()
         with learners.whereabouts.busy("averaged()", learners.stall_timeout):
             yield
             wait_for_staging()  # or a part of the checkpoint would have the restored weights
-
-
-def _name_unaveraged(participant: Participant) -> None:
-    algorithm, named = participant.algorithm, participant.usage.named_unaveraged
-    names = [name for name in drift.unaveraged(algorithm.model, algorithm.learners.permanent) if name not in named]
-    if names and algorithm.learners.rank == 0:
-        named.update(names)
-        log.warning(
-            "averaged() does not average %s, which differ between learners: each rank keeps its own. If their mean is "
-            "meaningful, pass them to averaged()",
-            listed(names),
-        )
 
 
 def modules_and_tensors(things: Iterable[Weights]) -> tuple[list[nn.Module], list[Tensor]]:

@@ -17,7 +17,7 @@ from horovod_dpsgd.script.warnings import log
 APART = 3  # steps between two evaluations, at least. Passes in every step are part of training: a teacher's, an actor's
 
 
-class Usage:
+class ModelUsage:
     """What a script has done with the model of an algorithm.
 
     outermost: the model, or the DistributedDataParallel around it. steps: taken in this process.
@@ -32,7 +32,6 @@ class Usage:
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
         self._has_trained = self._has_averaged = self._has_ended = False
         self.may_warn = algorithm.learners.rank == 0 and algorithm.learners.size > 1 and algorithm.topology is not None
-        self.named_unaveraged: set[str] = set()  # the tensors that `averaged()` has warned of
         self._handles: list[RemovableHandle] = []
         algorithm.take_ddp(ddp.found_in(model, algorithm.learners.size))
         self._add_hooks()

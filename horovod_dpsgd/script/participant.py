@@ -6,31 +6,29 @@ import threading
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Protocol, cast
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.ssgd import SSGD
-from horovod_dpsgd.gossip import PartnerExchange
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
-from horovod_dpsgd.script.dcp_callers import Callers
-from horovod_dpsgd.script.drift import Drift
-from horovod_dpsgd.script.erased_averages import Lasting
-from horovod_dpsgd.script.loaded_weights import Loads
-from horovod_dpsgd.script.model_hooks import Usage
-from horovod_dpsgd.script.publishing import Timing
-from horovod_dpsgd.script.skipped_steps import AloneInStep, Skips
+from horovod_dpsgd.script.checks import RuntimeChecks
+from horovod_dpsgd.script.dcp_callers import StateDictCallers
+from horovod_dpsgd.script.loaded_weights import load_detectors
+from horovod_dpsgd.script.model_hooks import ModelUsage
+from horovod_dpsgd.script.observer import StepObserver
+from horovod_dpsgd.script.publishing import PublishTiming
+from horovod_dpsgd.script.skipped_steps import AloneInStep, SkipDetector
 from horovod_dpsgd.script.state_sync import Agreement, catch_up
 from horovod_dpsgd.script.uneven_inputs import Joining
-from horovod_dpsgd.script.warnings import PartnerCheck, warn_about_unaveraged
 from horovod_dpsgd.system import interrupts
 
 open_in: defaultdict[Group, list[Participant]] = defaultdict(list)  # by job, in the same order on all learners
@@ -56,19 +54,20 @@ class Participant:
     def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, refresh: Callable[[], None]) -> None:
         self.algorithm, self.job, self.refresh = algorithm, job, refresh
         self.run: Callable[[], StepHooks | None] = lambda: None
-        self.usage = Usage(algorithm, model, self._before_training_pass)
-        self.timing = Timing(algorithm)
-        self.skips = Skips(algorithm)
+        self.usage = ModelUsage(algorithm, model, self._before_training_pass)
+        self.timing = PublishTiming(algorithm)
+        self.skips = SkipDetector(algorithm)
         is_in_training = any(other.agreement.weights_may_differ for other in self.of_model())
         self.agreement: Agreement = Agreement(algorithm, is_in_training)
         self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
-        self.callers, self._drift = Callers(algorithm.learners), Drift(algorithm)
-        self.check = PartnerCheck(algorithm)
+        self.callers = StateDictCallers(algorithm.learners)
+        is_first = not self.of_model()
+        self.usage.may_warn &= is_first  # one warning for a model is enough
+        self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.joining.refuse, is_first, job.rank)
+        self._observers: list[StepObserver] = [*load_detectors(algorithm), *self.checks.observers]
         self.is_published = self.is_stepping = self.is_closed = self.shares_parameters = False
         self._joined_at = 0  # the step of the last join
         self._thread = threading.current_thread()  # that trains
-        self.usage.may_warn &= not self.of_model()  # one warning for a model is enough
-        self._drift.is_on &= not self.of_model()
         open_in[job].append(self)
         self.note_new_exchange()
 
@@ -221,7 +220,7 @@ class Participant:
         return exchanges and (algorithm.settings.mix_after_update or not self.is_published)
 
     def make_up_for_skips(self, **when: bool) -> None:
-        """Average, without an update, once for each step that the script has skipped here. when: see `Skips.find`."""
+        """Average, without an update, once for each step that was skipped here. when: see `SkipDetector.find`."""
         if self.is_stepping:  # a closure may discard what it likes
             return
         with self.algorithm.learners.inside("step()"):
@@ -261,10 +260,8 @@ class Participant:
         attend(self.job, is_waiting=False)
         if run := self.run():
             run.begin_step()
-        if self._loads:
-            self._loads.begin_step()
-        if self._lasting:
-            self._lasting.begin_step()
+        for observer in self._observers:
+            observer.begin_step()
         self.publish()
 
     def step_with(self, has_gradients: bool, *args: Any, **kwargs: Any) -> None:
@@ -275,8 +272,9 @@ class Participant:
             with self.updating(algorithm.settings.mix_after_update):
                 algorithm.optimizer.step(*args, **kwargs)
 
-        if self._lasting and not algorithm.settings.mix_after_update:
-            self._lasting.before_average()
+        if not algorithm.settings.mix_after_update:
+            for observer in self._observers:
+                observer.before_average()
         algorithm.update = update
         try:
             with self.skips.watching_partners():
@@ -294,29 +292,22 @@ class Participant:
     @contextmanager
     def updating(self, average_follows: bool) -> Iterator[None]:
         """The block lets the optimizer update the weights."""
-        with self._lasting.update() if self._lasting else nullcontext():
-            yield
-        if self._lasting and average_follows:
-            self._lasting.before_average()
+        for observer in self._observers:
+            observer.before_update()
+        yield
+        for observer in self._observers:
+            observer.after_update()
+            if average_follows:
+                observer.before_average()
 
     def end_step(self, is_updated: bool) -> None:
         """Finish a step. Publish the new weights now if the next forward pass will not do it."""
-        algorithm = self.algorithm
-        algorithm.masters.write_back(is_updated)
-        if self._loads:
-            self._loads.end_step()
-        if self.usage.steps == 0:
-            exchanged = (p for other in open_in[self.job] for p in other.algorithm.exchanged())
-            warn_about_unaveraged(algorithm.model, exchanged)
-            if self.usage.may_warn and self.job.rank == 0 and isinstance(algorithm, Decentralized):
-                algorithm.suggest_rescaling()
-        if self._drift.is_due():
-            self._drift.measure(p for other in open_in[self.job] for p in other.algorithm.exchanged())
+        self.algorithm.masters.write_back(is_updated)
+        for observer in self._observers:
+            observer.end_step()
         self.usage.steps += 1
         if run := self.run():
             run.end_step()
-        if algorithm.topology and algorithm.topology.exchange(algorithm.step - 1) is not None:
-            self.check.note_rate()
         self.is_stepping = self.is_published = False
         if not self.timing.sees_forward:
             self._publish_early()
@@ -324,14 +315,9 @@ class Participant:
     def note_new_exchange(self) -> None:
         """Call it when the algorithm has taken other parameters."""
         self.skips.passes.note_new_parameters()
-        algorithm, settings = self.algorithm, self.algorithm.settings
-        self._lasting = Lasting(algorithm, self.joining.refuse) if isinstance(algorithm, Decentralized) else None
-        has_rounds = settings.outer or settings.mixing_delay
-        self._loads = Loads(algorithm) if has_rounds and isinstance(algorithm, DPSGD) else None
+        for observer in self._observers:
+            observer.note_new_exchange()
         self.is_published = False
-        exchange = self.algorithm.exchange if isinstance(self.algorithm, DPSGD) else None
-        if isinstance(exchange, PartnerExchange):
-            exchange.observer = self.check
         _note_shared_parameters(self.job)
 
     def of_model(self) -> list[Participant]:
@@ -350,8 +336,10 @@ class Participant:
             self.skips.stop()
             if together:
                 self.algorithm.close()
-                for part in (self.joining, self.timing, self.callers, self._drift, self.skips.reports):
+                for part in (self.joining, self.timing, self.callers, self.skips.reports):
                     part.close()
+                for observer in self._observers:
+                    observer.close()
             elif isinstance(self.algorithm, DPSGD) and not self.job.uses_mpi:
                 self.algorithm.exchange.finish_messages()
 
@@ -373,6 +361,10 @@ def attend(job: Group, is_waiting: bool = True) -> None:
         participant.joining.attend(is_waiting)
         if is_waiting:
             participant.skips.attend()
+
+
+def _exchanged(job: Group) -> list[Tensor]:
+    return [p for participant in open_in[job] for p in participant.algorithm.exchanged()]
 
 
 def _steps_begun(model: nn.Module, job: Group) -> list[int]:

@@ -27,7 +27,7 @@ class Counts(NamedTuple):
     backward_passes: float = 0
 
 
-class Passes:
+class PassCounter:
     """Follows the backward passes by a hook on one of the optimizer's parameters.
 
     is_paused: whether passes are ignored, as inside `averaged()`.

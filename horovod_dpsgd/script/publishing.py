@@ -20,7 +20,7 @@ from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.moving import fingerprints
 from horovod_dpsgd.script.frozen_weights import is_plain
 
-HABIT = 20  # exchanges: a script that changes its weights twice within so many is expected to go on doing it
+REPEAT_WINDOW = 20  # exchanges: a script that changes its weights twice within so many is expected to go on doing it
 NOTICE = 8  # steps between two checks for a learner's request to publish late
 
 
@@ -34,7 +34,7 @@ def must_agree(algorithm: Adaptable) -> bool:
     return algorithm.parameters.device.type != "cpu" and not group.uses_mpi and group.size > 1
 
 
-class Timing:
+class PublishTiming:
     """The point of a step at which one optimizer publishes. Creating and closing one is collective.
 
     is_late: whether that is the beginning of `step()`. sees_forward: whether a hook sees the forward passes.
@@ -105,7 +105,7 @@ class Timing:
         topology = self._algorithm.topology
         if self.changed_at is None or topology is None:
             return False
-        return self._algorithm.step <= self.changed_at + HABIT * topology.local_steps
+        return self._algorithm.step <= self.changed_at + REPEAT_WINDOW * topology.local_steps
 
     def state(self) -> list[Any]:
         return [self.is_late, self.changed_at]

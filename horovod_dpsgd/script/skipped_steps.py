@@ -23,7 +23,7 @@ from contextlib import contextmanager
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
-from horovod_dpsgd.script.passes import Passes
+from horovod_dpsgd.script.passes import PassCounter
 from horovod_dpsgd.script.step_reports import Position, Question, StepReports
 
 PATIENCE = 2.0  # seconds to wait for answers, in addition to twice the time since the previous step
@@ -34,7 +34,7 @@ class AloneInStep(Exception):
     """Ends the wait for partners whose scripts do not take this step."""
 
 
-class Skips:
+class SkipDetector:
     """Decides which steps of one optimizer were skipped. Creating and closing one is collective.
 
     is_polled: whether the script has read `steps_taken` since the previous step. Its loop may depend on that number.
@@ -43,7 +43,7 @@ class Skips:
     def __init__(self, algorithm: Adaptable) -> None:
         self._algorithm, self._learners = algorithm, algorithm.learners
         parameters = algorithm.held_parameters if isinstance(algorithm, DPSGD) else tuple
-        self.passes = Passes(parameters, self._learners.whereabouts)
+        self.passes = PassCounter(parameters, self._learners.whereabouts)
         self._presumed = self._uncounted = self._collectives_at_presumption = 0
         self.is_polled = self._is_presumed_now = self._is_taken_back = self._has_joined = self._has_ended = False
         self._stepped_at = time.perf_counter()

@@ -22,7 +22,7 @@ from horovod_dpsgd.parameters import checksum, running_statistics
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
 from horovod_dpsgd.pytorch.tensors import is_wrapper
-from horovod_dpsgd.script.frozen_weights import Contents
+from horovod_dpsgd.script.frozen_weights import SavedWeights
 from horovod_dpsgd.script.progress import Progress, progress_in
 from horovod_dpsgd.script.warnings import log
 
@@ -102,7 +102,7 @@ class Agreement:
         self.algorithm = algorithm
         self.weights_may_differ = weights_may_differ
         self.is_reached = False
-        self.contents = Contents(algorithm)
+        self.contents = SavedWeights(algorithm)
         learners, topology = algorithm.learners, algorithm.topology
         mixing = f"{topology.name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
         self.progress = Progress(learners.size)
@@ -117,7 +117,7 @@ class Agreement:
     def state_dict(self, known: dict[str, int] | None = None) -> dict[str, Any]:
         """Return the optimizer's state dict, with this learner's weights and step under the key `DECENTRALIZED`.
 
-        known: the part of a large frozen base to leave out (see `Contents.save`). By default all of it.
+        known: the part of a large frozen base to leave out (see `SavedWeights.save`). By default all of it.
         """
         algorithm = self.algorithm
         state = {"step": algorithm.step, "saved_by": self._loaded.name} | self.contents.save(known)

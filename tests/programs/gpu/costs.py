@@ -51,7 +51,7 @@ def measure(dtype: torch.dtype = torch.float32, is_scaled: bool = False, **optio
     state = {p: plain.state.pop(p) for p in model}  # or it would be broadcast
     optimizer = dpsgd.DecentralizedOptimizer(plain, model, **{"rescale_updates": False} | options)
     plain.state.update(state)
-    optimizer.participant.check._weights_checked = True  # as after the first update, which makes weights differ
+    optimizer.participant.checks.partners._weights_checked = True  # as after an update, which makes weights differ
     torch.cuda.reset_peak_memory_stats()  # the first steps count, since they check more than later ones
     costs = {name: value - alone[name] for name, value in per_step(optimizer, model, is_scaled).items()}
     costs["peak"] = (torch.cuda.max_memory_allocated() - base) / size

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from horovod_dpsgd.script.warnings import PartnerCheck
+from horovod_dpsgd.script.checks.partners import PartnerCheck
 
 
 @pytest.fixture

@@ -4,12 +4,15 @@ An update that takes the average back proves nothing by itself, because a learne
 some trials the sample is given its average only after the update. A sound update then moves the weights as far as
 before, whereas one that rebuilds them from the optimizer's state ends where it would have ended anyway. One that only
 pulls them towards its state, as MADGRAD does, passes that trial. So a small copy of a suspect is tried, too.
+
+Delaying the average is the only write to the model's weights that a check makes. The small copy cannot replace it: some
+optimizers cannot be copied, and some keep state only for large tensors. The write concerns at most 32 elements of a
+tensor, and only after two updates in a row by an optimizer from outside PyTorch have taken its average back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from itertools import compress
 
 import torch
@@ -20,16 +23,17 @@ from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.rescaling.trials import trial
 from horovod_dpsgd.algorithms.samples import Sample
 from horovod_dpsgd.script import schedule_free
+from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.warnings import listed, log
 
 EVERY = {True: 16, False: 64}  # exchanges between two series of trials, by whether the weights are on a CPU
 # Whether each trial holds the average back. The order has no period, which a script's own could match
 HELD_BACK = [bool(int(digit)) for digit in "001011001101"]
-FEWEST = 3  # numbers of a tensor that the average must have moved: one or two may rest at a bound
+MIN_MOVED = 3  # numbers of a tensor that the average must have moved: one or two may rest at a bound
 PULL, PULL_STEPS = 0.005, 9  # the share of a change to the weights that most steps of a trial may take back
 
 
-class Lasting:
+class ErasedAverageCheck(StepObserver):
     """Runs a series of trials now and then, which ends as soon as no tensor is under suspicion: usually at once.
 
     refuse: raises ValueError with a message, on all learners.
@@ -37,6 +41,9 @@ class Lasting:
 
     def __init__(self, algorithm: Decentralized, refuse: Callable[[str], None]) -> None:
         self._algorithm, self._refuse = algorithm, refuse
+
+    def note_new_exchange(self) -> None:
+        algorithm = self._algorithm
         self._sample = Sample(algorithm.parameters.parameters)
         self._left: Tensor | None = None  # the sample as the last trial's step has left it
         self._may_warn = algorithm.learners.rank == 0
@@ -71,24 +78,23 @@ class Lasting:
             has_partners = algorithm.topology.partners(algorithm.step, algorithm.learners.rank)
             self._unmixed = self._sample.read() if has_partners else None
 
-    @contextmanager
-    def update(self) -> Iterator[None]:
-        """The block lets the optimizer update the weights."""
+    def before_update(self) -> None:
+        if self._unmixed is not None:
+            self._shift = self._sample.read() - self._unmixed
+            self._held_back = self._by_optimizer & HELD_BACK[self._trials]
+            self._move(self._held_back, -1)
+
+    def after_update(self) -> None:
         unmixed, self._unmixed = self._unmixed, None
         if unmixed is None:
-            yield
             return
-        self._shift = self._sample.read() - unmixed
-        held_back = self._by_optimizer & HELD_BACK[self._trials]
-        self._move(held_back, -1)
-        yield
         updated = self._sample.read()
         if self._by_optimizer.any():
             self._by_optimizer &= self._is_back(updated - unmixed)
         if self._by_optimizer.any() and self._pulled is None:
             self._pulled = _pulled(self._algorithm)
-        self._move(held_back & ~self._by_optimizer, 1)  # a rebuilt tensor is where it would have been anyway
-        self._left = self._sample.read() if held_back.any() else updated
+        self._move(self._held_back & ~self._by_optimizer, 1)  # a rebuilt tensor is where it would have been anyway
+        self._left = self._sample.read() if self._held_back.any() else updated
         self._trials += 1
 
     def _move(self, chosen: Tensor, sign: int) -> None:
@@ -101,7 +107,7 @@ class Lasting:
         """Return for each tensor whether `rest` is small beside the average's change of it."""
         rest, shift = torch.stack([rest, self._shift]).cpu()
         rests, shifts, moved = self._sample.norms(torch.stack([rest, shift, shift.sign()]))
-        return (rests < shifts / 2) & (moved.square().round() >= FEWEST)
+        return (rests < shifts / 2) & (moved.square().round() >= MIN_MOVED)
 
     def _refuse_optimizer(self, names: list[str]) -> None:
         optimizer = getattr(self._algorithm.optimizer, "of_whole_tensors", self._algorithm.optimizer)

@@ -1,0 +1,52 @@
+"""The runtime checks, which report mistakes that would silently give a worse model. Each is a `StepObserver`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from torch import Tensor
+
+from horovod_dpsgd.algorithms.adaptable import Adaptable
+from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.script.checks.drift import DriftCheck
+from horovod_dpsgd.script.checks.erased_averages import ErasedAverageCheck
+from horovod_dpsgd.script.checks.partners import PartnerCheck
+from horovod_dpsgd.script.checks.unaveraged import UnaveragedCheck
+from horovod_dpsgd.script.observer import StepObserver
+
+
+class RuntimeChecks:
+    """The checks of one optimizer. Creating one is collective.
+
+    exchanged: returns the parameters of all optimizers. refuse: raises ValueError with a message, on all learners.
+    is_first: whether the model has no other optimizer yet. Only the first warns about the model as a whole.
+    job_rank: the rank among all processes. With a sharded model, each group of replicas has a learner 0.
+    """
+
+    def __init__(
+        self,
+        algorithm: Adaptable,
+        exchanged: Callable[[], Iterable[Tensor]],
+        refuse: Callable[[str], None],
+        is_first: bool,
+        job_rank: int,
+    ) -> None:
+        self.partners, self.unaveraged = PartnerCheck(algorithm), UnaveragedCheck(algorithm, exchanged)
+        self.observers: list[StepObserver] = [self.unaveraged]
+        if isinstance(algorithm, Decentralized):
+            self.observers += [self.partners, ErasedAverageCheck(algorithm, refuse)]
+            self.observers.append(DriftCheck(algorithm, exchanged, is_first))
+            if is_first and job_rank == 0 and algorithm.learners.size > 1:
+                self.observers.append(RescalingHint(algorithm))
+
+
+class RescalingHint(StepObserver):
+    """Suggests `rescale_updates` after the first step, when the optimizer has its state."""
+
+    def __init__(self, algorithm: Decentralized) -> None:
+        self._algorithm, self._is_due = algorithm, True
+
+    def end_step(self) -> None:
+        if self._is_due:
+            self._is_due = False
+            self._algorithm.suggest_rescaling()

@@ -1,0 +1,65 @@
+"""Find parameters that no optimizer exchanges, and buffers that `averaged()` leaves different between learners."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from torch import Tensor
+
+from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.algorithms.masters import is_narrow
+from horovod_dpsgd.algorithms.moving import fingerprint
+from horovod_dpsgd.parameters import running_statistics
+from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch.state import non_persistent_buffers
+from horovod_dpsgd.script.frozen_weights import is_plain
+from horovod_dpsgd.script.observer import StepObserver
+from horovod_dpsgd.script.warnings import listed, log
+
+
+class UnaveragedCheck(StepObserver):
+    """Warns once of each tensor that nothing averages. exchanged: returns the parameters of all optimizers."""
+
+    def __init__(self, algorithm: Algorithm, exchanged: Callable[[], Iterable[Tensor]]) -> None:
+        self._algorithm, self._exchanged = algorithm, exchanged
+        self._is_first_step = True
+        self._reported: set[str] = set()
+
+    def end_step(self) -> None:
+        """After the first step, warn of parameters that have gradients, but that no optimizer exchanges."""
+        if not self._is_first_step:
+            return
+        self._is_first_step, model = False, self._algorithm.model
+        held = {id(p): p for p in self._exchanged()}
+        ids = {id(p) for p in model.parameters()}
+        copied = {p.shape for p in held.values() if id(p) not in ids}  # by an optimizer of copies (Apex's O2)
+        known = held.keys() | ddp.ignored(model)
+        names = [
+            name
+            for name, p in model.named_parameters()
+            if p.grad is not None and id(p) not in known and not (is_narrow(p) and p.shape in copied)
+        ]
+        if names:
+            log.warning(
+                "no DecentralizedOptimizer holds %s: these parameters are not averaged, and differ between learners",
+                listed(names),
+            )
+
+    def compare_buffers(self) -> None:
+        """Inside `averaged()`, warn of the saved tensors that still differ between learners. Collective.
+
+        Counters and the vectors of spectral normalization differ by design, and so does what DDP was told to ignore.
+        """
+        model, learners = self._algorithm.model, self._algorithm.learners
+        expected = ddp.ignored(model) | set(map(id, [*running_statistics(model), *non_persistent_buffers(model)]))
+        named = [*model.named_buffers(), *((k, p) for k, p in model.named_parameters() if not p.is_floating_point())]
+        checked = {k: t for k, t in named if id(t) not in expected and t.numel() > 1 and not k.endswith(("_u", "_v"))}
+        first, *others = learners.permanent.gather({k: fingerprint(t) for k, t in checked.items() if is_plain(t)})
+        names = [k for k in first if k not in self._reported and any(other.get(k) != first[k] for other in others)]
+        if names and learners.rank == 0:
+            self._reported.update(names)
+            log.warning(
+                "averaged() does not average %s, which differ between learners: each rank keeps its own. If their mean "
+                "is meaningful, pass them to averaged()",
+                listed(names),
+            )
