@@ -49,7 +49,10 @@ class Decentralized(Adaptable):
         self.topology = settings.topology
         whole = getattr(optimizer, "of_whole_tensors", optimizer)  # see `script.sharded`
         is_enabled, step = bool(settings.rescale_updates), None if self.asynchronous else lambda: self.step
-        self.rescaler = Rescaler(whole, model, self._averaged_learners, is_enabled, step, may_warn=learners.rank == 0)
+        make_rescaler = getattr(optimizer, "make_rescaler", Rescaler)  # the ranks of an elastic learner share one
+        self.rescaler: Rescaler = make_rescaler(
+            whole, model, self._averaged_learners, is_enabled, step, learners.rank == 0
+        )
         # Asynchronous learners have no steps in common, and a delay is there so that nobody waits for a recent message
         is_in_step = not (self.asynchronous or settings.mixing_delay)
         compares = is_in_step and self.rescaler.is_active and self._places() > self._steps_per_average()

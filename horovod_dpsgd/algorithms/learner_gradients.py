@@ -55,18 +55,17 @@ class LearnerGradients:
     """The gradients of all models and optimizers of a learner. Creating one is collective among its ranks.
 
     ranks: those of the learner. process_group: the same ranks, for DDP. Without one, DDP's buckets are not used.
-    has_joined: whether this rank has no batches left. It then adds nothing to the mean.
     """
 
     def __init__(self, ranks: Learners, device: torch.device, process_group: distributed.ProcessGroup | None) -> None:
         self.ranks, self.group, self._process_group = ranks, duplicate_for(ranks.group, device), process_group
-        self.has_joined = self._is_paused = False
+        self._has_joined = self._is_paused = False
         self._models: dict[Optimizer, nn.Module] = {}
         self._ddp: dict[ddp.InSubgroup, set[int]] = {}  # with the ids of the parameters in its buckets
         self._hooks: dict[Tensor, RemovableHandle] = {}
         self._fresh: set[int] = set()  # ids of the parameters that backward passes have given gradients
         self._equal: set[int] = set()  # and of those whose gradients are means
-        self._pass = -1
+        self._pass, self._loss = -1, 0.0
 
     def add(self, optimizer: Optimizer, model: nn.Module) -> None:
         """Average their gradients in `meet`. All ranks must add the same ones, in the same order."""
@@ -94,6 +93,15 @@ class LearnerGradients:
             yield
         finally:
             self._is_paused = before
+
+    @contextmanager
+    def joined(self) -> Iterator[None]:
+        """Inside the block this rank has no batches. It adds nothing to the mean, and gets no gradients."""
+        self._has_joined = True
+        try:
+            yield
+        finally:
+            self._has_joined = False
 
     def _parameters(self) -> list[Tensor]:
         """Return all, in a common order. Also those that no optimizer holds count when gradients are clipped."""
@@ -128,7 +136,7 @@ class LearnerGradients:
     def _own(self, parameters: Iterable[Tensor]) -> set[int]:
         """Return the ids of those parameters whose gradients are still this rank's own."""
         ids = {id(p) for p in parameters if p.grad is not None} - self._equal
-        return set() if self.has_joined or not ids else ids & set(map(id, self._parameters()))
+        return set() if self._has_joined or not ids else ids & set(map(id, self._parameters()))
 
     # Roll calls
 
@@ -145,16 +153,22 @@ class LearnerGradients:
                 model.end_step()
         return roll
 
+    def mean_loss(self, optimizer: Optimizer, loss: float) -> float:
+        """After a closure: average its gradients, and return the mean of its loss, for a line search. Collective."""
+        self._loss = loss
+        self._call(Point.BACKWARD, self._own(_held_by(optimizer)))
+        return self._loss
+
     def stepping(self, roll: Roll) -> Optimizer | None:
         """Return the optimizer whose step the ranks take, or None."""
         return None if roll.optimizer < 0 else list(self._models)[int(roll.optimizer)]
 
     def _call(self, point: Point, own: set[int], optimizer: Optimizer | None = None, update: bool = True) -> Roll:
-        index, has_batch = list(self._models).index(optimizer) if optimizer else -1, not self.has_joined
+        index, has_batch = list(self._models).index(optimizer) if optimizer else -1, not self._has_joined
         lr = float(optimizer.param_groups[0].get("lr") or 0) if optimizer and point is Point.UPDATE else 0
         answer = Roll(
-            -point, point, index, has_batch and point >= Point.STEP, self.has_joined, bool(own),
-            has_batch and not update, self.ranks.rank if has_batch else -1, -lr, lr,
+            -point, point, index, has_batch and point >= Point.STEP, self._has_joined,
+            bool(own) or point is Point.BACKWARD, has_batch and not update, self.ranks.rank if has_batch else -1, -lr, lr,
         )  # fmt: skip
         while True:
             numbers = torch.tensor(answer, dtype=torch.float64, device="cpu")
@@ -173,13 +187,16 @@ class LearnerGradients:
 
     def _average(self, own: set[int]) -> None:
         parameters = self._parameters()
-        counts = torch.tensor([not self.has_joined, *(id(p) in own for p in parameters)], device="cpu").long()
-        self.wait(self.ranks.group.all_reduce(counts))
-        with_batches, *are_wanted = counts.tolist()
+        numbers = [*((0, 0) if self._has_joined else (1, self._loss)), *(id(p) in own for p in parameters)]
+        sums = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        self.wait(self.ranks.group.all_reduce(sums))
+        with_batches, loss, *are_wanted = sums.tolist()
+        self._loss = loss / with_batches
         chosen = list(compress(parameters, are_wanted))
-        average_gradients(chosen, not self.has_joined, with_batches, self.group, self.wait)
+        if chosen:
+            average_gradients(chosen, not self._has_joined, int(with_batches), self.group, self.wait)
         self._equal |= set(map(id, chosen))
-        for p in chosen if self.has_joined else ():
+        for p in chosen if self._has_joined else ():
             p.grad = None  # or the script's next backward pass might add to them
         if self._hooks and not all(p in self._hooks for p in chosen):
             self.watch()  # they have been unfrozen or added

@@ -10,8 +10,9 @@ the exchange, such as the mean of the weights and checkpoints, each rank counts 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import distributed, nn
@@ -123,6 +124,17 @@ class MultiRankDPSGD(DPSGD):
             self._share.read()
         return super().keep_restored_weights()
 
+    def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+        """Return a closure that gives the learner's mean loss, so that its ranks take the same line search."""
+
+        def mean() -> Any:
+            loss = closure()
+            if loss is None or (loss := torch.as_tensor(loss).detach()).numel() != 1:
+                return loss
+            return torch.full_like(loss, self.gradients.mean_loss(self.optimizer, float(loss)))
+
+        return super().closure(mean)
+
     def end_step(self, update: bool = True) -> None:
         """A learner leaves its update out if one of its ranks does, unless that rank has no batches left."""
         roll = self.gradients.meet(Point.UPDATE, self.optimizer, update)
@@ -163,10 +175,6 @@ class MultiRankDPSGD(DPSGD):
         """Add what a ring sends inside the learner: all of it to average gradients, and half to gather the weights."""
         ring = self.gradients.ranks.ring_all_reduce_bytes(self.parameters.nbytes, between_nodes)
         return super().bytes_sent(step, between_nodes) + ring + self._has_partners(step) * ring // 2
-
-    def close(self) -> None:
-        super().close()
-        self.gradients.remove(self.optimizer)
 
 
 def _has_default_group(learners: Learners) -> bool:

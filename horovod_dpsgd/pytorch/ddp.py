@@ -12,6 +12,7 @@ from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.pytorch import never_compiled, private
+from horovod_dpsgd.system import processes
 
 # With a static graph DDP averages in the first backward pass, whatever the other two say (pytorch/pytorch#143580)
 SWITCHES = ("require_backward_grad_sync", "require_forward_param_sync", "static_graph")
@@ -79,9 +80,10 @@ class InSubgroup(Unsynchronized):
 
     def forward(self, *inputs: Any, **named: Any) -> Any:
         if torch.is_grad_enabled():
-            never_compiled(self._decide)()
+            self._decide()
         return super().forward(*inputs, **named)
 
+    @never_compiled
     def _decide(self) -> None:
         # A communication hook has a process group of its own. A pass in evaluation mode may be that of a single rank
         is_plain = self.training and not (vars(self).get("_comm_hooks") or vars(self).get("_use_python_reducer"))
@@ -124,7 +126,7 @@ def found_in(model: nn.Module, learners: int) -> list[DistributedDataParallel]:
     modules = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
     for module in modules:
         size = distributed.get_world_size(module.process_group)
-        if size != learners:
+        if size != learners and not processes.is_elastic():  # there each learner has a process group of its own
             raise ValueError(f"DistributedDataParallel has {size} of {learners} learners: give it all of them")
     return modules
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import TypeAlias
 
 import torch
@@ -36,6 +36,7 @@ def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[No
                 until_done.enter_context(schedule_free.evaluating(other.algorithm.optimizer))
                 until_done.enter_context(other.usage.averaging())
                 until_done.enter_context(other.skips.passes.paused())
+                until_done.enter_context(other.gradients.paused() if other.gradients else nullcontext())
             exchanged = {id(p) for other in together for p in other.algorithm.exchanged()}  # some may be frozen now
             trained = [p for p in model.parameters() if p.requires_grad or id(p) in exchanged]
             moving = moving_averages(model, modules, trained, learners.permanent)

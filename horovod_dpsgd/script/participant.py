@@ -17,6 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Point
+from horovod_dpsgd.algorithms.multi_rank import MultiRankDPSGD
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
@@ -27,7 +29,7 @@ from horovod_dpsgd.script.model_hooks import ModelUsage
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.publishing import PublishTiming
 from horovod_dpsgd.script.skipped_steps import AloneInStep, SkipDetector
-from horovod_dpsgd.script.state_sync import Agreement, catch_up
+from horovod_dpsgd.script.state_sync import Agreement, broadcast_state, catch_up
 from horovod_dpsgd.script.uneven_inputs import Joining
 from horovod_dpsgd.system import interrupts
 
@@ -49,10 +51,12 @@ class Participant:
     run: returns the optimizer's hooks, or None once the script has dropped the optimizer (see `lifetime`).
     is_published: whether the algorithm has begun its current step. is_stepping: whether the script has, too.
     shares_parameters: whether another optimizer mixes some of them too, which would outdate an early copy.
+    gradients: those of this learner's ranks, if it has several.
     """
 
     def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, refresh: Callable[[], None]) -> None:
         self.algorithm, self.job, self.refresh = algorithm, job, refresh
+        self.gradients = algorithm.gradients if isinstance(algorithm, MultiRankDPSGD) else None
         self.run: Callable[[], StepHooks | None] = lambda: None
         self.usage = ModelUsage(algorithm, model, self._before_training_pass)
         self.timing = PublishTiming(algorithm)
@@ -114,6 +118,8 @@ class Participant:
     def follow(self) -> bool:
         """Bring the exchange up to date. Collective. Returns False if the gradients are those of replaced weights."""
         self.refresh()
+        if self.gradients:  # ranks without batches hear of the step, and take part in what follows
+            self.gradients.meet(Point.STEP, self.algorithm.optimizer)
         has_changed = self.timing.observe()  # before the weights may be replaced
         keeps_weights = self.follow_parameters()
         self._follow_weights(has_changed)
@@ -176,9 +182,9 @@ class Participant:
     def join(self) -> None:
         """Take the others' steps, with all optimizers of the model, until no learner has batches left. Collective."""
         self.refresh()
-        self.agree()
         algorithm, together = self.algorithm, self.of_model()
         if isinstance(algorithm, SSGD) and algorithm.gradients.uneven:
+            self.agree()
             algorithm.gradients.uneven.__exit__(None, None, None)  # DDP gives all the weights of the last to join
             for other in together:
                 catch_up(other.algorithm)
@@ -186,11 +192,32 @@ class Participant:
         with ExitStack() as stack:
             for other in together:
                 stack.enter_context(other.skips.joined())
+            if self.gradients:
+                stack.enter_context(self.gradients.joined())
+                self._follow_own_ranks(self.gradients, together)
+            self.agree()
             for most in self.joining.join():
                 behind = [pair for pair in zip(together, most, strict=True) if pair[0].algorithm.step < pair[1]]
-                min(behind, key=lambda pair: pair[0]._share_of(pair[1]))[0]._step_in_join(together)
+                due = min(behind, key=lambda pair: pair[0]._share_of(pair[1]))[0]
+                # A learner's ranks may hear of the steps of several optimizers in different orders
+                (self._stepping(Point.STEP, due.algorithm.optimizer) or due)._step_in_join(together)
         for other in together:
             other._joined_at = other.algorithm.step
+
+    def _follow_own_ranks(self, gradients: LearnerGradients, together: list[Participant]) -> None:
+        """Take the steps of this learner's other ranks until all have joined, and then their optimizer state."""
+        while due := self._stepping(Point.JOIN):
+            due.agree()
+            due._step_in_join(together)
+        for algorithm in (cast(MultiRankDPSGD, other.algorithm) for other in together if other.gradients):
+            if algorithm.updated_by is not None:
+                broadcast_state(algorithm, algorithm.updated_by, among=gradients.ranks)
+                algorithm.updated_by = None
+
+    def _stepping(self, point: Point, proposed: torch.optim.Optimizer | None = None) -> Participant | None:
+        """Return the participant whose step the ranks of this learner take next, if it has several."""
+        optimizer = self.gradients and self.gradients.stepping(self.gradients.meet(point, proposed))
+        return next((other for other in open_in[self.job] if other.algorithm.optimizer is optimizer), None)
 
     def _share_of(self, goal: int) -> tuple[float, int]:
         """Return how far this optimizer is, relative to its steps: one may take five for each of another."""
@@ -329,6 +356,8 @@ class Participant:
         open_in[self.job].remove(self)
         _note_shared_parameters(self.job)
         self.usage.end()
+        if self.gradients:
+            self.gradients.remove(self.algorithm.optimizer)
         together &= not self.job.has_ended  # by hvd.shutdown() or dist.destroy_process_group()
         with self.algorithm.learners.inside("close()"):
             if together and self.skips.was_ahead():  # nobody would receive the weights of its next step

@@ -254,13 +254,13 @@ def from_root(state: Any, learners: Learners, root: int = 0) -> Any:
     return map_state(put_in, learners.broadcast(map_state(take_out, state), root))
 
 
-def state_of(root: int, algorithm: Adaptable) -> dict[str, Any]:
+def state_of(root: int, algorithm: Adaptable, among: Learners | None = None) -> dict[str, Any]:
     """Return a copy of the optimizer's state dict on learner `root`, in main memory. Collective.
 
     The state of parameters that DistributedDataParallel ignores is this learner's own.
     """
     own = algorithm.optimizer.state_dict()
-    state: dict[str, Any] = from_root(own, algorithm.learners.permanent, root)
+    state: dict[str, Any] = from_root(own, among or algorithm.learners.permanent, root)
     ignored = ddp.ignored(algorithm.model)
     for number, p in by_number(algorithm.optimizer, own).items():
         if id(p) in ignored:
@@ -268,14 +268,16 @@ def state_of(root: int, algorithm: Adaptable) -> dict[str, Any]:
     return state
 
 
-def broadcast_state(algorithm: Adaptable, root: int = 0, with_rates: bool = True) -> None:
-    """Give all learners the optimizer's state of one. Collective. with_rates: its hyper-parameters, too."""
-    state, own = state_of(root, algorithm), algorithm.optimizer.state_dict()
+def broadcast_state(
+    algorithm: Adaptable, root: int = 0, with_rates: bool = True, among: Learners | None = None
+) -> None:
+    """Broadcast the optimizer's state to all learners, or `among` some. Collective. with_rates: its groups, too."""
+    among = among or algorithm.learners.permanent
+    state, own = state_of(root, algorithm, among), algorithm.optimizer.state_dict()
     leaves: list[Any] = []
     map_state(leaves.append, [state, own])
     # The usual case are new optimizers with equal hyper-parameters, which need not be touched
-    is_root = algorithm.learners.permanent.rank == root
-    if not is_root and (any(isinstance(leaf, Tensor) for leaf in leaves) or state != own):
+    if among.rank != root and (any(isinstance(leaf, Tensor) for leaf in leaves) or state != own):
         load_unrounded(algorithm.optimizer, state if with_rates else own | {"state": state["state"]})
 
 

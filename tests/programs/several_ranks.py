@@ -1,0 +1,317 @@
+"""Learners of two ranks each, compared with eq. 2 in one process. Start four or six ranks; arguments select checks."""
+
+import copy
+import sys
+import tempfile
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.checkpoint import checkpoint
+
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd import topology
+from horovod_dpsgd.algorithms import learner_gradients
+from horovod_dpsgd.integrations.process_group import imitate_torchrun
+from horovod_dpsgd.lamb import LAMB
+
+torch.set_default_dtype(torch.float64)
+imitate_torchrun()  # a default process group, also under mpirun
+job = dpsgd.init()
+RANK, K, STEPS = job.rank, 2, 5
+LEARNERS = job.size // K
+
+
+class Network(nn.Module):
+    def __init__(self, is_checkpointed=False):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first = nn.Sequential(nn.Conv2d(2, 3, 2), nn.BatchNorm2d(3)).to(memory_format=torch.channels_last)
+        self.middle, self.last = nn.Linear(12, 19), nn.Linear(19, 3)
+        self.is_checkpointed = is_checkpointed
+
+    def forward(self, x):
+        x = self.first(x).flatten(1)
+        x = checkpoint(self.middle, x, use_reentrant=True) if self.is_checkpointed else self.middle(x)
+        return self.last(x.tanh())
+
+
+def loss_of(model, step, rank, part=0):
+    generator = torch.Generator().manual_seed(1000 * step + 10 * rank + part)
+    x, y = torch.randn(6, 2, 3, 3, generator=generator), torch.randn(6, 3, generator=generator)
+    dtype = next(model.parameters()).dtype
+    return (model(x.to(dtype)) - y.to(dtype)).square().mean()
+
+
+def flat(model):
+    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
+
+
+def lamb(model):
+    """Its update depends on the norms of whole, averaged tensors, and on its state."""
+    return LAMB(model.parameters(), lr=0.05, weight_decay=0.1)
+
+
+def reference(steps=STEPS, parts=1, has_batch=lambda step, rank: True, skips=(), mix_after_update=False, **lazy):
+    """Return the weights of all learners by eq. 2, with clipping. skips: pairs of a step and a learner."""
+    models = [Network() for _ in range(LEARNERS)]
+    optimizers = [lamb(model) for model in models]
+    graph = topology.lazy(topology.create("matching", LEARNERS), lazy.get("local_steps", 1), 1.0)
+
+    def mix(step):
+        for same in zip(*(model.parameters() for model in models), strict=True):
+            mixed = torch.tensordot(torch.from_numpy(graph.matrix(step)), torch.stack(same).detach(), 1)
+            for p, weights in zip(same, mixed, strict=True):
+                p.data.copy_(weights)
+
+    for step in range(steps):
+        for learner, model in enumerate(models):
+            model.zero_grad()
+            ranks = [rank for rank in range(K * learner, K * learner + K) if has_batch(step, rank)]
+            if ranks and (step, learner) not in skips:
+                (sum(loss_of(model, step, r, part) for r in ranks for part in range(parts)) / len(ranks)).backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        if not mix_after_update:
+            mix(step)
+        for optimizer in optimizers:
+            optimizer.step()
+        if mix_after_update:
+            mix(step)
+    return torch.stack([flat(model) for model in models])
+
+
+def wrap(model, make=lamb, **options):
+    return dpsgd.DecentralizedOptimizer(make(model), model, ranks_per_learner=K, stall_timeout=60, **options)
+
+
+def train(model, optimizer, steps=range(STEPS), parts=1, skips=lambda step: False):
+    for step in steps:
+        optimizer.zero_grad()
+        for part in range(parts):
+            with model.no_sync() if part < parts - 1 and isinstance(model, DDP) else nullcontext():
+                loss = loss_of(model, step, RANK, part)
+            loss.backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        if not skips(step):
+            optimizer.step()
+
+
+def check(model, optimizer, wanted=None, tolerance=1e-9):
+    """A learner's ranks must be equal to the bit. Closes the optimizer."""
+    weights = job.gather(flat(model))
+    assert all(torch.equal(weights[rank], weights[rank // K * K]) for rank in range(job.size))
+    with optimizer.averaged():
+        torch.testing.assert_close(flat(model), torch.stack(weights).mean(0))
+        if RANK == 0:  # a backward pass of one rank
+            loss_of(model, 0, 0).backward()
+    if wanted is not None:
+        torch.testing.assert_close(weights[RANK], wanted[RANK // K], rtol=0, atol=tolerance)
+    optimizer.close()
+
+
+def with_hook(model):
+    model = DDP(model)
+    model.register_comm_hook(None, allreduce_hook)  # it would average over all ranks
+    return model
+
+
+def equation():
+    """Clipping sees the learner's mean gradient, and only a plain DDP spares the all-reduce after the backward pass."""
+    wanted, own = reference(parts=2), learner_gradients.average_gradients
+    for around, is_checkpointed, uses_buckets in [
+        (lambda model: model, False, False),
+        (lambda model: model, True, False),
+        (DDP, False, True),
+        (lambda model: DDP(model, gradient_as_bucket_view=True, bucket_cap_mb=1e-3), True, True),
+        (lambda model: DDP(model, static_graph=True), False, False),
+        (with_hook, False, False),
+    ]:
+        calls = []
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(learner_gradients, "average_gradients", lambda *a, calls=calls: calls.append(own(*a)))
+            model = around(Network(is_checkpointed))
+            train(model, optimizer := wrap(model), parts=2)
+        assert bool(calls) != uses_buckets
+        check(model, optimizer, wanted)
+
+
+def ddp_before_and_after():
+    """DDP may be put around the model later. Copies of it, and the model after close(), average over all ranks."""
+    optimizer = wrap(inner := Network())
+    train(model := DDP(inner), optimizer)
+    twin = copy.deepcopy(model)
+    check(model, optimizer, reference())
+    for again in (model, twin):
+        again.zero_grad()
+        loss_of(again, 0, RANK).backward()
+        first, *others = job.gather(again.module.last.bias.grad)
+        assert all(torch.equal(first, other) for other in others)
+
+
+def options():
+    for mixing in ({"local_steps": 2}, {"mix_after_update": True}):
+        train(model := Network(), optimizer := wrap(model, **mixing))
+        check(model, optimizer, reference(**mixing))
+    train(model := Network(), optimizer := wrap(model, compression="bfloat16"))
+    check(model, optimizer, reference(), tolerance=0.02)
+    for mixing in ({"local_steps": 2, "mixing_delay": 1}, {"local_steps": 2, "outer_lr": 0.7}):
+        train(model := Network(), optimizer := wrap(model, **mixing))
+        check(model, optimizer)
+
+
+def compressed():
+    """Without updates the learners' weights come together, and their mean stays."""
+    train(model := Network(), optimizer := wrap(model, compression=4))
+    distance, mean = optimizer.consensus_distance(), job.mean(flat(model))
+    optimizer.zero_grad()
+    for _ in range(20):
+        optimizer.step()
+    assert optimizer.consensus_distance() < distance / 4
+    torch.testing.assert_close(job.mean(flat(model)), mean, rtol=0, atol=1e-6)
+    check(model, optimizer)
+
+
+def rescaled():
+    """On a ring each learner draws the partner with which it compares its gradients."""
+    model = Network()
+    optimizer = wrap(model, lambda m: torch.optim.Adam(m.parameters(), 0.01), rescale_updates=True, topology="ring")
+    train(model, optimizer, range(17 - 4 * (RANK == 1)))
+    optimizer.join()
+    train(model, optimizer, range(17, 27))
+    assert 1 < max(optimizer.algorithm.rescaler.factors) <= LEARNERS**0.5 + 1e-9
+    check(model, optimizer)
+
+
+def overflow():
+    """One rank's overflow makes its whole learner leave the update out, and no other."""
+    for around in (lambda model: model, DDP):
+        model, scaler = around(Network().float()), torch.amp.GradScaler("cpu", init_scale=4.0)
+        optimizer = wrap(model)
+        for step in range(STEPS):
+            optimizer.zero_grad()
+            scaler.scale(loss_of(model, step, RANK) * (torch.inf if (step, RANK) == (2, 1) else 1)).backward()
+            scaler.unscale_(optimizer)
+            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            scaler.step(optimizer)
+            scaler.update()
+        assert scaler.get_scale() == (2 if RANK < K else 4)
+        check(model, optimizer, reference(skips=[(2, 0)]).float(), tolerance=0.02)
+
+
+def skipped():
+    wanted = reference(skips=[(2, 0)])
+    for around, ranks in ((DDP, (0, 1)), (DDP, (1,)), (lambda model: model, (0, 1)), (lambda model: model, (0,))):
+        model = around(Network())
+        train(model, optimizer := wrap(model), skips=lambda step, ranks=ranks: step == 2 and RANK in ranks)
+        check(model, optimizer, wanted)
+
+
+def uneven():
+    """Ranks run out of batches at different steps, inside a learner too. Then all train on."""
+    for around, batches in ((DDP, [1, 3, 4, 2, 4, 4]), (lambda model: model, [2, 0, 4, 4, 1, 1])):
+        model = around(Network())
+        train(model, optimizer := wrap(model), range(batches[RANK]))
+        optimizer.join()
+        train(model, optimizer, range(4, 6))
+        check(model, optimizer, reference(6, has_batch=lambda step, rank, n=batches: step < n[rank] or step >= 4))
+
+
+def unusual_gradients():
+    """Two optimizers, gradients that no backward pass has made, a closure, and a model with fewer rows than ranks."""
+    model = Network()
+    parts = [[*model.first.parameters(), *model.middle.parameters()], [model.last.weight], [model.last.bias]]
+    optimizers = [wrap(model, lambda _, part=part: torch.optim.Adam(part, 0.01), rescale_updates=False) for part in parts]
+    for step in range(2 + RANK % 3):
+        gradients = torch.autograd.grad(loss_of(model, step, RANK), list(model.parameters()))
+        for p, gradient in zip(model.parameters(), gradients, strict=True):
+            p.grad = gradient.clone()
+        for optimizer in optimizers:
+            optimizer.step()
+    optimizers[0].join()
+    for optimizer in optimizers[1:]:
+        optimizer.close()
+    check(model, optimizers[0])
+
+    optimizer = wrap(model := Network(), lambda m: torch.optim.LBFGS(m.parameters(), max_iter=3, line_search_fn="strong_wolfe"))
+    for step in range(2):
+
+        def closure(step=step):
+            optimizer.zero_grad()
+            (loss := loss_of(model, step, RANK)).backward()
+            return loss
+
+        optimizer.step(closure)
+    check(model, optimizer)
+
+
+def resumed():
+    """Each rank's state resumes exactly. That of learners with one rank is refused: a learner's ranks would differ."""
+    mixing = {"compression": 4, "local_steps": 2, "mixing_delay": 1}
+    train(model := Network(), optimizer := wrap(model, **mixing), range(3))
+    state = optimizer.state_dict()
+    train(model, optimizer, range(3, 7))
+    optimizer.close()
+    optimizer = wrap(again := Network(), **mixing)
+    optimizer.load_state_dict(state)
+    train(again, optimizer, range(3, 7))
+    assert torch.equal(flat(again), flat(model))
+    check(again, optimizer)
+
+    single = dpsgd.DecentralizedOptimizer(lamb(model), model)
+    train(model, single, range(1))
+    state = single.state_dict()
+    single.close()
+    optimizer = wrap(model)
+    optimizer.load_state_dict(state)
+    with pytest.raises(ValueError, match="was given to"):
+        train(model, optimizer, range(1))
+    optimizer.close()
+
+
+def checkpointed():
+    with tempfile.TemporaryDirectory() as own:
+        folder = Path(job.broadcast(own))
+        optimizer = wrap(model := Network())
+        with optimizer.checkpointing(folder, every=2):
+            train(model, optimizer)
+        check(model, optimizer, wanted := reference())
+        optimizer = wrap(model := Network())
+        with optimizer.checkpointing(folder, every=2):
+            torch.testing.assert_close(flat(model), wanted.mean(0))
+            train(model, optimizer, range(optimizer.steps_taken, STEPS + 2))
+        check(model, optimizer)
+
+
+def loaded_on_rank_0():
+    """The other ranks' first gradients are those of other weights, so rank 0 must not update by their mean."""
+    optimizer = wrap(model := Network())
+    if RANK == 0:
+        model.last.bias.data.add_(1)
+    train(model, optimizer, range(2))
+    check(model, optimizer)
+
+
+def errors():
+    model = Network()
+    for ranks, words in ((job.size - 1, "does not divide"), (1 + RANK % 2, "the same on all ranks")):
+        with pytest.raises(ValueError, match=words):
+            dpsgd.DecentralizedOptimizer(lamb(model), model, ranks_per_learner=ranks)
+    optimizer = wrap(model)
+    with pytest.raises(RuntimeError, match="same number of backward passes"):
+        train(model, optimizer, parts=1 + RANK % 2)
+    optimizer.close()
+
+
+CHECKS = (
+    equation, ddp_before_and_after, options, compressed, rescaled, overflow, skipped, uneven, unusual_gradients,
+    resumed, checkpointed, loaded_on_rank_0, errors,
+)  # fmt: skip
+for each in CHECKS:
+    if each.__name__ in sys.argv[1:] or not sys.argv[1:]:
+        each()
+        if RANK == 0:
+            print(f"{each.__name__}: passed", flush=True)
