@@ -6,31 +6,31 @@ import threading
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Protocol, cast
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Point
+from horovod_dpsgd.algorithms.multi_rank import MultiRankDPSGD
 from horovod_dpsgd.algorithms.ssgd import SSGD
-from horovod_dpsgd.gossip import PartnerExchange
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
-from horovod_dpsgd.script.dcp_callers import Callers
-from horovod_dpsgd.script.drift import Drift
-from horovod_dpsgd.script.erased_averages import Lasting
-from horovod_dpsgd.script.loaded_weights import Loads
-from horovod_dpsgd.script.model_hooks import Usage
-from horovod_dpsgd.script.publishing import Timing
-from horovod_dpsgd.script.skipped_steps import AloneInStep, Skips
-from horovod_dpsgd.script.state_sync import Agreement, catch_up
+from horovod_dpsgd.script.checks import RuntimeChecks
+from horovod_dpsgd.script.dcp_callers import StateDictCallers
+from horovod_dpsgd.script.loaded_weights import load_detectors
+from horovod_dpsgd.script.model_hooks import ModelUsage
+from horovod_dpsgd.script.observer import StepObserver
+from horovod_dpsgd.script.publishing import PublishTiming
+from horovod_dpsgd.script.skipped_steps import AloneInStep, SkipDetector
+from horovod_dpsgd.script.state_sync import Agreement, broadcast_state, catch_up
 from horovod_dpsgd.script.uneven_inputs import Joining
-from horovod_dpsgd.script.warnings import PartnerCheck, warn_about_unaveraged
 from horovod_dpsgd.system import interrupts
 
 open_in: defaultdict[Group, list[Participant]] = defaultdict(list)  # by job, in the same order on all learners
@@ -51,24 +51,27 @@ class Participant:
     run: returns the optimizer's hooks, or None once the script has dropped the optimizer (see `lifetime`).
     is_published: whether the algorithm has begun its current step. is_stepping: whether the script has, too.
     shares_parameters: whether another optimizer mixes some of them too, which would outdate an early copy.
+    gradients: those of this learner's ranks, if it has several.
     """
 
     def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, refresh: Callable[[], None]) -> None:
         self.algorithm, self.job, self.refresh = algorithm, job, refresh
+        self.gradients = algorithm.gradients if isinstance(algorithm, MultiRankDPSGD) else None
         self.run: Callable[[], StepHooks | None] = lambda: None
-        self.usage = Usage(algorithm, model, self._before_training_pass)
-        self.timing = Timing(algorithm)
-        self.skips = Skips(algorithm)
+        self.usage = ModelUsage(algorithm, model, self._before_training_pass)
+        self.timing = PublishTiming(algorithm)
+        self.skips = SkipDetector(algorithm)
         is_in_training = any(other.agreement.weights_may_differ for other in self.of_model())
         self.agreement: Agreement = Agreement(algorithm, is_in_training)
         self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
-        self.callers, self._drift = Callers(algorithm.learners), Drift(algorithm)
-        self.check = PartnerCheck(algorithm)
+        self.callers = StateDictCallers(algorithm.learners)
+        is_first = not self.of_model()
+        self.usage.may_warn &= is_first  # one warning for a model is enough
+        self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.joining.refuse, is_first, job.rank)
+        self._observers: list[StepObserver] = [*load_detectors(algorithm), *self.checks.observers]
         self.is_published = self.is_stepping = self.is_closed = self.shares_parameters = False
         self._joined_at = 0  # the step of the last join
         self._thread = threading.current_thread()  # that trains
-        self.usage.may_warn &= not self.of_model()  # one warning for a model is enough
-        self._drift.is_on &= not self.of_model()
         open_in[job].append(self)
         self.note_new_exchange()
 
@@ -115,6 +118,8 @@ class Participant:
     def follow(self) -> bool:
         """Bring the exchange up to date. Collective. Returns False if the gradients are those of replaced weights."""
         self.refresh()
+        if self.gradients:  # ranks without batches hear of the step, and take part in what follows
+            self.gradients.meet(Point.STEP, self.algorithm.optimizer)
         has_changed = self.timing.observe()  # before the weights may be replaced
         keeps_weights = self.follow_parameters()
         self._follow_weights(has_changed)
@@ -177,9 +182,9 @@ class Participant:
     def join(self) -> None:
         """Take the others' steps, with all optimizers of the model, until no learner has batches left. Collective."""
         self.refresh()
-        self.agree()
         algorithm, together = self.algorithm, self.of_model()
         if isinstance(algorithm, SSGD) and algorithm.gradients.uneven:
+            self.agree()
             algorithm.gradients.uneven.__exit__(None, None, None)  # DDP gives all the weights of the last to join
             for other in together:
                 catch_up(other.algorithm)
@@ -187,11 +192,32 @@ class Participant:
         with ExitStack() as stack:
             for other in together:
                 stack.enter_context(other.skips.joined())
+            if self.gradients:
+                stack.enter_context(self.gradients.joined())
+                self._follow_own_ranks(self.gradients, together)
+            self.agree()
             for most in self.joining.join():
                 behind = [pair for pair in zip(together, most, strict=True) if pair[0].algorithm.step < pair[1]]
-                min(behind, key=lambda pair: pair[0]._share_of(pair[1]))[0]._step_in_join(together)
+                due = min(behind, key=lambda pair: pair[0]._share_of(pair[1]))[0]
+                # A learner's ranks may hear of the steps of several optimizers in different orders
+                (self._stepping(Point.STEP, due.algorithm.optimizer) or due)._step_in_join(together)
         for other in together:
             other._joined_at = other.algorithm.step
+
+    def _follow_own_ranks(self, gradients: LearnerGradients, together: list[Participant]) -> None:
+        """Take the steps of this learner's other ranks until all have joined, and then their optimizer state."""
+        while due := self._stepping(Point.JOIN):
+            due.agree()
+            due._step_in_join(together)
+        for algorithm in (cast(MultiRankDPSGD, other.algorithm) for other in together if other.gradients):
+            if algorithm.updated_by is not None:
+                broadcast_state(algorithm, algorithm.updated_by, among=gradients.ranks)
+                algorithm.updated_by = None
+
+    def _stepping(self, point: Point, proposed: torch.optim.Optimizer | None = None) -> Participant | None:
+        """Return the participant whose step the ranks of this learner take next, if it has several."""
+        optimizer = self.gradients and self.gradients.stepping(self.gradients.meet(point, proposed))
+        return next((other for other in open_in[self.job] if other.algorithm.optimizer is optimizer), None)
 
     def _share_of(self, goal: int) -> tuple[float, int]:
         """Return how far this optimizer is, relative to its steps: one may take five for each of another."""
@@ -221,7 +247,7 @@ class Participant:
         return exchanges and (algorithm.settings.mix_after_update or not self.is_published)
 
     def make_up_for_skips(self, **when: bool) -> None:
-        """Average, without an update, once for each step that the script has skipped here. when: see `Skips.find`."""
+        """Average, without an update, once for each step that was skipped here. when: see `SkipDetector.find`."""
         if self.is_stepping:  # a closure may discard what it likes
             return
         with self.algorithm.learners.inside("step()"):
@@ -261,10 +287,8 @@ class Participant:
         attend(self.job, is_waiting=False)
         if run := self.run():
             run.begin_step()
-        if self._loads:
-            self._loads.begin_step()
-        if self._lasting:
-            self._lasting.begin_step()
+        for observer in self._observers:
+            observer.begin_step()
         self.publish()
 
     def step_with(self, has_gradients: bool, *args: Any, **kwargs: Any) -> None:
@@ -275,8 +299,9 @@ class Participant:
             with self.updating(algorithm.settings.mix_after_update):
                 algorithm.optimizer.step(*args, **kwargs)
 
-        if self._lasting and not algorithm.settings.mix_after_update:
-            self._lasting.before_average()
+        if not algorithm.settings.mix_after_update:
+            for observer in self._observers:
+                observer.before_average()
         algorithm.update = update
         try:
             with self.skips.watching_partners():
@@ -294,29 +319,22 @@ class Participant:
     @contextmanager
     def updating(self, average_follows: bool) -> Iterator[None]:
         """The block lets the optimizer update the weights."""
-        with self._lasting.update() if self._lasting else nullcontext():
-            yield
-        if self._lasting and average_follows:
-            self._lasting.before_average()
+        for observer in self._observers:
+            observer.before_update()
+        yield
+        for observer in self._observers:
+            observer.after_update()
+            if average_follows:
+                observer.before_average()
 
     def end_step(self, is_updated: bool) -> None:
         """Finish a step. Publish the new weights now if the next forward pass will not do it."""
-        algorithm = self.algorithm
-        algorithm.masters.write_back(is_updated)
-        if self._loads:
-            self._loads.end_step()
-        if self.usage.steps == 0:
-            exchanged = (p for other in open_in[self.job] for p in other.algorithm.exchanged())
-            warn_about_unaveraged(algorithm.model, exchanged)
-            if self.usage.may_warn and self.job.rank == 0 and isinstance(algorithm, Decentralized):
-                algorithm.suggest_rescaling()
-        if self._drift.is_due():
-            self._drift.measure(p for other in open_in[self.job] for p in other.algorithm.exchanged())
+        self.algorithm.masters.write_back(is_updated)
+        for observer in self._observers:
+            observer.end_step()
         self.usage.steps += 1
         if run := self.run():
             run.end_step()
-        if algorithm.topology and algorithm.topology.exchange(algorithm.step - 1) is not None:
-            self.check.note_rate()
         self.is_stepping = self.is_published = False
         if not self.timing.sees_forward:
             self._publish_early()
@@ -324,14 +342,9 @@ class Participant:
     def note_new_exchange(self) -> None:
         """Call it when the algorithm has taken other parameters."""
         self.skips.passes.note_new_parameters()
-        algorithm, settings = self.algorithm, self.algorithm.settings
-        self._lasting = Lasting(algorithm, self.joining.refuse) if isinstance(algorithm, Decentralized) else None
-        has_rounds = settings.outer or settings.mixing_delay
-        self._loads = Loads(algorithm) if has_rounds and isinstance(algorithm, DPSGD) else None
+        for observer in self._observers:
+            observer.note_new_exchange()
         self.is_published = False
-        exchange = self.algorithm.exchange if isinstance(self.algorithm, DPSGD) else None
-        if isinstance(exchange, PartnerExchange):
-            exchange.observer = self.check
         _note_shared_parameters(self.job)
 
     def of_model(self) -> list[Participant]:
@@ -343,6 +356,8 @@ class Participant:
         open_in[self.job].remove(self)
         _note_shared_parameters(self.job)
         self.usage.end()
+        if self.gradients:
+            self.gradients.remove(self.algorithm.optimizer)
         together &= not self.job.has_ended  # by hvd.shutdown() or dist.destroy_process_group()
         with self.algorithm.learners.inside("close()"):
             if together and self.skips.was_ahead():  # nobody would receive the weights of its next step
@@ -350,8 +365,10 @@ class Participant:
             self.skips.stop()
             if together:
                 self.algorithm.close()
-                for part in (self.joining, self.timing, self.callers, self._drift, self.skips.reports):
+                for part in (self.joining, self.timing, self.callers, self.skips.reports):
                     part.close()
+                for observer in self._observers:
+                    observer.close()
             elif isinstance(self.algorithm, DPSGD) and not self.job.uses_mpi:
                 self.algorithm.exchange.finish_messages()
 
@@ -373,6 +390,10 @@ def attend(job: Group, is_waiting: bool = True) -> None:
         participant.joining.attend(is_waiting)
         if is_waiting:
             participant.skips.attend()
+
+
+def _exchanged(job: Group) -> list[Tensor]:
+    return [p for participant in open_in[job] for p in participant.algorithm.exchanged()]
 
 
 def _steps_begun(model: nn.Module, job: Group) -> list[int]:
