@@ -2,7 +2,6 @@
 
 import itertools
 import json
-import sys
 from importlib.util import find_spec
 
 import pytest
@@ -93,9 +92,3 @@ def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_p
         assert {path.parent.name for path in tmp_path.glob("*/optimizer.pt")} == {
             f"checkpoint-{step}" for step in (15, 30, 45, 60)
         }
-
-
-def test_a_script_for_ddp_is_told_what_to_change(tmp_path):
-    (tmp_path / "train.py").write_text("import os; os.environ['RANK']; init_process_group()")
-    done = run([sys.executable, "-m", "horovod_dpsgd.elastic", "--learners=2", str(tmp_path / "train.py")], HUNG, 1)
-    assert "no process group" in done.stderr.splitlines()[-1]

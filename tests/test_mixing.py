@@ -18,7 +18,6 @@ def test_asynchronous_jobs_take_every_compression(compression):
         ({"compression": 8, "outer_lr": 0.7}, "matching", {}, "outer_lr needs the average of all weights"),
         ({"compression": "bfloat16"}, "hierarchical", {}, "no compressed weights"),
         ({}, "hierarchical", {"elastic": True}, "use matching"),
-        ({}, "matching", {"elastic": True, "mesh": True}, "a sharded model"),
     ],
 )
 def test_a_refusal_gives_its_reason(keys, topology, mode, words):

@@ -14,7 +14,9 @@ from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType
 from torch.utils.data import IterableDataset
 
+from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic.learners import connect
+from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.script.warnings import log
 
@@ -23,6 +25,8 @@ PLAIN_SKIP = FunctionType(skip_first_batches.__code__, skip_first_batches.__glob
 
 def isolate(accelerator: Any) -> None:
     """Make an accelerator count the places, but gather nothing. The main process is the learner that `is_first`."""
+    if ranks_per_learner() > 1:
+        raise MachineError("Trainer and accelerate need learners of one rank in an elastic job: omit --ranks-per-learner")
     learners = connect()
 
     def index(_state: object) -> int:

@@ -23,11 +23,13 @@ from torch.nn.parallel import DistributedDataParallel
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.averaging import restored
 from horovod_dpsgd.algorithms.base import copy_state, map_state
+from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Point
 from horovod_dpsgd.algorithms.rescaling import Rescaler
+from horovod_dpsgd.job.connecting import describe
 from horovod_dpsgd.job.elastic import ranks as elastic_ranks
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.job.signals import DeferredSignals
-from horovod_dpsgd.pytorch import never_compiled, scaler
+from horovod_dpsgd.pytorch import ddp, hooks, never_compiled, scaler
 from horovod_dpsgd.pytorch.state import by_number, is_called_by_dcp, load_unrounded, wait_for_staging
 from horovod_dpsgd.script import mean, registered, schedule_free
 from horovod_dpsgd.script.checkpoint import Checkpoint
@@ -120,7 +122,7 @@ class Rank:
         if news.has_weights:
             self.ranks.barrier()  # before anybody writes to the copy again
         if then_update and self.update:
-            with nullcontext() if self.ranks.is_leader else self.rescaler.applied():  # the leader's algorithm does it
+            with Rescaler.applied(self.rescaler):
                 self.update()
             self.model.write()
             self.ranks.barrier()
@@ -227,6 +229,10 @@ class LearnerRescaler(Rescaler):
 
     rank: Rank
 
+    def applied(self, closure: Any = None) -> Any:
+        """Leave it to `Rank.do_follow`: measuring the gradients of shards is collective."""
+        return nullcontext(closure)
+
     def compare(self, own: Tensor, other: Tensor) -> None:
         self.rank.on_all(self.rank.do_rescaler, "compare", own, other)
 
@@ -253,22 +259,46 @@ class OptimizerOfRanks(DecentralizedOptimizer):
     """The class that a `DecentralizedOptimizer` takes on in such a job. That class describes the methods."""
 
     _rank: Rank
+    _gradients: LearnerGradients | None
 
     @classmethod
     def adopt(cls, self: Any, model: nn.Module, options: dict[str, Any]) -> None:
         """Finish the construction of a `DecentralizedOptimizer`, or of an object of the script's subclass."""
         if schedule_free.is_training(self.optimizer) is not None or isinstance(self.optimizer, torch.optim.LBFGS):
             raise ValueError(f"{type(self.optimizer).__name__} needs learners of one rank in an elastic job")
+        if (mesh := options.pop("mesh")) is not None and mesh.size() > 1:
+            raise ValueError(f"the mesh has {mesh.size()} replicas, but a learner of an elastic job holds only one")
         self.__class__ = cls if (kind := type(self)) is DecentralizedOptimizer else type(kind.__name__, (kind, cls), {})
         module = model.module if isinstance(model, DistributedDataParallel) else model
         self._rank = rank = Rank(self.optimizer, module, options)
-        self._gradients = Gradients(rank.ranks, model)
-        self.has_overflowed = False
+        self.has_overflowed, self._gradients = False, None
+        has_ddp = any(isinstance(part, DistributedDataParallel) for part in model.modules())
+        if not (has_ddp or rank.is_sharded):
+            self._average_gradients(model)
         if rank.inner:
             self.algorithm, self.participant, self._run = rank.inner.algorithm, rank.inner.participant, rank.inner._run
         else:
-            hooks = dict.fromkeys(["stop_at", "note_ends"], lambda _: None)
-            self._run = SimpleNamespace(progress=rank.progress, require_fixed_group=refuse, **hooks)
+            of_leader = dict.fromkeys(["stop_at", "note_ends"], lambda _: None)
+            self._run = SimpleNamespace(progress=rank.progress, require_fixed_group=refuse, **of_leader)
+
+    def _average_gradients(self, model: nn.Module) -> None:
+        """Do what DDP would, unless a forward pass shows that there is one around the model."""
+        ranks = describe(self._rank.ranks.group.duplicate(), self._rank.ranks.stall_timeout)
+        self._gradients = gradients = LearnerGradients(ranks, self.param_groups[0]["params"][0].device, None)
+        gradients.add(self.optimizer, model)
+        gradients.watch()
+
+        def look_for_ddp() -> None:
+            hook.remove()
+            if ddp.active():
+                self._leave_gradients()
+
+        hook = hooks.before_forward(model, look_for_ddp)
+
+    def _leave_gradients(self) -> None:
+        if self._gradients:
+            self._gradients.remove(self.optimizer)
+        self._gradients = None
 
     def __repr__(self) -> str:
         return f"DecentralizedOptimizer({self.optimizer!r})"
@@ -285,9 +315,9 @@ class OptimizerOfRanks(DecentralizedOptimizer):
                 loss = closure()
         else:  # it may call the closure several times
             raise ValueError(f"{type(self.optimizer).__name__} with a closure needs learners of one rank")
-        held = [p for group in self.optimizer.param_groups for p in group["params"]]
-        is_finite = scaler.unscale(self, held)
-        self._gradients.average(held)
+        if self._gradients:
+            self._gradients.meet(Point.UPDATE, self.optimizer)
+        is_finite = scaler.unscale(self, (p for group in self.param_groups for p in group["params"]))
         rank.update = functools.partial(self.optimizer.step, *args, **kwargs)
         rank.call("step()", lambda: rank.inner.step(), joins=True, has_overflowed=not is_finite)
         self.has_overflowed = rank.has_overflowed
@@ -325,7 +355,8 @@ class OptimizerOfRanks(DecentralizedOptimizer):
         rank.ranks.enter("averaged()")
         copy = WholeCopy(leaves, rank.ranks)
         block = rank.inner.averaged(*copy.copies) if rank.inner else nullcontext()
-        with restored(map(local, copy.tensors())), self._block("averaged()", block):
+        paused = self._gradients.paused() if self._gradients else nullcontext()
+        with paused, restored(map(local, copy.tensors())), self._block("averaged()", block):
             copy.read()
             try:
                 yield
@@ -350,6 +381,7 @@ class OptimizerOfRanks(DecentralizedOptimizer):
 
     def close(self) -> None:
         self._rank.call("close()", lambda: self._rank.inner.close())
+        self._leave_gradients()
 
     def state_dict(self) -> dict[str, Any]:
         """Not collective, so that one rank can save. Only the leader of an unsharded model adds the weights and step."""

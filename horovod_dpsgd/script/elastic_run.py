@@ -18,16 +18,18 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.data import DistributedSampler
 
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.decentralized import Decentralized
-from horovod_dpsgd.errors import ModelError
+from horovod_dpsgd.errors import DataError, MachineError, ModelError
 from horovod_dpsgd.job.elastic.learners import connect, refuse
 from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
 from horovod_dpsgd.parameters import checksum
+from horovod_dpsgd.pytorch import samplers
 from horovod_dpsgd.script import mean
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.progress import progress_in
@@ -57,7 +59,7 @@ class ElasticRun(Run):
         self._standing.slack = self._stale = STALE * self.algorithm.topology.local_steps
         self._lag = self.algorithm.topology.local_steps  # steps behind the job that a learner makes up by itself
         self._layout = _layout(self.algorithm)
-        self._optimizer = getattr(self.algorithm.optimizer, "of_whole_tensors", self.algorithm.optimizer)  # the script's
+        self._optimizer = getattr(self.algorithm.optimizer, "of_whole_tensors", self.algorithm.optimizer)
         self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
 
     @property
@@ -121,6 +123,7 @@ class ElasticRun(Run):
             log.warning("the script counts its own steps: use optimizer.steps_taken or optimizer.epochs()")
         if self.progress.own_steps == 0:
             self._check_registered()
+            _check_sampler(self.algorithm.learners.size)
         keeps_weights &= super().prepare_step()
         membership.check_place()
         self._standing.check()
@@ -275,6 +278,22 @@ class ElasticRun(Run):
 def _is_ahead(step: int, batches: int, job: dict[str, Any], slack: int) -> bool:
     """A learner that was cut off and ran on alone has more steps than the job, but less training."""
     return bool(step > job["step"] + slack and batches > job["progress"]["batches"])
+
+
+def _check_sampler(places: int) -> None:
+    """Raise DataError if the script divides its training data by the process group, which is only this learner's."""
+    if places > 1 and torch.distributed.is_initialized() and (in_use := samplers.in_use()):
+        if all(isinstance(each, DistributedSampler) and each.num_replicas == ranks_per_learner() for each in in_use):
+            raise DataError(
+                "all learners would train on the same data, because torch.distributed knows only the ranks of one "
+                "learner. Write DistributedSampler(dataset, num_replicas=dpsgd.size(), rank=dpsgd.rank())"
+            )
+
+
+def check_ranks(wanted: object) -> None:
+    """Raise MachineError unless the keyword `ranks_per_learner` agrees with the command, which decides."""
+    if wanted not in (None, (ranks := ranks_per_learner()), "host" if ranks > 1 else None):
+        raise MachineError(f"ranks_per_learner is {wanted!r}, but this elastic job has --ranks-per-learner {ranks}")
 
 
 def check_options(algorithm: str | None) -> None:

@@ -1,7 +1,5 @@
 """What needs a fixed group says so in an elastic job."""
 
-import importlib
-
 import pytest
 import torch
 
@@ -22,10 +20,7 @@ def refused(words, call, *arguments, **keywords):
 
 
 refused("hierarchical", wrap, topology="hierarchical")
-importlib.reload(dpsgd)  # the server of `preloaded` has imported it outside the job
-with pytest.raises(MachineError, match="remove init_process_group"):
-    torch.distributed.init_process_group("gloo")
-refused("sharded", wrap, mesh=object())
+refused("ranks_per_learner is 2", wrap, ranks_per_learner=2)
 optimizer = wrap()
 refused("a second", wrap)
 refused("join", optimizer.join)
