@@ -59,18 +59,21 @@ def check_equation_2(everyone, epochs):
 
 
 @needs_fsdp
-def test_sharded_learners_train_by_equation_2_and_resume_with_other_ranks(loaded_python, tmp_path):
+def test_sharded_learners_train_by_equation_2_and_resume_with_other_ranks(loaded_python, torchrun, tmp_path):
     _, everyone = train(loaded_python, 2, 2, tmp_path, "fsdp", 3)
     check_equation_2(everyone, 3)
     (weights, averages, moments), model = reference(2, 3), runpy.run_path(str(PROGRAM))["problem"]()[0]
     model.load_state_dict(torch.load(max((tmp_path / "saved").iterdir()))["model"])
     assert_close(parameters_to_vector(model.parameters()), weights.mean(0))
 
-    _, everyone = train(loaded_python, 1, 3, tmp_path, "fsdp", 4)
-    for seen in everyone:
-        assert (seen["first_step"], seen["first_epoch"]) == (12, 3)
-        assert_close([seen["moments"], seen["first_average"]], [moments, averages.mean(0)])
-    assert len((tmp_path / "2-1.steps").read_text().splitlines()) == 6  # an epoch had 4 steps, and now has 6
+    def check_start(seen, step, epoch, *tensors):
+        assert (seen["first_step"], seen["first_epoch"]) == (step, epoch)
+        assert_close((seen["first_weights"], seen["moments"], seen["first_average"]), tensors)
+
+    torchrun(3, PROGRAM, tmp_path, "mesh", 4, "{}")  # a fixed group, whose epoch has 6 steps instead of 4
+    check_start(before := torch.load(tmp_path / "2.pt"), 12, 3, weights.mean(0), moments, averages.mean(0))
+    _, (seen,) = train(loaded_python, 1, 1, tmp_path, "fsdp", 5)
+    check_start(seen, 18, 4, before["mean"], before["last_moments"], before["average"])
 
 
 @pytest.mark.parametrize(("wrapper", "ranks"), [("ddp", 1), ("plain", 2)])
@@ -83,7 +86,7 @@ def test_unsharded_learners_train_by_equation_2(loaded_python, tmp_path, wrapper
     [("ddp", {"asynchronous": True, "compression": 4}), pytest.param("fsdp", {"compression": 4}, marks=needs_fsdp)],
     ids=["asynchronous", "synchronous"],
 )
-def test_the_ranks_of_a_learner_agree_through_a_death_and_a_preemption(loaded_python, tmp_path, soak, wrapper, keywords):
+def test_a_learners_ranks_agree_through_a_death_and_a_preemption(loaded_python, tmp_path, soak, wrapper, keywords):
     if wrapper == "fsdp" and not soak:
         pytest.skip("the example has the death of a sharded learner")
     done, everyone = train(loaded_python, 2, 2, tmp_path, wrapper, 0, rescale_updates=True, **keywords)
@@ -114,7 +117,6 @@ def test_the_sharded_example_ends_at_its_loss_after_the_death_of_a_rank(loaded_p
     def last_loss(*words):
         done = run(command(loaded_python, 2, 2, *words, REPOSITORY / "examples/sharded_transformer.py"), HUNG, 0)
         (loss,) = re.findall(r"loss ([\d.]+), accuracy", done.stdout)
-        print(done.stdout, done.stderr)
         return float(loss)
 
     disturbed = last_loss(PROGRAMS / "elastic_victim.py", tmp_path)

@@ -39,6 +39,8 @@ def isolate(accelerator: Any) -> None:
             # Later learners get the means before the first step from a record: an empty one cannot pass for another
             learners.mean(torch.zeros(int(learners.membership.network.status.stage != Stage.STARTING), device="cpu"))
 
+    # The classes are patched, not these objects: accelerate, Trainer and scripts create new `PartialState()` objects
+    # wherever they need one, and accelerate has no backend whose main process can change. A process has only one job
     PartialState.wait_for_everyone = wait_for_everyone
     skip_first_batches.__code__ = _skip_first_batches.__code__  # scripts and Trainer have imported it by name
     # accelerate divides the data by the index of one class, and finds the main process by that of the other
@@ -73,7 +75,8 @@ class TrainingLoader:
         self._loaded: tuple[int, int] | None = None  # the checkpoint's step, and its batches since the epoch began
 
     @property  # type: ignore[misc]
-    def __class__(self) -> type:  # accelerate and Trainer ask isinstance
+    def __class__(self) -> type:
+        """accelerate and Trainer ask isinstance, of several classes. Its own loaders fake `__class__` for that too."""
         return type(self._loader)
 
     def __getattr__(self, name: str) -> Any:

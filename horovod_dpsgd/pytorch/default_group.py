@@ -3,6 +3,9 @@
 Such a script sees a group, but it is made only when a call needs it: making one is collective, takes memory on a GPU,
 and rules out the script's own `init_process_group()`. Scripts may have imported PyTorch's functions by name, so these
 are not replaced. All of them read `group.WORLD`, and this module answers there, by who asks.
+
+The answer has to depend on the caller: a script's `is_initialized()` must be true, or it would not divide its data, but
+a library that hears the same would wait for all ranks in a call that only one makes. PyTorch has no hook for either.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ class Checkpoint:
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"every is a number of steps, 1 or more, not {every!r}")
         self._run, self._every = run, every
-        self._learners, self._signals = run.algorithm.learners.patient(), signals or DeferredSignals()
+        self._learners, self._signals = run.everyone.patient(), signals or DeferredSignals()
         job = self._learners.membership.options.job if isinstance(self._learners, ElasticLearners) else uuid.uuid4().hex
         self._folder = CheckpointFolder(folder.expanduser().absolute(), job)
         self._writer: threading.Thread | None = None
@@ -98,15 +98,15 @@ class Checkpoint:
         readers = self._learners.permanent  # in a fixed group only rank 0 needs to see the folder
         state: Any = None
 
-        def read() -> Any:
+        def read() -> bool:
             nonlocal state
             state = self._folder.load(self._run.progress.batches)
-            return state and {key: part for key, part in state.items() if key not in ("model", "optimizer")}
+            return bool(state)
 
         if readers.size == 1:
             read()
-        elif small_parts := readers.by_first(read):
-            state = small_parts | {"optimizer": from_root(state and state["optimizer"], readers)}
+        elif readers.by_first(read):
+            state = from_root(state and state | {"model": None}, readers)  # the optimizer's state has the weights too
         self._saved_classes = state.get("registered_classes", []) if state else []
         self._check_registered()
         if state:
@@ -142,6 +142,7 @@ class Checkpoint:
         with run.averaged(*self._modules()):
             # After a partition the counts differ. All take the largest, so that no later save seems to be older
             self._left_to_other = run.progress.batches = _largest(learners, run.progress.batches)
+            run.prepare_checkpoint()
             return write_once(learners, lambda: run.is_first, lambda: self._start_writing(in_background))
 
     def _start_writing(self, in_background: bool) -> bool:

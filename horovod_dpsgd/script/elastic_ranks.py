@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.averaging import restored
-from horovod_dpsgd.algorithms.base import copy_state, map_state
+from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Point
 from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.job.connecting import describe
@@ -30,14 +30,14 @@ from horovod_dpsgd.job.elastic import ranks as elastic_ranks
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.job.signals import DeferredSignals
 from horovod_dpsgd.pytorch import ddp, hooks, never_compiled, scaler
-from horovod_dpsgd.pytorch.state import by_number, is_called_by_dcp, load_unrounded, wait_for_staging
+from horovod_dpsgd.pytorch.state import is_called_by_dcp, load_unrounded, wait_for_staging
 from horovod_dpsgd.script import mean, registered, schedule_free
 from horovod_dpsgd.script.checkpoint import Checkpoint
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.progress import Progress
 from horovod_dpsgd.script.run import stateful
 from horovod_dpsgd.script.schedules import schedulers_among
-from horovod_dpsgd.script.whole_copy import WholeCopy, is_sharded, local, part_of
+from horovod_dpsgd.script.whole_copy import WholeCopy, gathered, is_sharded, local, sharded_state
 
 
 class Rank:
@@ -147,25 +147,14 @@ class Rank:
                 raise TypeError(f"a {type(thing).__name__} with sharded tensors cannot be registered: use an nn.Module")
         self.call("register_state()", lambda: self.inner.register_state(thing))
 
-    def do_gather_state(self) -> dict[str, Any]:
-        """Return the optimizer's state dict with whole tensors, on the leader. A GPU holds one of them at a time."""
-
-        def whole(value: Any) -> Any:
-            if not is_sharded(value):
-                return value
-            value = value.full_tensor()
-            return value.cpu() if self.ranks.is_leader else None
-
-        return dict(map_state(whole, self.optimizer.state_dict()))
+    def do_gather_state(self) -> Any:
+        return gathered(self.optimizer.state_dict(), keep=self.ranks.is_leader)
 
     def do_load_state(self, state: Any = None) -> None:
-        """Load the leader's `state`, which has whole tensors."""
+        """Load the leader's `state` of the optimizer, which has whole tensors."""
         with self.ranks.shared_file(lambda path: torch.save(state, path)) as path:
             state = torch.load(path, "cpu", weights_only=False, mmap=True)
-        for number, p in by_number(self.optimizer, state).items():
-            if number in state["state"]:
-                state["state"][number] = map_state(functools.partial(_sharded_like, p), state["state"][number])
-        load_unrounded(self.optimizer, state)
+        load_unrounded(self.optimizer, sharded_state(state, self.optimizer))
 
     def do_rescaler(self, method: str, *arguments: Any) -> None:
         getattr(Rescaler, method)(self.rescaler, *arguments)
@@ -178,17 +167,6 @@ class Rank:
 def _to_send(thing: Any) -> tuple[Any, list[registered.Keys]]:
     state = thing.state_dict()
     return copy_state(state), [keys for keys, t in registered.tensors_in(state) if not t.is_cpu]
-
-
-def _sharded_like(p: Any, value: Any) -> Any:
-    """Return a copy of a value in the optimizer's state of `p`: this rank's shard, if `p` is sharded."""
-    if not isinstance(value, Tensor):
-        return value
-    if not (is_sharded(p) and value.dim() and value.shape == p.shape):
-        return value.clone()
-    shard = torch.empty_like(p, dtype=value.dtype)
-    local(shard).copy_(part_of(value, p))
-    return shard
 
 
 class WholeOptimizer(torch.optim.Optimizer):
@@ -388,7 +366,8 @@ class OptimizerOfRanks(DecentralizedOptimizer):
         rank = self._rank
         if rank.is_sharded or not rank.inner or is_called_by_dcp():
             return self.optimizer.state_dict()
-        rank.model.write()
+        if not rank.is_copy_newer:
+            rank.model.write()
         return dict(rank.inner.state_dict())
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

@@ -59,7 +59,6 @@ class ElasticRun(Run):
         self._standing.slack = self._stale = STALE * self.algorithm.topology.local_steps
         self._lag = self.algorithm.topology.local_steps  # steps behind the job that a learner makes up by itself
         self._layout = _layout(self.algorithm)
-        self._optimizer = getattr(self.algorithm.optimizer, "of_whole_tensors", self.algorithm.optimizer)
         self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
 
     @property
@@ -210,7 +209,7 @@ class ElasticRun(Run):
     def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
         """Go to the job's step, with its weights if this learner's are stale. Returns whether it has kept its own."""
         if is_stale:  # optimizers that are not PyTorch's may hold weights in their state
-            is_plain = is_of_pytorch(self._optimizer)
+            is_plain = is_of_pytorch(self.script_optimizer)
             state = self._membership.fetch(WEIGHTS, hold=True) if is_plain else self._fetch_whole(hold=True)
             if state and state["step"] >= self.algorithm.step:
                 self._go_to(state) if is_plain else self._take_over(state)
@@ -263,7 +262,7 @@ class ElasticRun(Run):
         self.algorithm.load_own_state(own)
         self.participant.note_new_exchange()
         self.progress.load_state_dict(state["progress"])
-        for group, values in zip(self._optimizer.param_groups, state["groups"], strict=True):
+        for group, values in zip(self.script_optimizer.param_groups, state["groups"], strict=True):
             group.update(values)
         self.load_registered(state)
 
@@ -282,12 +281,13 @@ def _is_ahead(step: int, batches: int, job: dict[str, Any], slack: int) -> bool:
 
 def _check_sampler(places: int) -> None:
     """Raise DataError if the script divides its training data by the process group, which is only this learner's."""
-    if places > 1 and torch.distributed.is_initialized() and (in_use := samplers.in_use()):
-        if all(isinstance(each, DistributedSampler) and each.num_replicas == ranks_per_learner() for each in in_use):
-            raise DataError(
-                "all learners would train on the same data, because torch.distributed knows only the ranks of one "
-                "learner. Write DistributedSampler(dataset, num_replicas=dpsgd.size(), rank=dpsgd.rank())"
-            )
+    ranks = ranks_per_learner()
+    in_use = samplers.in_use() if places > 1 and (ranks > 1 or torch.distributed.is_initialized()) else []
+    if in_use and all(isinstance(each, DistributedSampler) and each.num_replicas == ranks for each in in_use):
+        raise DataError(
+            "all learners would train on the same data, because torch.distributed knows only the ranks of one learner. "
+            "Write DistributedSampler(dataset, num_replicas=dpsgd.size(), rank=dpsgd.rank())"
+        )
 
 
 def check_ranks(wanted: object) -> None:

@@ -32,6 +32,8 @@ def stateful(thing: Any) -> Any:
 class Run:
     """The state of a run beyond the optimizer's, and the hooks that `Participant` calls in every step.
 
+    everyone: the processes that save a checkpoint together.
+    script_optimizer: the one that the script has wrapped. The algorithm's may hold shards or a copy instead.
     registered: the objects given to `register_state`.
     loads: how often a state was loaded, or taken over from another learner.
     on_step: if set, it is called when a step begins, with the job's step at the last call and now.
@@ -39,6 +41,8 @@ class Run:
 
     def __init__(self, participant: Participant) -> None:
         self.participant, self.algorithm = participant, participant.algorithm
+        self.everyone = self.algorithm.learners
+        self.script_optimizer = getattr(self.algorithm.optimizer, "of_whole_tensors", self.algorithm.optimizer)
         self.progress = participant.agreement.progress
         self.registered: list[Any] = []
         self.on_step: Callable[[int, int], None] | None = None
@@ -85,9 +89,12 @@ class Run:
 
     def _claim(self, things: list[Any]) -> None:
         for thing, (state, on_gpu) in zip(things, self._unclaimed, strict=False):
-            registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
+            self._load(thing, state, on_gpu)
         del self._unclaimed[: len(things)]
         self.loads += 1
+
+    def _load(self, thing: Any, state: Any, on_gpu: list[registered.Keys]) -> None:
+        registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
 
     def optimizer_state(self, known: dict[str, int] | None = None) -> dict[str, Any]:
         self.participant.usage.note_checkpoint()
@@ -103,6 +110,9 @@ class Run:
             self.participant.timing.load_state(own["changes"])
 
     # For `checkpoint.Checkpoint`
+
+    def prepare_checkpoint(self) -> None:
+        """Called on all processes, before one of them calls `checkpoint`."""
 
     def checkpoint(self) -> dict[str, Any]:
         """Return the state, without NumPy's numbers, which schedulers leave and `weights_only` cannot load."""
@@ -125,7 +135,7 @@ class Run:
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
         """Yield a function like `on_step`, which returns what any learner's signals ask for at this step."""
-        rounds = Rounds(self.algorithm.learners, signals)
+        rounds = Rounds(self.everyone, signals)
         yield lambda _last, step: rounds.asked(step)
         rounds.close()
 

@@ -1,20 +1,23 @@
-"""A whole copy of a model in main memory that the ranks of a learner share. Each reads and writes its own shards."""
+"""A whole copy of a model in host memory that the ranks of a learner share. Each reads and writes its own shards."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
 from itertools import accumulate, compress
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from horovod_dpsgd.algorithms.base import map_state
 from horovod_dpsgd.algorithms.moving import fingerprints
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.job.elastic.ranks import Ranks
 from horovod_dpsgd.parameters import ALIGNMENT
 from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch.state import by_number
 from horovod_dpsgd.script.frozen_weights import is_plain
 
 
@@ -124,3 +127,33 @@ def part_of(whole: Tensor, like: Any) -> Tensor:
             start = min(length, width * mesh.get_local_rank(axis))
             whole = whole.narrow(placement.dim, start, min(width, length - start))
     return whole
+
+
+def gathered(state: Any, keep: bool) -> Any:
+    """Return a state dict with whole tensors in host memory, if this rank is to `keep` them. Collective."""
+
+    def whole(value: Any) -> Any:
+        if not is_sharded(value):
+            return value
+        value = value.detach().full_tensor()  # a GPU holds only one at a time
+        return value.cpu() if keep else None
+
+    return map_state(whole, state)
+
+
+def sharded_like(like: Any, value: Any) -> Any:
+    """Return a copy of a whole tensor: this rank's shard, if `like` is sharded and has its shape."""
+    if not isinstance(value, Tensor):
+        return value
+    if not (is_sharded(like) and value.dim() and value.shape == like.shape):
+        return value.clone()
+    shard = torch.empty_like(like, dtype=value.dtype)
+    local(shard).copy_(part_of(value, like))
+    return shard
+
+
+def sharded_state(state: dict[str, Any], optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    """Undo `gathered` for an optimizer's state dict, with this optimizer's number of shards."""
+    parameters = by_number(optimizer, state)
+    parts = {k: map_state(partial(sharded_like, parameters.get(k)), values) for k, values in state["state"].items()}
+    return state | {"state": parts}

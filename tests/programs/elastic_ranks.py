@@ -34,15 +34,23 @@ def whole(tensors):
     return torch.cat([(t.full_tensor() if hasattr(t, "full_tensor") else t).detach().flatten() for t in tensors])
 
 
+def moments(optimizer):
+    return whole(optimizer.state[p]["exp_avg"] for p in optimizer.param_groups[0]["params"])
+
+
 def main(folder, wrapper, epochs, keywords):
-    dist.init_process_group("gloo")
+    if wrapper != "plain":
+        dist.init_process_group("gloo")
     (model, data), (average, _) = problem(), problem()
     trained = model
-    if wrapper == "fsdp":
+    if wrapper in ("fsdp", "mesh"):
+        from torch.distributed.device_mesh import init_device_mesh
         from torch.distributed.fsdp import fully_shard
 
+        mesh = init_device_mesh("cpu", (1, dist.get_world_size()), mesh_dim_names=("replicate", "shard"))
         for module in (model[0], model, average[0], average):
-            fully_shard(module)
+            fully_shard(module, mesh=mesh["shard"])
+        keywords |= {"mesh": mesh["replicate"]} if wrapper == "mesh" else {}
     elif wrapper != "plain":
         trained = nn.parallel.DistributedDataParallel(model)
     optimizer = dpsgd.DecentralizedOptimizer(optimizer_of(model), model, **keywords)
@@ -54,8 +62,8 @@ def main(folder, wrapper, epochs, keywords):
     name, seen = folder / f"{dpsgd.rank()}-{life}", {}
     with name.with_suffix(".steps").open("w", buffering=1) as steps, optimizer.checkpointing(folder / "saved", 10**6):
         seen["first_step"] = optimizer.steps_taken
-        seen["moments"] = whole(state["exp_avg"] for state in optimizer.state.values()) if optimizer.state else None
-        seen["first_average"] = whole(average.parameters())
+        seen["moments"] = moments(optimizer) if optimizer.state else None
+        seen["first_weights"], seen["first_average"] = whole(model.parameters()), whole(average.parameters())
         taken = 0
         for epoch, batches in optimizer.epochs(epochs or 10**6, loader):
             seen.setdefault("first_epoch", epoch)
@@ -65,7 +73,8 @@ def main(folder, wrapper, epochs, keywords):
                 nn.utils.clip_grad_norm_(model.parameters(), 0.5)
                 optimizer.step()
                 scheduler.step()
-                torch._foreach_lerp_([p.detach() for p in average.parameters()], [p.detach() for p in model.parameters()], 0.5)
+                for mean, p in zip(average.parameters(), model.parameters(), strict=True):
+                    mean.detach().lerp_(p.detach(), 0.5)
                 rate, taken = optimizer.param_groups[0]["lr"], taken + 1
                 print(optimizer.steps_taken, rate, whole(model.parameters()).tolist(), file=steps)
                 if not epochs and dpsgd.rank() == 3 and life < 2 and taken == 12:
@@ -73,7 +82,7 @@ def main(folder, wrapper, epochs, keywords):
             is_back = life == 2 and taken > 12
             if not epochs and dpsgd.init().mean_of(is_back):
                 break
-    seen["own"] = whole(model.parameters())
+    seen["own"], seen["last_moments"] = whole(model.parameters()), moments(optimizer)
     with optimizer.averaged(average), torch.no_grad():
         seen |= {"mean": whole(model.parameters()), "average": whole(average.parameters())}
         seen["loss"] = nn.functional.mse_loss(model(data.tensors[0]), data.tensors[1]).item()

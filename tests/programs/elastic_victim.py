@@ -19,7 +19,7 @@ is_victim, is_restarted = os.environ["DPSGD_PLACE"] == os.environ["RANK"] == "1"
 
 
 def after_update(optimizer, *_):
-    if not hasattr(optimizer.param_groups[0]["params"][0], "placements"):  # a trial of `rescale_updates`
+    if not any(hasattr(p, "placements") for p in optimizer.state):  # a trial of `rescale_updates`
         return
     if is_restarted:
         back.touch()

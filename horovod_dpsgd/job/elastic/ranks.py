@@ -90,7 +90,7 @@ class Ranks:
 
     @contextmanager
     def shared_file(self, fill: Callable[[str], object]) -> Iterator[str]:
-        """Yield the path of a file in main memory, after the leader has called `fill` with it. Mappings outlive it.
+        """Yield the path of a file in host memory, after the leader has called `fill` with it. Mappings outlive it.
 
         Unlike a file in /dev/shm it is not limited to 64 MB in a container, and a killed learner leaves nothing behind.
         """

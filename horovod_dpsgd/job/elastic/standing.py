@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import sys
 import threading
 import time
@@ -19,10 +20,13 @@ from typing import Any, NoReturn
 from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
 from horovod_dpsgd.job.elastic.options import CUT_OFF
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
+from horovod_dpsgd.job.learners import STALL_TIMEOUT
 from horovod_dpsgd.job.waiting import StallError
 from horovod_dpsgd.terminal.command_line import BAD_INPUT
 
 log = logging.getLogger(__name__)
+
+RECORD = re.compile("[0-9a-f]{32}")  # the name of a file in which the command notes a learner's exit status
 
 
 class LeftOver(SystemExit):
@@ -39,7 +43,11 @@ class Standing:
         self._is_failing = self._is_out = self._has_state = False
 
     def watch_exit(self) -> None:
-        """Note the status that the script gives to `sys.exit`: exit handlers cannot see it."""
+        """Note the status that the script gives to `sys.exit`.
+
+        An exit handler must tell other hosts whether the job has ended, and Python shows it no status. Neither
+        `sys.excepthook` nor `sys.last_value` sees a SystemExit, so only a wrapper can.
+        """
         plain_exit = sys.exit
 
         def noting_exit(status: Any = None) -> NoReturn:
@@ -128,9 +136,10 @@ class Standing:
 
     def _has_ended_well(self, peer: Peer) -> bool:
         """A script that raises SystemExit itself has announced an end, whatever its status. The command knows it."""
-        status = ""
-        with suppress(OSError):  # it ran on another host, or under another supervisor
-            while peer.status.record and not (status := Path(peer.status.record).read_text()):
+        status, record, deadline = "", Path(peer.status.record), time.monotonic() + STALL_TIMEOUT
+        is_record = RECORD.fullmatch(record.name) and os.path.isfile(record)  # a peer must not make it read any other file
+        with suppress(OSError):  # the peer's command has just ended
+            while is_record and not (status := record.read_text()) and time.monotonic() < deadline:
                 self._network.note()  # this learner does not hang
                 time.sleep(HEARTBEAT / 5)
         if status in ("", "0"):
