@@ -14,6 +14,7 @@ nav:
       - Adam and the learning rate: docs/rescaling.md
       - Compression for slow links: docs/compression.md
       - Trainer, accelerate, Lightning: docs/frameworks.md
+      - A host as one learner: docs/hosts.md
       - Sharded models: docs/sharded.md
       - Examples: examples/README.md
       - API reference: docs/reference.md

@@ -19,6 +19,10 @@ def test_asynchronous_jobs_take_every_compression(compression):
         ({"compression": "bfloat16"}, "hierarchical", {}, "no compressed weights"),
         ({}, "hierarchical", {"elastic": True}, "use matching"),
         ({}, "matching", {"elastic": True, "mesh": True}, "a sharded model"),
+        ({}, "matching", {"ranks_per_learner": 2, "mesh": True}, "each replica is a learner"),
+        ({}, "hierarchical", {"ranks_per_learner": "host"}, "use matching"),
+        ({}, "matching", {"ranks_per_learner": 2, "asynchronous": True}, "one rank each"),
+        *[({}, "ring", {"ranks_per_learner": bad}, "a whole number") for bad in (0, True, 2.0, "node", [2])],
     ],
 )
 def test_a_refusal_gives_its_reason(keys, topology, mode, words):

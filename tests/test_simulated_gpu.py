@@ -35,6 +35,11 @@ def test_scripts_follow_the_equation(torchrun, learners, scene):
     check_ended_in_order(torchrun(learners, *SCENES, *scene.split()), learners)
 
 
+def test_a_host_is_one_learner(torchrun, soak):
+    ranks = 8 if soak else 4
+    check_ended_in_order(torchrun(ranks, *SCENES, "hosts", "--two-hosts", env={"SIMULATED_GPUS": "8"}), ranks)
+
+
 def test_learners_that_share_a_gpu_follow_it_too(torchrun):
     check_ended_in_order(torchrun(2, *SCENES, "plain", env={"SIMULATED_GPUS": "1"}), 2)
 

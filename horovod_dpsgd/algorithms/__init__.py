@@ -31,7 +31,7 @@ class Entry:
 ALGORITHMS = {
     "ssgd": Entry("ssgd:SSGD", takes=frozenset({"power_sgd_rank"}), needs="horovod"),
     "ssgd-star": Entry("ssgd_star:SSGDStar", takes=frozenset({"noise_std"}), needs="horovod"),
-    "dpsgd": Entry("dpsgd:DPSGD", takes=frozenset({"topology", "mix_moments", *mixing.DEFAULTS})),
+    "dpsgd": Entry("dpsgd:DPSGD", takes=frozenset({"topology", "mix_moments", "ranks_per_learner", *mixing.DEFAULTS})),
     "adpsgd": Entry("adpsgd:ADPSGD", asynchronous=True, takes=frozenset({"topology", *mixing.ASYNCHRONOUS})),
 }
 

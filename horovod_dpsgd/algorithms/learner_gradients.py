@@ -63,8 +63,9 @@ class LearnerGradients:
         self._models: dict[Optimizer, nn.Module] = {}
         self._ddp: dict[ddp.InSubgroup, set[int]] = {}  # with the ids of the parameters in its buckets
         self._hooks: dict[Tensor, RemovableHandle] = {}
-        self._fresh: set[int] = set()  # ids of the parameters that backward passes have given gradients
-        self._equal: set[int] = set()  # and of those whose gradients are means
+        self._fresh: set[int] = set()  # ids of the parameters that this backward pass has given gradients
+        self._equal: set[int] = set()  # of those whose gradients are means
+        self._spent: set[int] = set()  # and of those whose gradients a step has used
         self._pass, self._loss = -1, 0.0
 
     def add(self, optimizer: Optimizer, model: nn.Module) -> None:
@@ -116,6 +117,7 @@ class LearnerGradients:
 
     def _note_gradient(self, key: int, _gradient: Tensor) -> None:
         self._equal.discard(key)
+        self._spent.discard(key)
         if not self._is_paused:
             self._fresh.add(key)
             if self._pass != (current := backward.current_pass()):
@@ -128,10 +130,9 @@ class LearnerGradients:
         for model in (model for model in used if model.is_reducing):
             self._equal |= self._ddp[model]
             model.is_reducing = backward.is_nested()
-        if not any(model.is_accumulating for model in used):
-            own = self._own(p for p in self._parameters() if id(p) in fresh or p not in self._hooks)
-            if own:
-                self._call(Point.BACKWARD, own)
+        is_due = fresh and not any(model.is_accumulating for model in used)  # a nested pass may have left nothing
+        if is_due and (own := self._own(self._parameters()) - self._spent):
+            self._call(Point.BACKWARD, own)
 
     def _own(self, parameters: Iterable[Tensor]) -> set[int]:
         """Return the ids of those parameters whose gradients are still this rank's own."""
@@ -148,7 +149,9 @@ class LearnerGradients:
         """
         roll = self._call(point, self._own(_held_by(optimizer)) if optimizer else set(), optimizer, update)
         if optimizer and point is Point.UPDATE:
-            self._equal -= set(map(id, _held_by(optimizer)))  # a script may set the next ones without a backward pass
+            held = {id(p) for p in _held_by(optimizer)}
+            self._equal -= held  # a script may set the next ones without a backward pass
+            self._spent |= held & set(map(id, self._hooks))
             for model in self._ddp:
                 model.end_step()
         return roll

@@ -22,11 +22,13 @@ from horovod_dpsgd import gossip
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Point
+from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.gossip.codec import CopyCodec
 from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.gossip.share import Share
 from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.topology import Topology
 
 _gradients: dict[object, LearnerGradients] = {}  # all optimizers of a learner share one
@@ -170,6 +172,18 @@ class MultiRankDPSGD(DPSGD):
             if staged[root] is not part:
                 part.copy_(staged[root])
         self.parameters.scatter(self._share.flat)
+
+    def own_state(self) -> dict[str, Any]:
+        """The state of the exchange is stored under the name of this rank's share, since it fits no other."""
+        state = super().own_state()
+        of_exchange = {key: state.pop(key) for key in ("published", *self.exchange.codec.state_dict()) if key in state}
+        return state | {self._share.name: of_exchange}
+
+    def load_own_state(self, state: dict[str, Any]) -> None:
+        checksums = self.learners.gather((self._counterparts.rank, checksum(self.parameters.parameters)))
+        if len(set(checksums)) > self._counterparts.size:
+            raise ModelError("the ranks of a learner have loaded different weights: place ranks on hosts as before")
+        super().load_own_state({k: v for k, v in state.items() if k != "published"} | state.get(self._share.name, {}))
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         """Add what a ring sends inside the learner: all of it to average gradients, and half to gather the weights."""

@@ -20,7 +20,7 @@ class Share:
         line = ALIGNMENT // whole.dtype.itemsize
         length = -(-whole.numel // (count * line)) * line
         self._whole, self.flat = whole, torch.zeros(count * length, dtype=whole.dtype, device=whole.device)
-        self.rows = self.flat.split(length)
+        self.name, self.rows = f"share {place} of {count}", self.flat.split(length)
         self._cuts: list[tuple[int, slice]] = []  # the index of a parameter, and its elements in the order of memory
         pieces = []
         for index, (p, offset) in enumerate(zip(whole.parameters, whole.offsets, strict=True)):

@@ -6,6 +6,7 @@ themselves: a shard under `fully_shard`, or a share of the weights with `ranks_p
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections import Counter
 from collections.abc import Sequence
@@ -17,8 +18,6 @@ from horovod_dpsgd.job.learners import Learners
 log = logging.getLogger(__name__)
 
 RanksPerLearner: TypeAlias = int | Literal["host"] | None
-
-_has_suggested = False
 
 
 def among(job: Learners, ranks: Sequence[int]) -> Learners:
@@ -47,14 +46,13 @@ def members(node_of: Sequence[int], ranks_per_learner: RanksPerLearner) -> list[
     return [order[first : first + size] for first in range(0, len(order), size)]
 
 
-def suggest(job: Learners) -> None:
-    """Log a hint, once and on rank 0, if several hosts have the same number of ranks, and more than one."""
-    global _has_suggested
+def suggest(job: Learners, setting: str = 'ranks_per_learner="host"') -> None:
+    """Log a hint on rank 0 if several hosts have the same number of ranks, and more than one."""
     if job.rank == 0 and job.nodes > 1 and set(Counter(job.node_of).values()) == {job.local_size} != {1}:
-        if not _has_suggested:
-            log.warning(
-                'each of the %d ranks on a host exchanges the whole model. With ranks_per_learner="host" they '
-                "all-reduce their gradients, and together send one model per step. ranks_per_learner=1 hides this hint",
-                job.local_size,
-            )
-        _has_suggested = True
+        _warn_once(
+            f"each of the {job.local_size} ranks of a host exchanges the whole model. With {setting} they all-reduce "
+            "their gradients, and together send one model per step. Set ranks_per_learner=1 to hide this message"
+        )
+
+
+_warn_once = functools.cache(log.warning)

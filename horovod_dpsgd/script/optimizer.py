@@ -103,8 +103,8 @@ class DecentralizedOptimizer(Wrapper):
         ranks_per_learner: subgroups.RanksPerLearner = None,
     ) -> None:
         mixing = Mixing.among(locals())
-        name = str(getattr(topology, "name", topology))
-        refused = partial(refusal, mixing, name, asynchronous, mesh=mesh is not None, ranks_per_learner=ranks_per_learner)
+        name, is_sharded = str(getattr(topology, "name", topology)), mesh is not None
+        refused = partial(refusal, mixing, name, asynchronous, mesh=is_sharded, ranks_per_learner=ranks_per_learner)
         if reason := refused():
             raise ValueError(reason)
         if rescale_updates not in (None, True, False):
@@ -114,7 +114,7 @@ class DecentralizedOptimizer(Wrapper):
             if reason := refused(elastic=True):
                 raise MachineError(reason)
             elastic_run.check_options(os.environ.get(ALGO))
-        check_arguments(optimizer, model, is_sharded=mesh is not None)
+        check_arguments(optimizer, model, is_sharded)
         super().__init__(optimizer)
         scaler.ask_for_every_step(self)
         module = model.module if isinstance(model, DistributedDataParallel) else model

@@ -30,6 +30,7 @@ from horovod_dpsgd.terminal.progress import bar, say
 from horovod_dpsgd.training import checkpoint, model_folder, recipe_file
 from horovod_dpsgd.training.arguments import parser
 from horovod_dpsgd.training.consistency import check_consistency
+from horovod_dpsgd.training.from_recipe import members
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.recipe import Recipe, check_resumable
 from horovod_dpsgd.training.run_log import CONFIG, RESULT
@@ -89,6 +90,7 @@ def _prepare(
 ) -> Trainer | None:
     """Return the run, ready to train; None, after a line that says so, if nothing is left to do. Collective."""
     check_consistency(learners, recipe)
+    members(recipe, learners.node_of)  # which raises before a folder is made
     folder = learners.by_first(partial(_open_folder, recipe, learners.size, args.output, bool(args.resume)))
     _check_shared(folder, learners)
     manifest = checkpoint.newest(folder / "checkpoints", say, learners) if args.resume else None

@@ -1,4 +1,4 @@
-"""Make what a recipe describes: its schedule, its optimizer, and what the algorithm is told."""
+"""Make what a recipe describes: its schedule, its optimizer and its algorithm."""
 
 from __future__ import annotations
 
@@ -7,8 +7,12 @@ from dataclasses import replace
 
 import torch
 
-from horovod_dpsgd import topology
+from horovod_dpsgd import algorithms, topology
 from horovod_dpsgd.algorithms import Settings
+from horovod_dpsgd.algorithms.multi_rank import MultiRankDPSGD
+from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.job import subgroups
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.lamb import LAMB, without_adaptation
 from horovod_dpsgd.training import schedules
 from horovod_dpsgd.training.recipe import Recipe
@@ -29,6 +33,24 @@ def make_schedule(recipe: Recipe, samples: int) -> schedules.Schedule:
         case _:
             after = schedules.constant(recipe.lr)
     return schedules.linear_warmup(after, warmup, recipe.warmup_from)
+
+
+def members(recipe: Recipe, node_of: Sequence[int]) -> list[list[int]]:
+    """Return the ranks of each learner. Raises RecipeError if they cannot be divided equally."""
+    try:
+        return subgroups.members(node_of, recipe.ranks_per_learner)
+    except ValueError as error:
+        raise RecipeError(str(error)) from error
+
+
+def make_algorithm(recipe: Recipe, samples: int, model: torch.nn.Module, learners: Learners) -> algorithms.Algorithm:
+    """Return the algorithm, with its optimizer. Collective."""
+    ranks = members(recipe, learners.node_of)
+    settings = make_settings(recipe, samples, len(ranks), learners.node_of)
+    arguments = make_optimizer(recipe, model), model, learners, settings
+    if recipe.ranks_per_learner is None and recipe.may_have_several_ranks:
+        subgroups.suggest(learners, "--set ranks_per_learner=host")
+    return MultiRankDPSGD(*arguments, ranks) if len(ranks[0]) > 1 else algorithms.find(recipe.algo)(*arguments)
 
 
 def make_settings(recipe: Recipe, samples: int, size: int, node_of: Sequence[int]) -> Settings:

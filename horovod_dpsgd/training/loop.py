@@ -19,7 +19,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from horovod_dpsgd import algorithms
 from horovod_dpsgd.gossip.counter import SharedCounter
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
@@ -28,7 +27,7 @@ from horovod_dpsgd.training import checkpoint, instruments
 from horovod_dpsgd.training.delays import Stopwatch, delay
 from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.evaluation import Heldout, evaluate_averaged, evaluate_own, own_are_averaged
-from horovod_dpsgd.training.from_recipe import make_optimizer, make_schedule, make_settings
+from horovod_dpsgd.training.from_recipe import make_algorithm, make_schedule
 from horovod_dpsgd.training.measured import Measured
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.result import result_of, staleness
@@ -63,9 +62,7 @@ class Trainer:
         self.schedule = make_schedule(recipe, task.samples)
         seed_everything(recipe.seed)
         self.model = learners.all_or_none(task.make_model, "making the model").to(recipe.device)
-        settings = make_settings(recipe, task.samples, learners.size, learners.node_of)
-        optimizer = make_optimizer(recipe, self.model)
-        self.algorithm = algorithms.find(recipe.algo)(optimizer, self.model, learners, settings)
+        self.algorithm = make_algorithm(recipe, task.samples, self.model, learners)
         # The same weights, and called as the model is
         called = cast(torch.nn.Module, torch.compile(self.model)) if recipe.compile else self.model
         self._network = self.algorithm.network(called)

@@ -57,6 +57,7 @@ class Recipe(BaseModel):
     power_sgd_rank: int = Field(0, ge=0)  # SSGD under torchrun: PyTorch's PowerSGD sends gradients of this rank
     noise_std: float = Field(0.0, ge=0)  # SSGD*: standard deviation of the weight noise
     mix_moments: bool = False  # DPSGD: mix momentum, or Adam's moments, as the weights
+    ranks_per_learner: int | Literal["host"] | None = None  # DPSGD: these average their gradients; null: 1, with a hint
 
     # The ways of mixing, which `Mixing` describes and checks
     compression: Compression = Mixing.compression
@@ -120,7 +121,7 @@ class Recipe(BaseModel):
     @classmethod
     def _refuse_true_for_a_number(cls, value: Any, info: ValidationInfo) -> Any:
         """Refuse true for a number, because pydantic would read it as 1. False is 0, which turns many things off."""
-        if value is True and info.field_name in NUMBERS:
+        if value is True and info.field_name in (*NUMBERS, "ranks_per_learner"):
             raise ValueError("a number is expected")
         return value
 
@@ -173,12 +174,21 @@ class Recipe(BaseModel):
     def mixing(self) -> Mixing:
         return Mixing.among(vars(self))
 
+    @property
+    def may_have_several_ranks(self) -> bool:
+        """Whether `ranks_per_learner` may be more than 1."""
+        is_taken = "ranks_per_learner" in ALGORITHMS[self.algo].takes and self.topology != "hierarchical"
+        return is_taken and not (self.mix_moments or self.diagnostics)
+
     def _check_mixing(self, takes: Collection[str]) -> None:
         used = self.mixing.used() + ["mixing_strength"] * (self.mixing_strength_end is not None)
         for key in (key for key in used if key not in takes):
             raise ValueError(f"{key} is for algo {taking(key)}")
-        if reason := refusal(self.mixing, self.topology, ALGORITHMS[self.algo].asynchronous):
+        asynchronous, ranks = ALGORITHMS[self.algo].asynchronous, self.ranks_per_learner
+        if reason := refusal(self.mixing, self.topology, asynchronous, ranks_per_learner=ranks):
             raise ValueError(reason)
+        if ranks not in (None, 1) and not self.may_have_several_ranks:
+            raise ValueError("ranks_per_learner is for algo dpsgd, without mix_moments and diagnostics")
         if self.mixing_delay >= self.local_steps:
             raise ValueError(f"mixing_delay must be below local_steps, which is {self.local_steps}")
         if self.outer_lr is not None and not self.mix_after_update:

@@ -18,6 +18,8 @@ from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import learner_gradients
 from horovod_dpsgd.integrations.process_group import imitate_torchrun
 from horovod_dpsgd.lamb import LAMB
+from horovod_dpsgd.training.from_recipe import make_algorithm
+from horovod_dpsgd.training.recipe import Recipe
 
 torch.set_default_dtype(torch.float64)
 imitate_torchrun()  # a default process group, also under mpirun
@@ -224,7 +226,7 @@ def unusual_gradients():
     """Two optimizers, gradients that no backward pass has made, a closure, and a model with fewer rows than ranks."""
     model = Network()
     parts = [[*model.first.parameters(), *model.middle.parameters()], [model.last.weight], [model.last.bias]]
-    optimizers = [wrap(model, lambda _, part=part: torch.optim.Adam(part, 0.01), rescale_updates=False) for part in parts]
+    optimizers = [wrap(model, lambda _, part=part: torch.optim.Adam(part, 0.01)) for part in parts]
     for step in range(2 + RANK % 3):
         gradients = torch.autograd.grad(loss_of(model, step, RANK), list(model.parameters()))
         for p, gradient in zip(model.parameters(), gradients, strict=True):
@@ -236,7 +238,8 @@ def unusual_gradients():
         optimizer.close()
     check(model, optimizers[0])
 
-    optimizer = wrap(model := Network(), lambda m: torch.optim.LBFGS(m.parameters(), max_iter=3, line_search_fn="strong_wolfe"))
+    model = Network().to(memory_format=torch.contiguous_format)  # LBFGS takes no other
+    optimizer = wrap(model, lambda m: torch.optim.LBFGS(m.parameters(), max_iter=3, line_search_fn="strong_wolfe"))
     for step in range(2):
 
         def closure(step=step):
@@ -260,6 +263,13 @@ def resumed():
     train(again, optimizer, range(3, 7))
     assert torch.equal(flat(again), flat(model))
     check(again, optimizer)
+
+    optimizer = wrap(model := Network(), **mixing)
+    state["decentralized"]["model"]["last.bias"] += RANK  # as if the ranks had been in other learners
+    optimizer.load_state_dict(state)
+    with pytest.raises(ValueError, match="loaded different weights"):
+        train(model, optimizer, range(1))
+    optimizer.close()
 
     single = dpsgd.DecentralizedOptimizer(lamb(model), model)
     train(model, single, range(1))
@@ -303,12 +313,32 @@ def errors():
     optimizer = wrap(model)
     with pytest.raises(RuntimeError, match="same number of backward passes"):
         train(model, optimizer, parts=1 + RANK % 2)
+    optimizer.participant.skips.passes.reset()  # a script would end here. close() must not make up for this step
     optimizer.close()
+
+
+def recipe():
+    """The algorithm of a recipe, in the training loop's steps and resumed on the way."""
+    keys = {"task": "t", "model": "m", "lr": 0.05, "batch_size": 12, "max_steps": STEPS, "optimizer": "lamb"}
+    keys |= {"weight_decay": 0.1, "exempt_vectors": False, "clip_norm": 0.1, "betas": (0.9, 0.999)}
+    state = None
+    for steps in (range(2), range(2, STEPS)):
+        algorithm = make_algorithm(Recipe(**keys, ranks_per_learner=K), 120, model := Network(), job)
+        if state:
+            algorithm.load_state_dict(state)
+        for step in steps:
+            algorithm.begin_step()
+            model.zero_grad()
+            loss_of(model, step, RANK).backward()
+            algorithm.end_step()
+        state = algorithm.state_dict()
+        algorithm.close()
+    torch.testing.assert_close(flat(model), reference()[RANK // K], rtol=0, atol=1e-9)
 
 
 CHECKS = (
     equation, ddp_before_and_after, options, compressed, rescaled, overflow, skipped, uneven, unusual_gradients,
-    resumed, checkpointed, loaded_on_rank_0, errors,
+    resumed, checkpointed, loaded_on_rank_0, errors, recipe,
 )  # fmt: skip
 for each in CHECKS:
     if each.__name__ in sys.argv[1:] or not sys.argv[1:]:

@@ -33,6 +33,16 @@ def test_dpsgd_between_hosts_matches_equation_2(loaded_python):
     assert done.stdout.count("equal") == 8
 
 
+def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
+    hosts = ["-ppn", "4", "-hosts", "host1,host2"] if "ppn" in mpirun_hosts()[0] else ["-H", "host1:4,host2:4"]
+    program = str(REPOSITORY / "tests/two_hosts/host_learners.py")
+    done = run_on_host1(["mpirun", "-np", "8", *hosts, loaded_python, program], timeout=HUNG)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    sent = [float(models) for models in re.findall(r"host\d sends ([\d.]+) models", done.stdout)]
+    assert len(sent) == 2 and all(0.95 < models <= 1.05 for models in sent), sent
+    assert done.stderr.count('With ranks_per_learner="host"') == 1
+
+
 def test_exchanges_between_hosts_are_never_torn_or_stale(loaded_python, soak):
     program = [str(PROGRAMS / "no_torn_reads.py"), str(20_000 if soak else 2000), "random-ring", "1031"]
     done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), loaded_python, *program], timeout=3600)

@@ -14,6 +14,7 @@ from torch import nn
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import parameters, topology
+from horovod_dpsgd.pytorch import process_groups
 
 IS_ELASTIC = "DPSGD_MEET" in os.environ
 RANK, SIZE = (dpsgd.rank(), dpsgd.size()) if IS_ELASTIC else (int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
@@ -110,6 +111,27 @@ def sharded() -> None:
     with optimizer.averaged():
         check(model.first.full_tensor(), wanted.mean(0))
     dist.destroy_process_group()  # and no close()
+
+
+def hosts() -> None:
+    """Two hosts that are one learner each, with and without DDP. A host sends one model per step."""
+    dist.init_process_group("nccl")
+    ranks = SIZE // 2
+    wanted = expected(size=2, batch=lambda step, k: sum(batch(step, ranks * k + r) for r in range(ranks)) / ranks)
+    for around in (nn.parallel.DistributedDataParallel, lambda model: model):
+        model = around(inner := Product().cuda())
+        optimizer, of_all_ranks = wrap(model, ranks_per_learner="host"), process_groups.collectives_of_all_ranks()
+        with mock.patch.object(process_groups, "swap", wraps=process_groups.swap) as swap:
+            train(model, optimizer)
+        sent = sum(dpsgd.init().gather_on_node(sum(call.args[1].nbytes for call in swap.call_args_list)))
+        assert 1 <= sent / STEPS / sum(p.nbytes for p in inner.parameters()) <= 1.05
+        assert process_groups.collectives_of_all_ranks() == of_all_ranks
+        optimizer.join()
+        with optimizer.averaged():
+            check(inner.first, wanted.mean(0))
+        check(inner.first, wanted[RANK // ranks])
+        optimizer.close()
+    dist.destroy_process_group()
 
 
 def plain() -> None:
@@ -260,6 +282,8 @@ def restart() -> None:
 
 if "--host-each" in sys.argv:  # each rank is alone on a host, and leaves all GPUs but the first unused
     os.environ |= {"GROUP_RANK": str(RANK), "LOCAL_RANK": "0"}
+if "--two-hosts" in sys.argv:
+    os.environ["GROUP_RANK"] = str(2 * RANK // SIZE)
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
 for scene in sys.argv[1].split(","):
     globals()[scene]()
