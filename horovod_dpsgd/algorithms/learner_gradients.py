@@ -44,7 +44,7 @@ class Roll(NamedTuple):
     optimizer: float  # the index of the one that steps
     is_stepping: float
     has_joined: float
-    has_own_gradients: float
+    wants_mean: float
     declines_update: float
     rank_with_batch: float  # -1 if there is none
     minus_lr: float
@@ -170,8 +170,9 @@ class LearnerGradients:
         index, has_batch = list(self._models).index(optimizer) if optimizer else -1, not self._has_joined
         lr = float(optimizer.param_groups[0].get("lr") or 0) if optimizer and point is Point.UPDATE else 0
         answer = Roll(
-            -point, point, index, has_batch and point >= Point.STEP, self._has_joined,
-            bool(own) or point is Point.BACKWARD, has_batch and not update, self.ranks.rank if has_batch else -1, -lr, lr,
+            -point, point, index, is_stepping=has_batch and point >= Point.STEP, has_joined=self._has_joined,
+            wants_mean=bool(own) or point is Point.BACKWARD, declines_update=has_batch and not update,
+            rank_with_batch=self.ranks.rank if has_batch else -1, minus_lr=-lr, lr=lr,
         )  # fmt: skip
         while True:
             numbers = torch.tensor(answer, dtype=torch.float64, device="cpu")
@@ -183,7 +184,7 @@ class LearnerGradients:
                     "some ranks of a learner call step(), and others backward(). As under DDP, they must run the same "
                     "number of backward passes in a step, and skip steps together"
                 )
-            if roll.has_own_gradients and earliest != Point.FORWARD:
+            if roll.wants_mean and earliest != Point.FORWARD:
                 self._average(own)
             if earliest >= (Point.STEP if point is Point.JOIN else point):
                 return roll
@@ -207,7 +208,7 @@ class LearnerGradients:
     def wait(self, done: Done) -> None:
         """Wait for an operation among the learner's ranks. Stall messages use the ranks of the whole job."""
         job = self.ranks.whereabouts.of_job
-        job.wait_for(done, lambda: f"rank {job.rank} waits for the other ranks of its learner", self.ranks.stall_timeout)
+        job.wait_for(done, lambda: f"rank {job.rank} waits for its learner's other ranks", self.ranks.stall_timeout)
 
 
 def _held_by(optimizer: Optimizer) -> Iterator[Tensor]:

@@ -87,9 +87,10 @@ class MultiRankDPSGD(DPSGD):
         self._count = len(members[0])
         self.updated_by: int | None = None
         super().__init__(optimizer, model, learners, replace(settings, topology=topology, ahead=False))
-        if (key := (learners.group, self._count, self.parameters.device)) not in _gradients:
+        device = self.parameters.device
+        if (key := (learners.group, distributed.group.WORLD, self._count, device)) not in _gradients:
             for_ddp = distributed.new_subgroups_by_enumeration(members)[0] if _has_default_group(learners) else None
-            _gradients[key] = LearnerGradients(subgroups.among(learners, members[learner]), key[-1], for_ddp)
+            _gradients[key] = LearnerGradients(subgroups.among(learners, members[learner]), device, for_ddp)
         self.gradients = _gradients[key]
         self.gradients.ranks = replace(self.gradients.ranks, stall_timeout=learners.stall_timeout)
         self.gradients.add(optimizer, model)

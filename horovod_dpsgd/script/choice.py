@@ -41,7 +41,9 @@ def choose_algorithm(
     return partial(SSGD, way=AfterBackward), 1
 
 
-def choose_topology(chosen: str | topology.Topology, learners: Learners, seed: int, ranks: int = 1) -> topology.Topology:
+def choose_topology(
+    chosen: str | topology.Topology, learners: Learners, seed: int, ranks: int = 1
+) -> topology.Topology:
     if isinstance(chosen, topology.Topology):
         return chosen
     graph = topology.create(chosen, learners.size // ranks, seed, learners.node_of)

@@ -122,9 +122,9 @@ def hosts() -> None:
         model = around(inner := Product().cuda())
         optimizer, of_all_ranks = wrap(model, ranks_per_learner="host"), process_groups.collectives_of_all_ranks()
         with mock.patch.object(process_groups, "swap", wraps=process_groups.swap) as swap:
-            train(model, optimizer)
+            train(model, optimizer, lambda step, _, swap=swap: step or swap.reset_mock())  # leave the start out
         sent = sum(dpsgd.init().gather_on_node(sum(call.args[1].nbytes for call in swap.call_args_list)))
-        assert 1 <= sent / STEPS / sum(p.nbytes for p in inner.parameters()) <= 1.05
+        assert 1 <= sent / (STEPS - 1) / sum(p.nbytes for p in inner.parameters()) <= 1.05, sent
         assert process_groups.collectives_of_all_ranks() == of_all_ranks
         optimizer.join()
         with optimizer.averaged():
