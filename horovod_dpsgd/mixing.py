@@ -101,7 +101,7 @@ def refusal(
     ranks_per_learner: object = None,
 ) -> str | None:
     """Return why these options do not work together, or None. topology: its name."""
-    is_number = isinstance(ranks_per_learner, Integral) and ranks_per_learner is not True and int(ranks_per_learner) > 0
+    is_number = ranks_per_learner is not True and isinstance(ranks_per_learner, Integral) and int(ranks_per_learner) > 0
     if not (is_number or ranks_per_learner in (None, "host")):
         return f'ranks_per_learner is "host" or a whole number, 1 or more, not {ranks_per_learner!r}'
     features = {topology, *mixing.used(), "asynchronous" if asynchronous else "synchronous"}

@@ -89,7 +89,7 @@ class MultiRankDPSGD(DPSGD):
         super().__init__(optimizer, model, learners, replace(settings, topology=topology, ahead=False))
         device = self.parameters.device
         if (key := (learners.group, distributed.group.WORLD, self._count, device)) not in _gradients:
-            for_ddp = distributed.new_subgroups_by_enumeration(members)[0] if _has_default_group(learners) else None
+            for_ddp = _process_group(learners, members)
             _gradients[key] = LearnerGradients(subgroups.among(learners, members[learner]), device, for_ddp)
         self.gradients = _gradients[key]
         self.gradients.ranks = replace(self.gradients.ranks, stall_timeout=learners.stall_timeout)
@@ -192,7 +192,8 @@ class MultiRankDPSGD(DPSGD):
         return super().bytes_sent(step, between_nodes) + ring + self._has_partners(step) * ring // 2
 
 
-def _has_default_group(learners: Learners) -> bool:
-    """Return whether the script has made PyTorch's default process group, with the ranks of the job. Collective."""
+def _process_group(learners: Learners, members: list[list[int]]) -> Any:
+    """Return this learner's subgroup of PyTorch's default group; None unless that has the job's ranks. Collective."""
     place = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else None
-    return all(learners.gather(place == (learners.rank, learners.size)))
+    has_default = all(learners.gather(place == (learners.rank, learners.size)))
+    return distributed.new_subgroups_by_enumeration(members)[0] if has_default else None

@@ -130,8 +130,7 @@ def hosts() -> None:
         with optimizer.averaged():
             check(inner.first, wanted.mean(0))
         check(inner.first, wanted[RANK // ranks])
-        optimizer.close()
-    dist.destroy_process_group()
+    dist.destroy_process_group()  # and no close()
 
 
 def plain() -> None:
