@@ -105,20 +105,24 @@ def _derived(base: type[Unsynchronized], kind: type[DistributedDataParallel]) ->
 def keep_within(
     model: DistributedDataParallel, group: distributed.ProcessGroup | None, may_reduce: Callable[[], bool]
 ) -> InSubgroup:
-    """Let the model average gradients in `group` only. Without a group, or with a static graph, it averages nothing."""
+    """Let the model average gradients in `group` only.
+
+    It averages nothing without a group, with a static graph, or if its buckets are not those of `in_buckets`.
+    """
     stop_synchronizing([model])
     confined: Any = model
     confined.__class__ = _derived(InSubgroup, confined.original)
-    if group is not None and not vars(model)["static_graph"]:
+    count = private(model, "_get_ddp_logging_data", REGROUP)()["num_parameter_tensors"]
+    if group is not None and not vars(model)["static_graph"] and count == len(in_buckets(model)):
         private(model.reducer, "_update_process_group", REGROUP)(group)
         confined.may_reduce = may_reduce
     return cast(InSubgroup, model)
 
 
 def in_buckets(model: DistributedDataParallel) -> set[int]:
-    """Return the ids of the parameters whose gradients DDP averages: not those that were frozen when it was made."""
-    buckets = private(model.reducer, "_get_zeros_like_grad_buckets", REGROUP)()
-    return {id(p) for bucket in buckets for p in bucket.parameters()}
+    """Return the ids of the parameters that DDP averages, unless some were frozen or unfrozen after it was made."""
+    parameters, _ = private(model, "_build_params_for_reducer", REGROUP)()
+    return set(map(id, parameters))
 
 
 def found_in(model: nn.Module, learners: int) -> list[DistributedDataParallel]:

@@ -42,6 +42,16 @@ class Network(nn.Module):
         return self.last(x.tanh())
 
 
+class Branches(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.table, self.branches = nn.Embedding(9, 4, sparse=True), nn.ModuleList(nn.Linear(4, 4) for _ in range(3))
+        self.late = nn.Linear(4, 4).requires_grad_(False)
+
+    def forward(self, step):
+        return self.late(self.branches[(RANK + step) % 3](self.table(torch.tensor([RANK, step])))).square().sum()
+
+
 def loss_of(model, step, rank, part=0):
     generator = torch.Generator().manual_seed(1000 * step + 10 * rank + part)
     x, y = torch.randn(6, 2, 3, 3, generator=generator), torch.randn(6, 3, generator=generator)
@@ -251,6 +261,24 @@ def unusual_gradients():
     check(model, optimizer)
 
 
+def sparse_and_unfrozen():
+    """DDP's buckets lack a parameter that was frozen when it was made. Not every rank uses every parameter."""
+    for unfrozen_at in (0, 2):
+        torch.manual_seed(0)
+        inner = Branches()
+        model = DDP(inner, find_unused_parameters=True)
+        inner.late.requires_grad_(unfrozen_at == 0)
+        optimizer = wrap(model, lambda m: torch.optim.SGD(m.parameters(), 0.01))
+        for step in range(4):
+            inner.late.requires_grad_(step >= unfrozen_at)
+            optimizer.zero_grad()
+            model(step).backward()
+            first, second = job.gather([p.grad.to_dense() for p in model.parameters() if p.grad is not None])[:K]
+            torch.testing.assert_close(first, second, rtol=0, atol=0)
+            optimizer.step()
+        optimizer.close()
+
+
 def resumed():
     """Each rank's state resumes exactly. That of learners with one rank is refused: a learner's ranks would differ."""
     mixing = {"compression": 4, "local_steps": 2, "mixing_delay": 1}
@@ -305,6 +333,14 @@ def loaded_on_rank_0():
     check(model, optimizer)
 
 
+def one_learner():
+    """All ranks train together. It comes first: subgroups that are made later must not get its last messages."""
+    optimizer = dpsgd.DecentralizedOptimizer(lamb(model := Network()), model, ranks_per_learner="host")
+    train(model, optimizer)
+    assert torch.equal(flat(model), job.broadcast(flat(model)))
+    optimizer.close()
+
+
 def errors():
     model = Network()
     for ranks, words in ((job.size - 1, "does not divide"), (1 + RANK % 2, "the same on all ranks")):
@@ -337,8 +373,8 @@ def recipe():
 
 
 CHECKS = (
-    equation, ddp_before_and_after, options, compressed, rescaled, overflow, skipped, uneven, unusual_gradients,
-    resumed, checkpointed, loaded_on_rank_0, errors, recipe,
+    one_learner, equation, ddp_before_and_after, options, compressed, rescaled, overflow, skipped, uneven, unusual_gradients,
+    sparse_and_unfrozen, resumed, checkpointed, loaded_on_rank_0, errors, recipe,
 )  # fmt: skip
 for each in CHECKS:
     if each.__name__ in sys.argv[1:] or not sys.argv[1:]:

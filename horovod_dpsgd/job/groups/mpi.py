@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 LARGEST = 2**30
 
 _sessions: list[MPI.Session] = []
+_closed: list[MPIMailbox] = []
 
 
 def parts(tensor: Tensor) -> list[np.ndarray]:
@@ -60,7 +61,19 @@ class MPIMailbox(Mailbox):
         return None if message is None else (status.source, message.recv())
 
     def close(self) -> None:
-        self._messages.Free()
+        _closed.append(self)
+
+
+def _free_closed() -> None:
+    """Free the mailboxes that were closed earlier, whose last messages have arrived by now.
+
+    Open MPI hands a message for a freed communicator to the next one that is made, and aborts if that has fewer ranks.
+    """
+    while _closed:
+        mailbox = _closed.pop(0)
+        while mailbox.receive():
+            pass
+        mailbox._messages.Free()
 
 
 class MPIGroup(Group):
@@ -109,6 +122,7 @@ class MPIGroup(Group):
         return MPIGroup(cast("MPI.Intracomm", world), cast("MPI.Intracomm", local))
 
     def mailbox(self) -> MPIMailbox:
+        _free_closed()
         return MPIMailbox(self.world.Dup())
 
     def free(self) -> None:
