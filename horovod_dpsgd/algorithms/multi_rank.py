@@ -22,11 +22,13 @@ from horovod_dpsgd import gossip
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Point
+from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.gossip.codec import CopyCodec
 from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.gossip.share import Share
 from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.topology import Topology
 
 _gradients: dict[object, LearnerGradients] = {}  # all optimizers of a learner share one
@@ -85,9 +87,10 @@ class MultiRankDPSGD(DPSGD):
         self._count = len(members[0])
         self.updated_by: int | None = None
         super().__init__(optimizer, model, learners, replace(settings, topology=topology, ahead=False))
-        if (key := (learners.group, self._count, self.parameters.device)) not in _gradients:
-            for_ddp = distributed.new_subgroups_by_enumeration(members)[0] if _has_default_group(learners) else None
-            _gradients[key] = LearnerGradients(subgroups.among(learners, members[learner]), key[-1], for_ddp)
+        device = self.parameters.device
+        if (key := (learners.group, distributed.group.WORLD, self._count, device)) not in _gradients:
+            for_ddp = _process_group(learners, members)
+            _gradients[key] = LearnerGradients(subgroups.among(learners, members[learner]), device, for_ddp)
         self.gradients = _gradients[key]
         self.gradients.ranks = replace(self.gradients.ranks, stall_timeout=learners.stall_timeout)
         self.gradients.add(optimizer, model)
@@ -171,13 +174,26 @@ class MultiRankDPSGD(DPSGD):
                 part.copy_(staged[root])
         self.parameters.scatter(self._share.flat)
 
+    def own_state(self) -> dict[str, Any]:
+        """The state of the exchange is stored under the name of this rank's share, since it fits no other."""
+        state = super().own_state()
+        of_exchange = {key: state.pop(key) for key in ("published", *self.exchange.codec.state_dict()) if key in state}
+        return state | {self._share.name: of_exchange}
+
+    def load_own_state(self, state: dict[str, Any]) -> None:
+        checksums = self.learners.gather((self._counterparts.rank, checksum(self.parameters.parameters)))
+        if len(set(checksums)) > self._counterparts.size:
+            raise ModelError("the ranks of a learner have loaded different weights: place ranks on hosts as before")
+        super().load_own_state({k: v for k, v in state.items() if k != "published"} | state.get(self._share.name, {}))
+
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         """Add what a ring sends inside the learner: all of it to average gradients, and half to gather the weights."""
         ring = self.gradients.ranks.ring_all_reduce_bytes(self.parameters.nbytes, between_nodes)
         return super().bytes_sent(step, between_nodes) + ring + self._has_partners(step) * ring // 2
 
 
-def _has_default_group(learners: Learners) -> bool:
-    """Return whether the script has made PyTorch's default process group, with the ranks of the job. Collective."""
+def _process_group(learners: Learners, members: list[list[int]]) -> Any:
+    """Return this learner's subgroup of PyTorch's default group; None unless that has the job's ranks. Collective."""
     place = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else None
-    return all(learners.gather(place == (learners.rank, learners.size)))
+    has_default = all(learners.gather(place == (learners.rank, learners.size)))
+    return distributed.new_subgroups_by_enumeration(members)[0] if has_default else None

@@ -198,7 +198,7 @@ def _arguments() -> argparse.Namespace:
     add("--secret-file", type=Path, metavar="FILE", help="holds the job's shared secret (default: $DPSGD_SECRET)")
     add("--no-encrypt", action="store_true", help="use no TLS between hosts; pass it on all hosts of a trusted network")
     add("--listen", type=options.host, metavar="ADDRESS",
-        help="the address on which learners listen (default: the one from which this host reaches --meet)")  # fmt: skip
+        help="the address on which learners listen (default: the one that reaches --meet)")  # fmt: skip
     add("--advertise", type=options.host, metavar="HOST", help="the address other hosts connect to (default: --listen)")
     add("--ports", type=options.ports, metavar="FIRST-LAST", help="ports to listen on, one per learner (default: any)")
     add("--job", default="", metavar="NAME", help="only learners with the same job name can join (default: --meet)")

@@ -26,7 +26,7 @@ PLAIN_SKIP = FunctionType(skip_first_batches.__code__, skip_first_batches.__glob
 def isolate(accelerator: Any) -> None:
     """Make an accelerator count the places, but gather nothing. The main process is the learner that `is_first`."""
     if ranks_per_learner() > 1:
-        raise MachineError("Trainer and accelerate need learners of one rank in an elastic job: omit --ranks-per-learner")
+        raise MachineError("Trainer and accelerate need elastic learners of one rank: omit --ranks-per-learner")
     learners = connect()
 
     def index(_state: object) -> int:

@@ -48,8 +48,8 @@ class Workers(multiprocessing.SubprocessContext):
 
 def _take_own_gpus(ranks: int) -> None:
     """Give each learner of this host its own GPUs, if there are enough. LOCAL_RANK starts at 0 in each."""
-    index, learners, count = int(os.environ["LOCAL_RANK"]), int(os.environ["LOCAL_WORLD_SIZE"]), torch.cuda.device_count()
-    if learners > 1 and count >= learners * ranks:
+    index, learners = int(os.environ["LOCAL_RANK"]), int(os.environ["LOCAL_WORLD_SIZE"])
+    if learners > 1 and (count := torch.cuda.device_count()) >= learners * ranks:
         gpus = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(count)))).split(",")
         os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[index * ranks : (index + 1) * ranks])
 

@@ -44,6 +44,7 @@ class Rank:
     """One rank's part in the calls of its learner. Creating one is collective.
 
     inner: on the leader, the optimizer of the copy. step, progress: the leader's after the last call.
+    is_copy_newer: whether the copy holds the learner's weights, and the ranks do not.
     update: this rank's update in the current step. The methods named `do_...` run on all ranks, by `on_all`.
     """
 
@@ -57,7 +58,7 @@ class Rank:
         self.inner: Any = None
         self.step, self.progress, self.signals = 0, Progress(job.size), LearnerSignals(self)
         self.update: Callable[[], object] | None = None
-        self.has_joined = self.is_copy_newer = self.is_up_to_date = False
+        self.has_joined = self.is_copy_newer = self.has_overflowed = False
         self._modules: list[WholeCopy] = []  # the registered ones
         self._others: list[Any] = []  # what else is registered
         self._loads, self._learners = -1, 1.0
@@ -79,7 +80,7 @@ class Rank:
             copy.write()
         heard, overflows = zip(*self.ranks.enter(name, (set(self.signals.heard), has_overflowed)), strict=True)
         self.signals.add(set().union(*heard))
-        self.has_overflowed, self.is_copy_newer, self.is_up_to_date = any(overflows), False, False
+        self.has_overflowed, self.is_copy_newer = any(overflows), False
 
         def lead() -> Any:
             result = work()
@@ -96,6 +97,7 @@ class Rank:
         return method(*arguments)
 
     def follow_leader(self, then_update: bool = False) -> None:
+        """On the leader: give all ranks the weights in the copy, and whatever else the job has changed."""
         run = self.inner._run
         has_loaded, self._loads = run.loads != self._loads, run.loads
         # An asynchronous job moves the leader's schedulers to the job's step
@@ -107,20 +109,17 @@ class Rank:
             groups=copy_state([group | {"params": None} for group in self.optimizer.param_groups]),
             states={k: _to_send(thing) for k, thing in enumerate(self._others) if any(thing is c for c in changed)},
             has_loaded=has_loaded,
-            has_weights=has_loaded or not self.is_up_to_date,
         )
         self.on_all(self.do_follow, news, then_update)
 
     def do_follow(self, news: SimpleNamespace, then_update: bool) -> None:
         self.step, self._learners = news.step, news.learners
-        if news.has_weights:
-            self.model.read(with_frozen=news.has_loaded)
+        self.model.read(with_frozen=news.has_loaded)
         for copy in self._modules if news.has_loaded else ():
             copy.read()
         if not self.ranks.is_leader:
             self._take_state(news)
-        if news.has_weights:
-            self.ranks.barrier()  # before anybody writes to the copy again
+        self.ranks.barrier()  # before anybody writes to the copy again
         if then_update and self.update:
             with Rescaler.applied(self.rescaler):
                 self.update()
@@ -189,9 +188,7 @@ class WholeOptimizer(torch.optim.Optimizer):
         return self._rank.rescaler
 
     def step(self) -> None:  # type: ignore[override]
-        rank = self._rank
-        rank.follow_leader(then_update=not rank.has_overflowed)
-        rank.is_up_to_date = not rank.inner.algorithm.settings.mix_after_update
+        self._rank.follow_leader(then_update=not self._rank.has_overflowed)
 
     def state_dict(self) -> dict[str, Any]:
         rank = self._rank
@@ -345,7 +342,7 @@ class OptimizerOfRanks(DecentralizedOptimizer):
 
     @contextmanager
     def _block(self, name: str, block: AbstractContextManager[None]) -> Iterator[None]:
-        """Enter and leave the leader's `block` as two calls. After an exception the ranks do not wait for each other."""
+        """Enter and leave the leader's `block` as two calls. After an exception no rank waits for another."""
         rank = self._rank
         with ExitStack() as stack, ExitStack() as of_leader:
             if not rank.inner:
@@ -362,7 +359,7 @@ class OptimizerOfRanks(DecentralizedOptimizer):
         self._leave_gradients()
 
     def state_dict(self) -> dict[str, Any]:
-        """Not collective, so that one rank can save. Only the leader of an unsharded model adds the weights and step."""
+        """Not collective, so that one rank can save. Only an unsharded model's leader adds weights and step."""
         rank = self._rank
         if rank.is_sharded or not rank.inner or is_called_by_dcp():
             return self.optimizer.state_dict()

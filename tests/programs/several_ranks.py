@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
-from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.nn.parallel import DistributedDataParallel as DDP  # noqa: N817
 from torch.utils.checkpoint import checkpoint
 
 import horovod_dpsgd as dpsgd
@@ -18,6 +18,8 @@ from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import learner_gradients
 from horovod_dpsgd.integrations.process_group import imitate_torchrun
 from horovod_dpsgd.lamb import LAMB
+from horovod_dpsgd.training.from_recipe import make_algorithm
+from horovod_dpsgd.training.recipe import Recipe
 
 torch.set_default_dtype(torch.float64)
 imitate_torchrun()  # a default process group, also under mpirun
@@ -38,6 +40,16 @@ class Network(nn.Module):
         x = self.first(x).flatten(1)
         x = checkpoint(self.middle, x, use_reentrant=True) if self.is_checkpointed else self.middle(x)
         return self.last(x.tanh())
+
+
+class Branches(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.table, self.branches = nn.Embedding(9, 4, sparse=True), nn.ModuleList(nn.Linear(4, 4) for _ in range(3))
+        self.late = nn.Linear(4, 4).requires_grad_(False)
+
+    def forward(self, step):
+        return self.late(self.branches[(RANK + step) % 3](self.table(torch.tensor([RANK, step])))).square().sum()
 
 
 def loss_of(model, step, rank, part=0):
@@ -224,7 +236,7 @@ def unusual_gradients():
     """Two optimizers, gradients that no backward pass has made, a closure, and a model with fewer rows than ranks."""
     model = Network()
     parts = [[*model.first.parameters(), *model.middle.parameters()], [model.last.weight], [model.last.bias]]
-    optimizers = [wrap(model, lambda _, part=part: torch.optim.Adam(part, 0.01), rescale_updates=False) for part in parts]
+    optimizers = [wrap(model, lambda _, part=part: torch.optim.Adam(part, 0.01)) for part in parts]
     for step in range(2 + RANK % 3):
         gradients = torch.autograd.grad(loss_of(model, step, RANK), list(model.parameters()))
         for p, gradient in zip(model.parameters(), gradients, strict=True):
@@ -236,7 +248,8 @@ def unusual_gradients():
         optimizer.close()
     check(model, optimizers[0])
 
-    optimizer = wrap(model := Network(), lambda m: torch.optim.LBFGS(m.parameters(), max_iter=3, line_search_fn="strong_wolfe"))
+    model = Network().to(memory_format=torch.contiguous_format)  # LBFGS takes no other
+    optimizer = wrap(model, lambda m: torch.optim.LBFGS(m.parameters(), max_iter=3, line_search_fn="strong_wolfe"))
     for step in range(2):
 
         def closure(step=step):
@@ -246,6 +259,24 @@ def unusual_gradients():
 
         optimizer.step(closure)
     check(model, optimizer)
+
+
+def sparse_and_unfrozen():
+    """DDP's buckets lack a parameter that was frozen when it was made. Not every rank uses every parameter."""
+    for unfrozen_at in (0, 2):
+        torch.manual_seed(0)
+        inner = Branches()
+        model = DDP(inner, find_unused_parameters=True)
+        inner.late.requires_grad_(unfrozen_at == 0)
+        optimizer = wrap(model, lambda m: torch.optim.SGD(m.parameters(), 0.01))
+        for step in range(4):
+            inner.late.requires_grad_(step >= unfrozen_at)
+            optimizer.zero_grad()
+            model(step).backward()
+            first, second = job.gather([p.grad.to_dense() for p in model.parameters() if p.grad is not None])[:K]
+            torch.testing.assert_close(first, second, rtol=0, atol=0)
+            optimizer.step()
+        optimizer.close()
 
 
 def resumed():
@@ -260,6 +291,13 @@ def resumed():
     train(again, optimizer, range(3, 7))
     assert torch.equal(flat(again), flat(model))
     check(again, optimizer)
+
+    optimizer = wrap(model := Network(), **mixing)
+    state["decentralized"]["model"]["last.bias"] += RANK  # as if the ranks had been in other learners
+    optimizer.load_state_dict(state)
+    with pytest.raises(ValueError, match="loaded different weights"):
+        train(model, optimizer, range(1))
+    optimizer.close()
 
     single = dpsgd.DecentralizedOptimizer(lamb(model), model)
     train(model, single, range(1))
@@ -295,6 +333,14 @@ def loaded_on_rank_0():
     check(model, optimizer)
 
 
+def one_learner():
+    """All ranks train together. It comes first: subgroups that are made later must not get its last messages."""
+    optimizer = dpsgd.DecentralizedOptimizer(lamb(model := Network()), model, ranks_per_learner="host")
+    train(model, optimizer)
+    assert torch.equal(flat(model), job.broadcast(flat(model)))
+    optimizer.close()
+
+
 def errors():
     model = Network()
     for ranks, words in ((job.size - 1, "does not divide"), (1 + RANK % 2, "the same on all ranks")):
@@ -303,12 +349,32 @@ def errors():
     optimizer = wrap(model)
     with pytest.raises(RuntimeError, match="same number of backward passes"):
         train(model, optimizer, parts=1 + RANK % 2)
+    optimizer.participant.skips.passes.reset()  # a script would end here. close() must not make up for this step
     optimizer.close()
 
 
+def recipe():
+    """The algorithm of a recipe, in the training loop's steps and resumed on the way."""
+    keys = {"task": "t", "model": "m", "lr": 0.05, "batch_size": 12, "max_steps": STEPS, "optimizer": "lamb"}
+    keys |= {"weight_decay": 0.1, "exempt_vectors": False, "clip_norm": 0.1, "betas": (0.9, 0.999)}
+    state = None
+    for steps in (range(2), range(2, STEPS)):
+        algorithm = make_algorithm(Recipe(**keys, ranks_per_learner=K), 120, model := Network(), job)
+        if state:
+            algorithm.load_state_dict(state)
+        for step in steps:
+            algorithm.begin_step()
+            model.zero_grad()
+            loss_of(model, step, RANK).backward()
+            algorithm.end_step()
+        state = algorithm.state_dict()
+        algorithm.close()
+    torch.testing.assert_close(flat(model), reference()[RANK // K], rtol=0, atol=1e-9)
+
+
 CHECKS = (
-    equation, ddp_before_and_after, options, compressed, rescaled, overflow, skipped, uneven, unusual_gradients,
-    resumed, checkpointed, loaded_on_rank_0, errors,
+    one_learner, equation, ddp_before_and_after, options, compressed, rescaled, overflow, skipped, uneven, unusual_gradients,
+    sparse_and_unfrozen, resumed, checkpointed, loaded_on_rank_0, errors, recipe,
 )  # fmt: skip
 for each in CHECKS:
     if each.__name__ in sys.argv[1:] or not sys.argv[1:]:

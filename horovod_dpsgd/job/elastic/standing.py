@@ -137,7 +137,7 @@ class Standing:
     def _has_ended_well(self, peer: Peer) -> bool:
         """A script that raises SystemExit itself has announced an end, whatever its status. The command knows it."""
         status, record, deadline = "", Path(peer.status.record), time.monotonic() + STALL_TIMEOUT
-        is_record = RECORD.fullmatch(record.name) and os.path.isfile(record)  # a peer must not make it read any other file
+        is_record = RECORD.fullmatch(record.name) and os.path.isfile(record)  # a peer cannot name any other file
         with suppress(OSError):  # the peer's command has just ended
             while is_record and not (status := record.read_text()) and time.monotonic() < deadline:
                 self._network.note()  # this learner does not hang
