@@ -79,7 +79,7 @@ class Ranks:
         while True:
             name, *arguments = self.gather()[0]
             if name == RETURN:
-                return arguments[0]  # type: ignore[no-any-return]
+                return arguments[0]
             if name == EXIT:
                 raise LeftOver(*arguments)
             getattr(follower, name)(*arguments)
