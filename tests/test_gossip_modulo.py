@@ -39,7 +39,20 @@ class Job:
                 others = [(sent[k], share) for k, share in self.graph.row(step, rank).items() if k != rank]
                 if others:
                     codec.correct(step, own, sent[rank], others)
+                for later in range(codec.observed_updates):
+                    codec.observe(step + 1 + later, later + 1, own)
         self.exchanges += times
+
+    def train(self, steps, momentum):
+        """Takes steps of noise with this momentum. Returns the mean squared distance of the second half."""
+        velocities, distances = [[torch.zeros(p.shape) for p in own] for own in self.weights], []
+        for _ in range(steps):
+            self.exchange(1)
+            for own, velocity in zip(self.weights, velocities, strict=True):
+                for p, v in zip(own, velocity, strict=True):
+                    p.add_(v.mul_(momentum).add_(torch.randn(p.shape), alpha=1e-3))
+            distances.append(self.distance() ** 2)
+        return sum(distances[steps // 2 :]) / (steps - steps // 2)
 
     def table(self, index=None):
         """Returns all weights, or those of one parameter, with a row for each learner."""
@@ -77,6 +90,47 @@ def test_a_share_removes_nearly_as_much_as_an_exact_average():
         before = job.distance()
         job.exchange(1)
     assert job.distance() ** 2 < 0.15 * before**2
+
+
+@pytest.mark.parametrize(("momentum", "least", "most"), [(0.9, 0, 0.8), (0, 0.97, 1.03), (-0.9, 0.97, 1.03)])
+def test_extrapolation_keeps_learners_closer_with_momentum_and_does_no_harm_without(momentum, least, most):
+    distances = []
+    for observed_updates in (2, 0):
+        job = Job(ratio=64)
+        for codec in job.codecs:
+            codec.observed_updates = observed_updates
+        distances.append(job.train(120, momentum))
+    assert least < distances[0] / distances[1] < most
+
+
+def test_extrapolation_keeps_the_mean_and_ignores_a_jump():
+    jobs = Job(ratio=64), Job(ratio=64)
+    for job in jobs:
+        torch.manual_seed(1)
+        job.train(30, 0.9)
+    for codec in jobs[1].codecs:
+        codec.load_state_dict({"scales": codec.state_dict()["scales"]})  # as saved before there was extrapolation
+    for job in jobs:
+        for own in job.weights:
+            for p in own:
+                p.mul_(-3)
+        mean = job.table().mean(0)
+        job.exchange(1)
+        torch.testing.assert_close(job.table().mean(0), mean, rtol=0, atol=1e-5)
+    assert jobs[0].distance() == pytest.approx(jobs[1].distance(), rel=0.01)
+
+
+def test_a_loaded_state_gives_the_same_messages_unless_the_compression_differs():
+    job, same, other = Job(ratio=64), Job(ratio=64), Job(ratio=48)
+    job.train(20, 0.9)
+    for loading in (same, other):
+        for codec, saved in zip(loading.codecs, job.codecs, strict=True):
+            codec.load_state_dict(saved.state_dict())
+        loading.weights, loading.exchanges = copy.deepcopy(job.weights), job.exchanges
+    for each in (job, same, other):
+        torch.manual_seed(1)
+        each.train(5, 0.9)
+    assert torch.equal(job.table(), same.table()) and other.distance() < 2 * job.distance()
 
 
 def test_a_learner_that_has_loaded_other_weights_is_brought_back():

@@ -25,12 +25,12 @@ class Chunks:
 
     def __init__(self, parameters: FlatParameters, groups: Sequence[int], length: int, stride: int) -> None:
         self._parameters, self.length, self._stride = parameters, length, stride
-        self._slices: list[tuple[int, int]] = []  # in their order: the index of a parameter, and the first weight
+        self._slices: list[tuple[int, int, int]] = []  # in their order: a parameter's index, first weight and count
         self._starts, self._end = [], 0
         for _, indices in groupby(sorted(range(len(groups)), key=groups.__getitem__), key=groups.__getitem__):
             for offset, index in product(range(stride), indices):
                 if size := len(range(offset, parameters.parameters[index].numel(), stride)):
-                    self._slices.append((index, offset))
+                    self._slices.append((index, offset, size))
                     self._starts.append(self._end)
                     self._end += size
             self._end += -self._end % length
@@ -41,6 +41,7 @@ class Chunks:
     def __len__(self) -> int:
         return self._end // self.length
 
+    @torch.no_grad()
     def read(self, weights: list[Tensor], chunks: slice) -> Tensor:
         """Return a copy [chunks, length] in float32."""
         rows = torch.zeros(chunks.stop - chunks.start, self.length, dtype=torch.float32, device=weights[0].device)
@@ -48,6 +49,7 @@ class Chunks:
             torch._foreach_copy_(places, pieces)
         return rows
 
+    @torch.no_grad()
     def add(self, weights: list[Tensor], chunks: slice, rows: Tensor, alpha: float) -> None:
         """Add alpha x rows to these chunks of the weights, in place."""
         with self._pieces(weights, chunks, rows, write_back=True) as (pieces, places):
@@ -59,17 +61,17 @@ class Chunks:
     ) -> Iterator[tuple[list[Tensor], list[Tensor]]]:
         """Yield the parts of the weights that lie in these chunks, and their places in `rows`, all as flat views."""
         low, high = chunks.start * self.length, chunks.stop * self.length
-        pieces, places = [], []
+        pieces, places, flat = [], [], rows.view(-1)
         copies: dict[int, Tensor] = {}
         for position in range(bisect_right(self._starts, low) - 1, bisect_left(self._starts, high)):
-            (index, offset), start = self._slices[position], self._starts[position]
-            tensor, strides = copies.get(index, weights[index].detach()), self._parameters.strides[index]
+            (index, offset, size), start = self._slices[position], self._starts[position]
+            tensor, strides = copies.get(index, weights[index]), self._parameters.strides[index]
             if not has_strides(tensor, strides):  # it has gaps, or the script has changed its memory format
                 tensor = copies[index] = tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)
-            whole = tensor.as_strided((tensor.numel(),), (1,))[offset :: self._stride]
-            first, last = max(low, start), min(high, start + len(whole))
-            pieces.append(whole[first - start : last - start])
-            places.append(rows.view(-1)[first - low : last - low])
+            first, last = max(low, start), min(high, start + size)
+            offset += tensor.storage_offset() + (first - start) * self._stride
+            pieces.append(tensor.as_strided((last - first,), (self._stride,), offset))
+            places.append(flat[first - low : last - low])
         yield pieces, places
         for index, copy in copies.items() if write_back else ():
-            weights[index].detach().copy_(copy)
+            weights[index].copy_(copy)

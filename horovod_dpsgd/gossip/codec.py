@@ -26,18 +26,24 @@ class Codec(ABC):
     """Messages are tensors [numel] of `dtype`, on the device of the weights.
 
     is_whole: whether a message is a flat copy of all weights, which an exchange can mix in place.
+    observed_updates: before how many of the updates that precede a message the codec wants to `observe` the weights.
 
-    Both methods take the number of the exchange, which must be equal on both partners. `weights` are the model's
+    The methods take the number of the exchange, which must be equal on both partners. `weights` are the model's
     parameters, or other tensors of their shapes.
     """
 
     dtype: torch.dtype
     numel: int
     is_whole = False
+    observed_updates = 0
 
     @property
     def nbytes(self) -> int:
         return self.numel * self.dtype.itemsize
+
+    def observe(self, exchange: int, updates_before: int, weights: list[Tensor]) -> None:
+        """Look at the weights so many updates before they are encoded for `exchange`."""
+        return None
 
     @abstractmethod
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:

@@ -144,6 +144,9 @@ class Exchange(ABC):
         self.step += 1
         self.is_unchanged = False
         self._end()
+        for later in range(self.codec.observed_updates):
+            if self._exchanges_at(due := self.step + later + self.delay):
+                self.codec.observe(self._number(due), later + 1, self.parameters.parameters)
         self.exposed_seconds = self._publishing_seconds + time.perf_counter() - start
 
     def _equals_published(self) -> bool:

@@ -1,7 +1,7 @@
 """The codec of `compression=N`: a share of the weights in each exchange, as modulo codes of four bits.
 
 Partners' weights are close, so their high bits need not be sent (Moniqua: Lu and De Sa 2020, arXiv 2002.11787).
-The weights are cut into chunks, and the exchanges take the chunks in turn. For a chunk x:
+The weights are cut into chunks, and the exchanges take the chunks in turn. For a chunk x, after `extrapolation`:
 
     y = F(s x)                    random signs s and the unitary FFT make the partners' difference Gaussian
     q = floor(y / h) mod 16       the message. The grid h is a power of two, a little less than that difference
@@ -27,6 +27,7 @@ from torch import Tensor
 
 from horovod_dpsgd.gossip.chunks import Chunks
 from horovod_dpsgd.gossip.codec import HEADER_BYTES, Codec, Messages
+from horovod_dpsgd.gossip.extrapolation import Extrapolation
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
 from horovod_dpsgd.topology import Topology
 
@@ -34,10 +35,11 @@ LEVELS = 16  # of a code
 SHORTEST, LONGEST = 64, 1024  # weights in a chunk. Short chunks rotate badly, and are only for tiny models
 LONGEST_STRIDE = 15  # beyond it, each weight that is read would cost a whole cache line
 CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
+FEWEST_SHARES = 3  # to extrapolate. Larger shares are averaged so often that it gains nothing, and cost more memory
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
 # A scale is a byte that stands for 2^(scale / 4 + FINEST). The grid is the next lower power of two
 FINEST, FIRST_SCALE = -44, 96
-STEPS_PER_DISTANCE = 1.25  # the partners' root mean square difference over the scale. At 3 grid steps codes wrap
+STEPS_PER_DISTANCE = 1.05  # the partners' root mean square difference over the scale. At 3 grid steps codes wrap
 ROUNDING_VARIANCE = 1 / 6  # of k, from rounding both partners' weights
 # The mean of (k / levels)^2 up to which no codes wrap around, and from which k is as good as uniform
 UNWRAPPED, UNIFORM = 0.035, 0.075
@@ -87,6 +89,9 @@ class ModuloCodec(Codec):
         signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SIGN_PATTERNS, length))
         self._signs = torch.from_numpy(signs).to(device)
         self._scales = torch.full((len(self._chunks), 1), FIRST_SCALE, dtype=torch.uint8, device=device)
+        shares = len(self._chunks) / self._count
+        self.observed_updates = 2 if shares >= FEWEST_SHARES else 0
+        self._extrapolation = Extrapolation(horizon=shares * topology.local_steps)
 
     def _resize(self, budget: float) -> None:
         chunk_bytes = self._chunks.length // 2 + CHUNK_HEADER
@@ -106,10 +111,18 @@ class ModuloCodec(Codec):
         return (self._first + self._count) / len(self._chunks) % 1
 
     @torch.no_grad()
+    def observe(self, exchange: int, updates_before: int, weights: list[Tensor]) -> None:
+        share = self._signs.new_empty(self._count, self._chunks.length)
+        for chunks, rows in self._share(exchange):
+            share[rows] = self._chunks.read(weights, chunks)
+        self._extrapolation.note(exchange, updates_before, share)
+
+    @torch.no_grad()
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
         for chunks, rows in self._share(exchange):
             message, exponents = self._parts(out).rows(rows), self._scales[chunks] >> 2
             values = self._chunks.read(weights, chunks)
+            self._extrapolation.apply(exchange, rows, values)
             values.masked_fill_(values <= MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
             values = _fourier(values)
             message.probes.copy_(values[:, :1])
@@ -149,11 +162,17 @@ class ModuloCodec(Codec):
         return Message(probes.view(torch.float32).view(count, 1), scales.view(count, 1), codes.view(count, -1))
 
     def state_dict(self) -> dict[str, Any]:
-        return {"scales": self._scales.to("cpu", copy=True)}
+        past = {"numel": self.numel} | self._extrapolation.state_dict()
+        return {"scales": self._scales.to("cpu", copy=True), "extrapolation": past}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if "scales" in state and state["scales"].shape == self._scales.shape:  # else they are measured anew
+        # What was saved with another model or compression is measured anew
+        has_same_chunks = "scales" in state and state["scales"].shape == self._scales.shape
+        if has_same_chunks:
             self._scales.copy_(state["scales"])
+        past = state.get("extrapolation", {})
+        has_same_shares = has_same_chunks and past.get("numel") == self.numel
+        self._extrapolation.load_state_dict(past if has_same_shares else {}, self._scales.device)
 
 
 def _compare(own: Message, other: Message) -> tuple[Tensor, Tensor]:
@@ -172,9 +191,10 @@ def _compare(own: Message, other: Message) -> tuple[Tensor, Tensor]:
     steps.masked_fill_(steps == levels / -2, 0)  # half the way round has no sign
 
     distance = (variance - ROUNDING_VARIANCE).clamp_(min=0).sqrt_() * _grid(coarser)
-    # Codes that have wrapped around only give a lower bound. The probe tells the magnitude, as after a load
+    # Codes that have wrapped around only give a lower bound. The probe tells the magnitude, as after a load. Twice
+    # that keeps up with a distance that is still growing, as in a warm-up
     has_wrapped = wrapping > 0.8 * UNIFORM
-    distance = torch.maximum(distance, torch.where(has_wrapped, probe, probe / 4))
+    distance = torch.where(has_wrapped, 2 * torch.maximum(distance, probe), torch.maximum(distance, probe / 4))
     return steps.mul_(factor), distance
 
 

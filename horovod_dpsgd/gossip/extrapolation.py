@@ -1,0 +1,63 @@
+"""Predict where a share of the weights will be when it is averaged next.
+
+With momentum, learners that have just averaged a weight move apart again in the same direction as before. If they
+average the predicted weights instead, the correction also removes a part of this drift. The prediction is
+
+    x + (r + r^2 + ... + r^H) v        v: the last update; r: its correlation with the one before; H: the horizon
+
+r is measured, so this needs no knowledge of the optimizer. It is about 0 without momentum, where training oscillates,
+and after a script has replaced the weights. Nothing is extrapolated then.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+SAMPLED = 8  # r is measured on every eighth weight of a chunk
+HIGHEST = 0.95  # correlation. Above it, small errors of r would change the prediction too much
+
+
+class Extrapolation:
+    """The recent past of the share that is sent next. All tensors have a row for each chunk.
+
+    horizon: the steps between two averages of a weight.
+    """
+
+    def __init__(self, horizon: float) -> None:
+        self._horizon = horizon
+        self._earlier: tuple[int, Tensor] | None = None  # an exchange, and a sample of its share two updates before
+        self._last: tuple[int, Tensor, Tensor] | None = None  # the same one update before, with all of the share
+
+    def note(self, exchange: int, updates_before: int, share: Tensor) -> None:
+        """Note the weights of an exchange's share, one or two updates before they are sent."""
+        if updates_before == 2:
+            self._earlier = exchange, share[:, ::SAMPLED].clone()
+        elif self._earlier and self._earlier[0] == exchange:
+            self._last = exchange, self._earlier[1], share
+
+    def apply(self, exchange: int, rows: slice, values: Tensor) -> None:
+        """Extrapolate these rows of the share in place, if their past is known."""
+        if self._last is None or self._last[0] != exchange:
+            return
+        earlier, last = (past[rows] for past in self._last[1:])
+        update = (values - last).nan_to_num_(0, 0, 0)
+        new, old = update[:, ::SAMPLED], (last[:, ::SAMPLED] - earlier).nan_to_num_(0, 0, 0)
+        # Unlike a cosine, this is small if only one of the two updates is a jump
+        r = 2 * (new * old).sum(1, keepdim=True) / new.square().addcmul_(old, old).sum(1, keepdim=True)
+        r = r.nan_to_num_(0).clamp_(0, HIGHEST)
+        values.addcmul_(update, r * (1 - r**self._horizon) / (1 - r))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of the state in host memory."""
+        return {"earlier": _on(self._earlier, "cpu"), "last": _on(self._last, "cpu")}
+
+    def load_state_dict(self, state: dict[str, Any], device: torch.device) -> None:
+        """Load the result of `state_dict`. With an empty one, the next two shares are sent as they are."""
+        self._earlier, self._last = _on(state.get("earlier"), device), _on(state.get("last"), device)
+
+
+def _on(past: Any, device: torch.device | str) -> Any:
+    return past and (past[0], *(tensor.to(device, copy=True) for tensor in past[1:]))
