@@ -71,6 +71,4 @@ def local_size() -> int:
 if processes.is_elastic() and "RANK" not in os.environ and "torch" in sys.modules:  # this import never loads it
     import_module("horovod_dpsgd.pytorch.rendezvous").refuse_process_groups()
 
-# `headroom` cannot put its runner in front of a script that a shell script starts
-if '"begins_on_import": true' in os.environ.get("DPSGD_TRIAL", ""):
-    import_module("horovod_dpsgd.headroom.trial").begin()
+processes.call_import_hook()

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from conftest import PROGRAMS
@@ -58,13 +59,16 @@ def test_the_end_counts_more_than_a_save_and_a_second_sigint_is_not_caught():
             os.kill(os.getpid(), signal.SIGINT)
 
 
-def test_a_checkpoint_is_asked_for_when_there_was_none_for_long():
-    requests = Requests(save_seconds=0.05)
-    assert requests.take() is Asked.NOTHING
-    time.sleep(0.06)
-    assert requests.take() is Asked.SAVE
-    requests.saved()
-    assert requests.take() is Asked.NOTHING
+def test_a_checkpoint_is_asked_for_when_there_was_none_for_long(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: now)
+    monkeypatch.setattr("horovod_dpsgd.job.signals.time", clock)
+    now = 1000
+    requests = Requests(save_seconds=60)
+    for seconds, expected in [(59, Asked.NOTHING), (1, Asked.SAVE), (59, Asked.NOTHING), (1, Asked.SAVE)]:
+        now += seconds
+        assert requests.take() is expected
+        if expected:
+            requests.saved()
 
 
 @pytest.mark.mpi

@@ -13,6 +13,7 @@ import torch
 from conftest import REPOSITORY, environment
 
 from horovod_dpsgd import __version__
+from horovod_dpsgd.moved import NEW_NAMES
 
 
 def python(code: str) -> subprocess.CompletedProcess[str]:
@@ -46,8 +47,9 @@ def test_public_names_are_there():
 
 
 def test_modules_that_have_moved_keep_their_released_names():
-    for line in (REPOSITORY / "tests" / "released_modules.txt").read_text().splitlines()[2:]:
-        module, *names = line.split()
+    lines = (REPOSITORY / "tests" / "released_modules.txt").read_text().splitlines()[2:]
+    released = {module: names for module, *names in map(str.split, lines)}
+    for module, names in (dict.fromkeys(NEW_NAMES, ()) | released).items():
         if module == "horovod_dpsgd.sharded" and torch.__version__ < "2.6":  # it needs FSDP2
             continue
         try:
@@ -56,7 +58,7 @@ def test_modules_that_have_moved_keep_their_released_names():
             if not error.name.startswith(("horovod_dpsgd", "benchmarks")):
                 continue
             raise
-        assert not names or any(hasattr(found, name) for name in names), f"{module} is another module now"
+        assert not [name for name in names if not hasattr(found, name)], f"{module} has lost these names"
         assert found.__name__ != module, "the module itself, and not a second copy"
 
 

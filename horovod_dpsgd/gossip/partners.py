@@ -81,7 +81,7 @@ class PartnerExchange(Exchange):
         terms[self.learners.rank] = published
         ranks = sorted(terms)  # a fixed order of summation, so that learners with equal rows get bitwise equal weights
         shares = [self._row[k] for k in ranks]
-        # Each thread has its own flags
+        # Each thread has its own floating-point flags, and only this one's can be read
         if published is block.weights and shares == [0.5, 0.5] and FE_INVALID and torch.get_num_threads() == 1:
             if _halve_if_finite(block.weights, terms[ranks[0]], terms[ranks[1]]):
                 return
@@ -90,7 +90,11 @@ class PartnerExchange(Exchange):
 
 
 def _halve_if_finite(out: list[Tensor], ones: list[Tensor], others: list[Tensor]) -> bool:
-    """Try to average as `mix_into` does, without its pass that looks for infinities; return whether `out` is right."""
+    """Try to average as `mix_into` does, without its pass that looks for infinities; return whether `out` is right.
+
+    lerp turns two equal infinities, as in attention masks, into NaN. Looking for them first costs 1.5 % of a short
+    step, and PyTorch has no kernel for (a + b) / 2 in one pass. The processor's flag tells of inf - inf for free.
+    """
     for mixed, one, other in zip(out, ones, others, strict=True):
         _libm.feclearexcept(FE_INVALID)
         torch.lerp(one, other, 0.5, out=mixed)

@@ -30,9 +30,8 @@ class ScriptRuns(ShortRuns):
     _first: dict[str, Any]  # the record of the run FIRST
 
     def dry_run(self) -> list[str]:
-        spec = TrialSpec(self.inquiry.script, "dpsgd", self.inquiry.steps or STEPS, 1.0, 0, "FOLDER")
-        spec = replace(spec, begins_on_import=not self.inquiry.is_python())
-        variables = f"{ALGO}={spec.algo} {TRIAL}={shlex.quote(str(spec))} " if spec.begins_on_import else ""
+        spec = self._spec("dpsgd", self.inquiry.steps or STEPS, 1.0, 0, "FOLDER")
+        variables = f"{ALGO}={spec.algo} {TRIAL}={shlex.quote(str(spec))} " if spec.on_import else ""
         command = variables + shlex.join(self._command(spec))
         return [command, "# then the same for each algo, scale and seed that the search needs"]
 
@@ -92,9 +91,13 @@ class ScriptRuns(ShortRuns):
             remarks.append("The DPSGD runs used rescale_updates=True. Add it to your script's options for DPSGD.")
         return [*remarks, f"To be sure, compare full runs of both:\n  {ALGO}=ssgd {command}\n  {command}"]
 
+    def _spec(self, algo: str, steps: int, scale: float, seed: int, folder: str) -> TrialSpec:
+        on_import = "" if self.inquiry.is_python() else f"{__package__}.trial:begin"
+        return TrialSpec(self.inquiry.script, algo, steps, scale, seed, folder, on_import=on_import)
+
     def _command(self, spec: TrialSpec) -> list[str]:
         """The spec is an argument, since not every launcher passes the environment to other hosts."""
-        if spec.begins_on_import:
+        if spec.on_import:
             return self.inquiry.words()
         python = self.inquiry.python()
         module = "--module" if any(Path(word).name == "deepspeed" for word in python) else "-m"
@@ -107,8 +110,8 @@ class ScriptRuns(ShortRuns):
         rescales = is_first or self._first.get("rescaled", False)  # a search that is resumed stays as it began
         began = (inquiry.output / REQUEST).stat().st_mtime
         with undo.afterwards(inquiry.output), tempfile.TemporaryDirectory(dir=inquiry.output.absolute()) as folder:
-            spec = TrialSpec(inquiry.script, algo, self.steps, inquiry.factor**rung, seed, folder, is_uneven)
-            spec = replace(spec, search_began=began, rescales=rescales, begins_on_import=not inquiry.is_python())
+            spec = self._spec(algo, self.steps, inquiry.factor**rung, seed, folder)
+            spec = replace(spec, is_uneven=is_uneven, search_began=began, rescales=rescales)
             variables = {ALGO: algo, TRIAL: str(spec)}  # the launcher's words may name them, as in `mpirun -x`
             status, log = self._start(self.name(algo, rung, seed), self._command(spec), **variables)
             reports = spec.reports()

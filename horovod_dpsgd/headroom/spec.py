@@ -6,8 +6,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.system.processes import TRIAL_VARIABLE
 
-ALGO, TRIAL = "DPSGD_ALGO", "DPSGD_TRIAL"  # environment variables
+ALGO, TRIAL = "DPSGD_ALGO", TRIAL_VARIABLE  # environment variables
 LINE = "optimizer = horovod_dpsgd.DecentralizedOptimizer(optimizer, model, rescale_updates=True)"
 ADD_LINE = f"Add `import horovod_dpsgd`, and `{LINE}` after the optimizer is made (docs/ddp.md)"
 NO_STEP = f"no optimizer has trained a model under DistributedDataParallel. {ADD_LINE}"
@@ -19,7 +20,7 @@ class TrialSpec:
 
     steps: after which the script ends. scale: of all learning rates. seed: changes the order of the data, unless 0.
     folder: for the learners' reports. is_uneven: whether learners may call `join()` in these steps.
-    search_began: a time; files that are older are the user's. begins_on_import: of the package, without `runner`.
+    search_began: a time; files that are older are the user's. on_import: starts a trial that has no `runner`.
     rescales: whether to pass rescale_updates=True, unless the script has chosen or its optimizer does not support it.
     """
 
@@ -31,7 +32,7 @@ class TrialSpec:
     folder: str
     is_uneven: bool = True
     search_began: float = 0.0
-    begins_on_import: bool = False
+    on_import: str = ""
     rescales: bool = True
 
     def __str__(self) -> str:

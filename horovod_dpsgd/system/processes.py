@@ -5,8 +5,10 @@ This module does not import PyTorch, because `python -m horovod_dpsgd.restart` s
 
 import atexit
 import ctypes
+import json
 import multiprocessing.util
 import os
+import pkgutil
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -30,6 +32,7 @@ SIZE_VARIABLES = (
 
 MEETING_POINT = ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE")  # what PyTorch's env:// reads
 OUTERMOST = ("<module>", "_run_module_as_main")  # the first frame of `python script.py`, and of `python -m`
+TRIAL_VARIABLE = "DPSGD_TRIAL"  # a JSON object from a program that runs the script on trial
 LEARNER_VARIABLE = "HOROVOD_DPSGD_LEARNER"  # tells worker processes the process id and place of their learner
 
 
@@ -50,6 +53,15 @@ def is_launched() -> bool:
 def is_elastic() -> bool:
     """Return whether this process belongs to a job whose learners come and go."""
     return bool(os.environ.get("DPSGD_MEET"))
+
+
+def call_import_hook() -> None:
+    """Call the function, as "MODULE:NAME", that the program which started this job wants called on import, if any.
+
+    A program that starts the script through a shell script has no other way to run code in the learners.
+    """
+    if hook := json.loads(os.environ.get(TRIAL_VARIABLE) or "{}").get("on_import"):
+        pkgutil.resolve_name(hook)()
 
 
 def environment_rank() -> int:
