@@ -64,8 +64,8 @@ def alone_in(folder: Path, writing: str = "to the cache") -> Iterator[None]:
             try:
                 fcntl.lockf(lock, fcntl.LOCK_EX)
             except OSError as error:
-                words = "%s cannot be locked (%s): with learners on several hosts, set XDG_CACHE_HOME to a disk of each"
-                log.warning(words, folder, error.strerror)
+                message = "%s cannot be locked (%s): with learners on several hosts, set XDG_CACHE_HOME to a local disk"
+                log.warning(message, folder, error.strerror)
             yield  # closing the file releases the lock
     except OSError as error:
         raise DataError(f"cannot write {writing} {folder} ({error.strerror}); set XDG_CACHE_HOME") from error

@@ -13,8 +13,8 @@ signal.signal(signal.SIGUSR2, lambda _number, _frame: os._exit(143))
 
 
 def answer(description: str, default_recipe: str, *extras: str, images: bool = False) -> None:
-    """Answer --help, mistakes in the options and missing packages of `extras`; then say what takes time."""
-    from horovod_dpsgd.system.processes import environment_rank, environment_size  # after the signals are seen to
+    """Answer --help, mistakes in the options and missing packages of `extras`; then announce the slow start."""
+    from horovod_dpsgd.system.processes import environment_rank, environment_size  # after the signals are handled
     from horovod_dpsgd.training import arguments
 
     arguments.parse(description, default_recipe, extras, images)

@@ -16,7 +16,7 @@ from pathlib import Path
 from benchmarks.mpi import mpirun
 from benchmarks.paper.launch import REPOSITORY, Job, Place, run_all
 from horovod_dpsgd.headroom import answer
-from horovod_dpsgd.headroom.jobs import ALGORITHMS, Inquiry
+from horovod_dpsgd.headroom.jobs import ALGORITHMS, SearchOptions
 from horovod_dpsgd.headroom.judgement import is_stable, of_recipe
 from horovod_dpsgd.headroom.recipes import RecipeRuns
 from horovod_dpsgd.headroom.search import Boundary, Search
@@ -42,7 +42,7 @@ def check(name: str, data_dir: str, folder: Path, seeds: int) -> list[list[str]]
     case, data, launcher = CASES[name], ("--data-dir", data_dir), mpirun("{np}")
     started = shlex.join(launcher).replace("{np}", str(case.learners))
     script = str(REPOSITORY / case.script)
-    probe = RecipeRuns(Inquiry(script, (*case.arguments, *data), started, folder / f"{name}-probe", seeds=seeds))
+    probe = RecipeRuns(SearchOptions(script, (*case.arguments, *data), started, folder / f"{name}-probe", seeds=seeds))
     search = Search(probe)
     answer.give(search)
     limits = sorted({rung for b in search.boundaries.values() for rung in (b.stable, b.fails) if rung is not None})
@@ -60,9 +60,9 @@ def check(name: str, data_dir: str, folder: Path, seeds: int) -> list[list[str]]
 
 
 def _full_runs(case: Job, probe: RecipeRuns, algo: str, rung: int) -> list[Job]:
-    words = (*case.arguments, "--algo", algo, *probe.ladder[rung].words, "--checkpoint-every", "0")
+    argv = (*case.arguments, "--algo", algo, *probe.ladder[rung].argv, "--checkpoint-every", "0")
     return [
-        Job(probe.name(algo, rung, seed), case.script, case.learners, (*words, "--seed", str(seed)))
+        Job(probe.name(algo, rung, seed), case.script, case.learners, (*argv, "--seed", str(seed)))
         for seed in probe.seeds
     ]
 

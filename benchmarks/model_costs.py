@@ -115,7 +115,7 @@ def main() -> None:
 def parser() -> OneLineParser:
     p = OneLineParser(description=__doc__)
     p.add_argument("--output", type=Path, required=True, metavar="DIR")
-    p.add_argument("--scale", choices=["cpu", "paper"], default="cpu", help="of batches (default: %(default)s)")
+    p.add_argument("--scale", choices=["cpu", "paper"], default="cpu", help="batch sizes (default: %(default)s)")
     p.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="default: %(default)s")
     p.add_argument(
         "--only",

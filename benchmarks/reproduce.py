@@ -6,7 +6,7 @@
     python benchmarks/reproduce.py table-3 --data-dir DIR                   # on two cores: four hours of training
     python benchmarks/reproduce.py table-3 --scale paper --data-dir DIR --dry-run       # only print the commands
 
-Runs that exist are not run again, so an interrupted command can be repeated. Some experiments share runs.
+Finished runs are not repeated, so an interrupted command can be repeated. Some experiments share runs.
 
 At the paper's scale runs need 16 GPUs. To choose the launcher, and to pass arguments to all runs:
 
@@ -42,9 +42,9 @@ SOFTWARE = {"python": "Python", "torch": "PyTorch", "horovod": "Horovod", "mpi_l
 
 @exit_on_user_error()
 def main() -> None:
-    words, more = split_arguments(sys.argv[1:])
+    argv, more = split_arguments(sys.argv[1:])
     parser = _parser()
-    arguments = parser.parse_args(words)
+    arguments = parser.parse_args(argv)
     arguments.more = more
     if unknown := set(arguments.names) - EXPERIMENTS.keys() - {"list"}:
         parser.error(f"unknown {', '.join(sorted(unknown))}; known: list, {', '.join(EXPERIMENTS)}")
@@ -100,14 +100,14 @@ def _place(folder: str, arguments: argparse.Namespace) -> launch.Place:
     return launch.Place(arguments.runs / folder, launcher, more, arguments.keep, arguments.together)
 
 
-def _launcher(words: str | None) -> tuple[str, ...]:
+def _launcher(command: str | None) -> tuple[str, ...]:
     """Raises UserError for quotes without an end."""
-    if words is None:
+    if command is None:
         return tuple(mpi.mpirun("{np}"))
     try:
-        return tuple(shlex.split(words))
+        return tuple(shlex.split(command))
     except ValueError as error:
-        raise UserError(f"--launcher {words}: {error}") from error
+        raise UserError(f"--launcher {command}: {error}") from error
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -120,8 +120,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--report-only", action="store_true", help="run nothing: make tables and figures of what has been run so far"
     )
-    parser.add_argument("--data-dir", type=Path, metavar="DIR", help="for all runs: where the data are")
-    parser.add_argument("--launcher", metavar="WORDS", help="starts {np} learners (default: mpirun on this machine)")
+    parser.add_argument("--data-dir", type=Path, metavar="DIR", help="the data folder of all runs")
+    parser.add_argument("--launcher", metavar="COMMAND", help="starts {np} learners (default: mpirun on this machine)")
     parser.add_argument("--runs", type=Path, default=Path("runs"), metavar="DIR", help="where the run folders go")
     parser.add_argument(
         "--together", type=count, default=1, metavar="N", help="N runs in one launch, for short ones (default: 1)"
@@ -140,8 +140,8 @@ def _provenance(runs: Sequence[Run]) -> str:
 
     The command is one that makes the runs too, where they are missing: --report-only is left out.
     """
-    words = [word for word in sys.argv[1:] if word != "--report-only"]
-    command = f"Command: `{shlex.join(['python', 'benchmarks/reproduce.py', *words])}`"
+    argv = [word for word in sys.argv[1:] if word != "--report-only"]
+    command = f"Command: `{shlex.join(['python', 'benchmarks/reproduce.py', *argv])}`"
     if not runs:
         return command
     data = sorted({run.result["data"] for run in runs})

@@ -2,7 +2,7 @@
 
     python benchmarks/cv/speed.py                            # ResNet-18, 32 images of 32 x 32
     python benchmarks/cv/speed.py --model vgg19 --batch-size 64 --only channels-last
-    python benchmarks/cv/speed.py --only compile --turns 3   # every turn compiles: a minute or more each
+    python benchmarks/cv/speed.py --only compile --turns 3   # every round compiles: a minute or more each
     python benchmarks/cv/speed.py --recipe mnist --batch-size 400 --steps 300 --only   # steps of a few milliseconds
     python benchmarks/nlp/speed.py --amp --accumulate 4      # both loops in bfloat16, a batch in four parts
     python benchmarks/nlp/speed.py --recipe wikitext103 --batch-size 4 --steps 3      # the paper's: 50 million weights
@@ -66,7 +66,7 @@ class Subject:
     per_sample: Callable[[Any], int]
 
 
-# Evaluation follows every turn and is not timed, so one held-out sample is enough
+# Evaluation follows every round and is not timed, so one held-out sample is enough
 SUBJECTS = {
     "cv": Subject("cifar10", ["lr=0.1"], 32, 9, "images", "images", lambda _: 1),
     "asr": Subject("speech-cpu", ["data_options.heldout=1"], 16, 20, "sub-sequences", "frames",
@@ -102,8 +102,8 @@ def main(benchmark: str) -> None:
     for name, warm_up in contenders.items():
         output.progress(f"warming up {name}")
         warm_up()
-    times = measure.Stopwatch(learners, args.turns, args.budget).in_turns(contenders, start)
-    share = float(np.median(task.shares[1:]))  # without the warm-up turn
+    times = measure.Stopwatch(learners, args.turns, args.budget).in_rounds(contenders, start)
+    share = float(np.median(task.shares[1:]))  # without the warm-up round
     _report(times, plain.batch_size, output, subject.per_sample(task.task), subject.unit, share)
     output.close()
 
@@ -113,7 +113,7 @@ def _timed(recipe: Recipe) -> Timed:
 
 
 def _recipe(benchmark: str, args: argparse.Namespace, variant: Sequence[str]) -> Recipe:
-    """Return the recipe for a turn: no checkpoints, no evaluation while training. Raises UserError."""
+    """Return the recipe for a round: no checkpoints, no evaluation while training. Raises UserError."""
     changes = {
         "synthetic": args.data_dir is None,
         "data_dir": args.data_dir,
@@ -137,16 +137,16 @@ def _recipe(benchmark: str, args: argparse.Namespace, variant: Sequence[str]) ->
 def _options(subject: Subject, variants: Sequence[str]) -> argparse.ArgumentParser:
     parser = shared_options.parser(__doc__)
     parser.add_argument("--recipe", metavar="NAME_OR_FILE", default=subject.recipe, help="default: %(default)s")
-    parser.add_argument("--model", help="any that the recipe's task has (default: the recipe's)")
+    parser.add_argument("--model", help="a model of the recipe's task (default: the recipe's)")
     parser.add_argument(
-        "--batch-size", type=count, default=subject.batch_size, help=f"{subject.of} (default: %(default)s)"
+        "--batch-size", type=count, default=subject.batch_size, help=f"{subject.of} per batch (default: %(default)s)"
     )
-    parser.add_argument("--steps", type=count, default=subject.steps, help="of a turn, timed (default: %(default)s)")
+    parser.add_argument("--steps", type=count, default=subject.steps, help="steps per round (default: %(default)s)")
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="default: %(default)s")
     parser.add_argument("--data-dir", type=Path, metavar="DIR", help="real data (default: synthetic data)")
     parser.add_argument("--accumulate", type=count, default=1, help="micro-batches of a batch (default: %(default)s)")
     parser.add_argument("--amp", action="store_true", help="bfloat16 autocast")
-    parser.add_argument("--compile", action="store_true", help="compile the model by torch.compile")
+    parser.add_argument("--compile", action="store_true", help="compile the model with torch.compile")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="any other recipe key")
     if variants:
         uncompiled = [name for name in variants if "compile" not in name]
@@ -163,7 +163,7 @@ def _report(
 ) -> None:
     """Print a table that compares each loop with the bare one: seconds per step, and throughput in `unit` per second.
 
-    Values are medians over turns, with quartiles. Ratios are taken within each turn. per_sample: how many of `unit` a
+    Values are medians over rounds, with quartiles. Ratios are taken within each round. per_sample: how many of `unit` a
     sample has; data_share: the share of our loop's steps spent on making batches.
     """
     rows = []

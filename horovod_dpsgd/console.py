@@ -1,13 +1,13 @@
-"""The command `horovod-dpsgd`: one name for every program.
+"""The command `horovod-dpsgd`: one name forevery program.
 
-    horovod-dpsgd train cv|asr|nlp [options]    train by SSGD, SSGD*, DPSGD or AD-PSGD; under mpirun -np N: N learners
-    horovod-dpsgd prepare asr|nlp [options]     make recordings or large texts ready for training
+    horovod-dpsgd train cv|asr|nlp [options]    train with SSGD, SSGD*, DPSGD or AD-PSGD, on each rank of the launcher
+    horovod-dpsgd prepare asr|nlp [options]     prepare recordings or large texts for training
     horovod-dpsgd report RUN... [options]       compare runs: a table, a figure or a page
     horovod-dpsgd export RUN FILE_OR_FOLDER     write the averaged model as a state dict, or for from_pretrained
     horovod-dpsgd headroom [options]            find the largest stable learning rate of SSGD and DPSGD
     horovod-dpsgd doctor                        under torchrun or mpirun: check that these hosts exchange weights
-    horovod-dpsgd restart [options] -- COMMAND  start a job again when it fails
-    horovod-dpsgd elastic [options] SCRIPT      train on while learners die and new ones join
+    horovod-dpsgd restart [options] -- COMMAND  restart a job when it fails
+    horovod-dpsgd elastic [options] SCRIPT      keep training while learners fail and new ones join
     horovod-dpsgd status --meet HOST:PORT       show the learners of a running elastic job
 
 Each has --help. --version prints the version.
@@ -43,15 +43,15 @@ def main() -> None:
     os.execv(sys.executable, [sys.executable, "-X", f"{COMMAND_OPTION}={command}", *program(sys.argv[1:])])
 
 
-def program(words: list[str]) -> list[str]:
+def program(argv: list[str]) -> list[str]:
     """Return Python's arguments for a command line; end this process with a line where there is no such program."""
-    name, *rest = words
+    name, *rest = argv
     if name in MODULES:
         return ["-m", f"horovod_dpsgd.{MODULES[name]}", *rest]
     if name not in SCRIPTS:
         _give_up(f"unknown command {name!r}; known: {', '.join([*SCRIPTS, *MODULES])}")
     if not rest or rest[0] not in SCRIPTS[name]:
-        _give_up(f"{name} wants one of {', '.join(SCRIPTS[name])}" + (f", not {rest[0]!r}" if rest else ""))
+        _give_up(f"{name} needs one of {', '.join(SCRIPTS[name])}" + (f", not {rest[0]!r}" if rest else ""))
     return [str(script(rest[0], name)), *rest[1:]]
 
 

@@ -1,4 +1,4 @@
-"""What a user did wrong, in one line: command-line tools print it and exit with status 2, without a traceback."""
+"""Errors in the user's input, in one line: command-line tools print it and exit with status 2, without a traceback."""
 
 
 class UserError(Exception):
@@ -9,7 +9,7 @@ class UserError(Exception):
 
 
 class RecipeError(UserError):
-    """A hyper-parameter that is unknown, of the wrong type, or impossible together with another."""
+    """A hyperparameter that is unknown, of the wrong type, or impossible together with another."""
 
 
 class DataError(UserError):
@@ -17,7 +17,7 @@ class DataError(UserError):
 
 
 class ModelError(UserError, ValueError):
-    """Learners that were to start alike have models of different shape."""
+    """The learners' models differ in shape."""
 
 
 class MachineError(UserError):

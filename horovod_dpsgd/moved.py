@@ -34,8 +34,8 @@ MOVES = {
     ("horovod_dpsgd.elastic", "horovod_dpsgd.script"): "optimizer",
     ("horovod_dpsgd.elastic", "horovod_dpsgd.job.elastic"): "learners link membership network options peer state swap",
     ("horovod_dpsgd.gossip", "horovod_dpsgd.gossip"): (
-        "base=exchange neighbours=main_memory nodes=hierarchical pairs=asynchronous peers=main_memory progress=engine "
-        "room=shared_memory slots=exchange"
+        "base=exchange main_memory=host_memory neighbours=host_memory nodes=hierarchical pairs=asynchronous "
+        "peers=host_memory progress=engine room=shared_memory slots=exchange"
     ),
     ("horovod_dpsgd.gossip", "horovod_dpsgd.script"): "joining=uneven_inputs",
     ("horovod_dpsgd.groups", "horovod_dpsgd.job.groups"): "alone find group mpi torch_distributed",

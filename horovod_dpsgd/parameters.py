@@ -17,7 +17,7 @@ from itertools import compress
 import torch
 from torch import Tensor, nn
 
-ALIGNMENT = 64  # bytes: a cache line, and enough for every vector unit
+ALIGNMENT = 64  # bytes: a cache line, and enough forevery vector unit
 SMALLEST_SCRATCH = 2**20  # elements: more launches would save no memory to speak of
 
 # torch.equal compares one number at a time, which takes longer than the mixing of the same weights

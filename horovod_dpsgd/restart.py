@@ -76,17 +76,17 @@ def main() -> int:
     launcher, has_run = Launcher(), False
     for restarts in range(args.max_restarts + 1):
         hosts = [host for host in args.hosts if _answers(host, args.check)]
-        words = fill(command, hosts, args.sizes) if args.hosts else command
+        filled = fill(command, hosts, args.sizes) if args.hosts else command
         if launcher.told_to_end:
             return INTERRUPTED
-        if words is None:  # perhaps a host will be back
+        if filled is None:  # perhaps a host will be back
             needed = min(args.sizes or [1])
             say(f"no start: {sum(slots for _, slots in hosts)} slots are left, and the job needs {needed}")
             status = LOST
         else:
-            say(f"{'restart ' + str(restarts) if restarts else 'start'}: {shlex.join(words)}")
+            say(f"{'restart ' + str(restarts) if restarts else 'start'}: {shlex.join(filled)}")
             began = time.monotonic()
-            status = launcher.run(words)
+            status = launcher.run(filled)
             final = (INTERRUPTED, NOT_STARTED) if has_run else (INTERRUPTED, NOT_STARTED, BAD_INPUT)
             if status in final or launcher.told_to_end:
                 return status
@@ -136,25 +136,25 @@ def _arguments() -> tuple[argparse.Namespace, list[str]]:
     p.add_argument("--hosts", type=_hosts, default=[], metavar="HOST:SLOTS,...", help="fills in {hosts} and {np}")
     p.add_argument("--sizes", type=_sizes, default=[], metavar="N,...", help="allowed {np} (default: all slots)")
     p.add_argument("--check", default=CHECK, metavar="COMMAND", help="succeeds if {host} is up (default: %(default)s)")
-    p.add_argument("--done", type=Path, metavar="FILE", help="status 0 counts only if this file is there")
+    p.add_argument("--done", type=Path, metavar="FILE", help="status 0 counts only if this file exists")
     p.add_argument("command", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="the job, with its launcher")
     args = p.parse_args()
     command = args.command[1:] if args.command[:1] == ["--"] else args.command
     if not command:
-        p.error("no command is given: ... -- mpirun ...")
+        p.error("no command was given: ... -- mpirun ...")
     if not args.hosts and any("{np}" in word or "{hosts}" in word for word in command):
         p.error("{np} and {hosts} in the command need --hosts")
     return args, command
 
 
-def _sizes(words: str) -> list[int]:
-    return [count(word) for word in words.split(",")]
+def _sizes(text: str) -> list[int]:
+    return [count(word) for word in text.split(",")]
 
 
-def _hosts(words: str) -> list[tuple[str, int]]:
-    pairs = [word.rpartition(":") for word in words.split(",")]
+def _hosts(text: str) -> list[tuple[str, int]]:
+    pairs = [word.rpartition(":") for word in text.split(",")]
     if not all(host for host, _, _ in pairs):
-        raise argparse.ArgumentTypeError(f"{words!r} is not HOST:SLOTS,HOST:SLOTS")
+        raise argparse.ArgumentTypeError(f"{text!r} is not HOST:SLOTS,HOST:SLOTS")
     return [(host, count(slots)) for host, _, slots in pairs]
 
 

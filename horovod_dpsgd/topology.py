@@ -25,7 +25,7 @@ class Topology(ABC):
 
     name: str
     relabelled = False  # whether T_t is one fixed matrix whose learners are permuted at random
-    local_steps = 1  # weights are mixed at every so many steps
+    local_steps = 1  # steps per exchange
     summed = False  # whether sums of weights are sent; a sum must not be rounded, so compression is refused
 
     def __init__(self, size: int, seed: int = 0) -> None:
@@ -50,7 +50,7 @@ class Topology(ABC):
 
     @property
     def period(self) -> int:
-        """The number of steps after which the matrices repeat; 1 for random ones, which are all alike."""
+        """The number of steps after which the matrices repeat; 1 for random ones, which all have one distribution."""
         return 1
 
     def exchange(self, step: int) -> int | None:
@@ -58,7 +58,7 @@ class Topology(ABC):
         return step
 
     def strength(self, step: int) -> float:
-        """Return gamma, the part of the way that the weights move to the average by T_t; 1 is all of it."""
+        """Return gamma, the fraction of the way that the weights move to the average by T_t; 1 is all of it."""
         return 1.0
 
     def partners(self, step: int, rank: int) -> list[int]:
@@ -137,7 +137,7 @@ def second_eigenvalue(symmetric: np.ndarray) -> float:
 class Matching(Topology):
     """A random perfect matching each step: everyone averages with one random partner.
 
-    So the paper has it (Section 4, after its reference 59). For odd n one random learner has no partner.
+    This is the paper's topology (Section 4, after its reference 59). For odd n one random learner has no partner.
     """
 
     name = "matching"
@@ -150,7 +150,7 @@ class Matching(Topology):
 
 
 class Ring(Topology):
-    """Everyone averages with the left and the right neighbour on a fixed ring, a third each (n = 2: halves)."""
+    """Everyone averages with the left and the right neighbor on a fixed ring, a third each (n = 2: halves)."""
 
     name = "ring"
 

@@ -29,7 +29,7 @@ def write_prepared(
     made = {}
     for name, part in (("train", writer.train), ("heldout", writer.heldout)):
         if shard_bytes:
-            part.frames_a_shard = shard_bytes // (4 * dimension)
+            part.frames_per_shard = shard_bytes // (4 * dimension)
         utterances = [
             (numbers.standard_normal((length, dimension), np.float32), numbers.integers(0, states, length))
             for length in lengths

@@ -87,7 +87,7 @@ def test_where_no_file_is_there_it_is_said_where_it_was_looked_for(tmp_path):
     write(tmp_path / "wav.scp", "a wavs/a.wav\n")
     with pytest.raises(DataError) as raised:
         corpora.check_audio({"train": corpora.read(tmp_path)})
-    assert f"{tmp_path}/wavs/a.wav is not there, nor is it in a folder above or in {Path.cwd()}" in str(raised.value)
+    assert f"{tmp_path}/wavs/a.wav does not exist, nor is it in a folder above or in {Path.cwd()}" in str(raised.value)
 
 
 @pytest.mark.parametrize("place", ["/moved", "moved"])

@@ -56,7 +56,7 @@ def test_a_header_of_impossible_values_is_damage(tmp_path):
     content = bytearray(path.read_bytes())
     content[24:28] = (2**31 - 1).to_bytes(4, "little")  # samples a second
     path.write_bytes(content)
-    with pytest.raises(DataError, match=r"x.wav has 2,147,483,647 samples a second: its header is damaged"):
+    with pytest.raises(DataError, match=r"x.wav has 2,147,483,647 samples per second: its header is damaged"):
         features.read_audio(path, 16_000)
 
 
@@ -91,7 +91,7 @@ def test_normalised_frames_have_mean_0_and_variance_1():
     gathered = features.MeanAndVariance(3)
     gathered.add(frames[:200])
     gathered.add(frames[200:])
-    found = gathered.normalise(frames)
+    found = gathered.normalize(frames)
     np.testing.assert_allclose(found.mean(0), 0, atol=1e-4)
     np.testing.assert_allclose(found.std(0), [1, 1, 0], atol=1e-4)
 

@@ -188,7 +188,7 @@ def test_states_and_silence_can_be_told(tmp_path, made, monkeypatch):
     [
         (["--stream", "mel:none.scp"], "none.scp cannot be read: No such file"),
         (["--stream", "mel:mel.ark"], "mel.ark is an archive: give the .scp file"),
-        (["--stream", "mel:mel.scp", "--alignments", "none.ark"], "none.ark is not there"),
+        (["--stream", "mel:mel.scp", "--alignments", "none.ark"], "none.ark does not exist"),
         (["--stream", "mel:mel.scp", "--alignments", "x*.ark"], "holds no x*.ark"),
         (["--stream", "mel:mel.scp", "--alignments", "mel.ark"], "a1 is not a sequence of pdf-ids; ali-to-pdf"),
         (["--stream", "mel:mel.scp:delta"], "unknown 'delta'; known: cmvn=FILE, variance, deltas, splice=N"),

@@ -74,13 +74,13 @@ def test_who_is_left_out_is_counted_and_named(tmp_path):
         part.skip("worst", "no alignment", "why")
     manifest = writer.finish("data", {}, None)
     part = manifest.parts["train"]
-    assert part.skipped == {"no alignment": 2, "a feature that is no finite number": 1}
+    assert part.skipped == {"no alignment": 2, "a feature that is not finite": 1}
     assert (tmp_path / "train" / "skipped.tsv").read_text().splitlines() == [
-        "bad\ta feature that is no finite number", "worse\tno alignment", "worst\tno alignment: why"
+        "bad\ta feature that is not finite", "worse\tno alignment", "worst\tno alignment: why"
     ]  # fmt: skip
     assert (tmp_path / "train" / "utterances.tsv").read_text() == "good\ts\n"
     assert (part.utterances, part.frames, manifest.states) == (1, 3, 2)
-    assert "left out, 3: 2 no alignment; 1 a feature that is no finite number" in summary(manifest, tmp_path)
+    assert "left out, 3: 2 no alignment; 1 a feature that is not finite" in summary(manifest, tmp_path)
 
 
 def test_speech_that_is_trained_on_is_not_held_out(tmp_path):

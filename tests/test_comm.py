@@ -15,10 +15,10 @@ import pytest
 import torch
 from conftest import HUNG, REPOSITORY, python_with_pytorch, run
 
+from benchmarks import speed
 from benchmarks.comm import exchange, measurements, methods, report, step_overhead
 from benchmarks.comm import run as run_all
 from benchmarks.mpi import mpirun_on
-from benchmarks.nlp import speed
 from benchmarks.timing import loops, measure, output, shared_options
 from benchmarks.two_hosts.netns import why_not
 from horovod_dpsgd import gossip
@@ -55,15 +55,15 @@ def test_ratios_are_taken_turn_by_turn_between_the_slowest_learners():
 
 def test_contenders_take_turns():
     order: list[str] = []
-    stopwatch = measure.Stopwatch(connecting.connect(), turns=3)
+    stopwatch = measure.Stopwatch(connecting.connect(), rounds=3)
     times = stopwatch.compare({name: lambda name=name: order.append(name) for name in "ABC"}, calls=2, warm_up=1)
     assert "".join(order) == "ABC" + 3 * "AABBCC"
     assert all(found.seconds.shape == (1, 3) for found in times.values())
 
 
 def test_a_spent_budget_leaves_three_turns():
-    stopwatch = measure.Stopwatch(connecting.connect(), turns=100, budget=0.0)
-    assert stopwatch.compare({"A": lambda: None})["A"].seconds.shape == (1, measure.LEAST_TURNS)
+    stopwatch = measure.Stopwatch(connecting.connect(), rounds=100, budget=0.0)
+    assert stopwatch.compare({"A": lambda: None})["A"].seconds.shape == (1, measure.MIN_ROUNDS)
 
 
 # Command lines
@@ -109,7 +109,7 @@ def test_what_cannot_be_measured_is_one_line_and_status_2(script, words, error, 
     name = f"{script.__name__.rpartition('.')[2]}.py"
     monkeypatch.setattr(sys, "argv", [name, *words.split()])
     with pytest.raises(SystemExit) as ended:
-        script.main()
+        script.main("nlp") if script is speed else script.main()
     said = capsys.readouterr()
     assert ended.value.code == 2
     assert said.out == ""
@@ -217,7 +217,7 @@ def test_steps_of_every_algorithm_are_compared_with_local_ones_within_the_budget
     endless = ["--num-warmup-batches", 10**6, "--num-batches-per-iter", 10**6, "--num-iters", 10**6]
     command = ["--compare", "--model", "mlp", "--algos", ",".join(algos), *endless, "--budget", 0, "--output", file]
     told = mpirun(2, COMM / "step_overhead.py", *command).stderr
-    assert f"# measuring {', '.join(algos)}\n" in told, "all take turns with each other"
+    assert f"# measuring {', '.join(algos)}\n" in told, "all alternate with each other"
     for row, algo in zip(lines(file), algos, strict=True):
         assert row["algo"] == algo
         assert min(row["seconds"], row["ratio"], row["ratio_to_alone"], row["background_cost"]) > 0

@@ -31,8 +31,8 @@ def test_a_command_is_the_program_of_that_name(words, arguments):
     ("words", "reason"),
     [
         ("trian cv", "unknown command 'trian'; known: train, prepare, report"),
-        ("train", "train wants one of cv, asr, nlp"),
-        ("prepare cv", "prepare wants one of asr, nlp, not 'cv'"),
+        ("train", "train needs one of cv, asr, nlp"),
+        ("prepare cv", "prepare needs one of asr, nlp, not 'cv'"),
     ],
 )
 def test_a_command_that_does_not_exist_is_one_line(words, reason, capsys):

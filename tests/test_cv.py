@@ -492,14 +492,14 @@ def test_normalisation_is_torchvisions(cifar):
     reference = v2.Compose(
         [v2.ToDtype(torch.float32, scale=True), v2.Normalize((0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010))]
     )
-    torch.testing.assert_close(found.normalised(images), reference(images))
+    torch.testing.assert_close(found.normalized(images), reference(images))
 
 
 def test_loss_and_score_are_of_normalised_images(cifar):
     found = task("cifar10", cifar[0])
     model, batch = found.make_model(), all_of(found, "heldout")
     with torch.no_grad():
-        logits = model(found.normalised(batch[0]))
+        logits = model(found.normalized(batch[0]))
         expected = nn.functional.cross_entropy(logits, batch[1])
         torch.testing.assert_close(found.loss(model, batch), expected)
         score = found.score(model, batch)
@@ -744,7 +744,7 @@ def test_the_top_5_error_is_that_of_the_five_highest_logits(monkeypatch):
     made = ImageTask(recipe("imagenet", None, synthetic=True, data_options={"image_size": 8}))
     monkeypatch.setitem(image_task.EVALUATION_PIXELS, "cpu", 70 * 8**2)  # 70 images a batch
     model = nn.Linear(8, 1000)
-    monkeypatch.setattr(made, "normalised", lambda images: images[:, 0, 0].float() / 255)
+    monkeypatch.setattr(made, "normalized", lambda images: images[:, 0, 0].float() / 255)
     algorithm = SimpleNamespace(
         model=model,
         parameters=SimpleNamespace(device=torch.device("cpu")),
@@ -775,16 +775,16 @@ def test_small_images_are_shrunk_by_averaging(cifar):
     whole, half = (ImageTask(recipe("cifar10", cifar[0], data_options={"image_size": size})) for size in (32, 16))
     images = next(iter(half.shard_batches("heldout", 0, 1)))[0]
     assert images.shape[2:] == (32, 32)
-    shrunk = half.normalised(images)
-    np.testing.assert_allclose(shrunk, nn.functional.avg_pool2d(whole.normalised(images), 2), atol=1e-5)
+    shrunk = half.normalized(images)
+    np.testing.assert_allclose(shrunk, nn.functional.avg_pool2d(whole.normalized(images), 2), atol=1e-5)
     assert half.data.endswith("shrunk to 16 x 16")
 
 
 def test_channels_last_is_a_layout_and_changes_no_number(cifar):
     plain, other = (ImageTask(recipe("cifar10", cifar[0], data_options={"channels_last": on})) for on in (False, True))
     images = next(iter(plain.shard_batches("heldout", 0, 1)))[0]
-    assert other.normalised(images).is_contiguous(memory_format=torch.channels_last)
-    assert torch.equal(plain.normalised(images), other.normalised(images))
+    assert other.normalized(images).is_contiguous(memory_format=torch.channels_last)
+    assert torch.equal(plain.normalized(images), other.normalized(images))
 
 
 @pytest.mark.parametrize("path", sorted(RECIPES.glob("*.yaml")), ids=lambda path: path.stem)

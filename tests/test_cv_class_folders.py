@@ -129,5 +129,5 @@ def test_an_unpacked_shard_is_no_class(tmp_path):
         (tmp_path / "00" / f"{name}.cls").write_text("0")
     assert class_folders.find(tmp_path).classes == ("00",)
     (tmp_path / "00" / "b.cls").write_text("1")
-    with pytest.raises(DataError, match="00 is no class"):
+    with pytest.raises(DataError, match="00 is not a class"):
         class_folders.find(tmp_path)

@@ -44,7 +44,7 @@ def test_a_task_has_timms_weights_and_their_normalisation():
     task = ImageTask(Recipe(task="cifar10", synthetic=True, model=name, lr=1, max_steps=1, batch_size=2, **options))
     assert task.network == "timm's pretrained resnet18.a1_in1k"
     assert changed(task.make_model(), weights) == {"fc"}
-    black = task.normalised(torch.zeros(1, 3, 32, 32, dtype=torch.uint8))
+    black = task.normalized(torch.zeros(1, 3, 32, 32, dtype=torch.uint8))
     assert black.shape == (1, 3, 48, 48)
     assert black[0, :, 0, 0].tolist() == pytest.approx([-0.485 / 0.229, -0.456 / 0.224, -0.406 / 0.225])
 

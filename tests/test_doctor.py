@@ -374,7 +374,7 @@ def test_a_window_of_all_that_mpi_refuses_is_a_warning(mpirun, problem: str) -> 
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize(("work", "words"), [("time.sleep(100)", "no end after 2 s"), ("1 / 0", "ZeroDivisionError")])
+@pytest.mark.parametrize(("work", "words"), [("time.sleep(100)", "timed out after 2 s"), ("1 / 0", "ZeroDivision")])
 def test_a_check_in_which_learners_hang_ends_in_words(mpirun, work: str, words: str) -> None:
     """Learner 1 sleeps, or fails while learner 0 waits for it."""
     program = (

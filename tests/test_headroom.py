@@ -19,7 +19,7 @@ from benchmarks.paper.launch import Loaded
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import __main__ as command
 from horovod_dpsgd.headroom import answer, jobs, judgement, undo
-from horovod_dpsgd.headroom.jobs import ALGORITHMS, Inquiry
+from horovod_dpsgd.headroom.jobs import ALGORITHMS, SearchOptions
 from horovod_dpsgd.headroom.judgement import of_recipe, of_script
 from horovod_dpsgd.headroom.ladder import MAKERS, Baseline, Rung, ladder
 from horovod_dpsgd.headroom.recipes import FACTS, RecipeRuns
@@ -150,7 +150,7 @@ def test_trials_of_a_shell_script_leave_the_users_files_as_they_were(monkeypatch
     (tmp_path / "train.py").write_text(SAVES)
     (tmp_path / "job.sh").write_text(f"#!/bin/sh\nexec {sys.executable} train.py\n")
     before = contents()
-    runs = ScriptRuns(Inquiry("job.sh", (), f"{shlex.join(mpirun(2))} sh", tmp_path / "runs", steps=10))
+    runs = ScriptRuns(SearchOptions("job.sh", (), f"{shlex.join(mpirun(2))} sh", tmp_path / "runs", steps=10))
     runs.prepare()
     assert runs.facts == {"learners": 2, "lr": 0.1} and len(runs.outcome(*FIRST).losses) == 10
     assert contents() == before | {"download": (False, b"")}
@@ -477,9 +477,9 @@ def test_every_command_is_one_that_training_takes(over, algo, recipe, tmp_path):
     pilot = recipe_file.load("cifar10-cpu", REPOSITORY / "benchmarks/cv/recipes", BATCH_512 | given)
     (tmp_path / "pilot").mkdir()
     (tmp_path / "pilot/config.yaml").write_text(pilot.text())
-    inquiry = Inquiry("train.py", (), "mpirun -np 16", tmp_path)
+    options = SearchOptions("train.py", (), "mpirun -np 16", tmp_path)
     for rung in ladder(over, recipe, 119, 2, 6).values():
-        words = RecipeRuns(inquiry).command("name", algo, rung.words, 3, 119)
+        words = RecipeRuns(options).command("name", algo, rung.argv, 3, 119)
         parsed = cli.parser("", "").parse_args(words[words.index("train.py") + 1 :])
         parsed.resume = None  # the run to resume does not exist
         asked = cli._recipe(parsed, tmp_path, "")
@@ -504,7 +504,7 @@ def test_recipes_are_rescaled_unless_the_user_has_chosen(optimizer, arguments, r
     (tmp_path / "mine.yaml").write_text("rescale_updates: false")
     pilot.result["config"]["optimizer"] = optimizer
     monkeypatch.setattr(RecipeRuns, "_run", lambda *_: pilot)
-    runs = RecipeRuns(Inquiry(str(tmp_path / "train.py"), arguments, "", tmp_path / "runs"))
+    runs = RecipeRuns(SearchOptions(str(tmp_path / "train.py"), arguments, "", tmp_path / "runs"))
     runs.prepare()
     assert ("--set=rescale_updates=true" in runs.command("name", "dpsgd", (), 0, 10)) == rescales
     assert any("rescale_updates" in remark for remark in runs.remarks()) == rescales
@@ -518,7 +518,7 @@ def test_a_run_that_learns_more_than_those_before_has_the_limit_searched_again(p
         return pilot if name == "pilot" else run([loss] * 5, seed=int(name[-1]))
 
     monkeypatch.setattr(RecipeRuns, "_run", make)
-    probe = Search(RecipeRuns(Inquiry("train.py", (), "", tmp_path, seeds=2, rungs=1)))
+    probe = Search(RecipeRuns(SearchOptions("train.py", (), "", tmp_path, seeds=2, rungs=1)))
     assert probe.boundaries == dict.fromkeys(ALGORITHMS, Boundary(0, None))
 
 
@@ -586,20 +586,20 @@ def test_a_real_ladder(loaded_python, monkeypatch, tmp_path, capsys):
     settings = ("model_options.hidden=[300]", "model_options.standardize=true", "momentum=0.9")
     words = [word for setting in settings for word in ("--set", setting)]
     arguments = ("--synthetic", "--lr", "0.03", "--batch-size", "400", *words)
-    inquiry = Inquiry(
+    options = SearchOptions(
         str(TRAIN), arguments, shlex.join(mpirun(2)), tmp_path / "probe", steps=40, seeds=1, factor=1e6, rungs=1
     )
-    probe = Search(RecipeRuns(inquiry))
+    probe = Search(RecipeRuns(options))
     assert probe.boundaries == dict.fromkeys(ALGORITHMS, Boundary(0, 1))
     answer.give(probe)
-    written = json.loads((inquiry.output / answer.HEADROOM).read_text())
+    written = json.loads((options.output / answer.HEADROOM).read_text())
     assert written["dpsgd_helps"] == "no" and written["learners"] == 2
     assert [written["algorithms"]["dpsgd"][key] for key in ("stable", "fails")] == [0.03, 3e4]
     assert [rung["stable"] for rung in written["algorithms"]["dpsgd"]["rungs"]] == [[True], [False]]
     assert capsys.readouterr().out.count("0.03 (30000 fails)") == 2
-    assert not list(inquiry.output.glob("*/checkpoints"))
+    assert not list(options.output.glob("*/checkpoints"))
 
-    again = Search(RecipeRuns(inquiry))
+    again = Search(RecipeRuns(options))
     assert again.boundaries == probe.boundaries and not again.runs.seconds[1:], "only the pilot"
     with pytest.raises(UserError, match="give another --output"):
-        Search(RecipeRuns(Inquiry(str(TRAIN), ("--synthetic",), inquiry.launcher, inquiry.output, steps=40)))
+        Search(RecipeRuns(SearchOptions(str(TRAIN), ("--synthetic",), options.launcher, options.output, steps=40)))

@@ -67,7 +67,7 @@ def test_a_script_with_the_join_of_ddp_is_told_what_to_change(tried):
 
 
 def test_a_script_without_ddp_is_not_trained_to_its_end(loaded_python, tmp_path):
-    (tmp_path / "beside.py").write_text("from horovod_dpsgd.headroom import trial; trial.PATIENCE = 0.01")
+    (tmp_path / "beside.py").write_text("from horovod_dpsgd.headroom import trial; trial.DDP_TIMEOUT = 0.01")
     (tmp_path / "train.py").write_text("import beside, torch\nwhile True: torch.ones(1, requires_grad=True).backward()")
     (tmp_path / "reports").mkdir()
     spec = TrialSpec(str(tmp_path / "train.py"), "dpsgd", 12, 1, 0, str(tmp_path / "reports"))
@@ -78,7 +78,7 @@ def test_a_script_without_ddp_is_not_trained_to_its_end(loaded_python, tmp_path)
 def test_a_script_that_wraps_its_optimizer_may_first_train_something_else(loaded_python, tmp_path):
     (tmp_path / "later.py").write_text("def wrap(dpsgd, *both): return dpsgd.DecentralizedOptimizer(*both)")
     (tmp_path / "train.py").write_text(
-        "import later, torch\nfrom horovod_dpsgd.headroom import trial\ntrial.PATIENCE = -1\n"
+        "import later, torch\nfrom horovod_dpsgd.headroom import trial\ntrial.DDP_TIMEOUT = -1\n"
         "torch.ones(1, requires_grad=True).backward()\nprint('still running')"
     )
     spec = TrialSpec(str(tmp_path / "train.py"), "dpsgd", 12, 1, 0, str(tmp_path / "reports"))

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from horovod_dpsgd.job import waiting
-from horovod_dpsgd.job.waiting import FIRST_SLEEP, LONGEST_SLEEP, YIELDS, Backoff, StallError, wait_until
+from horovod_dpsgd.job.waiting import FIRST_SLEEP, MAX_SLEEP, YIELDS, Backoff, StallError, wait_until
 
 
 class Clock:
@@ -128,7 +128,7 @@ def test_backoff_yields_then_doubles_its_sleeps_up_to_the_longest(clock):
     for _ in range(YIELDS + 10):
         backoff.pause()
     assert clock.yields == YIELDS
-    assert clock.sleeps == pytest.approx([min(FIRST_SLEEP * 2**i, LONGEST_SLEEP) for i in range(10)])
+    assert clock.sleeps == pytest.approx([min(FIRST_SLEEP * 2**i, MAX_SLEEP) for i in range(10)])
 
 
 def test_a_wait_of_a_second_polls_no_more_than_a_thousand_times(clock):
@@ -141,4 +141,4 @@ def test_a_wait_of_a_second_polls_no_more_than_a_thousand_times(clock):
         return clock.now >= end
 
     wait_until(done, late, 300)
-    assert polls <= YIELDS + 2 + math.ceil(1 / LONGEST_SLEEP) + 6
+    assert polls <= YIELDS + 2 + math.ceil(1 / MAX_SLEEP) + 6

@@ -138,7 +138,7 @@ def test_damaged_tokens_are_made_again(text, cache, damage):
 @pytest.mark.parametrize("between", ["\n", " "])
 def test_tokenizing_goes_on_where_it_was_interrupted(text, between, monkeypatch):
     """With line ends between the pieces, and in a text of a single line."""
-    monkeypatch.setattr(texts, "LONGEST", 50)
+    monkeypatch.setattr(texts, "MAX_CHARACTERS", 50)
     monkeypatch.setattr(token_files, "CHARACTERS", 200)
     monkeypatch.setattr(token_files, "SAVE_SECONDS", -1.0)
     content = between.join(line for line in lines("train") if line)

@@ -141,7 +141,7 @@ def test_lists_of_addresses_and_files_about_a_text_are_no_part_of_it(tmp_path, c
     for folder in (tmp_path, tmp_path / "aclImdb"):
         assert found_lines(folder, "test")[:2] == (["train neg", "train pos"], ["test neg", "test pos"])
     corpora.find("text", tmp_path, "test", may_fetch=True)
-    assert "train: left out README.txt, files.txt, urls_neg.txt, which are no text of it" in capsys.readouterr().err
+    assert "left out README.txt, files.txt, urls_neg.txt, which are not part of the text" in capsys.readouterr().err
     words = error_line(DataError, corpora.find, "text", tmp_path, "valid", False)
     assert "holds no valid part" in words and "--set data_options.heldout=test" in words
     write_files(tmp_path / "urls", {"train.txt": addresses, "valid.txt": "one"})
@@ -291,7 +291,7 @@ def test_parquet_files_that_are_missing_are_named(tmp_path, capsys, checksum):
     found = corpora.find("text", tmp_path, "valid", may_fetch=True)
     assert lines_in(found.train) == [f"train/{number}-of-00003{checksum}.parquet" for number in range(2)]
     first = tmp_path / "train" / f"0-of-00003{checksum}.parquet"
-    assert capsys.readouterr().err == f"2 of 3 files are there, and are used: {first}, ...\n"
+    assert capsys.readouterr().err == f"2 of 3 files exist, and are used: {first}, ...\n"
 
 
 def test_parquet_files_without_pyarrow_are_an_error_line(tmp_path, monkeypatch):

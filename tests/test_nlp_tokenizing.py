@@ -123,7 +123,7 @@ def test_a_line_does_not_end_with_the_token_of_unknown_words():
 
 @pytest.mark.parametrize("style", TOKENIZERS)
 def test_a_long_line_has_the_same_tokens_in_parts(tmp_path, style, monkeypatch):
-    monkeypatch.setattr(texts, "LONGEST", 10)
+    monkeypatch.setattr(texts, "MAX_CHARACTERS", 10)
     encoder = letters(style)
     content = ["ab cd " * 9 + "ab", "", "  ab   cd    ab cd ab cd", "ab"]
     (tmp_path / "train.txt").write_text("\n".join(content))

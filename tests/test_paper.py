@@ -49,14 +49,14 @@ def test_every_command_is_one_that_the_script_takes(name, scale, monkeypatch):
         if job.script == "benchmarks/landscape.py":
             check_landscape(job, jobs)
         elif job.script == "benchmarks/model_costs.py":
-            given = model_costs.parser().parse_args(job.words(PLACE))
+            given = model_costs.parser().parse_args(job.argv(PLACE))
             assert (given.output, given.scale) == (Path("runs/costs"), scale)
         else:
             check_training(job)
 
 
 def check_training(job):
-    given = cli.parser("", "mnist").parse_args(job.words(PLACE))
+    given = cli.parser("", "mnist").parse_args(job.argv(PLACE))
     recipe = cli._recipe(given, REPOSITORY / Path(job.script).parent / "recipes", "mnist")
     recipe.check_learners(job.learners)
     assert given.output == Path("runs") / job.name
@@ -85,7 +85,7 @@ def check_model(task, model, options):
 
 def check_landscape(job, jobs):
     """The job comes after the runs that it needs, and declares the files that the script writes."""
-    given = landscape._parser().parse_args(job.words(PLACE))
+    given = landscape._parser().parse_args(job.argv(PLACE))
     landscape._options(given)
     before = {Path("runs") / each.name for each in jobs[: jobs.index(job)]}
     assert given.folders and set(given.folders) <= before

@@ -128,7 +128,7 @@ def test_signals_are_passed_on_and_end_it(tmp_path):
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        ([], "no command is given"),
+        ([], "no command was given"),
         (["--", "mpirun", "-np", "{np}", "x"], "need --hosts"),
         (["--hosts", "host1", "--", "x"], "is not HOST:SLOTS"),
         (["--hosts", "host1:0", "--", "x"], "is not a whole number of 1 or more"),

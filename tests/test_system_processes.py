@@ -49,7 +49,7 @@ def test_torchrun_is_no_launcher_of_ours(command: list[str], status: int) -> Non
         [python_with_pytorch(), *command], env=environment, cwd=REPOSITORY, capture_output=True, text=True, check=False
     )
     assert done.returncode == status
-    assert "2 processes were started (WORLD_SIZE), but each finds itself alone" in done.stdout + done.stderr
+    assert "2 processes were started (WORLD_SIZE), but MPI has not connected them" in done.stdout + done.stderr
 
 
 def test_under_srun_and_torchrun_the_local_rank_is_torchruns(monkeypatch):

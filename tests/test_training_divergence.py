@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from horovod_dpsgd.training.divergence import AT_CHANCE, PATIENCE, SHORTEST_PATIENCE, WINDOW, DivergenceWatch
+from horovod_dpsgd.training.divergence import AT_CHANCE, MIN_PATIENCE, PATIENCE, WINDOW, DivergenceWatch
 
 CHANCE = math.log(10)
 TOTAL = 1000  # steps of a run
@@ -30,7 +30,7 @@ def diverged_at(losses, warmup=0, total=TOTAL, chunk=10_000):
 
 def by_definition(losses, warmup, total):
     """The first step with a non-finite loss, or the first of those back at chance for too long, or until the end."""
-    patience, limit = max(SHORTEST_PATIENCE, round(PATIENCE * total)), AT_CHANCE * CHANCE
+    patience, limit = max(MIN_PATIENCE, round(PATIENCE * total)), AT_CHANCE * CHANCE
     seen, losses = losses, [statistics.median(losses[max(0, end - WINDOW) : end]) for end in range(1, len(losses) + 1)]
     for step, loss in enumerate(seen):
         if not math.isfinite(loss):
@@ -42,7 +42,7 @@ def by_definition(losses, warmup, total):
     if len(losses) == total:
         below = [step for step, loss in enumerate(losses) if loss < limit or step < warmup]
         since = below[-1] + 1 if below else 0
-        return since if total - since >= SHORTEST_PATIENCE else None
+        return since if total - since >= MIN_PATIENCE else None
     return None
 
 

@@ -83,7 +83,7 @@ def main() -> int:
         print(f"set-up failed: {failure}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
-        print("set-up interrupted; start it again to continue", file=sys.stderr)
+        print("set-up interrupted; run it again to resume", file=sys.stderr)
         return 130
     return 0
 

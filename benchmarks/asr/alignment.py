@@ -15,7 +15,7 @@ from pocketsphinx import Decoder
 
 from benchmarks.asr.lexicon import read_lexicon, words_of
 
-RATE = 16_000  # samples a second of the audio that the model was trained on
+RATE = 16_000  # samples per second of the audio that the model was trained on
 WORD_BEAMS = (1e-15, 1e-10, None)  # tried in turn; None: the decoder's default, 7e-29
 DITHERS = (0.0, 8.0, 1.0)  # tried in turn on digital silence: standard deviations of noise, in steps of 16 bits
 FRAME = RATE // 100  # samples from one frame to the next

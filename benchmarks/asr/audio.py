@@ -46,7 +46,7 @@ STREAMS = {"logmel": MELS, "logmel-delta": MELS, "logmel-delta-delta": MELS}
 
 @dataclass(frozen=True)
 class Settings:
-    """rate: samples a second of the audio that features are computed from; lexicon: a file with further pronunciations;
+    """rate: sample rate of the audio that features are computed from; lexicon: a file with further pronunciations;
     keep_silence: frames of silence to keep at either end of an utterance (None: all)."""
 
     rate: int = 16_000
@@ -85,7 +85,7 @@ class Piece:
             with np.load(path) as arrays:
                 return cls(arrays["frames"], arrays["states"], arrays["silence"], **json.loads(str(arrays["words"])))
         except (OSError, ValueError, KeyError, EOFError, BadZipFile) as error:
-            raise DataError(f"{path} is damaged ({error}): remove it, and give the same command again") from error
+            raise DataError(f"{path} is damaged ({error}): remove it, and repeat the command") from error
 
     def utterances(self, keep_silence: int | None) -> Iterator[Utterance]:
         """Yield the utterances with deltas, [T, 120], and without their silent ends. Their states are senones."""
@@ -186,7 +186,7 @@ def _work(
                 job.result()
                 yield jobs[job]
         except BrokenProcessPool as error:
-            raise DataError("a worker was killed (out of memory?); give the same command again to continue") from error
+            raise DataError("a worker was killed (out of memory?); repeat the command to resume") from error
         finally:
             pool.shutdown(cancel_futures=True)
 
@@ -214,7 +214,7 @@ def prepare(
     with bar("looking for earlier work", unit=""):
         _check_same(folder, parts, settings)
         files = make_pieces(folder, parts, aligner, settings, processes)
-    say(f"normalising the features and writing them to {output}")
+    say(f"normalizing the features and writing them to {output}")
     writer = PreparedWriter(output, STREAMS, frame_type)
     senones, silence = _write({"train": writer.train, "heldout": writer.heldout}, files, settings.keep_silence)
     np.save(output / "senones.npy", senones)  # the senone of each state in the aligner's model
@@ -245,7 +245,7 @@ def _write(
         for part, path in pieces:
             piece = Piece.load(path)
             for utterance in piece.utterances(keep_silence):
-                frames = speakers[part, utterance.speaker].normalise(utterance.frames)
+                frames = speakers[part, utterance.speaker].normalize(utterance.frames)
                 writers[part].add(utterance._replace(frames=frames, states=np.searchsorted(senones, utterance.states)))
             for skipped in piece.skipped:
                 writers[part].skip(*skipped)

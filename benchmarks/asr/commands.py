@@ -23,11 +23,11 @@ STANDARD = "-"  # for standard input and output
 
 @dataclass(frozen=True)
 class Excerpt:
-    """What of a file is meant.
+    """The part of a file to read.
 
     command: what makes the sound of the file, if it is not known here what that does; offset: the byte in an archive
     where a WAV begins; channel: from 1 on (None: the mean of all); begin, end: in seconds (None: to the end); rate:
-    samples a second to convert it to.
+    samples per second to convert it to.
     """
 
     command: pipelines.Command = ()
@@ -42,7 +42,7 @@ WHOLE = Excerpt()
 
 
 def find(entry: str, folder: Path) -> tuple[Path, Excerpt]:
-    """Return the file that an entry of the wav.scp in `folder` is about, and what of it is meant.
+    """Return the file that an entry of the wav.scp in `folder` is about, and the excerpt of it.
 
     Raises DataError for a command that is not run here.
     """
@@ -131,7 +131,7 @@ def _sox(words: Sequence[str]) -> tuple[str, Excerpt]:
 
 
 def _samples(rate: str) -> int:
-    """Return samples a second: sox takes 16000, 16k and 22.05k."""
+    """Return samples per second: sox takes 16000, 16k and 22.05k."""
     return round(1000 * float(rate[:-1])) if rate.endswith("k") else int(rate)
 
 

@@ -26,14 +26,14 @@ AUDIO = {
     ".wave",
 }  # fmt: skip
 OTHER_AUDIO = {".m4a", ".mp4", ".aac", ".wma", ".amr", ".webm"}  # soundfile cannot read them, and reports it
-Sound = tuple[Path | None, Excerpt]  # a file, and what of it is meant
+Sound = tuple[Path | None, Excerpt]  # a file, and the excerpt of it
 NONE: Sound = None, WHOLE
 LAYOUTS = "a file text (Kaldi style), *.trans.txt (LibriSpeech), or validation_list.txt (Speech Commands)"
 
 
 @dataclass(frozen=True)
 class Spoken:
-    """A recorded utterance: speaker, words, the audio file (None: there is none), and what of it is meant."""
+    """A recorded utterance: speaker, words, the audio file (None: there is none), and the excerpt of it."""
 
     name: str
     speaker: str
@@ -74,7 +74,7 @@ def check_audio(parts: dict[str, list[Spoken]]) -> None:
             where = f"no audio for {first.name}: {first.name}.*, audio/{first.name}.* or a line in wav.scp is expected"
             where += ", and one in segments if there is such a file"
             if first.audio:
-                where = f"{first.audio} is not there, nor is it in a folder above or in {Path.cwd()}"
+                where = f"{first.audio} does not exist, nor is it in a folder above or in {Path.cwd()}"
             raise DataError(f"none of the {len(part):,} utterances of the {name} part has its file: {where}")
 
 
@@ -131,7 +131,7 @@ def _segment(name: str, line: str, recordings: dict[str, Sound], folder: Path) -
 
 
 def _recordings(folder: Path) -> dict[str, Sound]:
-    """Return the file of each recording, and what of it is meant."""
+    """Return the file of each recording, and the excerpt of it."""
     channels = _channels(folder / "reco2file_and_channel")
     return {
         name: (file, replace(excerpt, channel=channels[name]) if name in channels and not excerpt.channel else excerpt)

@@ -1,4 +1,4 @@
-"""Speech features: log-mel energies, deltas, and mean and variance normalisation for each speaker."""
+"""Speech features: log-mel energies, deltas, and mean and variance normalization for each speaker."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ FAINTEST = 2**-16  # 32-bit integers that never exceed it have the range of 16-b
 OVERSHOOT = 0.5  # seconds by which a segment may extend past the end of its recording, as in Kaldi
 USUAL_RATES = range(4_000, 400_000)
 FRAME_SECONDS = 0.025  # length of a frame; a new one begins every 10 ms
-LEAST_DEVIATION = 1e-3  # so that a constant feature is not divided by about 0
+MIN_DEVIATION = 1e-3  # so that a constant feature is not divided by about 0
 
 
 def read_audio(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> np.ndarray:
-    """Return audio as float32 [samples] in [-1, 1], resampled to `rate` samples a second. Channels are averaged, unless
+    """Return audio as float32 [samples] in [-1, 1], resampled to `rate` Hz. Channels are averaged, unless
     the excerpt names one.
 
     Raises DataError for a file that cannot be read, or that ends before the excerpt.
     """
     if not path.exists():
-        raise DataError(f"{path} is not there")
+        raise DataError(f"{path} does not exist")
     try:
         with soundfile.SoundFile(_source(path, excerpt)) as file:
             its_rate, subtype, channels = file.samplerate, file.subtype, _samples(file, excerpt)
@@ -56,7 +56,7 @@ def read_audio(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> np.ndarray:
     elif subtype == "PCM_32" and loudest <= FAINTEST:
         sound *= 2**16
     if its_rate not in USUAL_RATES:  # resampling from other rates may take minutes
-        raise DataError(f"{path} has {its_rate:,} samples a second: its header is damaged")
+        raise DataError(f"{path} has {its_rate:,} samples per second: its header is damaged")
     return resampled(resampled(sound, its_rate, excerpt.rate or its_rate), excerpt.rate or its_rate, rate)
 
 
@@ -141,8 +141,8 @@ class MeanAndVariance:
         self.sum += frames.sum(0)
         self.sum_of_squares += np.square(frames).sum(0)
 
-    def normalise(self, frames: np.ndarray) -> np.ndarray:
-        """Return the frames normalised by the mean and the variance of all frames that were added."""
+    def normalize(self, frames: np.ndarray) -> np.ndarray:
+        """Return the frames normalized by the mean and the variance of all frames that were added."""
         mean = self.sum / self.count
         deviation = np.sqrt(np.maximum(self.sum_of_squares / self.count - mean**2, 0))
-        return ((frames - mean) / np.maximum(deviation, LEAST_DEVIATION)).astype(np.float32)
+        return ((frames - mean) / np.maximum(deviation, MIN_DEVIATION)).astype(np.float32)

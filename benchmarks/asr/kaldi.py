@@ -5,7 +5,7 @@ A part is a folder with these files (names can be chosen, and may be paths to ot
     utt2spk             UTTERANCE SPEAKER
     feats.scp ...       any number of feature streams, [T, D] for each utterance
     cmvn.scp ...        per speaker (or utterance), Kaldi's CMVN statistics: sums, and sums of squares
-    ivectors.scp        per utterance or speaker: one vector; or per utterance a matrix, a row for every 10 frames
+    ivectors.scp        per utterance or speaker: one vector; or per utterance a matrix, a row forevery 10 frames
     pdf.ark             per utterance T pdf-ids: ali-to-pdf final.mdl ark:"gunzip -c ali.*.gz|" ark:pdf.ark
 """
 
@@ -44,7 +44,7 @@ UNREADABLE = (
     struct.error, zlib.error,
 )  # fmt: skip
 PLACE = re.compile(r"(?::(\d+))?(\[[\d:, ]*\])?$")  # of an array in an archive: byte offset, and range of rows
-BINARY, LONGEST_NAME = b" \0B", 2**12  # what follows the name of an array that is not written as text
+BINARY, MAX_NAME_BYTES = b" \0B", 2**12  # what follows the name of an array that is not written as text
 TRANSITIONS = re.compile(r"ali\.\d+(\.gz)?")  # Kaldi's names for alignments of transition-ids, not of pdf-ids
 
 
@@ -53,7 +53,7 @@ class Stream:
     """The features of one archive, and how they are processed, in this order.
 
     cmvn: subtract the mean, from the statistics in this file; variance: also divide by the standard deviation; deltas:
-    append first and second deltas; splice: append so many previous and following frames.
+    append first and second deltas; splice: append this many previous and following frames.
     """
 
     name: str
@@ -99,7 +99,7 @@ class Stream:
 
 
 def spliced(frames: np.ndarray, context: int) -> np.ndarray:
-    """Return frames [T, D] with their `context` neighbours on each side, [T, (2 context + 1) D].
+    """Return frames [T, D] with their `context` neighbors on each side, [T, (2 context + 1) D].
 
     At the ends the first and the last frame are repeated.
     """
@@ -124,8 +124,8 @@ class Table(Mapping[str, np.ndarray]):
                 if pipelines.is_command(entry):
                     pipelines.check(pipelines.parse(entry))
             except DataError as error:
-                way_out = f"copy-feats scp:{path} ark,scp:NEW.ark,NEW.scp writes the arrays to an archive"
-                raise DataError(f"{path}, entry {key}: {error}; if you trust the table, {way_out}") from error
+                advice = f"copy-feats scp:{path} ark,scp:NEW.ark,NEW.scp writes the arrays to an archive"
+                raise DataError(f"{path}, entry {key}: {error}; if you trust the table, {advice}") from error
 
     def __getitem__(self, key: str) -> np.ndarray:
         try:
@@ -236,8 +236,8 @@ class KaldiPart:
         if not paths:
             raise DataError(f"{self.folder} holds no {self.alignments}")
         if TRANSITIONS.fullmatch(paths[0].name):
-            words = "%s is read as pdf-ids, but Kaldi's files of this name hold transition-ids: convert with ali-to-pdf"
-            log.warning(words, paths[0])
+            message = "%s is read as pdf-ids, but Kaldi's files of this name hold transition-ids: use ali-to-pdf"
+            log.warning(message, paths[0])
         for path in paths:
             try:
                 for name, states in Table(path).items() if path.suffix == ".scp" else _archive(path):
@@ -272,7 +272,7 @@ class KaldiPart:
         raise LeaveOut(otherwise)
 
     def _to_frames(self, vectors: np.ndarray, length: int) -> np.ndarray:
-        """Repeat an i-vector [D], or one for each period [T / period, D], for every frame: returns [T, D]."""
+        """Repeat an i-vector [D], or one for each period [T / period, D], forevery frame: returns [T, D]."""
         if vectors.ndim == 1:
             return np.broadcast_to(vectors, (length, len(vectors)))
         if len(vectors) != -(-length // self.ivector_period):
@@ -287,7 +287,7 @@ def _archive(path: Path) -> Iterator[tuple[str, np.ndarray]]:
         compressed = file.peek(2).startswith(text_files.GZIP)
         # Decompressed as a whole: kaldiio seeks back at each array, for which gzip may have to start from the beginning
         content = io.BytesIO(gzip.decompress(file.read())) if compressed else file
-        if BINARY in content.read(LONGEST_NAME):
+        if BINARY in content.read(MAX_NAME_BYTES):
             content.seek(0)
             while name := kaldiio.matio.read_token(content):
                 yield one_form(name), _array(content)
@@ -310,5 +310,5 @@ def _array(file: BinaryIO, rows: str = "") -> np.ndarray:
 
 def _unreadable(path: Path, error: Exception, key: str = "") -> DataError:
     if isinstance(error, FileNotFoundError):
-        return DataError(f"{error.filename or path} is not there{f' ({key} of {path})' if key else ''}")
+        return DataError(f"{error.filename or path} does not exist{f' ({key} of {path})' if key else ''}")
     return DataError(f"{path} is damaged or unreadable{f' at {key}' if key else ''} ({type(error).__name__}: {error})")

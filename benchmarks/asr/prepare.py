@@ -52,7 +52,7 @@ def parser() -> RaisingParser:
         metavar="NAME:FILE[:OPTION...]",
         help="features, joined in order; options: cmvn=FILE, variance, deltas, splice=N (default feats:feats.scp)",
     )
-    kaldi.add_argument("--ivectors", metavar="FILE[:PERIOD]", help="one a speaker or utterance, or one every 10 frames")
+    kaldi.add_argument("--ivectors", metavar="FILE[:PERIOD]", help="per speaker, utterance or 10 frames")
     kaldi.add_argument("--alignments", default="pdf.ark", metavar="FILE", help="pdf-ids; may have * (default: pdf.ark)")
     kaldi.add_argument("--states", type=int, metavar="K", help="tied states (default: the highest pdf-id plus 1)")
     kaldi.add_argument("--silence-states", metavar="N,N,...", help="pdf-ids of silence, to score speech without it")

@@ -47,7 +47,7 @@ class PartSummary:
 
     @property
     def hours(self) -> float:
-        return self.frames / 360_000  # 100 frames a second
+        return self.frames / 360_000  # 100 frames per second
 
 
 @dataclass(frozen=True)

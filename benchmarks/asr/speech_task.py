@@ -27,7 +27,7 @@ SYNTHETIC_HELDOUT = 200
 class DataOptions(Options):
     """A recipe's data_options.
 
-    unroll: frames in a sub-sequence; heldout: evaluate on so many held-out sub-sequences, evenly spread (default: all).
+    unroll: frames in a sub-sequence; heldout: evaluate on this many held-out ones, evenly spread (default: all).
     """
 
     unroll: int = Field(21, gt=0)

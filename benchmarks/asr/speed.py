@@ -7,10 +7,5 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks import speed
 
-
-def main() -> None:
-    speed.main("asr")
-
-
 if __name__ == "__main__":
-    main()
+    speed.main("asr")

@@ -33,7 +33,7 @@ class PartWriter:
     def __init__(self, folder: Path, dimension: int, frame_type: str) -> None:
         self.folder, self.dimension = folder, dimension
         self.frame_type = np.dtype(frame_type).newbyteorder("<")
-        self.frames_a_shard = SHARD_BYTES // (dimension * self.frame_type.itemsize)
+        self.frames_per_shard = SHARD_BYTES // (dimension * self.frame_type.itemsize)
         self.counts: np.ndarray = np.zeros(0, np.int64)
         self.skipped: list[tuple[str, str]] = []
         self._reasons: Counter[str] = Counter()
@@ -51,9 +51,9 @@ class PartWriter:
         with np.errstate(over="ignore"):  # values that are too large for the type become infinite
             frames = frames.astype(self.frame_type, order="C")
         if not len(states) or not np.isfinite(frames).all():
-            self.skip(name, "a feature that is no finite number" if len(states) else "no frames")
+            self.skip(name, "a feature that is not finite" if len(states) else "no frames")
             return
-        if self._files is None or self._shards[-1] + len(states) > self.frames_a_shard:
+        if self._files is None or self._shards[-1] + len(states) > self.frames_per_shard:
             self._next_shard()
         assert self._files is not None
         frames.tofile(self._files[0])
@@ -168,7 +168,7 @@ def summary(manifest: Manifest, folder: Path) -> str:
         lines.append(f"{name}: {part.utterances:,} utterances of {part.speakers:,} speakers, {part.hours:.2f} h")
         if part.skipped:
             lines.append(f"  left out, {sum(part.skipped.values()):,}: {_reasons(part)} ({folder / name}/skipped.tsv)")
-    lines.append(f"{manifest.states:,} states, {manifest.dimension} numbers a frame")
+    lines.append(f"{manifest.states:,} states, {manifest.dimension} features per frame")
     return "\n".join(lines)
 
 

@@ -35,8 +35,8 @@ from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners
 
 SIZES = "1KB,4KB,16KB,64KB,256KB,1MB,4MB,16MB,44MB,64MB,256MB,512MB"  # 44 MB: the weights of a ResNet-18
-BYTES_A_TURN = 2**27  # so that small buffers are averaged several times per turn
-MOST_CALLS = 50
+BYTES_PER_ROUND = 2**27  # so that small buffers are averaged several times per round
+MAX_CALLS = 50
 COPIES, SHARED_COPIES = 10, 3  # of the weights, for all methods together, and how many of them are in shared memory
 
 
@@ -66,7 +66,7 @@ def main() -> None:
 
 
 def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output, ours: dict[str, Any] | None) -> None:
-    """Measure methods in turns at every size, and print a table. ours: the options of gossip; None: Horovod alone."""
+    """Measure methods alternately at every size, and print a table. ours: gossip's options; None: Horovod alone."""
     learners = stopwatch.learners
     rows = []
     for nbytes in sizes:
@@ -77,7 +77,7 @@ def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output,
             methods |= {gossip.name: gossip, GET: others.get, SEND: others.send, MPI_ALL_REDUCE: others.all_reduce}
         else:
             methods[HOROVOD] = others.horovod
-        times = stopwatch.compare(methods, calls=max(1, min(MOST_CALLS, BYTES_A_TURN // nbytes)))
+        times = stopwatch.compare(methods, calls=max(1, min(MAX_CALLS, BYTES_PER_ROUND // nbytes)))
         for name, method in methods.items():
             values = times[name].row(times[FLOOR])
             if learners.nodes > 1:

@@ -36,18 +36,18 @@ class Job:
 
     def command(self, quick: bool = False) -> list[str]:
         """Return the command, without --output."""
-        words = [sys.executable, str(REPOSITORY / "benchmarks/comm" / self.script), *self.options]
-        words += self.quick if quick else ()
+        argv = [sys.executable, str(REPOSITORY / "benchmarks/comm" / self.script), *self.options]
+        argv += self.quick if quick else ()
         if self.hosts:
-            return [*mpirun_on(self.hosts, self.learners), *words]
+            return [*mpirun_on(self.hosts, self.learners), *argv]
         if self.link:
-            return [*netns.mpirun(self.learners, self.link), *words]
-        return [*mpirun(self.learners), *words]
+            return [*netns.mpirun(self.learners, self.link), *argv]
+        return [*mpirun(self.learners), *argv]
 
     def shown(self, quick: bool = False) -> str:
         """Return the command as typed in the root of the repository."""
-        words = ["python" if word == sys.executable else word for word in self.command(quick)]
-        return shlex.join(words).replace(f"{REPOSITORY}/", "")
+        argv = ["python" if word == sys.executable else word for word in self.command(quick)]
+        return shlex.join(argv).replace(f"{REPOSITORY}/", "")
 
     @property
     def place(self) -> str:
@@ -71,7 +71,7 @@ def all_jobs() -> list[Job]:
         _exchange("exchange-n2", 2, "1KB,64KB,1MB,16MB,44MB,256MB"),
         _exchange("exchange-n4", 4, "1KB,1MB,44MB"),
         _exchange(f"exchange-two-hosts-{FAST_LINK}", 2, "1KB,64KB,1MB,44MB", FAST_LINK),
-        _steps(PEER, budget=240, algos=PEER, at_once=10),  # it goes on averaging for a moment after its last step
+        _steps(PEER, budget=240, algos=PEER, at_once=10),  # it continues averaging for a moment after its last step
     ]
 
 
@@ -82,7 +82,7 @@ def jobs_between(hosts: str) -> list[Job]:
 
 
 def _steps(name: str, budget: int, link: str | None = None, algos: str = ALGOS, at_once: int = 2) -> Job:
-    """Return a comparison of steps that take about a second on one core. at_once: steps of a turn."""
+    """Return a comparison of steps that take about a second on one core. at_once: steps of a round."""
     options = ["--compare", "--algos", algos, "--model", "resnet18", "--batch-size", "16", "--image-size", "96"]
     options += ["--num-warmup-batches", "1", "--num-batches-per-iter", str(at_once), "--num-iters", "9"]
     return Job(name, STEP, 2, (*options, "--budget", str(budget)), SMALL_STEPS, link)

@@ -86,21 +86,21 @@ def not_measured(measured: Measured) -> str:
 
 def provenance(measured: Measured) -> str:
     """Return commands, machine, code and versions, as Markdown."""
-    turns = sorted({row["turns"] for result in measured.values() for row in result.rows})
+    rounds = sorted({row["turns"] for result in measured.values() for row in result.rows})
     commands = "\n".join(f"    {result.about.get('typed') or job.shown()}" for job, result in measured.items())
     runs = [result.about for result in measured.values()]
     machine, dates, commits = ("; ".join(sorted({str(run[key]) for run in runs})) for key in ("machine", "date", "git"))
     versions = {", ".join(f"{name} {number}" for name, number in run["versions"].items()) for run in runs}
     return (
         f"Commands (all by `python benchmarks/comm/run.py`):\n\n{commands}\n\n"
-        f"{turns[0]} to {turns[-1]} turns. Machine: {machine}. Measured {dates}. Code: {commits}.\n"
+        f"{rounds[0]} to {rounds[-1]} rounds. Machine: {machine}. Measured {dates}. Code: {commits}.\n"
         f"Versions: {'; '.join(sorted(versions))}."
     )
 
 
 STEPS = (
     "Step time divided by that of a local step, which does not communicate. With quartiles: the median of the ratios "
-    "within turns. Without: background threads run, so the local steps are those before and after the algorithm."
+    "within rounds. Without: background threads run, so the local steps are those before and after the algorithm."
 )
 EXCHANGES = (
     "Median time, and its ratio to the floor: one `torch.lerp` in private memory, by all learners at once. Horovod has "

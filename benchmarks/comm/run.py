@@ -1,6 +1,6 @@
 """Measure what communication adds to a training step and what one exchange of weights takes, and write tables.
 
-    python benchmarks/comm/run.py                      # all that has not been measured yet: at most 20 minutes
+    python benchmarks/comm/run.py                      # everything not yet measured: at most 20 minutes
     python benchmarks/comm/run.py --only 'exchange-*' --again
     python benchmarks/comm/run.py --hosts node1:1,node2:1        # between two real hosts
 
@@ -35,12 +35,12 @@ from benchmarks.comm import report
 from benchmarks.comm.measurements import PEER, Job, all_jobs, jobs_between, load
 from benchmarks.timing.output import Lines
 from benchmarks.two_hosts.netns import why_not
-from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.system.launching import environment
-from horovod_dpsgd.terminal.command_line import OneLineParser, give_up
+from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 
 
+@exit_on_user_error()
 def main() -> None:
     parser = _options()
     args = parser.parse_args()
@@ -134,7 +134,4 @@ def _options() -> OneLineParser:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except UserError as error:
-        give_up(error)
+    main()

@@ -7,18 +7,18 @@
 
 Without --compare, options and output are those of Horovod's pytorch_synthetic_benchmark, plus --algo.
 
-With --compare, the algorithms and local steps, which do not communicate, take short turns. "x local" is the median of
-the ratios within a turn, so a machine whose speed drifts affects all alike. Background threads (Horovod's, and the
-progress engine between nodes) would slow down the other rows too. So such an algorithm is measured separately, and
-"x local" divides by local steps before and after it. Turns are shortened to fit into --budget, down to one exchange.
+With --compare, the algorithms and local steps, which do not communicate, alternate in short rounds. "x local" is the
+median ratio within a round, so changes in the machine's speed affect all equally. An algorithm with a background thread
+(Horovod, or any between hosts) would slow down the other rows. It is measured separately, and compared with local steps
+before and after it. Rounds are shortened to fit into --budget, down to one exchange.
 
-    floor                    no communication: one copy of the weights and one mix, in private memory
+    floor                    no communication: one copy of the weights and one average, in private memory
     dpsgd, adpsgd, ssgd      as in this project's training loop; under mpirun ssgd is Horovod
     script, script-rescaled  DecentralizedOptimizer, without and with rescale_updates
     dpsgd-gloo, ssgd-gloo    what dpsgd and ssgd do under torchrun, whichever the launcher
     ddp, decent-dp           DistributedDataParallel, and another library (pip install decent-dp)
 
---topology applies to DPSGD and AD-PSGD; --compression, --local-steps and --mixing-delay to DPSGD. Let a turn
+--topology applies to DPSGD and AD-PSGD; --compression, --local-steps and --mixing-delay to DPSGD. Let a round
 (--num-batches-per-iter) be a multiple of --local-steps.
 """
 
@@ -115,24 +115,24 @@ def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, o
     share = args.budget / (1 + len(together) + 4 * len(threaded))
     took = max(learners.gather(measure.Stopwatch(learners).once(local, calls=1, lead=1)))
     warm_up, calls = fitting(int(share / took), args.num_warmup_batches, args.num_batches_per_iter, args.local_steps)
-    output.progress(f"a step of {args.model} took {duration(took)}: turns of {calls} steps")
+    output.progress(f"a step of {args.model} took {duration(took)}: rounds of {calls} steps")
 
-    def in_turns(steps: dict[str, Steps]) -> dict[str, measure.Times]:
+    def in_rounds(steps: dict[str, Steps]) -> dict[str, measure.Times]:
         stopwatch = measure.Stopwatch(learners, args.num_iters, share * (1 + len(steps)))
         return stopwatch.compare({"local": local, **steps}, calls, warm_up, lead=1)
 
     rows = []
     for group in filter(None, [together, *([algo] for algo in threaded)]):
         output.progress(f"measuring {', '.join(group)}")
-        alone = [] if group is together else [in_turns({})]
+        alone = [] if group is together else [in_rounds({})]
         steps = {algo: _steps_by(algo, args, workload, learners) for algo in group}
-        times = in_turns(steps)
+        times = in_rounds(steps)
         for each in steps.values():
             each.close()
         if alone and group != ["ssgd"]:
-            alone.append(in_turns({}))
+            alone.append(in_rounds({}))
         beside = times["local"]
-        local_alone = float(np.median(np.concatenate([turns["local"].slowest for turns in alone or [times]])))
+        local_alone = float(np.median(np.concatenate([rounds["local"].slowest for rounds in alone or [times]])))
         for algo, each in steps.items():
             by, exposed = _exchange_of(algo, args), learners.mean_of(np.median(each.exposed)) if each.exposed else None
             row = dict(
@@ -154,10 +154,10 @@ def _lacking(algo: str) -> str | None:
 
 
 def fitting(steps: int, warm_up: int, calls: int, local_steps: int) -> tuple[int, int]:
-    """Return the steps of the warm-up and of a turn, shortened if the warm-up and three turns exceed `steps`."""
-    if warm_up + measure.LEAST_TURNS * calls <= steps:
+    """Return the steps of the warm-up and of a round, shortened if the warm-up and three rounds exceed `steps`."""
+    if warm_up + measure.MIN_ROUNDS * calls <= steps:
         return warm_up, calls
-    each = max(1, steps // (1 + measure.LEAST_TURNS) // local_steps) * local_steps  # all turns exchange equally often
+    each = max(1, steps // (1 + measure.MIN_ROUNDS) // local_steps) * local_steps  # all rounds exchange equally often
     return min(warm_up, each), min(calls, each)
 
 
@@ -189,20 +189,20 @@ def _exchange_of(algo: str, args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _arguments() -> argparse.Namespace:
-    parser, default = shared_options.parser(__doc__, turns=None), " (default: %(default)s)"
+    parser, default = shared_options.parser(__doc__, rounds=None), " (default: %(default)s)"
     add = parser.add_argument
     add("--model", type=shared_options.model, default="resnet50", help=models.CHOICES + default)
-    add("--batch-size", type=count, default=32, help="of each learner" + default)
+    add("--batch-size", type=count, default=32, help="batch size per learner" + default)
     add("--image-size", type=count, default=224, help="height and width in pixels" + default)
-    add("--num-warmup-batches", type=count_from_zero, default=10, help="not timed" + default)
-    add("--num-batches-per-iter", type=count, default=10, help="steps of a turn" + default)
-    add("--num-iters", type=count, default=10, help="turns" + default)
-    add("--algo", choices=["local", *ALGOS], default="ssgd", help="without --compare" + default)
-    add("--compare", action="store_true", help="compare algorithms with local steps, in turns")
-    add("--algos", type=shared_options.names(ALGOS), default=",".join(COMPARED), help="with --compare" + default)
+    add("--num-warmup-batches", type=count_from_zero, default=10, help="untimed steps at the start" + default)
+    add("--num-batches-per-iter", type=count, default=10, help="steps per round" + default)
+    add("--num-iters", type=count, default=10, help="number of rounds" + default)
+    add("--algo", choices=["local", *ALGOS], default="ssgd", help="the algorithm, without --compare" + default)
+    add("--compare", action="store_true", help="compare algorithms with local steps, alternately")
+    add("--algos", type=shared_options.names(ALGOS), default=",".join(COMPARED), help="for --compare" + default)
     shared_options.add_exchange(parser, "dpsgd and adpsgd")
-    parser.add_argument("--local-steps", type=count, default=1, help="dpsgd exchanges at every so many steps")
-    parser.add_argument("--mixing-delay", type=count_from_zero, default=0, help="dpsgd mixes so many steps later")
+    parser.add_argument("--local-steps", type=count, default=1, help="dpsgd: steps per exchange")
+    parser.add_argument("--mixing-delay", type=count_from_zero, default=0, help="dpsgd: steps until it averages")
     args = parser.parse_args()
     shared_options.check_exchange(parser, args)
     algos = args.algos if args.compare else [args.algo]

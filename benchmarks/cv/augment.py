@@ -13,7 +13,7 @@ class CropAndFlip:
 
     `flips` turns the horizontal flips on. Padding 4 is the usual augmentation of CIFAR (He et al. 2016, Section 4.2).
     torchvision's RandomCrop(32, padding=4) and RandomHorizontalFlip() do the same to single images. Apply it before
-    normalisation, while black is still 0.
+    normalization, while black is still 0.
     """
 
     padding: int

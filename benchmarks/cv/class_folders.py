@@ -155,14 +155,14 @@ def _class_folders(root: Path) -> dict[str, list[str]]:
     except OSError as error:
         _refuse(error)
     if not names:
-        raise DataError(f"{root} has no class folders: {_way_out(root)}")
+        raise DataError(f"{root} has no class folders: {_advice(root)}")
     folders: dict[str, list[str]] = {}
     for name in names:
         folders.setdefault(unicodedata.normalize("NFC", name), []).append(name)
     return folders
 
 
-def _way_out(root: Path) -> str:
+def _advice(root: Path) -> str:
     """Return what to do with a folder that has no class folders."""
     images, archives = _names_of_images(root), sorted(filter(ARCHIVE.fullmatch, os.listdir(root)))
     if images and images[0].startswith(UNSORTED.encode()):
@@ -181,7 +181,7 @@ def _way_out(root: Path) -> str:
 def _check_one_class(folder: Path) -> None:
     """Raise DataError if a folder is an unpacked shard of webdataset, whose *.cls files name several classes."""
     if len({path.read_bytes().strip() for path in islice(folder.rglob("[!.]*.cls"), INSPECTED)}) > 1:
-        raise DataError(f"{folder} is no class: its *.cls files differ. Sort the images into CLASS/ folders by them")
+        raise DataError(f"{folder} is not a class: its *.cls files differ. Sort the images into CLASS/ folders by them")
 
 
 def _names_of_images(root: Path) -> list[bytes]:

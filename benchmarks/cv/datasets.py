@@ -38,17 +38,17 @@ from benchmarks.cv.in_memory import Decoded, Source
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import bar
 
-Colour = tuple[float, ...]  # one number for each channel
+Color = tuple[float, ...]  # one number for each channel
 
 
 class Found(NamedTuple):
     """A data set on this machine.
 
-    words: its name for the result; train, heldout: the files of the two parts; remarks: lines to show the user before
+    title: its name for the result; train, heldout: the files of the two parts; remarks: lines to show the user before
     training.
     """
 
-    words: str
+    title: str
     train: Source | ClassFolders
     heldout: Source | ClassFolders
     remarks: tuple[str, ...] = ()
@@ -58,7 +58,7 @@ class Found(NamedTuple):
 class DataSet:
     """The properties of a data set that are known before its files are found.
 
-    samples, classes: of its synthetic form; size: pixels a side, unless data_options.image_size sets another; mean,
+    samples, classes: of its synthetic form; size: pixels per side, unless data_options.image_size sets another; mean,
     std: of pixels in [0, 1]; find: returns the files, given --data-dir and whether a download is allowed, and raises
     DataError if they are missing.
     """
@@ -68,8 +68,8 @@ class DataSet:
     classes: int
     channels: int
     size: int
-    mean: Colour
-    std: Colour
+    mean: Color
+    std: Color
     augmentation: CropAndFlip  # of images in memory; images read from disk are augmented as ImageNet is
     find: Callable[[Path | None, bool], Found]
     any_size: bool = False  # images differ in size, and are resized and cropped to one
@@ -134,9 +134,9 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool) -> Found:
         )
     _check_number(images, "CIFAR-10", CIFAR_IMAGES)
     jpeg = images.path(0).suffix.lower() in (".jpg", ".jpeg")
-    words = "CIFAR-10 (JPEG re-encoded)" if jpeg else "CIFAR-10 (image files)"
+    title = "CIFAR-10 (JPEG re-encoded)" if jpeg else "CIFAR-10 (image files)"
     remarks = tuple(class_folders.remarks(images, others))
-    return Found(words, DecodedFolders(images, 32, cut=False), DecodedFolders(others, 32, cut=False), remarks)
+    return Found(title, DecodedFolders(images, 32, cut=False), DecodedFolders(others, 32, cut=False), remarks)
 
 
 # ---- MNIST, Fashion-MNIST, and others in files of the same names ----
@@ -215,8 +215,8 @@ class MnistSplit:
 
 def find_mnist(data_dir: Path | None, may_fetch: bool) -> Found:
     source = mnist.find_mnist(data_dir, allow_download=may_fetch)
-    words = "5,000 digits of MNIST" if source.reduced else "MNIST"
-    return Found(words, MnistSplit(source, 0), MnistSplit(source, 1))
+    title = "5,000 digits of MNIST" if source.reduced else "MNIST"
+    return Found(title, MnistSplit(source, 0), MnistSplit(source, 1))
 
 
 # ---- folders of images ----
@@ -232,7 +232,7 @@ FOLDER_HELP = "a folder with images as DIR/train/CLASS/*.jpg and DIR/val/CLASS/*
 class DecodedFolders:
     """Images of class folders that are decoded into memory as `size` x `size` pixels.
 
-    cut: resize the shorter side to `size` and crop the centre; without it, images of any other size are an error.
+    cut: resize the shorter side to `size` and crop the center; without it, images of any other size are an error.
     """
 
     folders: ClassFolders
@@ -290,8 +290,8 @@ def find_folder(data_dir: Path | None, may_fetch: bool) -> Found:
     if len(train.classes) == 1:
         problem = f"{train.root} has a single class folder, {train.classes[0]}"
         raise DataError(f"{problem}, and training needs two or more: if the classes are folders in it, move them up")
-    words = f"{data_dir.resolve().name} ({len(train.classes)} classes)"
-    return Found(words, train, heldout, tuple(class_folders.remarks(train, heldout)))
+    title = f"{data_dir.resolve().name} ({len(train.classes)} classes)"
+    return Found(title, train, heldout, tuple(class_folders.remarks(train, heldout)))
 
 
 def _check_number(train: ClassFolders, title: str, most: int) -> None:

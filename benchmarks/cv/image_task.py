@@ -34,7 +34,7 @@ EVALUATION_PIXELS = {"cpu": 2**19, "cuda": 2**23}  # in a held-out batch: 512 im
 
 MAX_CHANGE = 10, 0.05  # by how many images, or by which share of them, a data set may change before a run is resumed
 
-TOP5_CLASSES = 100  # the top-5 error is reported from so many classes on; with fewer it says little
+TOP5_CLASSES = 100  # the top-5 error is reported from this many classes on; with fewer it says little
 
 SYNTHETIC_HELDOUT = 1_000  # images: few, because synthetic data serve to measure the speed of training
 
@@ -43,10 +43,10 @@ class DataOptions(Options):
     """A recipe's data_options.
 
     augment: random crops and flips.
-    subset: train on the first so many samples, equally many of each class.
+    subset: train on the first N samples, the same number from each class.
     heldout_subset: the same for evaluation.
     workers: processes that decode images ahead of time, for images read from disk.
-    image_size: pixels a side. Any size for tasks imagenet and folder; for the others a divisor of the original size, to
+    image_size: pixels per side. Any size for tasks imagenet and folder; for others a divisor of the original size, to
         which the images are average-pooled, or for pretrained weights any larger size. Up to 64 pixels, names such as
         resnet18 mean this project's networks for small images, which compute much more for each pixel than
         torchvision's of the same names.
@@ -89,7 +89,7 @@ class ImageTask(Task):
     """Classification of the images of `DATA_SETS[recipe.task]`.
 
     A batch holds images [B, C, H, W] and labels [B]. Images are uint8, so that few bytes are copied to the device, and
-    are normalised just before the network.
+    are normalized just before the network.
 
     The augmentation of a learner's batch depends on the seed and on the samples in the batch. So it is the same for any
     number of workers and in a resumed run, but differs with the number of learners. (A batch of a single image is
@@ -139,7 +139,7 @@ class ImageTask(Task):
 
     def _use_files(self, parts: Found, data_set: DataSet) -> list[str]:
         """Open both parts. Return lines for the user about files that are left out and about assumed pixel ranges."""
-        self.data = parts.words
+        self.data = parts.title
         self.class_names = parts.train.classes if isinstance(parts.train, ClassFolders) else ()
         self.classes = len(self.class_names) or data_set.classes
         remarks = [*parts.remarks]
@@ -149,7 +149,7 @@ class ImageTask(Task):
         )
         for images in (self.train, self.heldout):
             if not len(images) or images.labels.max() >= self.classes:
-                raise DataError(f"{parts.words} needs images with labels from 0 to {self.classes - 1}")
+                raise DataError(f"{parts.title} needs images with labels from 0 to {self.classes - 1}")
         return list(dict.fromkeys(remarks))
 
     def _images(self, part: Source | ClassFolders, name: str, data_set: DataSet, remarks: list[str]) -> Images:
@@ -229,18 +229,18 @@ class ImageTask(Task):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         images, labels = batch
-        return F.cross_entropy(model(self.normalised(images)), labels)
+        return F.cross_entropy(model(self.normalized(images)), labels)
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
         images, labels = batch
-        logits = model(self.normalised(images)).float()
+        logits = model(self.normalized(images)).float()
         score = Score.of(logits, labels)
         if not self.other_errors:
             return score
         in_top5 = (logits.topk(5).indices == labels[:, None]).sum()
         return score._replace(other_errors=(len(labels) - float(in_top5),))
 
-    def normalised(self, images: Tensor) -> Tensor:
+    def normalized(self, images: Tensor) -> Tensor:
         """Convert uint8 pixels to float32 of about mean 0 and variance 1, in the network's image size and layout."""
         if self.mean.device != images.device:
             self.mean, self.std = self.mean.to(images.device), self.std.to(images.device)

@@ -30,7 +30,7 @@ ATTEMPTS = 100  # to find a substitute for a damaged image
 
 
 def evaluation_view(size: int) -> v2.Transform:
-    """Resize the shorter side to 256/224 of `size` and crop the centre: at size 224 the usual view of ImageNet."""
+    """Resize the shorter side to 256/224 of `size` and crop the center: at size 224 the usual view of ImageNet."""
     return v2.Compose([v2.Resize(round(size * 256 / 224)), v2.CenterCrop(size), v2.PILToTensor()])
 
 

@@ -31,7 +31,7 @@ TRANSPARENT = ("RGBA", "LA", "PA", "RGBa")
 PHOTOMETRIC, WHITE_IS_ZERO = 262, 0  # a tag of TIFFs, and its value in those that are stored as negatives
 DEPTHS = (1, 8, 10, 12, 14, 16, 24, 31, 32)  # bits a pixel that cameras and tools use
 
-# Notes and colour profiles in a PNG may exceed Pillow's 1 MB, those of microscopes for example: allow them its 64 MB
+# Notes and color profiles in a PNG may exceed Pillow's 1 MB, those of microscopes for example: allow them its 64 MB
 PngImagePlugin.MAX_TEXT_CHUNK = PngImagePlugin.MAX_TEXT_MEMORY
 
 

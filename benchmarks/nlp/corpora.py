@@ -21,6 +21,7 @@ from benchmarks.cache import alone_in, cache_folder
 from benchmarks.nlp import layouts
 from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.terminal.installed import require
 from horovod_dpsgd.terminal.progress import say
 
@@ -87,8 +88,8 @@ def find(task: str, data_dir: Path | None, heldout: str, may_fetch: bool) -> Fou
     folder, train = home
     kept = layouts.find(folder, heldout)
     if not kept and (other := next((part for part in ("valid", "test") if layouts.find(folder, part)), None)):
-        way_out = f"--set data_options.heldout={other} uses its {other} part"
-        raise DataError(f"{folder} holds no {heldout} part to evaluate on, but {layouts.contents(folder)}: {way_out}")
+        advice = f"--set data_options.heldout={other} uses its {other} part"
+        raise DataError(f"{folder} holds no {heldout} part to evaluate on, but {layouts.contents(folder)}: {advice}")
     for text, remarks in filter(None, (train, kept)) if may_fetch else ():
         for line in remarks:
             say(line)
@@ -124,7 +125,5 @@ def _rows(on_the_hub: tuple[str, str], split: str) -> Iterable[str]:
 
 
 def _write_lines(path: Path, rows: Iterable[str]) -> None:
-    partial = path.with_name(f".{path.name}.partial")
-    with partial.open("w", encoding="utf-8", newline="\n") as file:
-        file.writelines(row if row.endswith("\n") else f"{row}\n" for row in rows)
-    partial.rename(path)
+    with atomic_file(path) as file:
+        file.writelines((row if row.endswith("\n") else f"{row}\n").encode() for row in rows)

@@ -30,7 +30,7 @@ class DataOptions(Options):
     class_files: Literal["passages", "lines", "auto"] = "passages"
     # For passages
     block_size: int = Field(128, ge=4)  # tokens in a passage, with [CLS] and [SEP]
-    heldout_blocks: int | None = Field(None, gt=0)  # at most so many of each class
+    heldout_blocks: int | None = Field(None, gt=0)  # at most this many of each class
     # For labelled texts
     max_length: int | None = Field(None, ge=4)  # tokens; default: what the model takes, up to 512
     text_column: str = "text"

@@ -141,9 +141,9 @@ def _rows(files: Text, folder: Path, part: str, columns: Sequence[str]) -> Itera
             for place, (text, label) in table.rows(path, columns):
                 yield path, f"{path}, {place}", as_bytes(text, path, place).decode(errors="replace"), label
     except MissingColumn as error:
-        way_out = "--set data_options.text_column=NAME --set data_options.label_column=NAME selects others"
+        advice = "--set data_options.text_column=NAME --set data_options.label_column=NAME selects others"
         no_header = f". If the file has no header, add a first line that names the columns: {', '.join(columns)}"
-        raise DataError(f"{error}: {way_out}{no_header if isinstance(table, CsvText) else ''}") from error
+        raise DataError(f"{error}: {advice}{no_header if isinstance(table, CsvText) else ''}") from error
 
 
 def _check_shards(paths: Sequence[Path], part: str) -> None:

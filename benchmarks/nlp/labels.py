@@ -16,7 +16,7 @@ MAYBE_MISSING = ("none", "na", "nil", "undefined", "?", "-", ".")
 INTEGER = re.compile(r"(-?\d+)([.,]0+)?")  # pandas writes 1.0 in a column with gaps
 NUMBER = re.compile(r"[-+]?\d*[.,]?\d+(e[-+]?\d+)?", re.IGNORECASE)
 LIST = re.compile(r"""[\[{](['"\d].*|.*,.*|)[\]}]|c\(.*,.*\)|\(['"].*,.*\)""")  # of Python, JSON, PostgreSQL or R
-FEW = 10  # so many different labels are accepted as classes, even if they are rare or have decimal places
+FEW = 10  # up to this many different labels are accepted as classes, even if they are rare or have decimal places
 
 
 def name_of(value: object, place: str, missing: Collection[str]) -> str:

@@ -1,4 +1,4 @@
-"""Causal language modelling: predict the next token, in blocks of a text."""
+"""Causal language modeling: predict the next token, in blocks of a text."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ class DataOptions(Options):
     """A recipe's data_options. Set vocabulary or tokenizer; a model hf:NAME otherwise uses its own tokenizer.
 
     block_size: tokens in a sample.
-    vocabulary: train a tokenizer with so many tokens on the text.
+    vocabulary: train a tokenizer with this many tokens on the text.
     tokenizer: use an existing tokenizer: a file, a folder or a name on the hub.
     order: of the blocks in training: "random", reshuffled every epoch, or "sequential", in the order of the text, where
         each learner reads its own stretches.
     heldout: the part of the text to evaluate on.
-    heldout_blocks: evaluate on so many of its blocks, evenly spread (default: all).
+    heldout_blocks: evaluate on this many of its blocks, evenly spread (default: all).
     """
 
     block_size: int = Field(256, ge=4)
@@ -82,7 +82,7 @@ class LanguageTask(Task):
         self.model = models.find(recipe.model, self.classes, self.options.block_size, recipe.model_options, may_fetch)
         self.data = (
             f"{title}, {len(train.numbers):,} tokens of {self.classes:,} different ones, unigram entropy "
-            f"{self.entropy:.4f}; {self._heldout_words()}"
+            f"{self.entropy:.4f}; {self._describe_heldout()}"
         )
 
     def _text(self, may_fetch: bool) -> tuple[Tokens, Tokens, str]:
@@ -105,7 +105,7 @@ class LanguageTask(Task):
         least = corpora.CORPORA[recipe.task].words
         if train.words + train.lines < least:
             raise DataError(f"{texts.train.paths[0]} is not {texts.title}: {train.words:,} words; use task text")
-        return train, heldout, f"{texts.title} ({tokenizing.words})"
+        return train, heldout, f"{texts.title} ({tokenizing.description})"
 
     def _tokenizing(self, texts: corpora.Found, may_fetch: bool) -> Tokenizing:
         options = self.options
@@ -144,7 +144,7 @@ class LanguageTask(Task):
         wanted = min(self.options.heldout_blocks or available, available)
         return np.arange(wanted) * available // wanted
 
-    def _heldout_words(self) -> str:
+    def _describe_heldout(self) -> str:
         available, used = len(self.heldout), len(self.evaluated)
         blocks = f"{available:,}" if used == available else f"{used:,} of {available:,}"
         return f"held out: {blocks} blocks of {self.options.block_size} of {self.heldout_part}"

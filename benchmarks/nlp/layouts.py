@@ -36,7 +36,7 @@ ABOUT = re.compile(r"(read.?me|licen[cs]e|copying|citation|changelog)\b", re.IGN
 ADDRESS = re.compile(r"(\S+\s+)?((\w+://|www\.)\S+|\S*/\S+\.\w{2,5})(\s+\S+)?")  # of a page or a file
 NUMBERS = re.compile(r"[-\d.,;\[\]]+")
 INSPECTED = 100  # lines of a file, which is no text if they all have addresses or numbers
-LONGEST = 2_000  # characters of such a line
+MAX_CHARACTERS = 2_000  # characters of such a line
 LEVELS = 4  # of folders: the hub's cache, a data set in it, its snapshot, a configuration
 SHOWN = 5  # names in a message
 LISTED = 20  # names in the list of the files that a run has read
@@ -75,10 +75,10 @@ def title(folder: Path, data_dir: Path) -> str:
     """Return the name of a text in `folder`, below or at `data_dir`, without what the hub's cache adds to it."""
     root = data_dir.resolve()
     above = root.parent.parent.parent if root.parent.name == "snapshots" else root.parent
-    words = [*root.relative_to(above).parts, *folder.relative_to(data_dir).parts]
-    if "snapshots" in words:
-        del words[words.index("snapshots") : words.index("snapshots") + 2]
-    return "/".join(word.removeprefix("datasets--").replace("--", "/") for word in words)
+    parts = [*root.relative_to(above).parts, *folder.relative_to(data_dir).parts]
+    if "snapshots" in parts:
+        del parts[parts.index("snapshots") : parts.index("snapshots") + 2]
+    return "/".join(part.removeprefix("datasets--").replace("--", "/") for part in parts)
 
 
 def contents(folder: Path) -> str:
@@ -148,7 +148,7 @@ def encoded_as(text: Text) -> str | None:
 
 def _first_lines(text: Text) -> list[str]:
     try:
-        return [line[:LONGEST] for part in islice(text.parts(), INSPECTED) if (line := part.text.strip())]
+        return [line[:MAX_CHARACTERS] for part in islice(text.parts(), INSPECTED) if (line := part.text.strip())]
     except DataError:  # it is reported when the text is read
         return []
 
@@ -182,7 +182,7 @@ def _checked(paths: Iterable[Path], kind: type[Text], about: re.Pattern[str]) ->
     kept = []
     for path in sorted(paths, key=lambda path: path.parts):  # comparing paths themselves takes ten times as long
         if kind is PlainText and (about.match(path.name) or _is_list(path)):
-            left_out["which are no text of it"].append(path)
+            left_out["which are not part of the text"].append(path)
         elif _is_copy(path):
             left_out["copies of others"].append(path)
         else:
@@ -216,7 +216,7 @@ def _missing(paths: Sequence[Path]) -> Iterator[str]:
     for files in sets.values():
         for total, shards in files.items():
             if len(shards) < total:
-                yield f"{len(shards)} of {total} files are there, and are used: {next(iter(shards.values()))}, ..."
+                yield f"{len(shards)} of {total} files exist, and are used: {next(iter(shards.values()))}, ..."
 
 
 def _is_copy(path: Path) -> bool:
@@ -230,7 +230,7 @@ def _is_copy(path: Path) -> bool:
 def _is_list(path: Path) -> bool:
     """Return whether a file lists addresses, as those of the pages that the texts beside it are from."""
     with path.open("rb") as file:
-        if b"/" not in file.read(LONGEST):  # a quick answer for a hundred thousand small files
+        if b"/" not in file.read(MAX_CHARACTERS):  # a quick answer for a hundred thousand small files
             return False
     lines = _first_lines(PlainText((path,)))
     return bool(lines) and all(map(ADDRESS.fullmatch, lines))
@@ -242,7 +242,7 @@ def _followed(path: Path) -> Path:
     if "snapshots" not in path.parts or path.is_symlink():
         return path
     with path.open("rb") as file:
-        begin = file.read(LONGEST)
+        begin = file.read(MAX_CHARACTERS)
     target = path.parent / os.fsdecode(begin) if begin.startswith(b"../") and b"\0" not in begin else path
     return target if target.is_file() else path
 

@@ -2,7 +2,7 @@
 
     python benchmarks/nlp/prepare.py --recipe wikitext103 --data-dir DIR
 
-Without it one learner of each node tokenizes the text while the others wait. If it is interrupted, the same command
+Without it one learner on each host tokenizes the text while the others wait. If it is interrupted, the same command
 continues.
 """
 

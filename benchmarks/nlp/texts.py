@@ -24,7 +24,7 @@ from horovod_dpsgd.terminal.progress import bar
 if TYPE_CHECKING:
     import pyarrow
 
-LONGEST = 2**16  # characters in a part of a line; longer lines are cut
+MAX_CHARACTERS = 2**16  # characters in a part of a line; longer lines are cut
 BEFORE_A_WORD = re.compile(r".*\S(?= \S)", re.DOTALL)
 ROWS = 1000  # in a read of a table
 SEPARATORS = ",;\t|"
@@ -34,7 +34,7 @@ ARROW_FILE = b"ARROW1"  # the other form of Arrow files is a stream, which `data
 
 
 class Part(NamedTuple):
-    """A line, or a part of a line longer than `LONGEST`, which is cut before the space in front of a word if possible.
+    """A line, or a part of a line longer than `MAX_CHARACTERS`, which is cut between words if possible.
 
     begins, ends: whether this is the first or the last part of the line.
     """
@@ -118,13 +118,13 @@ def _found(columns: Sequence[str], names: Sequence[str], where: object) -> list[
     """Return the name of each column among `names`, ignoring case and padding unless the exact name is there."""
     found = []
     for column in columns:
-        alike = [name for name in names if name.strip().lower() == column.strip().lower()]
-        alike = [name for name in alike if name == column] or alike
-        if not alike:
+        matches = [name for name in names if name.strip().lower() == column.strip().lower()]
+        matches = [name for name in matches if name == column] or matches
+        if not matches:
             raise MissingColumn(f"{where} has no column {column}, only {', '.join(names)[:200] or 'none'}")
-        if len(alike) > 1:
-            raise DataError(f"{where} has {len(alike)} columns named {column}")
-        found += alike
+        if len(matches) > 1:
+            raise DataError(f"{where} has {len(matches)} columns named {column}")
+        found += matches
     return found
 
 
@@ -324,11 +324,11 @@ def _bare(line: str) -> str:
 
 
 def _cut(line: str) -> Iterator[str]:
-    """Yield the line in parts of up to `LONGEST` characters. The cuts do not depend on the text that follows later."""
+    """Yield the line in parts of up to `MAX_CHARACTERS`. The cuts do not depend on the text that follows later."""
     begin = 0
-    while len(line) - begin > LONGEST:
-        match = BEFORE_A_WORD.match(line, begin, begin + LONGEST)
-        end = match.end() if match else begin + LONGEST
+    while len(line) - begin > MAX_CHARACTERS:
+        match = BEFORE_A_WORD.match(line, begin, begin + MAX_CHARACTERS)
+        end = match.end() if match else begin + MAX_CHARACTERS
         yield line[begin:end]
         begin = end
     yield line[begin:]

@@ -93,7 +93,7 @@ class TrainedHere:
     vocabulary: int
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         return "byte-level BPE trained on it"
 
     def state(self) -> object:
@@ -119,7 +119,7 @@ class TrainedHere:
             show_progress=False,
         )
         say(f"training a tokenizer on {self.text.characters:,} characters, once for all runs")
-        with ExitStack() as after_reading:  # the library goes on for as long again, on a large text
+        with ExitStack() as after_reading:  # the library continues for as long again, on a large text
             tokenizer.train_from_iterator(self._read(after_reading), trainer)
         write_whole(path, tokenizer.to_str())
         return tokenizer
@@ -141,7 +141,7 @@ class Given:
     may_fetch: bool
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         return f"the tokenizer {Path(self.place).name}"
 
     def state(self) -> object:
@@ -172,7 +172,7 @@ class Given:
             ) from error
 
 
-# The choice of a tokenizer, before it is loaded or trained. `words` describes it in results, and the repr of `state()`
+# The choice of a tokenizer, before it is loaded or trained. `description` is for results, and the repr of `state()`
 # is hashed for the cache. `encoder()` raises DataError if a file is missing or damaged.
 Tokenizing = TrainedHere | Given
 

@@ -1,10 +1,10 @@
-"""Language: train one model by one algorithm.
+"""Language: train one model with one algorithm.
 
     mpirun -np 16 --oversubscribe python benchmarks/nlp/train.py --recipe novels-cpu --algo dpsgd --data-dir DIR
     horovodrun -np 16 -H host1:8,host2:8 python benchmarks/nlp/train.py --algo dpsgd --data-dir DIR
 
-With no recipe, the paper's transformer on WikiText-103 (Section 4.5). What DIR may hold: benchmarks/nlp/corpora.py.
-Large texts are better tokenized before: benchmarks/nlp/prepare.py.
+With no recipe, the paper's transformer on WikiText-103 (Section 4.5). The layouts of DIR: benchmarks/nlp/corpora.py.
+Tokenize large texts first, with benchmarks/nlp/prepare.py.
 """
 
 import sys

@@ -1,1 +1,1 @@
-"""The paper's experiments and instruments. They import the library, and the library never imports them."""
+"""The paper's experiments and diagnostics. They import the library, and the library never imports them."""

@@ -95,7 +95,7 @@ class Cell:
 
     @property
     def place(self) -> str:
-        """The row in words: "batch 512, rate 16x"."""
+        """The row as text: "batch 512, rate 16x"."""
         return ", ".join(map(" ".join, self.row))
 
     @property
@@ -112,9 +112,9 @@ class Cell:
 
     def job(self, seed: int) -> Job:
         """Return the run of a seed."""
-        words = ("--recipe", self.net.recipe, *self.net.options, *self.method.arguments, *self.arguments)
+        argv = ("--recipe", self.net.recipe, *self.net.options, *self.method.arguments, *self.arguments)
         name, script = f"{self.name}-seed{seed}", f"benchmarks/{self.net.area}/train.py"
-        seeded = (*words, "--seed", str(seed))
+        seeded = (*argv, "--seed", str(seed))
         return Job(name, script, self.learners, seeded, self.hosts, self.link, self.method.uses_mpi)
 
 

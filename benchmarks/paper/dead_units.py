@@ -14,7 +14,7 @@ from horovod_dpsgd.training import Recipe, checkpoint
 
 
 def of_run(run: Run) -> float:
-    """Return the per cent of dead ReLU units of learner 0 in the last checkpoint; NaN without a checkpoint."""
+    """Return the percent of dead ReLU units of learner 0 in the last checkpoint; NaN without a checkpoint."""
     manifest = checkpoint.newest(run.folder / "checkpoints", print)
     if manifest is None:
         return float("nan")

@@ -20,13 +20,13 @@ from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.terminal.command_line import OneLineParser
 
-LEARNT = 20.0  # per cent of held-out errors. Runs that fail are near 90
+LEARNED = 20.0  # percent of held-out errors. Runs that fail are near 90
 DEEP = Net("mlp", "cv", "mnist-deep", ("--checkpoint-every", "0"))
 CELLS = [Cell(DEEP, method, 8, called=method.style) for method in BOTH]
 
 
 class Seed(NamedTuple):
-    """A run's training losses by step, and its held-out error in per cent. given_up: it ended before the last step."""
+    """A run's training losses by step, and its held-out error in percent. given_up: it ended before the last step."""
 
     steps: np.ndarray
     losses: np.ndarray
@@ -39,7 +39,7 @@ def _compared(by_algo: Mapping[str, Sequence[Seed]]) -> tuple[str, Figure]:
     figure, grid = figures.panels(len(by_algo), figures.SMALL)
     rows = []
     for axes, (algo, seeds) in zip(grid, by_algo.items(), strict=True):
-        color, learnt = figures.STYLES[algo]["color"], sum(seed.error < LEARNT for seed in seeds)
+        color, learnt = figures.STYLES[algo]["color"], sum(seed.error < LEARNED for seed in seeds)
         for seed in seeds:
             axes.plot(seed.steps, seed.losses, color=color, linewidth=1.2, alpha=0.7)
             if seed.given_up:

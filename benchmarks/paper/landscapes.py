@@ -194,7 +194,7 @@ def _jobs(data: str, whats: Sequence[str], cells: Sequence[Cell], scale: Scale, 
 
 
 def _watched(net: Net, batch: int, often: str) -> list[Cell]:
-    """Return runs with checkpoints and instruments, which are costly where every learner's deviation goes through H."""
+    """Return runs with checkpoints and diagnostics, which are costly where every learner's deviation goes through H."""
     cells = by_rate([net], batch, [8])  # both algorithms train, at CPU scale by Table 3
     by_ssgd, by_dpsgd = (cv.evaluated(cell).plus(*often.split(), "--keep", "0", "--diagnostics") for cell in cells)
     return [by_ssgd, by_dpsgd.plus(*EQUATION_5)]

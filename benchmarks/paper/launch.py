@@ -41,7 +41,7 @@ AS_TORCHRUN = (
 class Place:
     """Where and how jobs run.
 
-    folder: that of the run folders. launcher: the words before `python`, in which {np} is the number of learners. more:
+    folder: that of the run folders. launcher: the command before `python`, with {np} for the number of learners. more:
     arguments for all runs, as --data-dir. keep: a folder, or an archive, for the files that reports need, without
     checkpoints; runs that are in it are not started again. together: how many runs share one launch.
     """
@@ -84,24 +84,24 @@ class Job:
     inputs: tuple[Job, ...] = ()
 
     def interpreter(self, place: Place) -> list[str]:
-        """Return the words of the command before the script."""
+        """Return the part of the command before the script."""
         if self.hosts == 1:
-            words, meeting = [word.replace("{np}", str(self.learners)) for word in place.launcher], "127.0.0.1,lo"
+            argv, rendezvous = [word.replace("{np}", str(self.learners)) for word in place.launcher], "127.0.0.1,lo"
         else:
-            words, meeting = netns.mpirun(self.learners, self.link, self.hosts), "10.77.0.1,eth0"
-        return [*words, *(() if self.uses_mpi else ("sh", "-c", AS_TORCHRUN, meeting)), sys.executable]
+            argv, rendezvous = netns.mpirun(self.learners, self.link, self.hosts), "10.77.0.1,eth0"
+        return [*argv, *(() if self.uses_mpi else ("sh", "-c", AS_TORCHRUN, rendezvous)), sys.executable]
 
     def impossible(self, place: Place) -> str | None:
         """Return why the job cannot run on this machine or with its inputs; None if it can."""
         return netns.why_not() if self.hosts > 1 else None
 
-    def words(self, place: Place) -> list[str]:
+    def argv(self, place: Place) -> list[str]:
         """Return the script's arguments."""
         return [*self.arguments, *place.more, "--output", str(place.folder / self.name)]
 
     def resuming(self, place: Place) -> list[str]:
         """Return the arguments that start the job, or resume it if it was interrupted."""
-        return [*self.words(place), "--resume", "auto"]
+        return [*self.argv(place), "--resume", "auto"]
 
     def found(self, place: Place) -> Path | None:
         """Return the folder with the files that reports need, or None if the job has no result."""
@@ -117,7 +117,7 @@ class Job:
     def load(self, folder: Path, place: Place) -> Run | Points:
         """Read the result. Raises UserError if it was made with other settings."""
         run = runs.load(folder)
-        check_made_by(run, self.script, self.learners, self.words(place))
+        check_made_by(run, self.script, self.learners, self.argv(place))
         return run
 
 
@@ -126,9 +126,9 @@ def without_seed(run: Run) -> str:
     return re.sub(r"-seed\d+$", "", run.folder.name)
 
 
-def check_made_by(run: Run, script: str, learners: int, words: Sequence[str]) -> None:
+def check_made_by(run: Run, script: str, learners: int, argv: Sequence[str]) -> None:
     """Raise UserError if a run that has ended was made by other settings than those of a command that stands for it."""
-    recipe = recipe_of(words, (REPOSITORY / script).parent / "recipes")
+    recipe = recipe_of(argv, (REPOSITORY / script).parent / "recipes")
     # a recipe names a topology even where the algorithm has none
     free = INDIFFERENT if run.result["topology"] else INDIFFERENT | {"topology"}
     settings = shaping(recipe.model_dump(mode="json"), free) | {"learners": learners}
@@ -155,7 +155,7 @@ def check_same_data(loaded: Iterable[Run]) -> None:
 
 def print_all(jobs: list[Job], place: Place) -> None:
     for job in jobs:
-        print(shlex.join([*job.interpreter(place), str(REPOSITORY / job.script), *job.words(place)]))
+        print(shlex.join([*job.interpreter(place), str(REPOSITORY / job.script), *job.argv(place)]))
 
 
 def run_all(jobs: list[Job], place: Place) -> Loaded:
@@ -171,8 +171,8 @@ def run_all(jobs: list[Job], place: Place) -> Loaded:
     lost = {run for job in missing for run in job.inputs if not run.has_checkpoint(place)}
     to_do = [job for job in jobs if job in missing or lost & {job, *job.inputs}]
     failed: list[Job] = []
-    for (script, interpreter), alike in itertools.groupby(to_do, lambda job: (job.script, job.interpreter(place))):
-        group = [job for job in alike if not set(failed) & set(job.inputs) and not _impossible(job, place)]
+    for (script, interpreter), similar in itertools.groupby(to_do, lambda job: (job.script, job.interpreter(place))):
+        group = [job for job in similar if not set(failed) & set(job.inputs) and not _impossible(job, place)]
         while group:
             broken = _run(group[: place.together], interpreter, script, place)
             failed += [broken] if broken else []
@@ -210,13 +210,13 @@ def _run(jobs: list[Job], interpreter: list[str], script: str, place: Place) -> 
 
     Ends the program after bad input, which other jobs would have too, and after an interruption by the user.
     """
-    words = [job.resuming(place) for job in jobs]
+    argv = [job.resuming(place) for job in jobs]
     if len(jobs) == 1:
-        command = [*interpreter, str(REPOSITORY / script), *words[0]]
+        command = [*interpreter, str(REPOSITORY / script), *argv[0]]
     else:
         place.folder.mkdir(parents=True, exist_ok=True)
         file = place.folder / f"together-{os.getpid()}.jsonl"
-        file.write_text("".join(json.dumps(arguments) + "\n" for arguments in words))
+        file.write_text("".join(json.dumps(arguments) + "\n" for arguments in argv))
         command = [*interpreter, str(SEVERAL), str(REPOSITORY / script), str(file)]
     for job in jobs:  # a file of an earlier launch must not count for this one
         (place.folder / job.name / job.ended).unlink(missing_ok=True)

@@ -14,13 +14,13 @@ class Measurement(Job):
     Its only file that reports need is that of the points. Its `inputs` are the runs to measure.
     """
 
-    def words(self, place: Place) -> list[str]:
+    def argv(self, place: Place) -> list[str]:
         """Return the script's arguments. Those for training runs are left out: data and device are in their recipes."""
         folders = [str(place.folder / run.name) for run in self.inputs]
         return [*folders, *self.arguments, "--output", str(place.folder / self.name)]
 
     def resuming(self, place: Place) -> list[str]:
-        return self.words(place)
+        return self.argv(place)
 
     def impossible(self, place: Place) -> str | None:
         lost = [run.name for run in self.inputs if run.found(place) and not run.has_checkpoint(place)]

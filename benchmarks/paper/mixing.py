@@ -1,4 +1,4 @@
-"""Ways of mixing beside the paper's: less often, in part, after the update, with an outer optimizer. What of DPSGD's
+"""Ways of averaging beside the paper's: less often, in part, after the update, with an outer optimizer. What of DPSGD's
 gain do they keep, and for how many bytes?
 
 On three tasks, each where SSGD suffers from its rate (or its short warm-up) and where it does not.
@@ -43,7 +43,7 @@ LOWER_RATES = tuple(Method(f"SSGD, rate {lr}", (*SSGD.arguments, "--lr", lr), "s
 
 
 def _ways(usual: Method, after: Method) -> tuple[Method, ...]:
-    """Ways of mixing with the topology of `usual`, and `after`, which mixes after the update."""
+    """Ways of averaging with the topology of `usual`, and `after`, which mixes after the update."""
     topology = usual.arguments[-1]
     return (
         SSGD,
@@ -88,7 +88,7 @@ def _loss_and_bytes(outcomes: Outcomes) -> Iterator[str]:
 
 
 def _loss_at(run: Run, part: float) -> float:
-    """The held-out loss that was last measured when so much of the run's steps were done."""
+    """The held-out loss that was last measured after this fraction of the run's steps."""
     steps, losses = run.curve("heldout_loss")
     before = losses[steps <= part * run.result["steps"]]
     return float(before[-1]) if len(before) else math.nan
@@ -121,11 +121,11 @@ def _figure(outcomes: Outcomes) -> Figure:
 
 
 EXPERIMENTS = [
-    Experiment("mixing-mnist", "mixing", "1 h", "mnist: ways of mixing, by loss and bytes sent", _loss_and_bytes,
+    Experiment("mixing-mnist", "mixing", "1 h", "mnist: loss and bytes by way of averaging", _loss_and_bytes,
                _digits(["1", "0.1"], _ways(COMPLETE, COMPLETE_AFTER))),  # the recipe has complete averaging
-    Experiment("mixing-cifar10", "mixing", "4 h", "cifar10: ways of mixing, by loss and bytes sent", _loss_and_bytes,
+    Experiment("mixing-cifar10", "mixing", "4 h", "cifar10: loss and bytes by way of averaging", _loss_and_bytes,
                _images([16, 4], _ways(PAIRS, PAIRS_AFTER))),
-    Experiment("mixing-novels", "mixing", "4 h", "novels: ways of mixing, by loss and bytes sent", _loss_and_bytes,
+    Experiment("mixing-novels", "mixing", "4 h", "novels: loss and bytes by way of averaging", _loss_and_bytes,
                _text([25, 100], _ways(PAIRS, PAIRS_AFTER))),
     Experiment("mechanism", "mixing", "2 h", "where DPSGD's gain comes from: weights, moments, order", _causes,
                _digits(["1"], CAUSES) + _text([25], CAUSES + LOWER_RATES) + _images([16], CAUSES)),

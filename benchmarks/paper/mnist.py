@@ -28,7 +28,7 @@ DYNAMICS = {
     "alpha_e / alpha": periods.of_peak_rate("effective_lr"),
     "weight variance": periods.metric("weight_variance"),
 }
-PAPER = {"dpsgd": "2.1", "ssgd": "fails", "ssgd-star": "5.7, tuned"}  # test error in per cent, Section 2.2
+PAPER = {"dpsgd": "2.1", "ssgd": "fails", "ssgd-star": "5.7, tuned"}  # test error in percent, Section 2.2
 VARIANTS: dict[str, list[str]] = {
     "as figure-2": [],
     "tanh": ["--set", "model_options.activation=tanh"],
@@ -46,9 +46,9 @@ WAITING = (
 )
 
 
-def _kept(name: str, method: Method, *instruments: str) -> Cell:
+def _kept(name: str, method: Method, *diagnostics: str) -> Cell:
     """Return runs that keep their checkpoints for later measurements: they cost little here."""
-    return Cell(MLP, method, LEARNERS, called=name).plus("--checkpoint-every", "100", "--keep", "0", *instruments)
+    return Cell(MLP, method, LEARNERS, called=name).plus("--checkpoint-every", "100", "--keep", "0", *diagnostics)
 
 
 BY_SSGD, BY_DPSGD = _kept("ssgd", SSGD, "--diagnostics"), _kept("dpsgd", COMPLETE, "--diagnostics")
@@ -57,8 +57,8 @@ BY_NOISE = {std: _kept(f"ssgd-star-{std:g}", ssgd_star(std)) for std in NOISE_GR
 
 def _variant(variant: str, method: Method) -> Cell:
     name = re.sub(r"[^\w.]", "-", variant.replace("'", "")).strip("-")
-    words = ("--checkpoint-every", "1500", *VARIANTS[variant])
-    return Cell(MLP, method, LEARNERS, (("recipe", variant),), words, f"{name}-{method.style}")
+    argv = ("--checkpoint-every", "1500", *VARIANTS[variant])
+    return Cell(MLP, method, LEARNERS, (("recipe", variant),), argv, f"{name}-{method.style}")
 
 
 def _figure_2(outcomes: Outcomes) -> Iterator[str]:

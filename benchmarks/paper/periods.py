@@ -1,4 +1,4 @@
-"""Tables of what instruments measured during training: medians over a few periods."""
+"""Tables of the diagnostics measured during training: medians over a few periods."""
 
 import itertools
 from collections.abc import Callable, Mapping, Sequence

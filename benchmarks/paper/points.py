@@ -56,7 +56,7 @@ def measure_all(
     done = learners.by_first(lambda: _existing_results(path, setup))
     missing = [point for point in points if _key(point) not in done]
     if learners.rank == 0 and done:
-        say(f"{len(points) - len(missing)} of {len(points)} points are there already")
+        say(f"{len(points) - len(missing)} of {len(points)} points were measured before")
     share = missing[learners.rank :: learners.size]
     if share:
         with _part(path, learners.rank).open("a") as file:

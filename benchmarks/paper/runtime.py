@@ -1,4 +1,4 @@
-"""Training time (Section 4.4, Appendix F): samples a second, and seconds to a training loss.
+"""Training time (Section 4.4, Appendix F): samples per second, and seconds to a training loss.
 
 At CPU scale: MNIST, with a network that is large enough (7 MB) for a slow link to matter. On one host, also with a slow
 learner and with random delays; and on two emulated hosts, with links of several rates. At the paper's scale: its
@@ -58,8 +58,8 @@ def setting(net: Net, learners: int, link: str = "", disturbed: str = "") -> lis
     }
     place, host = (f"two emulated hosts, link of {link}", f"two-hosts-{link}") if link else ("one host", "one-host")
     row = (("place", place), ("learners", str(learners)), ("disturbed", disturbed))
-    words = ("--log-every", "5", *DISTURBED[disturbed])
-    common = Cell(net, SSGD, learners, row, words, hosts=2 if link else 1, link=link)
+    argv = ("--log-every", "5", *DISTURBED[disturbed])
+    common = Cell(net, SSGD, learners, row, argv, hosts=2 if link else 1, link=link)
     return [
         replace(common, method=method, called=f"{host}-n{learners}-{name}-{disturbed}".rstrip("-"))
         for name, method in METHODS.items()
@@ -139,9 +139,9 @@ def _report(outcomes: Outcomes) -> Iterator[str]:
 
 def _costs(_cells: Sequence[Cell], scale: Scale, _seeds: Sequence[int]) -> list[Job]:
     """Return one measurement of all networks. If it is started again, it measures those that are missing."""
-    words = ("--scale", scale, "--device", "cpu" if scale == "cpu" else "cuda")
+    argv = ("--scale", scale, "--device", "cpu" if scale == "cpu" else "cuda")
     files = (model_costs.POINTS,)
-    return [Measurement("costs", "benchmarks/model_costs.py", 1, words, files=files, ended=model_costs.REPORT)]
+    return [Measurement("costs", "benchmarks/model_costs.py", 1, argv, files=files, ended=model_costs.REPORT)]
 
 
 EXPERIMENTS = [

@@ -21,7 +21,7 @@ class Measure:
     """The result of a run, as tables and figures show it."""
 
     name: str
-    of: Callable[[Run], float]  # a number for every run, also for one without a finite loss
+    of: Callable[[Run], float]  # a number forevery run, also for one without a finite loss
     heading: str  # of a table
     more_is_better: bool
     learnt: Callable[[Run], float]  # how far the run has come from guessing
@@ -48,7 +48,7 @@ def _accuracy(run: Run) -> float:
 
 
 def _guessing(run: Run) -> float:
-    """Return the accuracy of guessing a class, in per cent."""
+    """Return the accuracy of guessing a class, in percent."""
     return 100 / math.exp(run.result["chance_loss"])
 
 
@@ -196,5 +196,5 @@ def curves(measure: Measure, outcomes: Outcomes) -> Iterator[str]:
 
 
 def errors(runs: Sequence[Run]) -> str:
-    """Return median and range of the held-out errors, in per cent."""
+    """Return median and range of the held-out errors, in percent."""
     return table.median_and_range([run.error_percent for run in runs])

@@ -33,7 +33,7 @@ from horovod_dpsgd.terminal.command_line import RaisingParser, amount, count, gi
 from horovod_dpsgd.topology import TOPOLOGIES
 
 PROGRAM = "python -m benchmarks.runtime"
-MOST_LEARNERS = 2**20
+MAX_LEARNERS = 2**20
 DELAYED, STEPS_AFTER = (64, 4.0), (1, 2, 3, 4, 6, 8, 12, 20)
 JITTERS, JITTERED = (0.1, 0.5, 1.0), (2, 4, 16, 64, 256, 1024, 4096)
 
@@ -147,7 +147,7 @@ def numbers_of_learners(text: str) -> tuple[int, ...]:
         numbers = tuple(sorted({int(number) for number in text.split(",")}))
     else:
         numbers = ()
-    if not numbers or numbers[0] < 2 or numbers[-1] > MOST_LEARNERS:
+    if not numbers or numbers[0] < 2 or numbers[-1] > MAX_LEARNERS:
         raise argparse.ArgumentTypeError(f"{text!r} is not numbers of learners such as 2..4096 or 6,12,24")
     return numbers
 
@@ -164,24 +164,24 @@ def _parser() -> RaisingParser:
     commands = parser.add_subparsers(required=True, metavar="predict | validate | mixing | delays")
     p = _command(commands, "predict", _predict, "step time and scaling efficiency of each algorithm")
     _measurements(p)
-    p.add_argument("--model-bytes", type=shared_options.weights_size, default="98MB", help="(%(default)s, ResNet-50)")
+    p.add_argument("--model-bytes", type=shared_options.weights_size, default="98MB", help="default: %(default)s")
     p.add_argument("--compute", type=_positive, required=True, metavar="SECONDS", help="step time of a single learner")
     p.add_argument("--learners", type=numbers_of_learners, default="2..4096", help="default: %(default)s")
     p.add_argument("--per-node", type=count, default=1, help="learners per node (default: %(default)s)")
     p.add_argument("--cores", type=count, help="cores or GPUs per node (default: as measured)")
     p.add_argument("--link", metavar="NAME_OR_RATE", help="a measured link, or a bandwidth such as 25gbit")
-    p.add_argument("--latency", type=amount, default=2e-5, metavar="SECONDS", help="of that link (%(default)s)")
+    p.add_argument("--latency", type=amount, default=2e-5, metavar="SECONDS", help="its latency (%(default)s)")
     p.add_argument("--jitter", type=amount, default=0.0, metavar="SIGMA", help="random delays, as in train.py")
     p.add_argument(
         "--topology", choices=[way.method for way in OTHER_WAYS], nargs="+", default=[], help="also predict these"
     )
     p.add_argument("--spare-core", action="store_true", help="as with GPUs: communication slows no computation")
-    p = _command(commands, "validate", _validate, "the model beside every measurement")
+    p = _command(commands, "validate", _validate, "compare the model with every measurement")
     _measurements(p)
     p = _command(commands, "mixing", _mixing, "spectral gap and consensus of each topology")
     _measurements(p, required=False)
     p.add_argument("--learners", type=numbers_of_learners, default="2..4096", help="default: %(default)s")
-    p.add_argument("--per-node", type=count, default=8, help="of hierarchical (default: %(default)s)")
+    p.add_argument("--per-node", type=count, default=8, help="for hierarchical (default: %(default)s)")
     p = _command(commands, "delays", _delays, "waiting under jitter, and how one delay spreads")
     _measurements(p, required=False)
     return parser
@@ -191,16 +191,16 @@ def _command(
     commands: argparse._SubParsersAction[RaisingParser],
     name: str,
     run: Callable[[argparse.Namespace], None],
-    words: str,
+    help_text: str,
 ) -> RaisingParser:
-    p = commands.add_parser(name, help=words, description=words)
+    p = commands.add_parser(name, help=help_text, description=help_text)
     p.set_defaults(run=run)
     p.add_argument("--output", type=Path, default=Path("runs/runtime/results"), metavar="DIR", help="%(default)s")
     return p
 
 
 def _measurements(p: argparse.ArgumentParser, required: bool = True) -> None:
-    p.add_argument("--measurements", type=Path, nargs="+", required=required, metavar="DIR", help="with JSON lines")
+    p.add_argument("--measurements", type=Path, nargs="+", required=required, metavar="DIR", help="with .jsonl files")
 
 
 LIMITS = (

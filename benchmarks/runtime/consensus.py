@@ -39,9 +39,9 @@ TOPOLOGIES = [Complete.name, *(name for name in topology.TOPOLOGIES if name not 
 
 
 def main() -> None:
-    p = shared_options.parser(__doc__, turns=None)
+    p = shared_options.parser(__doc__, rounds=None)
     p.add_argument("--steps", type=count, default=120, help="default: %(default)s")
-    p.add_argument("--batch-size", type=count, default=64, help="of each learner (default: %(default)s)")
+    p.add_argument("--batch-size", type=count, default=64, help="per learner (default: %(default)s)")
     p.add_argument("--lr", type=float, default=0.02, help="default: %(default)s")
     p.add_argument("--data-dir", type=Path, metavar="DIR")
     p.add_argument("--synthetic", action="store_true", help="random digits")

@@ -26,7 +26,7 @@ import numpy as np
 from horovod_dpsgd import topology as topologies
 from horovod_dpsgd.topology import Complete, Exponential, Hierarchical, Matching, RandomRing, Ring
 
-LEAST_STEPS, LEARNERS_STEPS = 600, 20_000  # least number of simulated steps, and of steps x learners
+MIN_STEPS, LEARNERS_STEPS = 600, 20_000  # least number of simulated steps, and of steps x learners
 
 
 def harmonic(n: int) -> float:
@@ -99,9 +99,9 @@ def ends_of_steps(
 ) -> Iterator[np.ndarray]:
     """Yield the times [n] at which the learners end step 0, 1, 2, ... of DPSGD. All start at time 0.
 
-    computing: for every step the learners' computation times [n], in units of `times.compute`.
+    computing: forevery step the learners' computation times [n], in units of `times.compute`.
     """
-    # Where sums are sent, groups of learners are matched: nodes, or one group of all. (`complete` is modelled for less
+    # Where sums are sent, groups of learners are matched: nodes, or one group of all. (`complete` is modeled for less
     # than a million weights, or between nodes. Larger models on one node wait as `hierarchical` does.)
     group = {Hierarchical.name: per_node, Complete.name: n}.get(topology)
     ranks = np.arange(n)
@@ -127,7 +127,7 @@ def mean_step(
 
     per_node: default: all learners on one node. steps: by default more for fewer learners, as their mean varies more.
     """
-    steps = steps or max(LEAST_STEPS, LEARNERS_STEPS // n)
+    steps = steps or max(MIN_STEPS, LEARNERS_STEPS // n)
     rng = np.random.default_rng((0, n))
     computing = (1 + sigma * rng.exponential(size=n) for _ in range(steps))
     ends = [end.mean() for end in ends_of_steps(topology, n, per_node or n, times, computing, rng)]

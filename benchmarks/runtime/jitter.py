@@ -31,9 +31,9 @@ COMPARED = [("adpsgd", "matching"), *DPSGD, ("ssgd", "complete")]  # SSGD last, 
 
 
 def main() -> None:
-    p = shared_options.parser(__doc__, turns=None)
+    p = shared_options.parser(__doc__, rounds=None)
     p.add_argument("--steps", type=count, default=120, help="the second half is measured (default: %(default)s)")
-    p.add_argument("--compute", type=amount, default=0.05, metavar="SECONDS", help="a step (default: %(default)s)")
+    p.add_argument("--compute", type=amount, default=0.05, metavar="SECONDS", help="per step (default: %(default)s)")
     p.add_argument("--jitter", type=amount, default=0.5, metavar="SIGMA", help="default: %(default)s")
     args = p.parse_args()
     learners = connect()

@@ -15,7 +15,7 @@ from benchmarks.runtime.step_times import OTHER_WAYS, WAYS
 from benchmarks.runtime.validate import Compared
 from horovod_dpsgd.report.figures import plt
 
-# Okabe and Ito's palette is safe for colour-blind readers; markers and line styles differ too.
+# Okabe and Ito's palette is safe for color-blind readers; markers and line styles differ too.
 LOOKS: list[dict[str, Any]] = [
     {"color": "#D55E00", "linestyle": "--", "marker": "s"},
     {"color": "#CC79A7", "linestyle": "--", "marker": "D"},
@@ -66,7 +66,7 @@ def agreement(compared: Sequence[Compared]) -> Figure:
     figure, axes = _panels(2, 1, "the model against every measurement of benchmarks/comm")
     held_out = [case for case in compared if case.held_out is not None]
     kinds = list(dict.fromkeys(_kind(case.group) for case in compared))
-    for panel, chosen, value, words in (
+    for panel, chosen, value, caption in (
         (axes[0][0], compared, "fitted", "fitted on these files"),
         (axes[0][1], held_out, "held_out", "predicted from other files"),
     ):
@@ -78,7 +78,7 @@ def agreement(compared: Sequence[Compared]) -> Figure:
         ends = [min(case.measured for case in compared), max(case.measured for case in compared)]
         panel.plot(ends, ends, color="gray", linewidth=0.8)
         panel.fill_between(ends, np.array(ends) / 2, np.array(ends) * 2, color="gray", alpha=0.15)
-        panel.set(xscale="log", yscale="log", xlabel="measured, s", ylabel="predicted, s", title=words)
+        panel.set(xscale="log", yscale="log", xlabel="measured, s", ylabel="predicted, s", title=caption)
         panel.grid(alpha=0.3)
     lines, names = axes[0][0].get_legend_handles_labels()
     figure.legend(lines, names, loc="outside lower center", ncols=4, fontsize="small")
@@ -86,7 +86,7 @@ def agreement(compared: Sequence[Compared]) -> Figure:
 
 
 def _kind(group: str) -> str:
-    """Return the name of the colour that a group of measurements has in the figure."""
+    """Return the name of the color that a group of measurements has in the figure."""
     return next((kind for word, kind in KINDS.items() if word in group), group)
 
 

@@ -36,7 +36,7 @@ def simulated(topology: str, n: int, delay: float, steps: int, runs: int = 40, s
 
 
 def share_late(late: np.ndarray, least: float) -> np.ndarray:
-    """Return the mean share of learners that are at least so late, [steps]."""
+    """Return the mean share of learners that are at least `least` late, [steps]."""
     return np.mean(late >= least - NEARLY, axis=(0, 2))
 
 

@@ -19,7 +19,7 @@ from horovod_dpsgd.topology import TOPOLOGIES, Complete, Hierarchical, Matching,
 
 BACKWARD = 2 / 3  # share of a step's computation, as a backward pass has twice the operations of a forward pass
 NAMES = {"ssgd": "SSGD", "dpsgd": "DPSGD", "adpsgd": "AD-PSGD"}
-# Averaging by `hierarchical` inside a node takes so many times as long as averaging with one partner. With two partners
+# Averaging by `hierarchical` inside a node takes this multiple of the time with one partner. With two partners
 # it takes twice as long. Both were measured with 44 MB and 4 learners: results/runtime/raw/exchange-*
 WITH_NODE = 1.5
 
@@ -156,7 +156,7 @@ def step_seconds(cluster: Cluster, way: Way, compute: float, nbytes: float, n: i
 
 
 def averages_done(cluster: Cluster, way: Way, seconds: float, nbytes: float, n: int) -> float:
-    """Return the share of its averages that AD-PSGD does in steps of so many seconds.
+    """Return the share of its averages that AD-PSGD does in steps of this duration.
 
     It skips averages when the network is slower than the steps. The share is 1 for algorithms that wait.
     """

@@ -28,7 +28,7 @@ import yaml
 from benchmarks import tasks
 from benchmarks.stacked import training
 from horovod_dpsgd.errors import RecipeError, UserError
-from horovod_dpsgd.terminal.command_line import OneLineParser, count, give_up
+from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 from horovod_dpsgd.training import recipe_file
 from horovod_dpsgd.training.recipe import Recipe
 
@@ -36,19 +36,17 @@ PROGRAM = "python -m benchmarks.stacked"
 Chosen = dict[str, str]  # values of the varied keys
 
 
+@exit_on_user_error(PROGRAM)
 def main() -> None:
     args = arguments()
-    try:
-        wanted = list(varied(args))
-        for recipe, _ in wanted:
-            training.check(recipe, args.learners)
-        torch.set_float32_matmul_precision("high" if args.tf32 else "highest")
-        torch.backends.cudnn.allow_tf32 = args.tf32  # convolutions use TF32 by default
-        with _open(args.output) as file:
-            for stack in stacks(wanted, args.at_once):
-                train(stack, args.learners, file)
-    except UserError as error:
-        give_up(error, PROGRAM)
+    wanted = list(varied(args))
+    for recipe, _ in wanted:
+        training.check(recipe, args.learners)
+    torch.set_float32_matmul_precision("high" if args.tf32 else "highest")
+    torch.backends.cudnn.allow_tf32 = args.tf32  # convolutions use TF32 by default
+    with _open(args.output) as file:
+        for stack in stacks(wanted, args.at_once):
+            train(stack, args.learners, file)
 
 
 def _open(path: Path) -> TextIO:

@@ -44,7 +44,7 @@ class Networks:
         return {name: part.view(weights.shape[:-1] + shape) for (name, shape), part in pairs}
 
     def heldout(self, weights: Tensor) -> tuple[float, float]:
-        """Return the held-out loss and error (per cent) of one network with the weights [numel]."""
+        """Return the held-out loss and error (percent) of one network with the weights [numel]."""
         self._single.load_state_dict(self.named(weights), strict=False)  # without buffers
         scores = [self._task.score(self._single, batch) for batch in self._heldout]
         samples = sum(score.samples for score in scores)

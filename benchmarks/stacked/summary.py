@@ -72,13 +72,13 @@ def cells(lines: Sequence[dict[str, Any]]) -> Cells:
     for line in lines:
         varied = {key: value for key, value in line["varied"].items() if key not in ("algo", "seed")}
         algo = line["varied"].get("algo") or line["recipe"]["algo"]
-        _check_alike(line, settings[tuple(varied.items()), algo])
+        _check_same_settings(line, settings[tuple(varied.items()), algo])
         loss = list(line["heldout_losses"].values())[-1]
         losses[tuple(varied.items())][algo].append(loss if math.isfinite(loss) else math.inf)
     return dict(sorted(losses.items(), key=lambda item: [_sortable(value) for _, value in item[0]]))
 
 
-def _check_alike(line: dict[str, Any], before: dict[str, dict[str, Any]]) -> None:
+def _check_same_settings(line: dict[str, Any], before: dict[str, dict[str, Any]]) -> None:
     """Check a run against the other runs of its cell. before: their settings by seed, to which this run's are added."""
     seed = line["varied"]["seed"]
     settings = {"learners": line["learners"]} | {k: v for k, v in line["recipe"].items() if k not in INDIFFERENT}

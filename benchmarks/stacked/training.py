@@ -26,7 +26,7 @@ from horovod_dpsgd.training.task import Part, Sampler
 
 Compute = Callable[[Batch], tuple[Tensor, Tensor]]  # losses [R] and gradients [R, n, numel]
 ALGORITHMS = ("ssgd", "ssgd-star", "dpsgd")
-BY_MATRICES = ("local_steps", "mixing_strength", "mix_after_update")  # all other ways of mixing are refused
+BY_MATRICES = ("local_steps", "mixing_strength", "mix_after_update")  # all other ways of averaging are refused
 EAGER_STEPS = 2  # before a step is captured, as libraries initialize themselves in the first steps
 CLIP_EPSILON = 1e-6  # torch.nn.utils.clip_grad_norm_'s
 # Recipe keys in which runs of one stack may differ.
@@ -58,7 +58,7 @@ def check(recipe: Recipe, learners: int) -> None:
 class StackedRun:
     """A run whose learners' weights [n, numel] are a part of a stack, and its results so far.
 
-    train_losses: mean over learners, for each step. heldout_losses, heldout_errors (per cent): of the mean weights, by
+    train_losses: mean over learners, for each step. heldout_losses, heldout_errors (percent): of the mean weights, by
     the number of steps done. consensus: root mean square distance of the learners from their mean, after those steps.
     """
 

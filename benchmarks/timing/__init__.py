@@ -1,1 +1,1 @@
-"""What measurements share: timing in turns, command lines, output, and the models that are trained."""
+"""What measurements share: timing in rounds, command lines, output, and the models that are trained."""

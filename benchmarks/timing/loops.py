@@ -1,6 +1,6 @@
 """Compare training steps of this project's loop with the same steps in a bare PyTorch loop, with one learner.
 
-The loops take turns. Each turn trains a new model for a number of steps. All that the loop does between the first and
+The loops alternate. Each round trains a new model for a number of steps. All that the loop does between the first and
 the last batch is timed: schedule, losses, divergence watch, log lines. Evaluation and checkpoints come at the end, and
 are not timed.
 """
@@ -26,7 +26,7 @@ from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.task import split, to_device
 
 BARE, OURS = "bare PyTorch loop", "horovod_dpsgd's loop"
-# Steps of a turn that are not timed: the first, which may initialize something, and the last, whose end is not recorded
+# Untimed steps of a round: the first, which may initialize something, and the last, whose end is not recorded
 UNTIMED = 2
 
 

@@ -1,8 +1,8 @@
-"""Fair timing: contenders take turns, and all learners start together.
+"""Fair timing: contenders alternate, and all learners start together.
 
-Contenders run A B C A B C ..., so that a disturbance of the machine affects all of them alike. The ratio of two
-contenders is taken within each turn, and the median over the turns is reported. A turn lasts until the last learner is
-done.
+Contenders run A B C A B C ..., so that a disturbance of the machine affects all of them equally. The ratio of two
+contenders is taken within each round, and the median over the rounds is reported. A round lasts until the last learner
+is done.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import psutil
 
 from horovod_dpsgd.job.learners import Learners
 
-LEAST_TURNS = 3  # run even if the time budget is spent
+MIN_ROUNDS = 3  # run even if the time budget is spent
 LEAD = 1e-3  # seconds a learner between agreeing on a start time and starting: sleeping learners have to wake up first
 
 Contender = Callable[[], object]
@@ -28,13 +28,13 @@ Contender = Callable[[], object]
 
 @dataclass(frozen=True)
 class Times:
-    """Seconds per call, [learners, turns]."""
+    """Seconds per call, [learners, rounds]."""
 
     seconds: np.ndarray
 
     @property
     def slowest(self) -> np.ndarray:
-        """Return the seconds until the last learner was done, [turns]."""
+        """Return the seconds until the last learner was done, [rounds]."""
         return self.seconds.max(axis=0)
 
     @property
@@ -56,39 +56,39 @@ def _quartiles(values: np.ndarray) -> list[float]:
 
 
 class Stopwatch:
-    """Times contenders in `turns` turns, or in fewer (at least three) once `budget` seconds are spent.
+    """Times contenders in `rounds` rounds, or in fewer (at least three) once `budget` seconds are spent.
 
     Constructor and `compare` are collective.
     """
 
-    def __init__(self, learners: Learners, turns: int = 9, budget: float = 60.0) -> None:
+    def __init__(self, learners: Learners, rounds: int = 9, budget: float = 60.0) -> None:
         self.learners = learners
-        self.turns = turns
+        self.rounds = rounds
         self.budget = budget
         self.one_clock = on_one_machine(learners)
 
     def compare(
         self, contenders: Mapping[str, Contender], calls: int = 1, warm_up: int = 2, lead: int = 0
     ) -> dict[str, Times]:
-        """Return the seconds per call of each contender. A turn is `calls` calls.
+        """Return the seconds per call of each contender. A round is `calls` calls.
 
-        warm_up: untimed calls before the first turn; lead: the same in every turn. They fill the cache, and let a
+        warm_up: untimed calls before the first round; lead: the same in every round. They fill the cache, and let a
         contender begin in one call what the next one waits for.
         """
         start = time.perf_counter()
         for contender in contenders.values():
             self.once(contender, warm_up)
         timed = {name: partial(self.once, contender, calls, lead) for name, contender in contenders.items()}
-        return self.in_turns(timed, start)
+        return self.in_rounds(timed, start)
 
-    def in_turns(self, contenders: Mapping[str, Callable[[], float]], start: float) -> dict[str, Times]:
+    def in_rounds(self, contenders: Mapping[str, Callable[[], float]], start: float) -> dict[str, Times]:
         """Return the seconds that contenders report of themselves. start: of the budget, by `time.perf_counter`."""
-        turns: list[list[float]] = []
-        while len(turns) < self.turns:
-            turns.append([contender() for contender in contenders.values()])
-            if len(turns) >= LEAST_TURNS and self.learners.broadcast(time.perf_counter() - start > self.budget):
+        rounds: list[list[float]] = []
+        while len(rounds) < self.rounds:
+            rounds.append([contender() for contender in contenders.values()])
+            if len(rounds) >= MIN_ROUNDS and self.learners.broadcast(time.perf_counter() - start > self.budget):
                 break
-        everyone = np.array(self.learners.gather(turns))
+        everyone = np.array(self.learners.gather(rounds))
         return {name: Times(everyone[:, :, column]) for column, name in enumerate(contenders)}
 
     def once(self, contender: Contender, calls: int, lead: int = 0) -> float:
@@ -103,7 +103,7 @@ class Stopwatch:
 
     def start_together(self) -> float:
         """Wait for a common start time and return it. After a mere barrier the last learner starts up to 1 ms late."""
-        self.learners.barrier("the start of a turn")
+        self.learners.barrier("the start of a round")
         if self.learners.size == 1 or not self.one_clock:
             return time.perf_counter()
         # perf_counter reads CLOCK_MONOTONIC, which all processes of a machine share

@@ -104,10 +104,10 @@ def _about(learners: Learners, emulated: bool) -> dict[str, Any]:
 
 def command(learners: int) -> str:
     """Return the command line of this program, as typed in the root of the repository, without --output."""
-    script, *words = sys.argv
-    if "--output" in words:
-        at = words.index("--output")
-        del words[at : at + 2]
+    script, *argv = sys.argv
+    if "--output" in argv:
+        at = argv.index("--output")
+        del argv[at : at + 2]
     try:
         script = str(Path(script).resolve().relative_to(REPOSITORY))
     except ValueError:
@@ -115,7 +115,7 @@ def command(learners: int) -> str:
     launcher = ["mpirun", "-np", str(learners), "python"] if learners > 1 else ["python"]
     if torch.distributed.is_torchelastic_launched():
         launcher = ["torchrun", "--nproc-per-node", os.environ["LOCAL_WORLD_SIZE"]]
-    return shlex.join([*launcher, script, *words])
+    return shlex.join([*launcher, script, *argv])
 
 
 @dataclass(frozen=True)

@@ -20,27 +20,27 @@ BFLOAT16 = "bfloat16"
 BIT_UNITS = {"k": 1e3, "m": 1e6, "g": 1e9}
 
 
-def parser(description: str | None, turns: int | None = 9) -> OneLineParser:
+def parser(description: str | None, rounds: int | None = 9) -> OneLineParser:
     """Return a parser with the options that all measurements share.
 
-    turns: the default of --turns; None leaves that option out.
+    rounds: the default of --turns; None leaves that option out.
     """
     p = OneLineParser(description=description)
-    p.add_argument("--output", type=Path, metavar="FILE", help="JSON lines; default: the terminal alone")
-    if turns is not None:
-        p.add_argument("--turns", type=count, default=turns, help="repetitions, interleaved (default: %(default)s)")
-    words = "time limit of a comparison, after at least three turns (default: %(default)s)"
-    p.add_argument("--budget", type=amount, default=60.0, metavar="SECONDS", help=words)
+    p.add_argument("--output", type=Path, metavar="FILE", help="also write JSON lines to this file")
+    if rounds is not None:
+        p.add_argument("--turns", type=count, default=rounds, help="number of rounds (default: %(default)s)")
+    help_text = "time limit of a comparison, after at least three rounds (default: %(default)s)"
+    p.add_argument("--budget", type=amount, default=60.0, metavar="SECONDS", help=help_text)
     return p
 
 
 def add_exchange(p: argparse.ArgumentParser, concerns: str = "the gossip exchange") -> None:
     """Add --topology and --compression. concerns: what they apply to, for the help."""
     p.add_argument(
-        "--topology", choices=list(TOPOLOGIES), default=Matching.name, help=f"of {concerns} (default: %(default)s)"
+        "--topology", choices=list(TOPOLOGIES), default=Matching.name, help=f"for {concerns} (default: %(default)s)"
     )
-    words = f"of the weights exchanged by it: none, {BFLOAT16}, or a number such as 64"
-    p.add_argument("--compression", type=_compression, default="none", help=words)
+    help_text = f"compression of its weights: none, {BFLOAT16}, or a number such as 64"
+    p.add_argument("--compression", type=_compression, default="none", help=help_text)
 
 
 def _compression(text: str) -> Compression:
@@ -58,8 +58,8 @@ def check_exchange(p: argparse.ArgumentParser, args: argparse.Namespace) -> None
 
 def exchange_name(what: str, topology: str, compression: Compression) -> str:
     """Return `what`, followed by topology and compression unless they are the defaults: "gossip exchange (ring)"."""
-    words = [topology] + [f"{compression}".removesuffix(".0")] * (compression != "none")
-    return what if words == [Matching.name] else f"{what} ({', '.join(words)})"
+    options = [topology] + [f"{compression}".removesuffix(".0")] * (compression != "none")
+    return what if options == [Matching.name] else f"{what} ({', '.join(options)})"
 
 
 def weights_size(text: str) -> int:

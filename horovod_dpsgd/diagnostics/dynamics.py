@@ -52,7 +52,7 @@ def measure(
     lr: alpha.
     sampled: the shares together are only a random sample of the training set. Quantities that depend on g are then
         estimates, with 95 % confidence intervals NAME_low and NAME_high. The intervals cover the choice of the sample,
-        not that of the step's batch. A share should have `groups_of_a_learner` batches of equal size.
+        not that of the step's batch. A share should have `groups_per_learner` batches of equal size.
     hessian: also measure both approximations of Delta(2). This takes n Hessian-vector products on every share, which is
         read n + 1 times.
 

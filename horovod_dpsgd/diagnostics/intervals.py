@@ -49,7 +49,7 @@ class SampleMean:
     """
 
     def __init__(self, learners: Learners, numel: int, device: torch.device, sampled: bool) -> None:
-        groups = groups_of_a_learner(learners.size) if sampled else 1
+        groups = groups_per_learner(learners.size) if sampled else 1
         self._learners, self._sampled, self._added = learners, sampled, 0
         self._sums = torch.zeros(groups, numel, dtype=torch.float64, device=device)
         self._samples = torch.zeros(groups, dtype=torch.float64)
@@ -84,7 +84,7 @@ class SampleMean:
         return Mean(vector, (float(total @ total) - squares) / pairs if pairs else math.nan)
 
 
-def groups_of_a_learner(learners: int) -> int:
+def groups_per_learner(learners: int) -> int:
     return -(-GROUPS // learners)
 
 

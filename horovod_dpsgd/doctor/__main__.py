@@ -1,7 +1,7 @@
 """Check that this machine or cluster can exchange weights. Under MPI, print the flags to use. Start it like training:
 
     torchrun --nproc-per-node 8 -m horovod_dpsgd.doctor               the whole job, on GPUs if there are any
-    mpirun -np 16 -H host1:8,host2:8 python -m horovod_dpsgd.doctor   the same by MPI; horovodrun and srun likewise
+    mpirun -np 16 -H host1:8,host2:8 python -m horovod_dpsgd.doctor   the same with MPI, or horovodrun or srun
     python -m horovod_dpsgd.doctor                                    this machine alone
 
 It prints one line per check. Exit status: 0; 1 if training cannot work (FAIL); 2 for an invalid argument.
@@ -33,9 +33,9 @@ RDMA_DEVICES = ("/sys/class/infiniband", "/sys/class/cxi")
 
 def arguments() -> argparse.Namespace:
     p = OneLineParser("python -m horovod_dpsgd.doctor", description=__doc__)
-    words = f"one learner's weights; units are powers of 1024 (default: {DEFAULT_MODEL}, VGG11, which only warns)"
-    p.add_argument("--model-size", type=bytes_of, metavar="SIZE", help=words)
-    p.add_argument("--seconds", type=float, default=3.0, help="that the sender of a message computes (default: 3)")
+    help_text = f"one learner's weights; units are powers of 1024 (default: {DEFAULT_MODEL}, VGG11, which only warns)"
+    p.add_argument("--model-size", type=bytes_of, metavar="SIZE", help=help_text)
+    p.add_argument("--seconds", type=float, default=3.0, help="compute time during the test message (default: 3)")
     p.add_argument("--pretend-nodes", action="store_true", help=argparse.SUPPRESS)  # treat each learner as a node
     args = p.parse_args()
     if not 2 * HEAD_START <= args.seconds <= 60:
@@ -98,7 +98,7 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     about_library = library, learners.nodes, level == "multiple", os.environ.get("OMPI_MCA_osc"), rdma  # noqa: SIM112
     report.add(findings.judge_library(*about_library), findings.judge_threads(level, learners.nodes))
     if report.failed:
-        report.add(Finding("skip", "window", "not tried, like all that needs it: see what failed above"))
+        report.add(Finding("skip", "window", "skipped, with the checks that need it: see the failure above"))
     else:
         try_out(learners, args, report)
         if findings.cannot_make_world_window(*about_library):  # trying may abort the job before the report is complete
@@ -118,7 +118,7 @@ def try_out(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     if not report.failed:
         report.add(probes.check_memory(learners, args.model_size or bytes_of(DEFAULT_MODEL), bool(args.model_size)))
     if learners.nodes == 1:
-        report.add(Finding("skip", "message", "one node: partners are read in shared memory"))
+        report.add(Finding("skip", "message", "one host: partners' weights are read in shared memory"))
     elif "window" not in report.failed:
         limit = TIME_LIMIT + args.seconds
         report.add(*attempt(learners, "message", lambda: probes.check_message(learners, args.seconds), limit))
@@ -138,7 +138,7 @@ def main() -> int:
     report = Report(learners.rank == 0)
     (examine if learners.group.uses_mpi else examine_without_mpi)(learners, args, report)
     if report.failed & {"window", "message", "exchange"} and learners.rank == 0:
-        abort("after a failed check the learners may not end in order")
+        abort("after a failed check the learners may not exit cleanly")
     return 1 if report.failed else 0
 
 

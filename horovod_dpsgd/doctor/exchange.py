@@ -21,7 +21,7 @@ TOLERANCE = 1e-5
 def check_exchange(learners: Learners, nbytes: int) -> list[Finding]:
     """Mix `nbytes` of weights with random partners. Collective."""
     if learners.size == 1:
-        return [Finding("skip", "exchange", "one learner has no partner: start the doctor by torchrun or mpirun")]
+        return [Finding("skip", "exchange", "one learner has no partner: start the doctor with torchrun or mpirun")]
     device = "cuda" if all(learners.gather(torch.cuda.is_available())) else "cpu"
     use_device(learners, device)
     # Weights differ by learner and by position, so that neither a wrong partner nor a shifted message goes unnoticed
@@ -45,7 +45,7 @@ def check_exchange(learners: Learners, nbytes: int) -> list[Finding]:
         return [Finding("FAIL", "exchange", f"by {_way(exchange)}: the weights of learners {wrong} differ from eq. 2")]
     slowest, size = max(learners.gather(statistics.median(seconds))), parameters.nbytes
     advice = ""
-    if isinstance(exchange, gossip.MainMemoryExchange):
+    if isinstance(exchange, gossip.HostMemoryExchange):
         advice = "NCCL needs torchrun, and a GPU for each learner" if device == "cuda" else exchange.window.problem
     verdict = f"by {_way(exchange)}: {STEPS} steps equal eq. 2"
     memory = f"{peak / size:.2f} times the weights, on the GPU" if peak else "about 2 times the weights, by design"
@@ -69,9 +69,9 @@ def _timed_step(exchange: gossip.Exchange) -> float:
 
 
 def _way(exchange: gossip.Exchange) -> str:
-    if not isinstance(exchange, gossip.MainMemoryExchange):
+    if not isinstance(exchange, gossip.HostMemoryExchange):
         return "NCCL"
     readable, learners = len(exchange.window.ranks), exchange.learners
     ways = {"shared memory": readable > 1, "MPI" if learners.group.uses_mpi else "gloo": readable < learners.size}
     way = " and ".join(name for name, is_used in ways.items() if is_used)
-    return way + " through main memory" * (exchange.parameters.device.type == "cuda")
+    return way + " through host memory" * (exchange.parameters.device.type == "cuda")

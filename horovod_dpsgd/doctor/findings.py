@@ -57,10 +57,10 @@ def parse_library(text: str) -> tuple[str, str]:
 
 def judge_launch(everyone: Sequence[Facts]) -> Finding:
     n, hosts, nodes = len(everyone), Counter(f.host for f in everyone), len({f.node for f in everyone})
-    words = f"{n} on {len(hosts)} host{'s' * (len(hosts) > 1)} ({places(hosts)}), {nodes} node{'s' * (nodes > 1)}"
+    detail = f"{n} on {len(hosts)} host{'s' * (len(hosts) > 1)} ({places(hosts)}), {nodes} node{'s' * (nodes > 1)}"
     if nodes > len(hosts):
-        return Finding("warn", "learners", words + ": some on one host do not share memory (containers?)")
-    return Finding("ok", "learners", words)
+        return Finding("warn", "learners", detail + ": some on one host do not share memory (containers?)")
+    return Finding("ok", "learners", detail)
 
 
 def judge_cores(everyone: Sequence[Facts]) -> Finding:
@@ -74,8 +74,8 @@ def judge_cores(everyone: Sequence[Facts]) -> Finding:
             problems.append(f"{host}: a CPU quota gives {cpus:.3g} cores' time on {cores} (docker: --cpus)")
         if cores < machine:
             problems.append(f"{host}: bound to {cores} of {machine} cores (if all are yours: --bind-to none)")
-    words = f"{cores_a_learner(everyone):.3g} per learner"
-    return Finding("warn" if problems else "ok", "cores", "; ".join([words, *problems]))
+    detail = f"{cores_a_learner(everyone):.3g} per learner"
+    return Finding("warn" if problems else "ok", "cores", "; ".join([detail, *problems]))
 
 
 def cores_of(host: str, everyone: Sequence[Facts]) -> int:
@@ -98,8 +98,8 @@ def judge_gpus(everyone: Sequence[Facts]) -> Finding:
     learners = Counter(f.host for f in everyone)
     gpus = {host: len(frozenset.union(*(f.gpus for f in everyone if f.host == host))) for host in learners}
     short = sorted(host for host in learners if gpus[host] < learners[host])
-    words = f"{min(gpus.values())} per host" + "; fewer than learners on " * bool(short) + ", ".join(short)
-    return Finding("warn" if short else "ok", "GPUs", words)
+    detail = f"{min(gpus.values())} per host" + "; fewer than learners on " * bool(short) + ", ".join(short)
+    return Finding("warn" if short else "ok", "GPUs", detail)
 
 
 def judge_versions(everyone: Sequence[Facts]) -> Finding:
@@ -123,19 +123,19 @@ def judge_library(library: str, nodes: int, multiple: bool, osc: str | None, rdm
     family, numbers, version = _numbered(library)
     name = f"{family} {version}{f' with osc={osc}' if osc else ''}".strip()
     if family == "Open MPI" and osc and ("sm" in osc.lstrip("^").split(",")) == osc.startswith("^"):
-        words = "cannot make a window in node-shared memory (MPI_ERR_INTERN): leave its component sm in"
-        return Finding("FAIL", "MPI library", f"{name} {words}")
+        detail = "cannot make a window in node-shared memory (MPI_ERR_INTERN): leave its component sm in"
+        return Finding("FAIL", "MPI library", f"{name} {detail}")
     if cannot_make_world_window(library, nodes, multiple, osc, rdma):
-        words = f"{name} cannot make a window over TCP with MPI_THREAD_MULTIPLE (MPI_ERR_WIN, or an abort in btl/ofi)"
-        return Finding("warn", "MPI library", f"{words}: for --algo adpsgd use Open MPI 5 or MPICH, or the flags below")
+        detail = f"{name} cannot make a window over TCP with MPI_THREAD_MULTIPLE (MPI_ERR_WIN, or an abort in btl/ofi)"
+        return Finding("warn", "MPI library", f"{detail}: for --algo adpsgd use Open MPI 5, MPICH, or the flags below")
     if family == "Open MPI" and numbers < (4, 1, 6):
-        words = "has bugs that corrupt data in osc/rdma (see the NEWS of 4.1.5): use 4.1.6 or newer"
-        return Finding("warn", "MPI library", f"{name} {words}")
+        detail = "has bugs that corrupt data in osc/rdma (see the NEWS of 4.1.5): use 4.1.6 or newer"
+        return Finding("warn", "MPI library", f"{name} {detail}")
     if family == "MPICH" and numbers[:2] == (4, 2):
-        words = "may hang where threads meet shared memory (pmodels/mpich#7171): use 4.3 or newer"
-        return Finding("warn", "MPI library", f"{name} {words}")
+        detail = "may hang where threads meet shared memory (pmodels/mpich#7171): use 4.3 or newer"
+        return Finding("warn", "MPI library", f"{name} {detail}")
     if family not in ("Open MPI", "MPICH"):
-        return Finding("warn", "MPI library", f"{name}: never tried; only the checks below can tell")
+        return Finding("warn", "MPI library", f"{name}: untested; rely on the checks below")
     return Finding("ok", "MPI library", name)
 
 
@@ -156,24 +156,24 @@ def judge_counter(taken: Sequence[Sequence[int]], seconds: float) -> Finding:
     numbers = sorted(chain.from_iterable(taken))
     if numbers != list(range(len(numbers))):
         return Finding("warn", WORLD_WINDOW, f"no --algo adpsgd here: a counter gave {numbers}, not each number once")
-    words = f"a counter in memory of learner 0: {len(numbers)} numbers, each taken by one learner"
-    return Finding("ok", WORLD_WINDOW, f"{words}, in {1e3 * seconds:.3g} ms per number")
+    detail = f"a counter in memory of learner 0: {len(numbers)} numbers, each taken by one learner"
+    return Finding("ok", WORLD_WINDOW, f"{detail}, in {1e3 * seconds:.3g} ms per number")
 
 
 def judge_threads(level: str, nodes: int) -> Finding:
     if level == "multiple":
         return Finding("ok", "thread level", "multiple")
-    words = f"{level}, but the progress engine and Horovod call MPI from their own threads, which needs multiple:"
-    words += " unset MPI4PY_RC_THREAD_LEVEL and mpi4py.rc.thread_level; if they are, this MPI was built without threads"
-    return Finding("FAIL" if nodes > 1 else "warn", "thread level", words)
+    detail = f"{level}, but the progress engine and Horovod call MPI from their own threads, which needs multiple:"
+    detail += " unset MPI4PY_RC_THREAD_LEVEL and mpi4py.rc.thread_level; if both are unset, this MPI lacks threads"
+    return Finding("FAIL" if nodes > 1 else "warn", "thread level", detail)
 
 
 def judge_message(took: float, computed: float) -> Finding:
     """Judge whether messages progress while their sender computes, from the seconds of both."""
-    words = f"{human(MESSAGE_BYTES)} in {1e3 * took:.1f} ms, while the sender computes for {computed:g} s"
+    detail = f"{human(MESSAGE_BYTES)} in {1e3 * took:.1f} ms, while the sender computes for {computed:g} s"
     if took > computed / 2:  # it has waited until its sender stopped computing
-        return Finding("warn", "message", f"{words}: a step waits for its partner's whole forward and backward pass")
-    return Finding("ok", "message", words)
+        return Finding("warn", "message", f"{detail}: a step waits for its partner's whole forward and backward pass")
+    return Finding("ok", "message", detail)
 
 
 def human(count: float) -> str:

@@ -57,7 +57,7 @@ def attempt(
 
     def give_up() -> None:
         time.sleep(0 if problem else 1 + (learners.rank > 0))  # a learner that knows the problem should print it first
-        abort(f"{title}: {problem or f'no end after {limit:g} s'}")
+        abort(f"{title}: {problem or f'timed out after {limit:g} s'}")
 
     timer = threading.Timer(limit, give_up)
     timer.daemon = True
@@ -147,11 +147,11 @@ def check_horovod() -> Finding:
         built = {"MPI": hvd.mpi_built(), "Gloo": hvd.gloo_built(), "NCCL": hvd.nccl_built()}
     except Exception as error:
         return Finding("warn", "Horovod", f"cannot be imported, and --algo ssgd needs it: {error}")
-    words = ", ".join(f"{'with' if yes else 'without'} {name}" for name, yes in built.items())
-    words = f"{metadata.version('horovod')}, built {words}"
+    detail = ", ".join(f"{'with' if yes else 'without'} {name}" for name, yes in built.items())
+    detail = f"{metadata.version('horovod')}, built {detail}"
     libraries = sorted(set(re.findall(r"/\S*/libmpi(?:ch)?\.so\S*", MAPS.read_text())))
     if len(libraries) > 1:
-        return Finding("FAIL", "Horovod", f"{words}, for another MPI than mpi4py's: {' and '.join(libraries)}")
+        return Finding("FAIL", "Horovod", f"{detail}, for another MPI than mpi4py's: {' and '.join(libraries)}")
     if not built["MPI"]:
-        return Finding("warn", "Horovod", f"{words}: --algo ssgd needs MPI")
-    return Finding("ok", "Horovod", words)
+        return Finding("warn", "Horovod", f"{detail}: --algo ssgd needs MPI")
+    return Finding("ok", "Horovod", detail)

@@ -5,13 +5,14 @@ from horovod_dpsgd.gossip.asynchronous import PairAveraging
 from horovod_dpsgd.gossip.choice import create
 from horovod_dpsgd.gossip.exchange import Exchange
 from horovod_dpsgd.gossip.hierarchical import NodeExchange
-from horovod_dpsgd.gossip.main_memory import MainMemoryExchange, NeighbourExchange
+from horovod_dpsgd.gossip.host_memory import HostMemoryExchange, MainMemoryExchange, NeighbourExchange
 from horovod_dpsgd.gossip.partners import PartnerExchange
 from horovod_dpsgd.gossip.window import Window
 
 __all__ = [
     "AllReduceExchange",
     "Exchange",
+    "HostMemoryExchange",
     "MainMemoryExchange",
     "NeighbourExchange",
     "NodeExchange",

@@ -20,7 +20,7 @@ from horovod_dpsgd.parameters import difference
 
 
 class AllReduceExchange(Exchange):
-    """Sums copies of all learners' weights: in main memory under MPI, and between GPUs by NCCL."""
+    """Sums copies of all learners' weights: in host memory under MPI, and between GPUs by NCCL."""
 
     def _allocate(self) -> None:
         self._done: Callable[[], bool] = lambda: True
@@ -79,7 +79,7 @@ class AllReduceExchange(Exchange):
 
 
 class CompressedAllReduceExchange(AllReduceExchange):
-    """The same with messages in bfloat16, through main memory.
+    """The same with messages in bfloat16, through host memory.
 
     A sum that is rounded to bfloat16 would lose small updates. So each learner collects one slice of all weights,
     averages it in float32, and sends each of the others its distance from that mean. Only this distance is rounded.

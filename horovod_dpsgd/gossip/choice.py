@@ -7,7 +7,7 @@ from horovod_dpsgd.gossip.codec import Codec
 from horovod_dpsgd.gossip.elastic import ElasticExchange
 from horovod_dpsgd.gossip.exchange import Exchange
 from horovod_dpsgd.gossip.hierarchical import NodeExchange
-from horovod_dpsgd.gossip.main_memory import MainMemoryExchange
+from horovod_dpsgd.gossip.host_memory import HostMemoryExchange
 from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.gossip.nccl import NcclExchange
 from horovod_dpsgd.gossip.window import NoSharedMemory
@@ -45,7 +45,7 @@ def create(
     try:
         return kind(learners, parameters, topology, compressed, ahead, delay)
     except NoSharedMemory:  # the next one can do without, and says so
-        return MainMemoryExchange(learners, parameters, topology, compressed, ahead, delay)
+        return HostMemoryExchange(learners, parameters, topology, compressed, ahead, delay)
 
 
 def check_fit(topology: Topology, compressed: bool | Codec, delay: int) -> None:
@@ -70,9 +70,9 @@ def _kind(
     if not learners.group.uses_mpi:
         if everyone and learners.size > 2:
             return AllReduceExchange
-        return NcclExchange if takes_nccl(learners.group, parameters.device) else MainMemoryExchange
+        return NcclExchange if takes_nccl(learners.group, parameters.device) else HostMemoryExchange
     few = learners.size <= 2 or parameters.numel < DIVIDE_FROM
     if not everyone or (learners.nodes == 1 and few):
-        return MainMemoryExchange
+        return HostMemoryExchange
     is_on_one_cpu = learners.nodes == 1 and parameters.device.type == "cpu"
     return NodeExchange if is_on_one_cpu else AllReduceExchange

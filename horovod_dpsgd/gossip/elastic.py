@@ -26,11 +26,11 @@ from horovod_dpsgd.topology import restrict
 log = logging.getLogger(__name__)
 
 TIMED = 20  # exchanges. The median of their times is not moved by an evaluation or a checkpoint
-SLOWER, LATER = 1.5, 0.02  # a straggler takes so many times as long as most learners, and so many seconds longer
+SLOWER, LATER = 1.5, 0.02  # the factor, and the seconds, by which a straggler's step exceeds the usual one
 
 
 class ElasticExchange(PartnerExchange):
-    """The exchange with partners that may be absent, or die in it. Weights on a GPU go through main memory."""
+    """The exchange with partners that may be absent, or die in it. Weights on a GPU go through host memory."""
 
     learners: ElasticLearners
 

@@ -101,7 +101,7 @@ class ProgressEngine:
                 longest = AWAITED if any(pending.awaited for pending in running) else quiet
                 if running or not self._closing:
                     self._pause(min([longest, *filter(None, pauses)]))
-        except BaseException as error:  # without this thread other learners would wait for ever
+        except BaseException as error:  # without this thread other learners would wait forever
             abort(f"the progress engine failed: {type(error).__name__}: {error}")
 
     def _pause(self, seconds: float) -> None:

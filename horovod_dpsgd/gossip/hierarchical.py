@@ -27,7 +27,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import Hierarchical
 
 PUBLISHED, MIXED = 0, 1  # the counters: the number of steps with published weights, and with a mixed segment
-SEGMENT_UNIT = 64  # elements; segments then consist of whole cache lines for every dtype
+SEGMENT_UNIT = 64  # elements; segments then consist of whole cache lines forevery dtype
 WEIGHTS, MEAN = 0, 1  # the areas: the published weights; this learner's segment of the mean, which is mixed in place
 
 
@@ -37,7 +37,7 @@ class NodeExchange(Exchange):
     def _allocate(self) -> None:
         learners, parameters = self.learners, self.parameters
         if parameters.device.type != "cpu":
-            raise ValueError("weights are mixed by nodes on the CPU only")
+            raise ValueError("the hierarchical exchange supports only weights on the CPU")
         graph = self.topology.graph
         self._nodes = graph if isinstance(graph, Hierarchical) else Hierarchical(graph.size)
         if self._nodes.node_of != learners.node_of:

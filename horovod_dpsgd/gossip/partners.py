@@ -72,7 +72,7 @@ class PartnerExchange(Exchange):
         return ((self._own, weights) for weights in self._partner_weights.values())
 
     def _terms(self) -> list[tuple[Tensor, float]]:
-        # Copies from main memory are freed after this step
+        # Copies from host memory are freed after this step
         buffers, self._partner_weights = self._partner_weights | {self.learners.rank: self._own}, {}
         return [(buffers[k], self._row[k]) for k in sorted(buffers)]
 
@@ -93,7 +93,7 @@ def _halve_if_finite(out: list[Tensor], ones: list[Tensor], others: list[Tensor]
     """Try to average as `mix_into` does, without its pass that looks for infinities; return whether `out` is right.
 
     lerp turns two equal infinities, as in attention masks, into NaN. Looking for them first costs 1.5 % of a short
-    step, and PyTorch has no kernel for (a + b) / 2 in one pass. The processor's flag tells of inf - inf for free.
+    step, and PyTorch has no kernel for (a + b) / 2 in one pass. The processor's flag shows inf - inf for free.
     """
     for mixed, one, other in zip(out, ones, others, strict=True):
         _libm.feclearexcept(FE_INVALID)

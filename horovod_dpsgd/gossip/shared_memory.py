@@ -176,7 +176,7 @@ def lack_of_space(learners: Learners, nbytes: int) -> str:
     remedy = remedies.get(limit, f", or enlarge {limit} (docker: --shm-size)")
     return (
         f"need {needed / 1e6:.3g} MB of shared memory, and {limit or 'it'} has {free / 1e6:.3g} MB free{reserve}: "
-        f"start fewer learners per node{remedy}"
+        f"start fewer learners per host{remedy}"
     )
 
 

@@ -11,9 +11,9 @@ from torch import Tensor
 
 
 class Staging:
-    """Copies weights between a device and main memory, and waits for each copy.
+    """Copies weights between a device and host memory, and waits for each copy.
 
-    at_once: whether a copy to main memory is complete when it returns. If not, `copy_out` starts it.
+    at_once: whether a copy to host memory is complete when it returns. If not, `copy_out` starts it.
     """
 
     at_once = True

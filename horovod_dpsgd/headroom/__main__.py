@@ -3,10 +3,10 @@
     horovod-dpsgd headroom --launcher 'torchrun --nproc-per-node 4' train.py -- --data DIR
     horovod-dpsgd headroom --launcher 'mpirun --oversubscribe -np 16' cv -- --recipe cifar10-cpu --data-dir DIR
 
-SCRIPT is a training script with DistributedDataParallel or DecentralizedOptimizer in it, unchanged. The words after
-"--" are its arguments. Its runs end after --steps steps. They look for the largest stable learning rate under either
-algorithm, and compare loss and speed at the script's own learning rate. Files that the script changes
-are restored after each run (limits: docs/headroom.md). Repeat the command to resume an interrupted search.
+SCRIPT is a training script with DistributedDataParallel or DecentralizedOptimizer in it, unchanged. Its arguments
+follow "--". Its runs end after --steps steps. They look for the largest stable learning rate under either algorithm,
+and compare loss and speed at the script's own learning rate. Files that the script changes are restored after each
+run (limits: docs/headroom.md). Repeat the command to resume an interrupted search.
 
 For a script that calls `horovod_dpsgd.training.main`, as this project's own do, the runs keep the recipe's warm-up, and
 then hold the peak learning rate. --over batch searches for the largest batch under linear scaling instead, --over
@@ -24,7 +24,7 @@ from pathlib import Path
 from horovod_dpsgd.console import SCRIPTS, script
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import answer
-from horovod_dpsgd.headroom.jobs import Inquiry, ShortRuns
+from horovod_dpsgd.headroom.jobs import SearchOptions, ShortRuns
 from horovod_dpsgd.headroom.scripts import ScriptRuns
 from horovod_dpsgd.headroom.search import Search
 from horovod_dpsgd.terminal.command_line import RaisingParser, give_up, split_arguments
@@ -39,8 +39,8 @@ QUICK = {"seeds": 1, "factor": 4.0, "rungs": 3}
 
 def main() -> int:
     try:
-        inquiry, dry_run = _given()
-        runs = _runs(inquiry)
+        options, dry_run = _given()
+        runs = _runs(options)
         if dry_run:
             print(*runs.dry_run(), sep="\n")
         else:
@@ -48,20 +48,20 @@ def main() -> int:
     except UserError as error:
         give_up(error, PROGRAM)
     except KeyboardInterrupt:
-        print(f"{PROGRAM}: interrupted; the same command continues", file=sys.stderr)
+        print(f"{PROGRAM}: interrupted; repeat the command to resume", file=sys.stderr)
         return INTERRUPTED
     return 0
 
 
-def _runs(inquiry: Inquiry) -> ShortRuns:
-    if inquiry.is_python() and has_recipe(Path(inquiry.script)):
+def _runs(options: SearchOptions) -> ShortRuns:
+    if options.is_python() and has_recipe(Path(options.script)):
         check_extra("train")
         from horovod_dpsgd.headroom.recipes import RecipeRuns
 
-        return RecipeRuns(inquiry)
-    if inquiry.over != "lr":
-        raise UserError(f"--over {inquiry.over} is for scripts that call horovod_dpsgd.training.main")
-    return ScriptRuns(inquiry)
+        return RecipeRuns(options)
+    if options.over != "lr":
+        raise UserError(f"--over {options.over} is for scripts that call horovod_dpsgd.training.main")
+    return ScriptRuns(options)
 
 
 def has_recipe(script: Path) -> bool:
@@ -81,24 +81,24 @@ def has_recipe(script: Path) -> bool:
     return any(imported.get(first, first) + dot + rest in TRAINING_LOOP for first, dot, rest in used)
 
 
-def _given() -> tuple[Inquiry, bool]:
-    """Return the inquiry, and whether only to print commands."""
-    words, more = split_arguments(sys.argv[1:])
-    usage = f"{PROGRAM} --launcher WORDS [options] SCRIPT [-- ARGUMENTS]"
+def _given() -> tuple[SearchOptions, bool]:
+    """Return the options, and whether only to print commands."""
+    argv, more = split_arguments(sys.argv[1:])
+    usage = f"{PROGRAM} --launcher COMMAND [options] SCRIPT [-- ARGUMENTS]"
     p = RaisingParser(PROGRAM, usage=usage, description=__doc__)
     p.add_argument("script", metavar="SCRIPT", help=f"its path, or {', '.join(SCRIPTS['train'])} for this package's")
     p.add_argument(
-        "--launcher", required=True, metavar="WORDS", help="what starts the learners, as 'torchrun --nproc-per-node 4'"
+        "--launcher", required=True, metavar="COMMAND", help="the launcher, such as 'torchrun --nproc-per-node 4'"
     )
     p.add_argument("--quick", action="store_true", help="a rough answer: one seed, values 4 times apart")
-    p.add_argument("--over", choices=list(answer.WORDS), default="lr", help="the setting to vary (default: lr)")
+    p.add_argument("--over", choices=list(answer.PHRASES), default="lr", help="the setting to vary (default: lr)")
     p.add_argument("--steps", type=int, metavar="N", help="per run (default: the warm-up plus 100 or more)")
     p.add_argument("--seeds", type=int, metavar="N", help="seeds to confirm a limit (default: 3)")
     p.add_argument("--factor", type=float, metavar="X", help="ratio between the values tried (default: 2)")
     p.add_argument("--rungs", type=int, metavar="N", help="values to try on each side of the script's (default: 6)")
     p.add_argument("--output", type=Path, default=Path("runs/headroom"), metavar="DIR", help="default: runs/headroom")
     p.add_argument("--dry-run", action="store_true", help="print the commands and stop")
-    known, unknown = p.parse_known_args(words)
+    known, unknown = p.parse_known_args(argv)
     if unknown:
         p.error(f"unrecognized arguments: {' '.join(unknown)}. Those of the script come after --")
     args = vars(known)
@@ -112,7 +112,7 @@ def _given() -> tuple[Inquiry, bool]:
     dry_run = args.pop("dry_run")
     defaults = QUICK if args.pop("quick") else USUAL
     args |= {name: value for name, value in defaults.items() if args[name] is None}
-    return Inquiry(**args, arguments=tuple(more)), dry_run
+    return SearchOptions(**args, arguments=tuple(more)), dry_run
 
 
 if __name__ == "__main__":

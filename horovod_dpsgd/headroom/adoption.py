@@ -1,4 +1,4 @@
-"""Wrap the optimizer of an unchanged DistributedDataParallel (DDP) script, which goes on calling the plain one."""
+"""Wrap the optimizer of an unchanged DistributedDataParallel (DDP) script, which continues calling the plain one."""
 
 import functools
 from collections.abc import Iterable

@@ -16,8 +16,8 @@ from horovod_dpsgd.system.files import write_json
 
 HEADROOM = "headroom.json"
 NOTICEABLE = 0.02  # of the loss: smaller differences say little after so few steps
-FASTER = 1.1  # times as many steps a second
-WORDS = {  # by --over: the setting, a harder one, and its limit
+FASTER = 1.1  # times as many steps per second
+PHRASES = {  # by --over: the setting, a harder one, and its limit
     "lr": ("learning rate", "larger learning rate", "largest stable learning rate"),
     "batch": ("batch size", "larger batch size", "largest stable global batch"),
     "warmup": ("warm-up", "shorter warm-up", "shortest stable warm-up (1 step is none)"),
@@ -28,10 +28,10 @@ WORDS = {  # by --over: the setting, a harder one, and its limit
 class Findings:
     """What the runs have shown, for the advice.
 
-    limits: whether DPSGD's is higher (`search.helps`). learns: whether any run has learnt something.
+    limits: whether DPSGD's is higher (`search.helps`). learns: whether any run has learned something.
     trains: whether SSGD and DPSGD train at the script's own setting.
     loss: DPSGD's change of the loss there, as a fraction of it; 0 within the noise.
-    speed: DPSGD's steps a second, divided by SSGD's; 1 unless all runs agree which is faster, and None if the
+    speed: DPSGD's steps per second, divided by SSGD's; 1 unless all runs agree which is faster, and None if the
         runs do not compare speeds fairly.
     """
 
@@ -45,7 +45,7 @@ class Findings:
 def advice(seen: Findings, over: str = "lr") -> tuple[str, str]:
     """Return "take", "try" or "leave", and the reason in a sentence or two."""
     ssgd, dpsgd = seen.trains
-    setting, harder, _ = WORDS[over]
+    setting, harder, _ = PHRASES[over]
     if not seen.learns:
         return "try", (
             "No run's loss has fallen: increase --steps, and check the logs. A loss that is not "
@@ -79,13 +79,13 @@ def advice(seen: Findings, over: str = "lr") -> tuple[str, str]:
 def give(search: Search) -> None:
     """Print the answer, and write headroom.json."""
     runs, seen = search.runs, _findings(search)
-    verdict, reason = advice(seen, runs.inquiry.over)
+    verdict, reason = advice(seen, runs.options.over)
     for algo in ALGORITHMS:  # the cause may be a fault of the script
-        if words := next((run.gave_up for run in search.seen[algo][0].values() if run.gave_up), None):
-            reason += f' At your learning rate a run of {algo.upper()} stopped with "{words}".'
+        if last_line := next((run.gave_up for run in search.seen[algo][0].values() if run.gave_up), None):
+            reason += f' At your learning rate a run of {algo.upper()} stopped with "{last_line}".'
     paragraph = f"{reason} {_certainty(search, asks_to_act=seen.learns and verdict != 'leave')}"
-    values = asdict(runs.inquiry) | runs.facts | {
-        "command": runs.inquiry.command(), "steps": runs.steps, "seeds": runs.seeds, "advice": verdict,
+    values = asdict(runs.options) | runs.facts | {
+        "command": runs.options.command(), "steps": runs.steps, "seeds": runs.seeds, "advice": verdict,
         "reason": paragraph, "remarks": runs.remarks(), "dpsgd_helps": seen.limits, "loss_change": seen.loss,
         "speed": seen.speed, "steps_a_second": {algo: _speeds(search, algo) for algo in ALGORITHMS},
         "algorithms": {algo: _every_run(search, algo) for algo in ALGORITHMS}, "verdict": paragraph,
@@ -122,7 +122,7 @@ def change(ssgd: Mapping[int, Outcome], dpsgd: Mapping[int, Outcome]) -> float:
 
 
 def _speeds(search: Search, algo: str) -> list[float]:
-    """Return the steps a second of each run that was timed: the rate does not matter for them."""
+    """Return the steps per second of each run that was timed: the rate does not matter for them."""
     return [1 / run.step_seconds for runs in search.seen[algo].values() for run in runs.values() if run.step_seconds]
 
 
@@ -136,7 +136,7 @@ def _speed(search: Search) -> float | None:
 
 def _certainty(search: Search, asks_to_act: bool) -> str:
     runs, seeds = search.runs, len(search.runs.seeds)
-    basis = f"This is based on {runs.steps} steps per run, values {runs.inquiry.factor:g} times apart, and"
+    basis = f"This is based on {runs.steps} steps per run, values {runs.options.factor:g} times apart, and"
     if seeds == 1:
         again = " One seed may mislead: repeat with three, and without --quick, before you act on it."
         return f"{basis} 1 seed.{again if asks_to_act else ''}"
@@ -159,7 +159,7 @@ def _column(search: Search, algo: str) -> dict[str, str]:
     fails = "no limit found" if limit.fails is None else f"{at[limit.fails]} fails"
     training = {rung: median(run.end_loss for run in runs.values()) for rung, runs in seen.items()}
     heldout = {rung: median(run.heldout_loss for run in runs.values()) for rung, runs in seen.items()}
-    cells = {"": algo.upper(), WORDS[search.runs.inquiry.over][2]: f"{stable} ({fails})"}
+    cells = {"": algo.upper(), PHRASES[search.runs.options.over][2]: f"{stable} ({fails})"}
     cells[f"training loss at yours, {at[0]}"] = f"{training[0]:.4g}"
     for name, losses in (("training", training), ("held-out", heldout)):
         if rungs := [rung for rung in seen if all(search.stable(algo, rung)) and math.isfinite(losses[rung])]:

@@ -28,10 +28,10 @@ BANNER = re.compile(r"torch/distributed/elastic/multiprocessing/api\.py:\d+\]") 
 
 
 @dataclass(frozen=True)
-class Inquiry:
+class SearchOptions:
     """The arguments of the command line.
 
-    launcher: the words before the script, or before `python`. steps: of a run (None: as many as fit the training).
+    launcher: the command before the script, or before `python`. steps: of a run (None: as many as fit the training).
     """
 
     script: str
@@ -45,10 +45,10 @@ class Inquiry:
     rungs: int = 6
 
     def python(self) -> list[str]:
-        """Return the words that start Python on all learners."""
-        words = shlex.split(self.launcher)
-        last = takewhile(lambda word: word not in ("--no-python", "--no_python"), reversed(words))
-        return words if any(Path(word).name.startswith(TAKE_SCRIPTS) for word in last) else [*words, sys.executable]
+        """Return the command that starts Python on all learners."""
+        argv = shlex.split(self.launcher)
+        last = takewhile(lambda word: word not in ("--no-python", "--no_python"), reversed(argv))
+        return argv if any(Path(word).name.startswith(TAKE_SCRIPTS) for word in last) else [*argv, sys.executable]
 
     def is_python(self) -> bool:
         """Return whether the script is Python's, and not a shell script or another program that starts one."""
@@ -62,12 +62,12 @@ class Inquiry:
         except (SyntaxError, ValueError):
             return False
 
-    def words(self) -> list[str]:
+    def argv(self) -> list[str]:
         """Return the command of a full run."""
         return [*(self.python() if self.is_python() else shlex.split(self.launcher)), self.script, *self.arguments]
 
     def command(self) -> str:
-        return shlex.join(self.words())
+        return shlex.join(self.argv())
 
 
 class ShortRuns(ABC):
@@ -81,8 +81,8 @@ class ShortRuns(ABC):
     values: dict[int, float]  # of the setting that is varied, by rung
     facts: dict[str, Any]  # for headroom.json
 
-    def __init__(self, inquiry: Inquiry) -> None:
-        self.inquiry = inquiry
+    def __init__(self, options: SearchOptions) -> None:
+        self.options = options
         self.seconds: list[float] = []  # the durations of the runs made by this process
 
     @abstractmethod
@@ -107,16 +107,16 @@ class ShortRuns(ABC):
     def _start(self, name: str, command: list[str], **variables: str) -> tuple[int, Path]:
         """Make a run; return its status and its log."""
         say(f"{name} ...")
-        log, began = self.inquiry.output / f"{name}.log", time.monotonic()
+        log, began = self.options.output / f"{name}.log", time.monotonic()
         status = run(command, log, variables)
         self.seconds.append(time.monotonic() - began)
         return status, log
 
     def _claim(self, **more: str) -> None:
-        """Write the inquiry to the output folder. Raises UserError if the runs in it were made for another one."""
-        output, file = self.inquiry.output, self.inquiry.output / REQUEST
-        asked = {key: getattr(self.inquiry, key) for key in ("script", "launcher", "steps")}
-        asked |= {"arguments": list(self.inquiry.arguments), **more}
+        """Write the options to the output folder. Raises UserError if the runs in it were made with other options."""
+        output, file = self.options.output, self.options.output / REQUEST
+        asked = {key: getattr(self.options, key) for key in ("script", "launcher", "steps")}
+        asked |= {"arguments": list(self.options.arguments), **more}
         has_runs = file.exists() and any(path != file and path.suffix != ".log" for path in output.iterdir())
         before = json.loads(file.read_text()) if has_runs else asked
         for key, value in asked.items():

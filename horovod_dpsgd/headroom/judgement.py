@@ -4,12 +4,12 @@ The end loss of a run is the median of the logged training losses over the last 
 from which the run recovers do not count. It is infinite if `result.json` says that the run diverged, or if the median
 or the held-out loss at w_a is not finite. A run is stable if
 
-1. its end loss is below 0.98 of the loss at chance (`divergence.AT_CHANCE`): it has learnt something; and
-2. it has learnt (chance - end loss) at least half as much as the median run at the best rung that is not harder, with
+1. its end loss is below 0.98 of the loss at chance (`divergence.AT_CHANCE`): it has learned something; and
+2. it has learned (chance - end loss) at least half as much as the median run at the best rung that is not harder, with
    the same algorithm. The median is used because the best of many short runs improves with their number alone.
 
 For a script without a recipe the loss at chance is unknown, and the loss of the first step takes its place. Its run has
-learnt something if the end loss is below half of the first loss. It has also learnt something if the end loss is 2 %
+learned something if the end loss is below half of the first loss. It has also learned something if the end loss is 2 %
 below both the first loss and the median over the second fifth of the steps. Runs of both algorithms count in rule 2.
 
 So a small rate that learns slowly is stable, and a large rate that learns less than a smaller one is not. Held-out
@@ -32,21 +32,21 @@ if TYPE_CHECKING:
     from horovod_dpsgd.report.runs import Run  # needs packages that a script of one's own does without
 
 LAST = 0.2  # the fraction of steps whose losses count
-LEARNT = 0.5  # the fraction of what the best rung's median run has learnt
+LEARNED = 0.5  # the fraction of what the best rung's median run has learned
 
 
 @dataclass(frozen=True)
 class Outcome:
     """What a run has shown.
 
-    losses: the training losses, as means over the learners. has_learnt: whether rule 1 holds.
+    losses: the training losses, as means over the learners. has_learned: whether rule 1 holds.
     step_seconds: None if the run was not timed. gave_up: the last line of a script that stopped too early.
     """
 
     losses: Sequence[float]
     chance_loss: float
     end_loss: float
-    has_learnt: bool
+    has_learned: bool
     heldout_loss: float = math.nan
     step_seconds: float | None = None
     gave_up: str | None = None
@@ -64,15 +64,15 @@ def of_script(logged: Sequence[float | None], step_seconds: float | None = None,
     losses = [math.nan if loss is None else loss for loss in logged]
     first, early = losses[0], _median(losses, LAST, 2 * LAST)
     end = math.inf if gave_up else _median(losses, 1 - LAST)
-    has_learnt = first - end > 0.5 * abs(first) or min(first, early) - end > (1 - AT_CHANCE) * abs(end)
-    return Outcome(losses, first, end, has_learnt, step_seconds=step_seconds, gave_up=gave_up)
+    has_learned = first - end > 0.5 * abs(first) or min(first, early) - end > (1 - AT_CHANCE) * abs(end)
+    return Outcome(losses, first, end, has_learned, step_seconds=step_seconds, gave_up=gave_up)
 
 
 def is_stable(run: Outcome, rung: int, *others: Mapping[int, Mapping[int, Outcome]]) -> bool:
     """Return whether a run fulfils both rules. others: for each algorithm that counts, its runs by rung and seed."""
     easier = [runs.values() for by_rung in others for at, runs in by_rung.items() if at <= rung]
     best = min((median(other.end_loss for other in runs) for runs in easier), default=run.end_loss)
-    return run.has_learnt and run.chance_loss - run.end_loss >= LEARNT * (run.chance_loss - best)
+    return run.has_learned and run.chance_loss - run.end_loss >= LEARNED * (run.chance_loss - best)
 
 
 def _median(losses: Sequence[float], begin: float = 0, end: float = 1) -> float:

@@ -8,14 +8,14 @@ from typing import Any, NamedTuple
 
 from horovod_dpsgd.report.runs import Run
 
-LONGEST_WARMUP = 2 / 3  # of the steps of a run
+MAX_WARMUP = 2 / 3  # of the steps of a run
 
 
 class Rung(NamedTuple):
     """A peak learning rate, a global batch size, or a number of warm-up steps, and the arguments that set it."""
 
     value: float
-    words: tuple[str, ...]
+    argv: tuple[str, ...]
 
 
 class Baseline:
@@ -60,24 +60,24 @@ def ladder(over: str, base: Baseline, steps: int, factor: float, rungs: int) -> 
 
 def _rate(base: Baseline, harder: float, _steps: int) -> Rung:
     lr = float(f"{base.lr * harder:.4g}")
-    return Rung(lr, _rate_words(base, lr))
+    return Rung(lr, _lr_arguments(base, lr))
 
 
 def _batch(base: Baseline, harder: float, steps: int) -> Rung | None:
     unit = base.learners * base.config["accumulate"]
     batch = round(base.batch * harder / unit) * unit
-    words = ("--batch-size", str(batch), *_rate_words(base, base.lr * batch / base.batch))
-    fits = 2 * unit <= batch <= base.samples and base.warmup_at(batch) <= LONGEST_WARMUP * steps
-    return Rung(batch, words) if harder == 1 or fits else None
+    argv = ("--batch-size", str(batch), *_lr_arguments(base, base.lr * batch / base.batch))
+    fits = 2 * unit <= batch <= base.samples and base.warmup_at(batch) <= MAX_WARMUP * steps
+    return Rung(batch, argv) if harder == 1 or fits else None
 
 
 def _warmup(base: Baseline, harder: float, steps: int) -> Rung | None:
     warmup = max(1, round(max(1, base.warmup) / harder))  # a warm-up of one step is none
-    words = ("--warmup", str(warmup))
-    return Rung(warmup, words) if harder == 1 or warmup <= LONGEST_WARMUP * steps else None
+    argv = ("--warmup", str(warmup))
+    return Rung(warmup, argv) if harder == 1 or warmup <= MAX_WARMUP * steps else None
 
 
-def _rate_words(base: Baseline, lr: float) -> tuple[str, ...]:
+def _lr_arguments(base: Baseline, lr: float) -> tuple[str, ...]:
     return ("--lr", f"{lr:.6g}", "--set", f"warmup_from={min(lr, base.config['warmup_from']):.6g}")
 
 

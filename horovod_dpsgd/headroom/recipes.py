@@ -1,4 +1,4 @@
-"""Short runs of a script that calls `horovod_dpsgd.training.main`: its options set all that a run needs."""
+"""Short runs of a script that calls `horovod_dpsgd.training.main`: its options control the whole run."""
 
 import json
 import shlex
@@ -37,43 +37,43 @@ class RecipeRuns(ShortRuns):
     _rescales = False  # whether DPSGD's runs add rescale_updates to the recipe
 
     def dry_run(self) -> list[str]:
-        over, steps = self.inquiry.over, self.inquiry.steps or "STEPS"
-        words = (*OPTIONS[over], "VALUE")
-        commands = [self.command(f"{algo}-{over}VALUE-seedSEED", algo, words, "SEED", steps) for algo in ALGORITHMS]
+        over, steps = self.options.over, self.options.steps or "STEPS"
+        argv = (*OPTIONS[over], "VALUE")
+        commands = [self.command(f"{algo}-{over}VALUE-seedSEED", algo, argv, "SEED", steps) for algo in ALGORITHMS]
         then = "# then, for each VALUE and SEED that the search needs, with the recipe that the first run has read:"
         return [shlex.join(self._pilot()), then, *map(shlex.join, commands)]
 
     def prepare(self) -> None:
         self._claim()
-        inquiry, pilot = self.inquiry, self._run(PILOT, self._pilot())
+        options, pilot = self.options, self._run(PILOT, self._pilot())
         base = Baseline(pilot)
         self._rescales = base.config["optimizer"] != "sgd" and not base.config[RESCALE] and not self._has_chosen()
-        self.steps = inquiry.steps or base.warmup + AFTER_WARMUP
+        self.steps = options.steps or base.warmup + AFTER_WARMUP
         if self.steps <= base.warmup:
             raise UserError(f"--steps {self.steps}: the warm-up alone takes {base.warmup}")
         say(f"{self.steps} steps per run, of which {base.warmup} are warm-up")
-        self.ladder = ladder(inquiry.over, base, self.steps, inquiry.factor, inquiry.rungs)
+        self.ladder = ladder(options.over, base, self.steps, options.factor, options.rungs)
         self.values = {number: rung.value for number, rung in self.ladder.items()}
-        self.seeds = [base.config["seed"] + number for number in range(inquiry.seeds)]
+        self.seeds = [base.config["seed"] + number for number in range(options.seeds)]
         self.facts = {key: pilot.result[key] for key in FACTS} | {"warmup": base.warmup}
 
     def _has_chosen(self) -> bool:
         """Return whether the arguments or their recipe set rescale_updates, or earlier runs were made without it."""
-        arguments, folder = self.inquiry.arguments, Path(self.inquiry.script).parent
+        arguments, folder = self.options.arguments, Path(self.options.script).parent
         parser = ArgumentParser(add_help=False, allow_abbrev=False)
         parser.add_argument("--recipe", default="")
         name = parser.parse_known_args(arguments)[0].recipe
         files = (Path(name), folder / f"{name}.yaml", folder / "recipes" / f"{name}.yaml")
         texts = [*arguments, *(file.read_text(errors="replace") for file in files if file.is_file())]
-        earlier = (file.read_text() for file in self.inquiry.output.glob(f"dpsgd-*/{CONFIG}"))
+        earlier = (file.read_text() for file in self.options.output.glob(f"dpsgd-*/{CONFIG}"))
         return any(RESCALE in text for text in texts) or any(f"{RESCALE}: true" not in text for text in earlier)
 
     def name(self, algo: str, rung: int, seed: int) -> str:
-        return f"{algo}-{self.inquiry.over}{self.values[rung]:.10g}-seed{seed}"
+        return f"{algo}-{self.options.over}{self.values[rung]:.10g}-seed{seed}"
 
     def outcome(self, algo: str, rung: int, seed: int) -> Outcome:
         name = self.name(algo, rung, seed)
-        return of_recipe(self._run(name, self.command(name, algo, self.ladder[rung].words, seed, self.steps)))
+        return of_recipe(self._run(name, self.command(name, algo, self.ladder[rung].argv, seed, self.steps)))
 
     def remarks(self) -> list[str]:
         remarks = ["The runs hold the peak learning rate. Stay one value inside a limit, or confirm it in a full run."]
@@ -81,22 +81,22 @@ class RecipeRuns(ShortRuns):
             remarks.append(f"The DPSGD runs used --set {RESCALE}=true. Add it to your full runs.")
         return remarks
 
-    def command(self, name: str, algo: str, words: Sequence[str], seed: int | str, steps: int | str) -> list[str]:
+    def command(self, name: str, algo: str, argv: Sequence[str], seed: int | str, steps: int | str) -> list[str]:
         """Return the command of a run that follows the recipe up to the peak rate, and then holds this rate."""
-        recipe = ["--recipe", str(self.inquiry.output / PILOT / CONFIG), "--algo", algo]
+        recipe = ["--recipe", str(self.options.output / PILOT / CONFIG), "--algo", algo]
         recipe += NO_MIXING if algo == "ssgd" else [f"--set={RESCALE}=true"] * self._rescales
-        return self._bare(name, *recipe, *words, "--seed", str(seed), "--max-steps", str(steps), *PEAK_HELD)
+        return self._bare(name, *recipe, *argv, "--seed", str(seed), "--max-steps", str(steps), *PEAK_HELD)
 
     def _pilot(self) -> list[str]:
         """Return the command of the first run, which reads the recipe. The other runs use the config.yaml it writes."""
-        return self._bare(PILOT, *self.inquiry.arguments, "--algo", "dpsgd", "--max-steps", "3", "--log-every", "1")
+        return self._bare(PILOT, *self.options.arguments, "--algo", "dpsgd", "--max-steps", "3", "--log-every", "1")
 
-    def _bare(self, name: str, *words: str) -> list[str]:
-        output = ("--output", str(self.inquiry.output / name), "--resume", "auto")
-        return [*self.inquiry.python(), self.inquiry.script, *words, *BARE, *output]
+    def _bare(self, name: str, *argv: str) -> list[str]:
+        output = ("--output", str(self.options.output / name), "--resume", "auto")
+        return [*self.options.python(), self.options.script, *argv, *BARE, *output]
 
     def _run(self, name: str, command: list[str]) -> Run:
-        folder = self.inquiry.output / name
+        folder = self.options.output / name
         if name == PILOT or not (folder / RESULT).exists():  # the pilot checks that the recipe has not changed
             status, log = self._start(name, command)
             if status:

@@ -15,7 +15,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import json_numbers
 
 SETTLED = 0.2  # of a run's steps are not timed: caches and buckets are new
-PAUSE = 10.0  # times the median: so long a step has an evaluation or a checkpoint in it, and is not timed either
+PAUSE = 10.0  # times the median: a longer step has an evaluation or a checkpoint in it, and is not timed either
 
 
 class Record:

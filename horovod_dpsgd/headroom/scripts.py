@@ -20,7 +20,7 @@ FIRST = ("dpsgd", 0, 0)  # this run shows whether learners have unequal numbers 
 STEPS = 100  # by default, or LONGER times that, and again
 LONGER = (4, 2)  # the first for which a run's steps take no more than SECONDS
 SECONDS = 60.0
-FEWEST = 20  # from which anything can be said
+MIN_STEPS = 20  # from which anything can be said
 
 
 class ScriptRuns(ShortRuns):
@@ -30,32 +30,32 @@ class ScriptRuns(ShortRuns):
     _first: dict[str, Any]  # the record of the run FIRST
 
     def dry_run(self) -> list[str]:
-        spec = self._spec("dpsgd", self.inquiry.steps or STEPS, 1.0, 0, "FOLDER")
+        spec = self._spec("dpsgd", self.options.steps or STEPS, 1.0, 0, "FOLDER")
         variables = f"{ALGO}={spec.algo} {TRIAL}={shlex.quote(str(spec))} " if spec.on_import else ""
         command = variables + shlex.join(self._command(spec))
         return [command, "# then the same for each algo, scale and seed that the search needs"]
 
     def prepare(self) -> None:
-        inquiry = self.inquiry
-        if not inquiry.is_python():
-            _confirm(inquiry.script)
-        self._claim(sha256=sha256(Path(inquiry.script)))
+        options = self.options
+        if not options.is_python():
+            _confirm(options.script)
+        self._claim(sha256=sha256(Path(options.script)))
         self._choose_steps()
         rate = max(self._first["rates"])
-        self.values = {rung: rate * inquiry.factor**rung for rung in range(-inquiry.rungs, inquiry.rungs + 1)}
-        self.seeds = list(range(inquiry.seeds))
+        self.values = {rung: rate * options.factor**rung for rung in range(-options.rungs, options.rungs + 1)}
+        self.seeds = list(range(options.seeds))
         self.facts = {"learners": self._first["learners"], "lr": rate}
 
     def _choose_steps(self) -> None:
         """Give runs the steps that the script needs to learn something after its warm-up, or all that it takes."""
-        self.steps = self.inquiry.steps or STEPS
+        self.steps = self.options.steps or STEPS
         first = self.outcome(*FIRST)
-        while not self.inquiry.steps and (is_warming_up(self._first["rates"]) or not first.has_learnt):
+        while not self.options.steps and (is_warming_up(self._first["rates"]) or not first.has_learned):
             fitting = [n for n in LONGER if first.step_seconds and n * self.steps * first.step_seconds <= SECONDS]
             if not fitting:
                 break
             self.steps *= fitting[0]
-            say(f"that was too short to learn something: all runs get {self.steps} steps")
+            say(f"that was too short for the loss to fall: all runs get {self.steps} steps")
             first = self.outcome(*FIRST)
         if len(first.losses) < self.steps and not first.gave_up:
             self.steps = len(first.losses)
@@ -63,10 +63,10 @@ class ScriptRuns(ShortRuns):
             self.outcome(*FIRST)
 
     def name(self, algo: str, rung: int, seed: int) -> str:
-        return f"{algo}-x{self.inquiry.factor**rung:.4g}-seed{seed}-steps{self.steps}"
+        return f"{algo}-x{self.options.factor**rung:.4g}-seed{seed}-steps{self.steps}"
 
     def outcome(self, algo: str, rung: int, seed: int) -> Outcome:
-        file = self.inquiry.output / f"{self.name(algo, rung, seed)}.json"
+        file = self.options.output / f"{self.name(algo, rung, seed)}.json"
         if not file.exists():
             record, gave_up = self._run(algo, rung, seed)
             write_json(file, {"known": record, "gave_up": gave_up})
@@ -79,7 +79,7 @@ class ScriptRuns(ShortRuns):
         return of_script(record["losses"], record.get("step_seconds"), stored["gave_up"])
 
     def remarks(self) -> list[str]:
-        remarks, command = [], self.inquiry.command()
+        remarks, command = [], self.options.command()
         if is_warming_up(self._first["rates"]):
             remarks.append("The runs ended during the script's warm-up, below its peak rate: increase --steps.")
         if not self.is_speed_comparable:
@@ -92,27 +92,27 @@ class ScriptRuns(ShortRuns):
         return [*remarks, f"To be sure, compare full runs of both:\n  {ALGO}=ssgd {command}\n  {command}"]
 
     def _spec(self, algo: str, steps: int, scale: float, seed: int, folder: str) -> TrialSpec:
-        on_import = "" if self.inquiry.is_python() else f"{__package__}.trial:begin"
-        return TrialSpec(self.inquiry.script, algo, steps, scale, seed, folder, on_import=on_import)
+        on_import = "" if self.options.is_python() else f"{__package__}.trial:begin"
+        return TrialSpec(self.options.script, algo, steps, scale, seed, folder, on_import=on_import)
 
     def _command(self, spec: TrialSpec) -> list[str]:
         """The spec is an argument, since not every launcher passes the environment to other hosts."""
         if spec.on_import:
-            return self.inquiry.words()
-        python = self.inquiry.python()
+            return self.options.argv()
+        python = self.options.python()
         module = "--module" if any(Path(word).name == "deepspeed" for word in python) else "-m"
-        return [*python, module, f"{__package__}.runner", *self.inquiry.arguments, f"{TRIAL}={spec}"]
+        return [*python, module, f"{__package__}.runner", *self.options.arguments, f"{TRIAL}={spec}"]
 
     def _run(self, algo: str, rung: int, seed: int) -> tuple[dict[str, Any], str | None]:
         """Return the learners' record, and the script's last line if it gave up."""
-        inquiry, is_first = self.inquiry, (algo, rung, seed) == FIRST
+        options, is_first = self.options, (algo, rung, seed) == FIRST
         is_uneven = is_first or self._first["joins"]
         rescales = is_first or self._first.get("rescaled", False)  # a search that is resumed stays as it began
-        began = (inquiry.output / REQUEST).stat().st_mtime
-        with undo.afterwards(inquiry.output), tempfile.TemporaryDirectory(dir=inquiry.output.absolute()) as folder:
-            spec = self._spec(algo, self.steps, inquiry.factor**rung, seed, folder)
+        began = (options.output / REQUEST).stat().st_mtime
+        with undo.afterwards(options.output), tempfile.TemporaryDirectory(dir=options.output.absolute()) as folder:
+            spec = self._spec(algo, self.steps, options.factor**rung, seed, folder)
             spec = replace(spec, is_uneven=is_uneven, search_began=began, rescales=rescales)
-            variables = {ALGO: algo, TRIAL: str(spec)}  # the launcher's words may name them, as in `mpirun -x`
+            variables = {ALGO: algo, TRIAL: str(spec)}  # the launcher's command may name them, as in `mpirun -x`
             status, log = self._start(self.name(algo, rung, seed), self._command(spec), **variables)
             reports = spec.reports()
         if "refusal" in reports:
@@ -160,5 +160,5 @@ def _check(first: dict[str, Any], has_ended: bool) -> None:
         raise UserError("no loss was seen: the script never calls backward() on a scalar, or it was never finite")
     if not any(first["rates"]):
         raise UserError("no update had a learning rate: there is none to vary")
-    if has_ended and len(first["losses"]) < FEWEST:
-        raise UserError(f"the script ends after {len(first['losses'])} steps, and {FEWEST} are needed to judge it")
+    if has_ended and len(first["losses"]) < MIN_STEPS:
+        raise UserError(f"the script ends after {len(first['losses'])} steps, and {MIN_STEPS} are needed to judge it")

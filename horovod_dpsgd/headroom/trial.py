@@ -36,7 +36,7 @@ from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
-PATIENCE = 20.0  # seconds for which a script without DecentralizedOptimizer may train without DDP
+DDP_TIMEOUT = 20.0  # seconds for which a script without DecentralizedOptimizer may train without DDP
 WRAPS = re.compile(rb"DecentralizedOptimizer|horovod_dpsgd\.integrations")
 
 
@@ -128,7 +128,7 @@ class Trial:
 
     def _check_patience(self) -> None:
         self._idle_since = self._idle_since or time.monotonic()
-        if not self._optimizers and time.monotonic() - self._idle_since > PATIENCE and not _may_wrap_later():
+        if not self._optimizers and time.monotonic() - self._idle_since > DDP_TIMEOUT and not _may_wrap_later():
             self._refuse(NO_STEP)
 
     def _wrap(self, wrap: Call, optimizer: DecentralizedOptimizer, *args: Any, **named: Any) -> None:
@@ -209,7 +209,7 @@ class Trial:
         try:
             self._adopted.append(Adopted(optimizer, trained_by(optimizer, self._models)))
         except ValueError as error:
-            self._refuse(f"the script cannot be tried as it is: {error}")
+            self._refuse(f"headroom cannot run the script unchanged: {error}")
         self._note_step(self._adopted[-1])
 
     # Of several optimizers the steps of the first open one count

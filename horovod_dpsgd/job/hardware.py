@@ -33,7 +33,7 @@ def use_threads(learners: Learners) -> int:
 def limit_threads(learners: Learners) -> None:
     """Lower PyTorch's threads to this learner's share of the CPUs if it has those of the whole node. Collective.
 
-    Numbers that the user has chosen stay. A warning tells of those that are far too large.
+    Numbers that the user has chosen stay. It warns if they are far too large.
     """
     share, threads = _share_of_cpus(learners), torch.get_num_threads()
     if threads <= share:

@@ -1,4 +1,4 @@
-"""Who is where: the ranks, nodes and hosts of a job's learners. Nothing here communicates."""
+"""The ranks, nodes and hosts of a job's learners. Nothing here communicates."""
 
 from __future__ import annotations
 

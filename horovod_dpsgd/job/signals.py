@@ -53,7 +53,7 @@ ENDING = {signal.SIGTERM, signal.SIGINT}
 class Requests:
     """This learner's requests since `take` was last called.
 
-    save_seconds: ask for a checkpoint when there was none for so long (0: never). by_signal: the signal that asked for
+    save_seconds: ask for a checkpoint after this long without one (0: never). by_signal: the signal that asked for
     the end.
     """
 

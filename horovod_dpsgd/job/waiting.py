@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 
 YIELDS = 20  # polls that only give the core away, before the first sleep
 FIRST_SLEEP = 20e-6  # seconds
-LONGEST_SLEEP = 1e-3
+MAX_SLEEP = 1e-3
 FIRST_WARNING = 10.0  # seconds; the time doubles for each further warning
 UNEQUAL = "With unequal numbers of batches call optimizer.join() after each epoch"
 
@@ -41,7 +41,7 @@ class Backoff:
             os.sched_yield()
         else:
             time.sleep(self.sleep)
-            self.sleep = min(2 * self.sleep, LONGEST_SLEEP)
+            self.sleep = min(2 * self.sleep, MAX_SLEEP)
 
 
 def wait_until(
@@ -50,15 +50,15 @@ def wait_until(
     stall_timeout: float,
     *,
     warn: Callable[[str], object] = log.warning,
-    excused_at: Callable[[], float] = lambda: 0.0,
+    busy_at: Callable[[], float] = lambda: 0.0,
 ) -> None:
     """Poll `done` until it is true. It is not called again after that.
 
     `describe()` returns one line that names what is waited for. It is passed to `warn` after 10 s, 20 s, 40 s, ..., and
-    is the message of the `StallError` raised after `stall_timeout` seconds (0: wait for ever). To wait for other
+    is the message of the `StallError` raised after `stall_timeout` seconds (0: wait forever). To wait for other
     learners, use `Learners.wait_for`: its messages also say which call each learner is in.
 
-    excused_at: returns the `time.perf_counter()` from which the timeout counts, if that is later than the start.
+    busy_at: returns the `time.perf_counter()` from which the timeout counts, if that is later than the start.
     """
     if done():  # the usual case, in every step
         return
@@ -68,7 +68,7 @@ def wait_until(
     while not done():
         backoff.pause()
         waited = time.perf_counter() - start
-        if 0 < stall_timeout <= min(waited, time.perf_counter() - excused_at()):
+        if 0 < stall_timeout <= min(waited, time.perf_counter() - busy_at()):
             if done():  # check again: this process itself may have been suspended
                 return
             raise StallError(f"{describe()}; gave up after {waited:.0f} s")

@@ -16,7 +16,7 @@ from horovod_dpsgd.job.waiting import UNEQUAL, log, wait_until
 
 TELL_AFTER = 5.0  # seconds of waiting: half the time until the first warning
 LISTEN_EVERY = 5.0  # seconds between looks for messages while not waiting; each learner sends at most two in that time
-EXCUSE_EVERY = 60.0  # seconds, at most, between two messages of a learner that is busy
+BUSY_NOTICE_EVERY = 60.0  # seconds, at most, between two messages of a learner that is busy
 
 
 class Wait(NamedTuple):
@@ -41,7 +41,7 @@ class Whereabouts:
         self.of_job = self
         self._mailbox = mailbox
         self._sending = threading.Lock()
-        self._excused_at, self._excuse = 0.0, ""  # the last message of a busy learner
+        self._busy_at, self._busy_notice = 0.0, ""  # the last message of a busy learner
         self._hosts = hosts
         self._calls: list[str] = []  # the calls that this learner is in, the outermost first
         self._waiting: dict[int, Wait] = {}  # where others wait, by rank
@@ -61,11 +61,11 @@ class Whereabouts:
         """Inside the block the others wait for this learner without a limit, as long as its process lives."""
         job, has_left = self.of_job, threading.Event()
 
-        def excuse() -> None:
-            while not has_left.wait(min(EXCUSE_EVERY, stall_timeout / 4 or EXCUSE_EVERY)):
+        def send_notices() -> None:
+            while not has_left.wait(min(BUSY_NOTICE_EVERY, stall_timeout / 4 or BUSY_NOTICE_EVERY)):
                 job._tell(f"learner {job.rank} is inside {block}")
 
-        thread = threading.Thread(target=excuse, name="horovod_dpsgd-busy", daemon=True)
+        thread = threading.Thread(target=send_notices, name="horovod_dpsgd-busy", daemon=True)
         thread.start()
         try:
             yield
@@ -101,12 +101,12 @@ class Whereabouts:
             return False
 
         def line() -> str:
-            if job._excused_at > start:
-                return f"{self.describe()}; {job._excuse}"
+            if job._busy_at > start:
+                return f"{self.describe()}; {job._busy_notice}"
             advice = f". {UNEQUAL}" if self.steps and self._call == "step()" else ""
             return f"{self.describe()}; {describe()}{advice}"
 
-        wait_until(poll, line, stall_timeout, warn=self._warn, excused_at=lambda: job._excused_at)
+        wait_until(poll, line, stall_timeout, warn=self._warn, busy_at=lambda: job._busy_at)
         if told:
             self._tell(None)
 
@@ -134,7 +134,7 @@ class Whereabouts:
             log.warning(line)
 
     def _tell(self, news: Wait | str | None) -> None:
-        """Tell the others where this learner waits, in words why it is busy, or by None that it waits no more."""
+        """Tell the others where this learner waits, why it is busy (a string), or that its wait is over (None)."""
         with self._sending:
             self._mailbox.announce(news, (other for other in range(len(self._hosts)) if other != self.rank))
 
@@ -144,7 +144,7 @@ class Whereabouts:
         while message := self._mailbox.receive():
             rank, news = message
             if isinstance(news, str):
-                self._excused_at, self._excuse = time.perf_counter(), news
+                self._busy_at, self._busy_notice = time.perf_counter(), news
             elif news:
                 self._waiting[rank] = news
             else:
@@ -154,8 +154,8 @@ class Whereabouts:
 def in_calls(calls: dict[int, str]) -> str:
     """Return "learner 0 is in averaged(), learners 1 and 2 in step()". calls: by rank."""
     (first, call), *others = _grouped(calls)
-    words = [f"{first} {'are' if first.startswith('learners') else 'is'} in {call}"]
-    return ", ".join(words + [f"{names} in {call}" for names, call in others])
+    parts = [f"{first} {'are' if first.startswith('learners') else 'is'} in {call}"]
+    return ", ".join(parts + [f"{names} in {call}" for names, call in others])
 
 
 def _grouped(places: dict[int, str]) -> list[tuple[str, str]]:
@@ -167,12 +167,12 @@ def _grouped(places: dict[int, str]) -> list[tuple[str, str]]:
 
 
 def _name(ranks: list[int]) -> str:
-    words: list[str] = []
+    parts: list[str] = []
     start = 0
     for end in range(1, len(ranks) + 1):
         if end == len(ranks) or ranks[end] != ranks[end - 1] + 1:  # the end of a run of consecutive ranks
             run = ranks[start:end]
-            words += [f"{run[0]} to {run[-1]}"] if len(run) > 2 else map(str, run)
+            parts += [f"{run[0]} to {run[-1]}"] if len(run) > 2 else map(str, run)
             start = end
-    *before, last = words
+    *before, last = parts
     return f"learner{'s' if len(ranks) > 1 else ''} " + (f"{', '.join(before)} and {last}" if before else last)

@@ -25,7 +25,7 @@ def private(owner: object, name: str, purpose: str) -> Any:
 
 
 def changed(name: str, purpose: str) -> str:
-    """Return the line that tells of a change inside PyTorch."""
+    """Return the message about a change inside PyTorch."""
     return (
         f"PyTorch {torch.__version__} has changed {name}, which horovod_dpsgd needs to {purpose}: "
         "use a newer horovod_dpsgd, or an older PyTorch"

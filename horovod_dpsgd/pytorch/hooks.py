@@ -1,4 +1,4 @@
-"""Hooks that look on when a model is called or saved. Copies, pickles and compiled graphs do not have them."""
+"""Hooks that observe when a model is called or saved. Copies, pickles and compiled graphs do not have them."""
 
 from __future__ import annotations
 

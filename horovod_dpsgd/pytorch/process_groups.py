@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_leaves
 from horovod_dpsgd.pytorch import private
 
 # Time limits are this library's own: a connection on which gloo has once given up is lost for good
-PATIENCE = timedelta(days=14)
+TIMEOUT = timedelta(days=14)
 
 
 def backend(store: distributed.Store, rank: int, size: int, device: torch.device, peers: int = 0) -> Any:
@@ -24,10 +24,10 @@ def backend(store: distributed.Store, rank: int, size: int, device: torch.device
     peers: how many others this rank will send to, if known. NCCL divides its channels among them, or else among all.
     """
     if device.type != "cuda":
-        return private(distributed, "ProcessGroupGloo", "connect learners")(store, rank, size, PATIENCE)
+        return private(distributed, "ProcessGroupGloo", "connect learners")(store, rank, size, TIMEOUT)
     nccl = private(distributed, "ProcessGroupNCCL", "connect GPUs")
     options = nccl.Options()
-    options._timeout = PATIENCE
+    options._timeout = TIMEOUT
     if peers and hasattr(options.config, "max_p2p_peers"):
         options.config.max_p2p_peers = peers
     if nccl is vars(distributed).get("ProcessGroupNCCL2", False):  # 2.16 on. By itself it takes GPU rank % device_count
@@ -38,7 +38,7 @@ def backend(store: distributed.Store, rank: int, size: int, device: torch.device
 def swap(nccl: Any, message: Tensor, inboxes: dict[int, Tensor]) -> distributed.Work:
     """Start to send `message` to the ranks in `inboxes` and to receive theirs, as `batch_isend_irecv` does.
 
-    Single sends and receives would take turns, and up to PyTorch 2.15 make a communicator for each pair of ranks.
+    Single sends and receives would run in sequence, and up to PyTorch 2.15 make a communicator for each pair.
     """
     private(nccl, "_start_coalescing", "send and receive between GPUs")()
     for peer, inbox in inboxes.items():

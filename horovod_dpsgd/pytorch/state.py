@@ -34,7 +34,7 @@ def wait_for_staging() -> None:
 
 
 def own_names(saved: Iterable[str], own: Iterable[str]) -> dict[str, str]:
-    """Map saved names of tensors to a model's own, which torch.compile and DistributedDataParallel add words to."""
+    """Map saved names of tensors to a model's own, which torch.compile and DistributedDataParallel add prefixes to."""
 
     def bare(name: str) -> tuple[str, ...]:
         return tuple(word for word in name.split(".") if word not in ("_orig_mod", "module"))

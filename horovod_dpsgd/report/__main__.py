@@ -1,4 +1,4 @@
-"""Compare runs: print a table, draw learning curves, or write everything that is known of the runs on one HTML page.
+"""Compare runs: print a table, draw learning curves, or write a full report as one HTML page.
 
 python -m horovod_dpsgd.report runs/mnist-ssgd-... runs/mnist-dpsgd-... --figure curves.png --html comparison.html
 """

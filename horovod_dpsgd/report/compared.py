@@ -17,7 +17,7 @@ METHOD = (
 )  # fmt: skip
 NAMED = ("algo", "topology", "noise_std")  # keys of `METHOD` that `Run.label` has already
 FIRST = ("task", "model")  # name conditions by these first: other differences often follow from them
-WORDS = {"lr": "rate", "batch_size": "batch"}
+SHORT_NAMES = {"lr": "rate", "batch_size": "batch"}
 
 Facts = dict[str, Any]
 
@@ -55,8 +55,8 @@ class Comparison:
         """The keys in which runs of one task differ, with a dot for a key inside a key; and "task", if there are
         several."""
         several = {"task"} if len(self.tasks) > 1 else set()
-        alike = self.tasks.values()
-        return [key for key in self._keys if key in several or any(len(self.values(runs, key)) > 1 for runs in alike)]
+        groups = self.tasks.values()
+        return [key for key in self._keys if key in several or any(len(self.values(runs, key)) > 1 for runs in groups)]
 
     @cached_property
     def by_task(self) -> list[str]:
@@ -98,11 +98,11 @@ class Comparison:
         """Return the algorithm's name, with the settings that tell it from others here: "DPSGD, matching, compression
         bfloat16"."""
         more = [key for key in METHOD if key in self.differing and key not in NAMED]
-        return ", ".join([run.label, *_words(self._facts[id(run)], more)])
+        return ", ".join([run.label, *_labels(self._facts[id(run)], more)])
 
     def condition(self, run: Run, known: Collection[str] = ()) -> str:
-        """Return the run's condition in words, as "batch 512, rate 0.4". known: keys to leave out."""
-        return ", ".join(_words(self._facts[id(run)], [key for key in self.condition_keys if key not in known]))
+        """Return the run's condition as text, such as "batch 512, rate 0.4". known: keys to leave out."""
+        return ", ".join(_labels(self._facts[id(run)], [key for key in self.condition_keys if key not in known]))
 
     def values(self, runs: Iterable[Run], key: str) -> list[Any]:
         """Return the different values of a key in some runs, sorted; None where it is not set."""
@@ -144,22 +144,22 @@ def _flat(config: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             yield key, value
 
 
-def _words(facts: Facts, keys: Iterable[str]) -> list[str]:
-    return [_word(key, facts.get(key)) for key in keys]
+def _labels(facts: Facts, keys: Iterable[str]) -> list[str]:
+    return [_label(key, facts.get(key)) for key in keys]
 
 
-def _word(key: str, value: Any) -> str:
-    """Return a setting in words, as "rate 0.4"; for task, model and data the value alone."""
+def _label(key: str, value: Any) -> str:
+    """Return a setting as text, such as "rate 0.4"; for task, model and data the value alone."""
     if key in ("task", "model", "data"):
         return str(value)
     name = short(key)
-    words = {None: f"{name} not set", True: name, False: f"no {name}"}
-    return words[value] if value is None or isinstance(value, bool) else f"{name} {written(value)}"
+    labels = {None: f"{name} not set", True: name, False: f"no {name}"}
+    return labels[value] if value is None or isinstance(value, bool) else f"{name} {written(value)}"
 
 
 def short(key: str) -> str:
     """Return a key's short name: "rate" for "lr", "width" for "model_options.width"."""
-    return WORDS.get(key, key.rpartition(".")[2])
+    return SHORT_NAMES.get(key, key.rpartition(".")[2])
 
 
 def _place_of(run: Run) -> tuple[int, float]:

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-# The paper draws DPSGD green, SSGD red and SSGD* blue. These are the nearest colours of Okabe and Ito's palette, which
-# colour-blind readers can tell apart. Line styles differ too.
+# The paper draws DPSGD green, SSGD red and SSGD* blue. These are the nearest colors of Okabe and Ito's palette, which
+# color-blind readers can tell apart. Line styles differ too.
 STYLES: dict[str, dict[str, Any]] = {
     "dpsgd": {"color": "#009E73", "linestyle": "-"},
     "ssgd": {"color": "#D55E00", "linestyle": "--"},
@@ -54,9 +54,9 @@ def shades(names: Mapping[str, str]) -> Styles:
     for name, style in names.items():
         by_style.setdefault(style, []).append(name)
     return {
-        name: _shade(STYLES.get(style, {"color": "black", "linestyle": "-"}), at, len(alike))
-        for style, alike in by_style.items()
-        for at, name in enumerate(alike)
+        name: _shade(STYLES.get(style, {"color": "black", "linestyle": "-"}), at, len(variants))
+        for style, variants in by_style.items()
+        for at, name in enumerate(variants)
     }
 
 
@@ -119,8 +119,8 @@ def draw(axes: Axes, settings: Iterable[Setting], metric: str, looks: Styles, ti
                 run.result.get("ended") == "diverged" or not math.isfinite(run.heldout_loss) for run in setting.runs
             )
             lost += [f"{number} of {len(setting.runs)} ({setting.name})"] if number else []
-    words = [title, f"lost: {', '.join(lost)}" if lost else ""]
-    axes.set_title("\n".join(wrapped(line) for line in words if line), fontsize="medium")
+    lines = [title, f"lost: {', '.join(lost)}" if lost else ""]
+    axes.set_title("\n".join(wrapped(line) for line in lines if line), fontsize="medium")
 
 
 def looks_of(settings: Iterable[Setting]) -> Styles:
@@ -163,7 +163,7 @@ def _curve(run: Run, metric: str) -> tuple[np.ndarray, np.ndarray]:
 def learning_curves(runs: Sequence[Run]) -> Figure:
     """Draw, for each task, the training loss, and the held-out error if it was measured during training.
 
-    No panel and no legend has room for more than `MANY` settings. Of so many there is a panel for each condition, with
+    No panel and no legend has room for more than `MANY` settings. With more there is a panel for each condition, with
     the held-out error if it was measured there, and else with the training loss.
     """
     compared = Comparison(runs)

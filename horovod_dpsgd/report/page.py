@@ -27,7 +27,7 @@ from horovod_dpsgd.terminal.progress import bar
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-LEAST_SEEDS = 3  # of each algorithm, before one is called the best
+MIN_SEEDS = 3  # of each algorithm, before one is called the best
 STALENESS_SHOWN = 4  # columns: 0, 1, 2, 3, and 4 or more
 
 
@@ -175,17 +175,17 @@ def _title(compared: Comparison) -> str:
 
 
 def _outcome(compared: Comparison) -> str:
-    """Return in words which algorithm has the lowest held-out error; empty if no two share a condition."""
+    """Return a sentence on which algorithm has the lowest held-out error; empty if no two share a condition."""
     verdicts = Counter(_verdict(settings) for settings in compared.conditions.values() if len(settings) > 1)
     if verdicts.total() == 1:
         return f"{next(iter(verdicts))}."
-    return " ".join(f"{words} ({number} of {verdicts.total()} conditions)." for words, number in verdicts.most_common())
+    return " ".join(f"{text} ({number} of {verdicts.total()} conditions)." for text, number in verdicts.most_common())
 
 
 def _verdict(settings: Sequence[Setting]) -> str:
     """Name a winner only if its worst run is better than the best run of every other algorithm."""
-    if any(len({run.config["seed"] for run in setting.runs}) < LEAST_SEEDS for setting in settings):
-        return f"There are too few seeds to name a best algorithm: each needs {LEAST_SEEDS}"
+    if any(len({run.config["seed"] for run in setting.runs}) < MIN_SEEDS for setting in settings):
+        return f"There are too few seeds to name a best algorithm: each needs {MIN_SEEDS}"
     errors = [np.nan_to_num([run.error_percent for run in setting.runs], nan=math.inf) for setting in settings]
     best, *others = np.argsort([each.max() for each in errors])
     if all(errors[best].max() < errors[other].min() for other in others):
@@ -217,7 +217,7 @@ def _different(runs: Iterable[Run], key: str) -> list[Any]:
 
 
 def _listed(things: Iterable[Any]) -> str:
-    """Return a list in words: "SSGD, SSGD* and DPSGD"."""
+    """Return a list as text: "SSGD, SSGD* and DPSGD"."""
     texts = [str(thing) for thing in things]
     return " and ".join(filter(None, (", ".join(texts[:-1]), *texts[-1:])))
 
@@ -253,8 +253,8 @@ def _drawn(compared: Comparison, curve: Curve) -> dict[str, Any]:
     return _figure(figure, curve.metric, curve.title, what, _ends(compared, curve.metric))
 
 
-def _figure(figure: Figure, metric: str, title: str, what: Markup, words: str) -> dict[str, Any]:
-    """Close a figure, and return it for the template, with the content of its SVG. words: for screen readers."""
+def _figure(figure: Figure, metric: str, title: str, what: Markup, alt_text: str) -> dict[str, Any]:
+    """Close a figure, and return it for the template, with the content of its SVG. alt_text: for screen readers."""
     name, file = "figure-" + metric.replace("_", "-"), io.StringIO()
     with figures.plt.rc_context({"svg.fonttype": "none", "svg.hashsalt": name, "savefig.bbox": "standard"}):
         figure.savefig(file, format="svg")
@@ -262,11 +262,11 @@ def _figure(figure: Figure, metric: str, title: str, what: Markup, words: str) -
     content = file.getvalue().partition("</metadata>")[2].rpartition("</svg>")[0]
     # Ids must be unique in a page. The salt sees to those that are referred to; groups have the same in every figure.
     svg = Markup(re.sub(r'<g id="[^"]*"', "<g", content))
-    return {"name": name, "svg": svg, "inches": figure.get_size_inches(), "title": title, "what": what, "words": words}
+    return {"name": name, "svg": svg, "inches": figure.get_size_inches(), "title": title, "what": what, "alt": alt_text}
 
 
 def _ends(compared: Comparison, metric: str) -> str:
-    """Return the curves in words: where each begins and ends."""
+    """Describe the curves: where each begins and ends."""
     sentences = []
     for setting in compared.settings:
         steps, values = figures.median_curve(setting.runs, metric)
@@ -294,15 +294,15 @@ def _learners(compared: Comparison) -> dict[str, Any] | None:
         rows.append((setting.name, [*accuracies, _cell(distance, _digits(3))]))
     if not rows:
         return None
-    words = ". ".join(f"{name}: {cells[0]['median']} at w_a, learners {cells[2]['median']} to {cells[3]['median']}"
+    alt_text = ". ".join(f"{name}: {cells[0]['median']} at w_a, learners {cells[2]['median']} to {cells[3]['median']}"
                       for name, cells in rows)  # fmt: skip
     figure = figures.accuracy_by_learner(compared)
     what = Markup("Dots: the weights of each learner; bar: the model at w<sub>a</sub>, their mean.")
-    return {"rows": rows, "figure": _figure(figure, "learners", "Held-out accuracy by learner", what, words)}
+    return {"rows": rows, "figure": _figure(figure, "learners", "Held-out accuracy by learner", what, alt_text)}
 
 
 def _staleness(compared: Comparison) -> list[tuple[str, list[str]]]:
-    """Return AD-PSGD's steps, in per cent, by how many averages came between gradient and update."""
+    """Return AD-PSGD's steps, in percent, by how many averages came between gradient and update."""
     percents = ((setting.name, staleness_percent(setting.runs, STALENESS_SHOWN)) for setting in compared.settings)
     return [(name, [f"{share:.1f}" for share in shares]) for name, shares in percents if shares]
 

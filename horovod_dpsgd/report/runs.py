@@ -35,7 +35,7 @@ class Run:
 
     @property
     def error_percent(self) -> float:
-        """Held-out error of the model at w_a, per cent; NaN if its loss is not finite."""
+        """Held-out error of the model at w_a, percent; NaN if its loss is not finite."""
         return _number(self.result["heldout"]["error_percent"]) if np.isfinite(self.heldout_loss) else float("nan")
 
     @property
@@ -44,13 +44,13 @@ class Run:
 
     @property
     def error_percent_by_learner(self) -> np.ndarray:
-        """Held-out error of each learner's own weights, per cent; empty if it was not measured."""
+        """Held-out error of each learner's own weights, percent; empty if it was not measured."""
         errors = (self.result.get("heldout_by_learner") or {}).get("error_percent") or []
         return np.array([_number(error) for error in errors])
 
     @property
     def step_seconds(self) -> float:
-        """The median time of a step, without evaluation and instruments."""
+        """The median time of a step, without evaluation and diagnostics."""
         return self.number("step_seconds_median")
 
     def number(self, key: str) -> float:
@@ -144,7 +144,7 @@ def by_settings(runs: Iterable[Run]) -> list[list[Run]]:
 
 
 def staleness_percent(runs: Iterable[Run], most: int) -> list[float]:
-    """Return the per cent of AD-PSGD's steps with a staleness of 0, 1, ..., `most` or more; empty for other runs."""
+    """Return the percent of AD-PSGD's steps with a staleness of 0, 1, ..., `most` or more; empty for other runs."""
     counts = [0] * (most + 1)
     for run in runs:
         for staleness, count in (run.result.get("staleness") or {}).items():

@@ -1,1 +1,1 @@
-"""What makes `DecentralizedOptimizer`, the optimizer of people's own scripts. Begin with `optimizer.py`."""
+"""`DecentralizedOptimizer`, the optimizer for users' own scripts, and its parts. Begin with `optimizer.py`."""

@@ -7,7 +7,7 @@ import time
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.script.warnings import log
 
-PATIENCE = 9.0  # seconds for which rank 0 waits for the first of the others: less than until a warning of a stall
+CALLER_TIMEOUT = 9.0  # seconds for which rank 0 waits for the first of the others: less than until a warning of a stall
 
 
 class StateDictCallers:
@@ -33,7 +33,7 @@ class StateDictCallers:
 
         if step in self._alone_at:
             return False
-        end = time.perf_counter() + (PATIENCE / 10 if self._alone_at else PATIENCE)
+        end = time.perf_counter() + (CALLER_TIMEOUT / 10 if self._alone_at else CALLER_TIMEOUT)
         learners.patient().wait_for(lambda: heard() > 0 or time.perf_counter() > end, lambda: "no other rank calls it")
         if callers:
             learners.wait_for(lambda: heard() == learners.size - 1, lambda: "only some ranks call get_state_dict()")

@@ -27,8 +27,8 @@ def before_new_optimizer(job: Learners, model: nn.Module) -> None:
         log.warning("torchrun has started one process, which averages with nobody: give it --nproc-per-node")
     if job.size > 1 and job.rank == 0 and any(other.usage.steps for other in of_model(model, job.group)):
         log.warning(
-            "an open DecentralizedOptimizer has trained this model: all learners go on from learner 0's weights. "
-            "Call its close() before, to go on from their mean"
+            "an open DecentralizedOptimizer has trained this model: all learners continue from learner 0's weights. "
+            "Call its close() first, to continue from their mean"
         )
     participants = list(open_in[job.group])
     everyone = job.permanent.gather([participant.run() is None for participant in participants])

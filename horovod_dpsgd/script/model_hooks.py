@@ -1,4 +1,4 @@
-"""Look on while a script uses its model: for a DistributedDataParallel around it, and for a forgotten `averaged()`."""
+"""Observe how a script uses its model, to find a DistributedDataParallel around it, or a forgotten `averaged()`."""
 
 from __future__ import annotations
 

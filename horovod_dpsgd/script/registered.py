@@ -85,7 +85,7 @@ def tensors_in(state: Any, keys: Keys = ()) -> Iterator[tuple[Keys, Tensor]]:
 
 
 def load(thing: Any, state: Any, on_gpu: list[Keys], gpu: device) -> None:
-    """Load a state whose tensors are in main memory. An object may keep them, so they are moved to its devices first.
+    """Load a state whose tensors are in host memory. An object may keep them, so they are moved to its devices first.
 
     on_gpu: the tensors that were on a GPU when they were saved. It decides for those that the object has yet to make.
     """

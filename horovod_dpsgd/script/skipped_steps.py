@@ -26,7 +26,7 @@ from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.script.passes import PassCounter
 from horovod_dpsgd.script.step_reports import Position, Question, StepReports
 
-PATIENCE = 2.0  # seconds to wait for answers, in addition to twice the time since the previous step
+ANSWER_TIMEOUT = 2.0  # seconds to wait for answers, in addition to twice the time since the previous step
 LONG_WAIT = 0.2  # seconds in a step, after which a learner that has presumed a skip asks whether the others will come
 
 
@@ -85,7 +85,7 @@ class SkipDetector:
         return True
 
     def _is_taken_before(self, position: Position, counter: str) -> bool:
-        timeout = PATIENCE + 2 * (time.perf_counter() - self._stepped_at)
+        timeout = ANSWER_TIMEOUT + 2 * (time.perf_counter() - self._stepped_at)
         if isinstance(self._learners, ElasticLearners):
             is_taken = counter == "rejections" and self._is_job_ahead(self._learners, timeout)
             taken_at = Position(position.collectives, 0, 0) if is_taken else None
@@ -98,7 +98,7 @@ class SkipDetector:
         return taken_at is not None
 
     def _is_job_ahead(self, learners: ElasticLearners, timeout: float) -> bool:
-        """In an elastic job heartbeats tell of steps. A loop that follows the job's step just takes another batch."""
+        """In an elastic job heartbeats report steps. A loop that follows the job's step just takes another batch."""
         network, step = learners.membership.network, self._algorithm.step
         with network.changed:
             return not self.is_polled and network.changed.wait_for(

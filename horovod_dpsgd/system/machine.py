@@ -11,14 +11,14 @@ def in_words() -> str:
     return f"{_cpu()}, {os.cpu_count()} cores, {memory:.0f} GiB of memory"
 
 
-def cores_in(words: str) -> int:
+def cores_in(description: str) -> int:
     """Return the number of cores in such a description; if it has several machines, that of the first."""
-    match = re.search(r"(\d+) cores", words)
+    match = re.search(r"(\d+) cores", description)
     return int(match[1]) if match else 1
 
 
 def _cpu() -> str:
-    """Return the CPU's model name. /proc/cpuinfo does not have it for every kind of CPU."""
+    """Return the CPU's model name. /proc/cpuinfo does not have it forevery kind of CPU."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:

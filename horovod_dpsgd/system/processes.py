@@ -30,7 +30,7 @@ SIZE_VARIABLES = (
     "HOROVOD_SIZE", "ROLE_WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS", "WORLD_SIZE",
 )  # fmt: skip
 
-MEETING_POINT = ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE")  # what PyTorch's env:// reads
+RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE")  # what PyTorch's env:// reads
 OUTERMOST = ("<module>", "_run_module_as_main")  # the first frame of `python script.py`, and of `python -m`
 TRIAL_VARIABLE = "DPSGD_TRIAL"  # a JSON object from a program that runs the script on trial
 LEARNER_VARIABLE = "HOROVOD_DPSGD_LEARNER"  # tells worker processes the process id and place of their learner
@@ -92,7 +92,7 @@ def why_alone() -> str | None:
     if name is None or int(os.environ[name]) < 2:
         return None
     return (
-        f"{os.environ[name]} processes were started ({name}), but each finds itself alone: start them by mpirun, "
+        f"{os.environ[name]} processes were started ({name}), but MPI has not connected them: start them with mpirun, "
         "horovodrun --mpi or srun --mpi of the MPI that mpi4py loads (python -m mpi4py --mpi-library)"
     )
 
@@ -148,13 +148,13 @@ def size_by_pytorch() -> int:
     distributed = sys.modules.get("torch.distributed")
     if distributed is not None and distributed.is_available() and distributed.is_initialized():
         return int(distributed.get_world_size())
-    return int(os.environ["WORLD_SIZE"]) if all(name in os.environ for name in MEETING_POINT) else 0
+    return int(os.environ["WORLD_SIZE"]) if all(name in os.environ for name in RENDEZVOUS_VARIABLES) else 0
 
 
 def uncaught_exception() -> BaseException | None:
     """Return the exception by which this process is ending, if there is one."""
     trace = getattr(sys, "last_traceback", None)
-    # Python's prompt, notebooks and pytest note exceptions in the same place, and go on
+    # Python's prompt, notebooks and pytest note exceptions in the same place, and continue
     is_fatal = trace is not None and trace.tb_frame.f_back is None and trace.tb_frame.f_code.co_name in OUTERMOST
     return sys.last_value if is_fatal and not hasattr(sys, "ps1") else None
 

@@ -77,7 +77,7 @@ def decoded(path: Path, chunks: Iterable[bytes]) -> Iterator[str]:
             if path.suffix.lower() in (".xlsx", ".xls", ".ods") and b"\0" in chunk:
                 raise DataError(f"{path} is a spreadsheet: save it as CSV in UTF-8")
             if tool := next((tool for mark, tool in PACKED.items() if chunk.startswith(mark)), None):
-                raise DataError(f"{path} is compressed: unpack it first, by {tool}")
+                raise DataError(f"{path} is compressed: unpack it first, with {tool}")
             encoding = next((name for mark, name in MARKS.items() if chunk.startswith(mark)), UTF_8)
             decoder = codecs.getincrementaldecoder(encoding)()
         wrong = b""
@@ -110,5 +110,5 @@ def _not_text(path: Path, line: int, before: str, wrong: bytes, encoding: str, c
     elif b"\0" in chunk:
         advice = "it has NULs, as UTF-16 without a byte-order mark; save it as UTF-8"
     else:
-        advice = "save it as UTF-8, as by iconv -f ENCODING -t UTF-8 (western Windows: CP1252)"
+        advice = "save it as UTF-8, for example with iconv -f ENCODING -t UTF-8 (western Windows: CP1252)"
     return DataError(f'{path} is not {encoding.upper()} text in line {line}, at "{shown}": {advice}')

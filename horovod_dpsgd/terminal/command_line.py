@@ -17,7 +17,7 @@ from horovod_dpsgd.system.processes import environment_rank
 
 BAD_INPUT = 2  # exit status, as of argparse
 # Seconds that the other processes wait: launchers kill a job when its first process fails, and one must print the line
-UNTIL_SAID = 10.0
+UNTIL_PRINTED = 10.0
 # `horovod-dpsgd` tells its programs the typed command by `python -X`, which child processes do not inherit
 COMMAND_OPTION = "horovod_dpsgd_command"
 TYPED_COMMAND: str | None = sys._xoptions.get(COMMAND_OPTION)
@@ -58,7 +58,7 @@ def give_up(reason: object, program: str | None = None, *, speaks: bool = True) 
     if speaks:
         complain(reason, program)
     else:
-        time.sleep(UNTIL_SAID)
+        time.sleep(UNTIL_PRINTED)
     sys.exit(BAD_INPUT)
 
 
@@ -77,10 +77,10 @@ def complain(reason: object, program: str | None = None) -> None:
     print(f"{name}: error: {UserError(reason)}", file=sys.stderr, flush=True)
 
 
-def split_arguments(words: list[str]) -> tuple[list[str], list[str]]:
-    """Return the words before "--", and those after it, which are arguments for training runs."""
-    at = words.index("--") if "--" in words else len(words)
-    return words[:at], words[at + 1 :]
+def split_arguments(argv: list[str]) -> tuple[list[str], list[str]]:
+    """Return the arguments before "--", and those after it, which are for training runs."""
+    at = argv.index("--") if "--" in argv else len(argv)
+    return argv[:at], argv[at + 1 :]
 
 
 # Types of values
@@ -103,8 +103,8 @@ def amount(text: str) -> float:
 
 def number(text: str, kind: Callable[[str], Number], least: float) -> Number:
     """Parse a finite number of `least` or more. Raises argparse.ArgumentTypeError for anything else."""
-    words = "a whole number" if kind is int else "a number"
-    wrong = argparse.ArgumentTypeError(f"{text!r} is not {words} of {least} or more")
+    expected = "a whole number" if kind is int else "a number"
+    wrong = argparse.ArgumentTypeError(f"{text!r} is not {expected} of {least} or more")
     try:
         value = kind(text)
     except ValueError:

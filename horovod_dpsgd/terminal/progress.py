@@ -1,7 +1,7 @@
-"""Progress for people who wait: a bar in a terminal, and whole lines elsewhere.
+"""Progress output: a bar in a terminal, and whole lines elsewhere.
 
-mpirun, horovodrun and Slurm hand on what a program writes line by line. A bar writes carriage returns, so that nothing
-of it would be seen there before the end.
+mpirun, horovodrun and Slurm forward a program's output line by line. A bar writes carriage returns, so it would not
+appear there until the end.
 
 Progress is shown every few seconds, even if there is none: a single step of the work may take minutes.
 """
@@ -26,15 +26,15 @@ NOTHING_DONE = "{desc}: {n_fmt} of {total_fmt} {unit}s, {elapsed} so far"
 LINE = "{desc}: {n_fmt} of {total_fmt} {unit}s, {remaining} left, {rate_fmt}{postfix}"
 LINE_WITHOUT_TOTAL = "{desc}: {n_fmt} {unit}s, {rate_fmt}{postfix}"
 SECONDS_BETWEEN_LINES = 10.0
-SHORT = 1.0  # seconds: work that takes less is not spoken of
+SHORT = 1.0  # seconds: work that takes less shows no progress
 
 _bars: list[tuple[tqdm, _WholeLines | None]] = []  # not closed yet, the innermost last
 
 
 def bar(description: str, total: int | None = None, unit: str = "step", done: int = 0, leave: bool = True) -> tqdm:
-    """Return a progress bar on stderr, to be updated and closed, `done` of `total` being done already.
+    """Return a progress bar on stderr, to be updated and closed, with `done` of `total` already done.
 
-    unit: what is counted; "" of work in which nothing is, and which is shown with the time it takes, if that is long.
+    unit: what is counted; "" for work without a count, whose elapsed time is shown if it takes long.
     leave: a full bar stays in the terminal.
     """
     from tqdm import tqdm

@@ -50,7 +50,7 @@ def parser(description: str, default_recipe: str) -> RaisingParser:
         action="append",
         default=[],
         metavar="KEY=VALUE",
-        help="any other recipe key, as momentum=0.9 (the keys are in any run's config.yaml)",
+        help="any other recipe key, such as momentum=0.9 (the keys are in any run's config.yaml)",
     )
     # Data and machine
     p.add_argument("--data-dir", type=Path, metavar="DIR")

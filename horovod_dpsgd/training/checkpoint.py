@@ -110,7 +110,7 @@ def save(
         passed = [path for path in folders(folder) if step_of(path) <= step]
         for path in passed[keep:] if keep else []:
             shutil.rmtree(_put_aside(path))
-    learners.barrier("the naming of a checkpoint")
+    learners.barrier("the end of a checkpoint")
     return final
 
 

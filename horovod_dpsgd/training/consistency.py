@@ -33,10 +33,10 @@ def check_consistency(learners: Learners, recipe: Recipe) -> None:
         its = its | its_modules
         different = [name for name, value in expected.items() if its.get(name) != value]
         if different:
-            words = "; ".join(f"{name} {expected[name]}, there {its.get(name)}" for name in different)
+            differences = "; ".join(f"{name} {expected[name]}, there {its.get(name)}" for name in different)
             raise MachineError(
                 f"learner {rank} on {learners.hosts[rank]} differs from learner 0 on {learners.hosts[0]}, "
-                f"which has {words}: use the same code, recipe and packages on all hosts"
+                f"which has {differences}: use the same code, recipe and packages on all hosts"
             )
 
 

@@ -1,8 +1,8 @@
 """Divergence is a result: it ends a run early, and is recorded.
 
 A run has diverged if its loss is not finite, or if the loss fell and then stays at chance (ln K, unless the task says
-otherwise). A run whose loss never fell may only be slow. It goes on, and has diverged if it ends at chance. The median
-of the last steps decides, because single batches scatter around a limit.
+otherwise). A run whose loss never fell may only be slow. It continues, and has diverged if it ends at chance. The
+median of the last steps decides, because single batches scatter around a limit.
 """
 
 import math
@@ -10,19 +10,19 @@ import statistics
 from collections import deque
 from typing import Any
 
-AT_CHANCE = 0.98  # of the loss at chance and above counts as knowing nothing
-PATIENCE = 0.2  # of the run's steps spent at chance, after warm-up, count as "for good",
-SHORTEST_PATIENCE = 100  # but never less than so many
+AT_CHANCE = 0.98  # a loss above this fraction of the loss at chance counts as chance
+PATIENCE = 0.2  # of the run's steps spent at chance, after warm-up, count as divergence,
+MIN_PATIENCE = 100  # but at least this many steps
 WINDOW = 20  # steps, over which the median is taken
 
 
 class DivergenceWatch:
-    """Watches the mean training loss of every step. All learners see the same losses, and so decide alike."""
+    """Watches the mean training loss of every step. All learners see the same losses, so their decisions agree."""
 
     def __init__(self, chance_loss: float, warmup: int, total_steps: int) -> None:
         self.limit = AT_CHANCE * chance_loss
         self.warmup = warmup
-        self.patience = max(SHORTEST_PATIENCE, round(PATIENCE * total_steps))
+        self.patience = max(MIN_PATIENCE, round(PATIENCE * total_steps))
         self.at_step: int | None = None
         self._chance_since: int | None = None
         self._left_chance = False
@@ -46,8 +46,8 @@ class DivergenceWatch:
         self._last.extend(state["last"])
 
     def end(self, steps: int) -> None:
-        """Note the end of the run: it has diverged if it was at chance for the last SHORTEST_PATIENCE steps."""
-        if self._chance_since is not None and steps - self._chance_since >= SHORTEST_PATIENCE and not self.diverged:
+        """Note the end of the run: it has diverged if it was at chance for the last MIN_PATIENCE steps."""
+        if self._chance_since is not None and steps - self._chance_since >= MIN_PATIENCE and not self.diverged:
             self.at_step = self._chance_since
 
     def see(self, first_step: int, losses: list[float]) -> None:

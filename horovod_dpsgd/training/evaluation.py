@@ -11,12 +11,12 @@ from torch import Tensor
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.training.task import Score, Task, to_device
 
-Advance = Callable[[int], object]  # is told of every batch how many samples it had
+Advance = Callable[[int], object]  # is called with the number of samples of each batch
 
 
 @dataclass(frozen=True)
 class Heldout:
-    """Mean loss of a sample (nats) and error in per cent, of all samples and of each group of the task.
+    """Mean loss of a sample (nats) and error in percent, of all samples and of each group of the task.
 
     other_error_percents: the task's other errors, by their names in results.
     """
@@ -55,7 +55,7 @@ def evaluate_own(algorithm: Algorithm, task: Task, advance: Advance = _ignore) -
 def own_are_averaged(algorithm: Algorithm) -> bool:
     """Return whether every learner's own model is the averaged one, to the last bit. Collective.
 
-    So it is with one learner, and under SSGD unless there are BatchNorm statistics, which each learner has of its own.
+    That holds for one learner, and under SSGD without BatchNorm, whose statistics differ between learners.
     """
     tensors = [*algorithm.model.parameters(), *algorithm.model.buffers()]
     copies = [tensor.detach().clone() for tensor in tensors]

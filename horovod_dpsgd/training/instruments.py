@@ -1,4 +1,4 @@
-"""The paper's instruments in a training run: the dynamics of a step that is under way."""
+"""The paper's diagnostics in a training run: the dynamics of the current step."""
 
 from collections.abc import Callable, Iterator
 
@@ -39,15 +39,15 @@ def measure(
 
 
 def _share(algorithm: Algorithm, recipe: Recipe, task: Task, step: int, samples: int | None) -> Iterator[Batch]:
-    """This learner's share of the training set, or of so many random samples of it.
+    """This learner's share of the training set, or of `samples` random samples of it.
 
-    Samples come as they are trained on (augmented: g is the gradient of what is minimised), in batches no larger.
+    Samples come as they are trained on (augmented: g is the gradient of what is minimized), in batches no larger.
     """
     learners = algorithm.learners
     order, least = torch.arange(task.samples), 1
     if samples is not None:
         order = torch.randperm(task.samples, generator=generator("diagnostics", recipe.seed, step))[:samples]
-        least = intervals.groups_of_a_learner(learners.size)
+        least = intervals.groups_per_learner(learners.size)
     share = order[learners.rank :: learners.size]
     batches = max(least, -(-len(share) // recipe.samples_at_once(learners.size)))
     for batch in task.train_batches(iter(share.tensor_split(batches))):

@@ -1,4 +1,4 @@
-"""What a learner notes of its steps: losses, and where the time went."""
+"""A learner's record of its steps: losses and times."""
 
 import math
 import time

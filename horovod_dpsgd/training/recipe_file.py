@@ -136,9 +136,9 @@ def _scaled_rate(keys: Mapping[str, Any]) -> float | None:
 
 
 def parse_settings(settings: list[str]) -> dict[str, Any]:
-    """Parse KEY=VALUE words. Values are YAML, and a dot in a key stands for a nested key.
+    """Parse KEY=VALUE arguments. Values are YAML, and a dot in a key stands for a nested key.
 
-    Raises RecipeError for a word without "=".
+    Raises RecipeError for one without "=".
     """
     overrides: dict[str, Any] = {}
     for setting in settings:

@@ -53,8 +53,8 @@ for cls in (_Loader, _Dumper):
     cls.add_implicit_resolver(f"{TAG}float", EXPONENT, DIGITS)
 
 
-def parse(text: str, source: str, words: Collection[str] = ()) -> tuple[Any, dict[str, int]]:
-    """Return the content of a YAML text, and the line of each key. words: keys whose values are always text.
+def parse(text: str, source: str, text_keys: Collection[str] = ()) -> tuple[Any, dict[str, int]]:
+    """Return the content of a YAML text, and the line of each key. text_keys: their values are always text.
 
     Raises RecipeError, in one line with `source` and the line's number, for text that is not YAML.
     """
@@ -65,7 +65,7 @@ def parse(text: str, source: str, words: Collection[str] = ()) -> tuple[Any, dic
             lines = {}
             for key, value in root.value if isinstance(root, yaml.MappingNode) else []:
                 lines[str(key.value)] = key.start_mark.line + 1
-                if str(key.value) in words and isinstance(value, yaml.ScalarNode) and value.tag != f"{TAG}null":
+                if str(key.value) in text_keys and isinstance(value, yaml.ScalarNode) and value.tag != f"{TAG}null":
                     value.tag = f"{TAG}str"
             return None if root is None else loader.construct_document(root), lines
         finally:

@@ -15,7 +15,7 @@ from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.run_log import versions
 from horovod_dpsgd.training.task import Task
 
-STEPS_OF_TRAFFIC = 64  # enough to know a random topology by
+STEPS_OF_TRAFFIC = 64  # enough to average over a random topology
 
 
 def result_of(

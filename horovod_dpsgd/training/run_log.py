@@ -32,7 +32,7 @@ class SilentRunLog:
     """The log of the learners that do not write."""
 
     def done(self, steps: int) -> None:
-        """Show that so many steps of the run are done."""
+        """Show that this many steps are done."""
 
     @contextmanager
     def aside(self, work: str, total: int | None = None, unit: str = "") -> Iterator[Callable[[int], object]]:
@@ -67,7 +67,7 @@ class RunLog(SilentRunLog):
         self.folder = folder
         write_whole(folder / CONFIG, recipe.text())
         (folder / INTERRUPTED).unlink(missing_ok=True)
-        if (folder / RESULT).exists():  # of a shorter run, which now goes on
+        if (folder / RESULT).exists():  # of a shorter run, which now continues
             (folder / RESULT).rename(folder / f"result-step-{done:08d}.json")
         _keep_lines_until(folder / METRICS, done)
         self._lines = (folder / METRICS).open("a")

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from horovod_dpsgd import gossip, topology
-from horovod_dpsgd.gossip import main_memory, shared_memory
+from horovod_dpsgd.gossip import host_memory, shared_memory
 from horovod_dpsgd.gossip.staging import Staging
 from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.learners import Learners
@@ -49,8 +49,8 @@ class LateCopies(Staging):
 
 
 def late(learners, parameters, graph):
-    with mock.patch.object(main_memory, "staging", return_value=LateCopies()):
-        return gossip.MainMemoryExchange(learners, parameters, graph)
+    with mock.patch.object(host_memory, "staging", return_value=LateCopies()):
+        return gossip.HostMemoryExchange(learners, parameters, graph)
 
 
 def without_memory(learners, parameters, graph):
@@ -71,10 +71,10 @@ EXCHANGES = {
     "by nodes": (gossip.NodeExchange, 1e-12, ("complete",)),
     "summed": (gossip.AllReduceExchange, 1e-12, ("complete",)),
     "ahead": (partial(gossip.create, ahead=True), 1e-12, ALL),
-    "by partners": (gossip.MainMemoryExchange, 1e-12, SUMS),
+    "by partners": (gossip.HostMemoryExchange, 1e-12, SUMS),
     "without memory": (without_memory, 1e-12, ("ring", "hierarchical")),
     "copied late": (late, 1e-12, ALL),
-    "compressed": (partial(gossip.MainMemoryExchange, compressed=True), 6 * 2 * BFLOAT16 * 4, ALL),  # steps, sides, |w|
+    "compressed": (partial(gossip.HostMemoryExchange, compressed=True), 6 * 2 * BFLOAT16 * 4, ALL),  # steps, sides, |w|
 }
 
 

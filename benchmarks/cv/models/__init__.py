@@ -53,12 +53,12 @@ MODELS: dict[str, Callable[..., nn.Module]] = {
     "vgg16-plain": vgg.vgg_plain(16),
     "alexnet-plain": alexnet.alexnet_plain,
 }
-SMALL = 64  # pixels a side: for larger images, names that both have mean torchvision's networks
+SMALL = 64  # pixels per side: for larger images, names that both have mean torchvision's networks
 NAMES = (*MODELS, *imagenet.PAPER)
 
 
 class Common(lora.Tuning):
-    """What `make` takes for every model."""
+    """What `make` takes forevery model."""
 
     classes: PositiveInt
     width: float = Field(gt=0)
@@ -121,7 +121,7 @@ def check(
 
 
 def called(name: str, image_size: int, pretrained: bool = False) -> str:
-    """Return a model's name with whose it is, as two may have the same."""
+    """Return a model's name with its source, as two sources may use the same name."""
     owner, _, name_there = name.rpartition("/")
     owner = owner or ("this project" if not pretrained and _own_model(name, image_size) else "torchvision")
     return f"{owner}'s {'pretrained ' if pretrained else ''}{name_there}"
@@ -140,12 +140,12 @@ def _own_model(name: str, image_size: int) -> Callable[..., nn.Module] | None:
 
 @contextmanager
 def _without_weights() -> Iterator[None]:
-    with torch.device("meta"), _WithoutInitialisation():
+    with torch.device("meta"), _WithoutInitialization():
         yield
 
 
-class _WithoutInitialisation(TorchFunctionMode):
-    """Skips weight initialisation. On the meta device it has no effect, but PyTorch would import sympy: seconds."""
+class _WithoutInitialization(TorchFunctionMode):
+    """Skips weight initialization. On the meta device it has no effect, but PyTorch would import sympy: seconds."""
 
     def __torch_function__(self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}

@@ -26,6 +26,6 @@ def make(name: str, shape: Shape, options: dict[str, Any], pretrained: bool) -> 
 
 
 def statistics(name: str) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Return the mean and the standard deviation by which pixels were normalised for the pretrained weights."""
+    """Return the mean and the standard deviation by which pixels were normalized for the pretrained weights."""
     config = require("timm", f"model {name}").get_pretrained_cfg(name.removeprefix(PREFIX))
     return config.mean, config.std

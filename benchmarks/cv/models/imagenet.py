@@ -24,7 +24,7 @@ PAPER = {
 }
 # Models that this project has for small images and torchvision, under another spelling, for large ones
 SPELT = {"efficientnet-b0": "efficientnet_b0", "mobilenetv2": "mobilenet_v2"}
-# Without auxiliary logits in training, and without torchvision's initialisation, which takes very long
+# Without auxiliary logits in training, and without torchvision's initialization, which takes very long
 ONE_HEAD = {"aux_logits": False, "init_weights": False}
 FIXED = {"googlenet": ONE_HEAD, "inception_v3": ONE_HEAD}
 CLASSES = 1000  # of all pretrained weights
@@ -50,15 +50,15 @@ def make(name: str, shape: Shape, options: dict[str, Any], pretrained: bool) -> 
             return _with_head(_torchvision_models().get_model(builder, weights="DEFAULT", **options), shape.classes)
         return _torchvision_models().get_model(builder, **fixed, **options)
     except (OSError, EOFError, UnpicklingError) as error:
-        way_out = f"put {_weights(name).url} into {hub.get_dir()}/checkpoints"
-        raise RecipeError(f"the weights of model {name} cannot be loaded ({error}): {way_out}") from error
+        advice = f"put {_weights(name).url} into {hub.get_dir()}/checkpoints"
+        raise RecipeError(f"the weights of model {name} cannot be loaded ({error}): {advice}") from error
     except (TypeError, ValueError, RuntimeError, AssertionError) as error:
         wanted = f"model {name} for images of size {shape.image_size} with model_options {options}"
         raise RecipeError(f"torchvision cannot make {wanted}: {error}") from error
 
 
 def statistics(name: str) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Return the mean and the standard deviation by which pixels were normalised for the pretrained weights."""
+    """Return the mean and the standard deviation by which pixels were normalized for the pretrained weights."""
     view = _weights(name).transforms()
     return tuple(view.mean), tuple(view.std)
 

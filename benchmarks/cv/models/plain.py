@@ -1,4 +1,4 @@
-"""Networks of plain convolutions and three linear layers, as VGG and AlexNet, and He's initialisation."""
+"""Networks of plain convolutions and three linear layers, as VGG and AlexNet, and He's initialization."""
 
 from collections.abc import Sequence
 from typing import Literal
@@ -32,7 +32,7 @@ def plain(
     )
     model = network(body=body, head=head)
     if init == "he":
-        _he_initialise(model)
+        _he_initialize(model)
     return model
 
 
@@ -52,7 +52,7 @@ def convolutions(plan: Plan, shape: Shape, batch_norm: bool) -> nn.Sequential:
     return nn.Sequential(*layers)
 
 
-def _he_initialise(model: nn.Module) -> None:
+def _he_initialize(model: nn.Module) -> None:
     """Set weights to N(0, 2 / inputs) and biases to 0: He et al. 2015 (arXiv 1502.01852), equation 10.
 
     The last layer keeps its weights, because no ReLU follows it.

@@ -93,9 +93,9 @@ def encoder_tokenizer(name: str, option: str, length: int | None, may_fetch: boo
         config = library.AutoConfig.from_pretrained(name, local_files_only=local)
         tokenizer = library.AutoTokenizer.from_pretrained(name, local_files_only=local)
     if len(tokenizer) <= len(tokenizer.all_special_ids):  # what transformers makes up if the files are missing
-        raise RecipeError(f"model {PREFIX}{name} has no tokenizer: save it beside the weights, by save_pretrained")
+        raise RecipeError(f"model {PREFIX}{name} has no tokenizer: save it beside the weights, with save_pretrained")
     if tokenizer.cls_token_id is None or tokenizer.sep_token_id is None:
-        raise RecipeError(f"model {PREFIX}{name} is no encoder like BERT: its tokenizer lacks [CLS] or [SEP]")
+        raise RecipeError(f"model {PREFIX}{name} is not an encoder like BERT: its tokenizer lacks [CLS] or [SEP]")
     positions = getattr(config, "max_position_embeddings", USUAL_LENGTH)
     tokenizer.model_max_length = length or min(positions, tokenizer.model_max_length, USUAL_LENGTH)
     _check_positions(config, PREFIX + name, tokenizer.model_max_length, option)
@@ -103,7 +103,7 @@ def encoder_tokenizer(name: str, option: str, length: int | None, may_fetch: boo
 
 
 def classifier(name: str, classes: int, may_fetch: bool) -> Any:
-    """Return a pretrained model with a head for so many classes. Raises RecipeError if it cannot be read.
+    """Return a pretrained model with a head for `classes` classes. Raises RecipeError if it cannot be read.
 
     The library reports which weights are new. Only a learner that may fetch shows that.
     """

@@ -1,12 +1,12 @@
 """The paper's language model: the GPT-2-like transformer of a tutorial on transfer learning.
 
 The paper (Section 4.5) takes model and recipe from huggingface/naacl_transfer_learning_tutorial. That network differs
-from GPT-2 and from the original transformer. The output of a sublayer is added to the normalised state, so no residual
+from GPT-2 and from the original transformer. The output of a sublayer is added to the normalized state, so no residual
 path bypasses the LayerNorms:
 
     h <- LN(h);  h <- h + attention(h);  h <- LN(h);  h <- h + MLP(h)
 
-No LayerNorm follows the last layer. (`benchmarks.nlp.models` initialises the gains of the LayerNorms.)
+No LayerNorm follows the last layer. (`benchmarks.nlp.models` initializes the gains of the LayerNorms.)
 """
 
 import torch
@@ -94,7 +94,7 @@ class CausalAttention(nn.Module):
         self.output = nn.Linear(width, width)
 
     def reset_inputs(self) -> None:
-        """Initialise queries, keys and values as nn.MultiheadAttention does: together, by Xavier's uniform
+        """Initialize queries, keys and values as nn.MultiheadAttention does: together, by Xavier's uniform
         distribution."""
         nn.init.xavier_uniform_(self.inputs.weight)
 

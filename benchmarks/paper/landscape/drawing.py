@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 Point = Mapping[str, Any]
 Names = Mapping[str, tuple[str, str]]
 LEVELS = 24
-LEAST_DENSITY = 1e-7  # where the axis begins
+MIN_DENSITY = 1e-7  # where the axis begins
 
 
 def contours(panels: Mapping[str, Sequence[Point]], places: Mapping[str, tuple[float, float]] | None = None) -> Figure:
@@ -101,14 +101,14 @@ def densities(probes: Mapping[str, Sequence[tuple[np.ndarray, np.ndarray]]], nam
         return figure
     low, high = min(v.min() for v in nodes), max(v.max() for v in nodes)
     at = np.linspace(low - 0.05 * (high - low), high + 0.05 * (high - low), 1500)
-    peak = LEAST_DENSITY
+    peak = MIN_DENSITY
     for run, pairs in probes.items():
         if pairs:
             label, algo = names[run]
             density = hessian.density(pairs, at, 0.01 * max(abs(low), abs(high)))
             peak = max(peak, density.max())
             axes.plot(at, density, label=plain(label), **_style(algo))
-    axes.set(xlabel="eigenvalue of the Hessian", ylabel="density", yscale="log", ylim=(LEAST_DENSITY, 5 * peak))
+    axes.set(xlabel="eigenvalue of the Hessian", ylabel="density", yscale="log", ylim=(MIN_DENSITY, 5 * peak))
     legend_below(axes)
     return figure
 
@@ -125,8 +125,8 @@ def smoothing(runs: Mapping[str, Sequence[Point]], names: Names) -> Figure:
     for run, points in runs.items():
         label, algo = names[run]
         color = _style(algo).get("color")
-        for kind, (words, style) in kinds.items():
-            _along(left, points, kind, color=color, label=f"{words}, {plain(label)}", **style)
+        for kind, (caption, style) in kinds.items():
+            _along(left, points, kind, color=color, label=f"{caption}, {plain(label)}", **style)
         _along(right, points, "sigma", color=color, marker="o", label=plain(label))
     for lr in sorted({p["lr"] for points in runs.values() for p in points}):
         left.axhline(1 / lr, color="gray", linewidth=0.8, linestyle="-.", label=rf"$1/\alpha$ = {1 / lr:g}")

@@ -26,13 +26,13 @@ def _option(default: float | None, means: str, least: int | None = 1) -> Any:
 class Options:
     """Options of all pictures, and so of `landscape.py`."""
 
-    points: int = _option(21, "along an axis", least=2)
+    points: int = _option(21, "number of points per axis", least=2)
     extent: float = _option(1.0, "length of an axis, in lengths of the direction", least=None)
-    seed: int = _option(0, "of directions and random vectors", least=0)
+    seed: int = _option(0, "seed of directions and random vectors", least=0)
     top: int = _option(5, "number of largest eigenvalues")
     probes: int = _option(8, "random vectors for trace and density")
     lanczos_steps: int = _option(80, "Hessian-vector products for a spectrum, at most")
-    sigma: float | None = _option(None, "of the smoothing, in place of the spread of the learners", least=None)
+    sigma: float | None = _option(None, "width of the smoothing; if None, the spread of the learners", least=None)
     pairs: int = _option(8, "samples of the smoothing")
 
 
@@ -86,7 +86,7 @@ class Picture(ABC):
         return {run.name: (run.label, run.recipe.algo) for run in self.landscape.runs}
 
     def direction(self, w: Tensor, number: int) -> Tensor:
-        """Return a random filter-normalised direction at w, from the same numbers for all runs."""
+        """Return a random filter-normalized direction at w, from the same numbers for all runs."""
         return planes.filter_normalized(self.objective, w, generator("direction", self.options.seed, number))
 
     def axis(self) -> list[float]:

@@ -21,7 +21,7 @@ ENOUGH_FOR_A_MAP = 1e-2
 
 
 class Contour(OfEachRun):
-    """The loss around each solution, along two random filter-normalised directions with the same seed for all runs."""
+    """The loss around each solution, along two random filter-normalized directions with the same seed for all runs."""
 
     def points(self) -> list[Point]:
         axis = self.axis()
@@ -52,7 +52,7 @@ class Contour(OfEachRun):
 class Curvature(Contour):
     """|lambda_min / lambda_max| of the Hessian on the same plane (Li et al. 2018, Section 6; "Hessian 2D projection").
 
-    It includes all weights; Li et al. exclude biases and normalisation layers.
+    It includes all weights; Li et al. exclude biases and normalization layers.
     """
 
     value_options = ("seed", "lanczos_steps")
@@ -119,7 +119,7 @@ class Plane(Through):
 
 
 class Line(Through):
-    """The loss along the line through two solutions, or from a single one along a random filter-normalised direction.
+    """The loss along the line through two solutions, or from a single one along a random filter-normalized direction.
 
     Between two solutions BatchNorm's statistics are interpolated too.
     """

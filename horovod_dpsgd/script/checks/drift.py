@@ -1,6 +1,6 @@
 """Measure whether learners drift apart in weights that no optimizer exchanges, such as a base that adapters merge into.
 
-Exchanged weights stay together as long as their averages last, however far apart a large learning rate or
+Exchanged weights stay together as long as their averages persist, however far apart a large learning rate or
 weak mixing keeps them. So their distance is never judged. It only bounds that of a moving average of them.
 
 Now and then learner 1 sends learner 0 a sample of some unexchanged weights that have changed. Neither waits.

@@ -1,4 +1,4 @@
-"""Measure whether averages last, on a sample of each tensor: an optimizer or a script may overwrite them.
+"""Measure whether averages persist, on a sample of each tensor: an optimizer or a script may overwrite them.
 
 An update that takes the average back proves nothing by itself, because a learner's own data also pulls it back. So in
 some trials the sample is given its average only after the update. A sound update then moves the weights as far as
@@ -146,7 +146,7 @@ def _pulled(algorithm: Decentralized) -> list[str]:
                 for p in changed.weights if step == 0 else ():  # the first step may copy the weights
                     p.detach().add_(plain.draw(p, 0.01))
                 distances.append([p.dist(q).item() for p, q in zip(plain.weights, changed.weights, strict=True)])
-    except Exception:  # somebody else's code has run. Nothing is known then, and the trials on the sample go on
+    except Exception:  # somebody else's code has run. Nothing is known then, and the trials on the sample continue
         log.debug("a small copy of the optimizer has failed", exc_info=True)
         return []
     kept = torch.tensor(distances, device="cpu").log().diff(dim=0).median(0).values.exp()

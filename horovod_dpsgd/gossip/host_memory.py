@@ -1,4 +1,4 @@
-"""The exchange with the few partners of a topology through main memory: pairwise, without a barrier.
+"""The exchange with the few partners of a topology through host memory: pairwise, without a barrier.
 
 Partners on this node are read in place, in shared memory. All others get messages, during forward and backward.
 
@@ -29,22 +29,22 @@ log = logging.getLogger(__name__)
 PUBLISHED, MIXED, LEFT = 0, 1, 2
 
 
-class MainMemoryExchange(PartnerExchange):
+class HostMemoryExchange(PartnerExchange):
     """The exchange by shared memory and by messages, under MPI and under torch.distributed.
 
-    With a GPU, `publish` starts the copy to main memory. The progress engine sends the copy when it is complete.
+    With a GPU, `publish` starts the copy to host memory. The progress engine sends the copy when it is complete.
     Partners on this node are told in `mix`, when the host has queued the rest of the step, so a straggler delays them
     more than on CPUs.
     """
 
-    _has_told_of_messages = False  # in this process
+    _has_warned_of_messages = False  # in this process
 
     def _allocate(self) -> None:
         learners, parameters = self.learners, self.parameters
         areas = min(2, learners.local_size)  # messages need only one: their step ends when they are sent
         self.window = Window(learners, lambda _: [self._size_with_header] * areas, self.codec.dtype, is_required=False)
-        if self.window.problem and learners.rank == 0 and not MainMemoryExchange._has_told_of_messages:
-            MainMemoryExchange._has_told_of_messages = True
+        if self.window.problem and learners.rank == 0 and not HostMemoryExchange._has_warned_of_messages:
+            HostMemoryExchange._has_warned_of_messages = True
             log.warning("weights are exchanged by messages, which is slower, because %s", self.window.problem)
         if learners.nodes > 1 or self.window.problem:
             self._engine = ProgressEngine(learners)
@@ -103,7 +103,7 @@ class MainMemoryExchange(PartnerExchange):
             self._post_published()
 
     def _post_published(self) -> None:
-        """Wait until the weights of this step are in main memory, then let partners on this node read them."""
+        """Wait until the weights of this step are in host memory, then let partners on this node read them."""
         self._staging.finish_copy_out()
         self.window.post(PUBLISHED, self._due)
 
@@ -148,4 +148,4 @@ class MainMemoryExchange(PartnerExchange):
         return f"{self._here()}: the last weights from learner {k} are of step {self.window.counters(k)[PUBLISHED]}"
 
 
-NeighbourExchange = PeerExchange = MainMemoryExchange  # the released names
+MainMemoryExchange = NeighbourExchange = PeerExchange = HostMemoryExchange  # the released names
