@@ -8,7 +8,7 @@ import numpy as np
 
 from benchmarks.nlp.language_task import LanguageTask
 from benchmarks.nlp.texts import Part, PlainText, Text
-from benchmarks.nlp.tokenizing import Encoder, TrainedHere
+from benchmarks.nlp.tokenizing import Encoder, TrainedTokenizer
 from horovod_dpsgd.training.recipe import Recipe
 
 WORDS = ["the", "whale", "and", "a", "ship", "sailing", "north", "again", "é", "<unk>"]
@@ -44,7 +44,7 @@ def task(name: str, data_dir: Path | None, **data_options) -> LanguageTask:
 
 
 def encoder_of(text: Path) -> Encoder:
-    return TrainedHere(PlainText((text / "train.txt",)), 300).encoder()
+    return TrainedTokenizer(PlainText((text / "train.txt",)), 300).encoder()
 
 
 def lines_in(text: Text) -> list[str]:

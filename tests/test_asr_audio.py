@@ -12,7 +12,7 @@ import soundfile
 from speech import RATE, SENTENCES, spoken, write, write_kaldi_style
 
 from benchmarks.asr import audio, features, prepare
-from benchmarks.asr.alignment import Alignment, Unaligned
+from benchmarks.asr.alignment import Alignment, AlignmentError
 from benchmarks.asr.prepared import Prepared, SubSequences
 
 
@@ -27,9 +27,9 @@ class FakeAligner:
     def align(self, sound: np.ndarray, words: tuple[str, ...]) -> Alignment:
         type(self).calls += 1
         if "xyzzy" in words:
-            raise Unaligned("a word not in the dictionary", "xyzzy")
+            raise AlignmentError("a word not in the dictionary", "xyzzy")
         if "stop" in words:
-            raise Unaligned("the aligner found no path")
+            raise AlignmentError("the aligner found no path")
         states = np.full(1 + (len(sound) - 410) // 160, 100 * len(words), np.int32)
         silence = np.zeros(len(states), bool)
         silence[:10] = silence[-10:] = True

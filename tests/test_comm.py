@@ -18,7 +18,6 @@ from conftest import HUNG, REPOSITORY, python_with_pytorch, run
 from benchmarks import speed
 from benchmarks.comm import exchange, measurements, methods, report, step_overhead
 from benchmarks.comm import run as run_all
-from benchmarks.mpi import mpirun_on
 from benchmarks.timing import loops, measure, output, shared_options
 from benchmarks.two_hosts.netns import why_not
 from horovod_dpsgd import gossip
@@ -53,7 +52,7 @@ def test_ratios_are_taken_turn_by_turn_between_the_slowest_learners():
     assert other.row(floor)["ratio_quartiles"] == [2.5, 2.5]
 
 
-def test_contenders_take_turns():
+def test_contenders_take_rounds():
     order: list[str] = []
     stopwatch = measure.Stopwatch(connecting.connect(), rounds=3)
     times = stopwatch.compare({name: lambda name=name: order.append(name) for name in "ABC"}, calls=2, warm_up=1)
@@ -61,7 +60,7 @@ def test_contenders_take_turns():
     assert all(found.seconds.shape == (1, 3) for found in times.values())
 
 
-def test_a_spent_budget_leaves_three_turns():
+def test_a_spent_budget_leaves_three_rounds():
     stopwatch = measure.Stopwatch(connecting.connect(), rounds=100, budget=0.0)
     assert stopwatch.compare({"A": lambda: None})["A"].seconds.shape == (1, measure.MIN_ROUNDS)
 
@@ -145,10 +144,9 @@ def test_every_option_of_gossip_is_that_of_the_exchange_that_is_timed():
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("n", [2, 3])
-def test_exchange_compares_all_methods_with_the_floor(tmp_path, mpirun, n):
-    file = tmp_path / "out.jsonl"
-    done = mpirun(n, COMM / "exchange.py", "--sizes", "1KB,64KB", "--turns", 3, "--no-horovod", "--output", file)
+def test_exchange_compares_all_methods_with_the_floor_at_the_sizes_that_fit(tmp_path, mpirun):
+    file, n = tmp_path / "out.jsonl", 3  # one learner has no partner
+    done = mpirun(n, COMM / "exchange.py", "--sizes", "1KB,64KB,999TB", "--turns", 3, "--no-horovod", "--output", file)
     names = [methods.FLOOR, methods.GOSSIP, methods.GET, methods.SEND, methods.MPI_ALL_REDUCE]
     assert [row["method"] for row in lines(file)] == 2 * names
     for row in lines(file):
@@ -159,25 +157,17 @@ def test_exchange_compares_all_methods_with_the_floor(tmp_path, mpirun, n):
     assert about["learners"] == n
     assert about["command"].startswith(f"mpirun -np {n} python benchmarks/comm/exchange.py --sizes 1KB,64KB")
     assert "| 64 KB | gossip exchange" in done.stdout
+    assert lines(file, "skipped")[0]["what"] == output.size_name(999 * 2**40)
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("compression", ["none", "bfloat16"])
-def test_exchange_takes_any_topology(tmp_path, mpirun, compression):
-    file = tmp_path / "out.jsonl"
+def test_exchange_takes_any_topology_and_compression(tmp_path, mpirun):
+    file, compression = tmp_path / "out.jsonl", "bfloat16"
     short = ["--sizes", "64KB", "--turns", 3, "--no-horovod", "--output", file]
     mpirun(3, COMM / "exchange.py", "--topology", "ring", "--compression", compression, *short)
     (row,) = [row for row in lines(file) if row["method"].startswith(methods.GOSSIP)]
     assert row["method"] == shared_options.exchange_name(methods.GOSSIP, "ring", compression)
     assert (row["topology"], row["compression"]) == ("ring", compression)
-
-
-@pytest.mark.mpi
-def test_exchange_leaves_out_what_does_not_fit(tmp_path, mpirun):
-    file = tmp_path / "out.jsonl"
-    mpirun(2, COMM / "exchange.py", "--sizes", "1KB,100000GB", "--turns", 3, "--no-horovod", "--output", file)
-    assert {row["bytes"] for row in lines(file)} == {1024}
-    assert lines(file, "skipped")[0]["what"] == "100000 GB"
 
 
 @pytest.mark.mpi
@@ -227,7 +217,7 @@ def test_steps_of_every_algorithm_are_compared_with_local_ones_within_the_budget
 @pytest.mark.parametrize(
     ("steps", "local_steps", "fitted"), [(40, 1, (10, 10)), (39, 1, (9, 9)), (39, 5, (5, 5)), (0, 2, (2, 2))]
 )
-def test_turns_are_shortened_to_the_budget_by_whole_exchanges(steps, local_steps, fitted):
+def test_rounds_are_shortened_to_the_budget_by_whole_exchanges(steps, local_steps, fitted):
     assert step_overhead.fitting(steps, 10, 10, local_steps) == fitted
 
 
@@ -283,26 +273,9 @@ def test_making_batches_is_told_from_the_rest_of_a_step(monkeypatch):
     assert timed.data_share == 0.25
 
 
-# Between hosts
+# run.py, which runs all benchmarks
 
 two_hosts = pytest.mark.skipif(why_not() is not None, reason=why_not() or "")
-
-
-@pytest.mark.mpi
-@two_hosts
-def test_an_exchange_between_two_hosts_is_timed_and_its_bytes_are_counted(loaded_python, tmp_path):
-    file = tmp_path / "out.jsonl"
-    world = [sys.executable, "-m", "benchmarks.two_hosts", "--rate", "1gbit", "--timeout", str(HUNG)]
-    program = [loaded_python, str(COMM / "exchange.py"), "--sizes", "1MB", "--turns", "3", "--no-horovod"]
-    run([*world, *mpirun_on("host1:1,host2:1", 2), *program, "--output", str(file)], HUNG, 0)
-    (about,) = lines(file, "run")
-    assert (about["nodes"], about["emulated_hosts"], about["threads"]) == (2, True, 1)
-    sent = {row["method"]: row["sent"] for row in lines(file)}
-    assert sent[methods.FLOOR] < 0.1
-    assert 1 <= sent[methods.GOSSIP] < 1.2  # both learners send their weights once
-
-
-# run.py, which runs all benchmarks
 
 
 def test_every_job_has_a_name_of_its_own_and_a_command_without_this_folder():
@@ -327,14 +300,18 @@ def test_run_measures_what_is_missing_and_writes_tables(tmp_path):
 
 @pytest.mark.mpi
 @two_hosts
-def test_run_measures_between_the_hosts_it_is_given(tmp_path):
+def test_run_measures_time_and_bytes_between_the_hosts_it_is_given(tmp_path):
     """The hosts are emulated, but run.py treats them as real ones, since it is started on one of them."""
     world = [sys.executable, "-m", "benchmarks.two_hosts", "--timeout", str(HUNG)]
     command = ["--hosts", "host1:1,host2:1", "--quick", "--runs", str(tmp_path), "--only", "exchange-two-hosts"]
     run([*world, python_with_pytorch(), str(COMM / "run.py"), *command], HUNG, 0)
     folder = tmp_path / "comm-hosts-quick"
     (about,) = lines(folder / "exchange-two-hosts.jsonl", "run")
-    assert (about["learners"], about["nodes"]) == (2, 2)
+    assert (about["learners"], about["nodes"], about["emulated_hosts"], about["threads"]) == (2, 2, True, 1)
+    rows = reversed(lines(folder / "exchange-two-hosts.jsonl"))  # the first floor counts: Horovod's thread sends, too
+    sent = {row["method"]: row["sent"] for row in rows if row["bytes"] == 2**20}
+    assert sent[methods.FLOOR] < 0.1
+    assert 1 <= sent[methods.GOSSIP] < 1.2  # both learners send their weights once
     assert "## 2 learners, hosts host1:1,host2:1\n" in (folder / "results" / "exchange.md").read_text()
 
 

@@ -32,7 +32,7 @@ from benchmarks.cache import cache_folder
 from benchmarks.cv import class_folders, datasets, image_task, in_memory
 from benchmarks.cv.image_task import ImageTask
 from benchmarks.cv.images import BatchRequest, first_of_each_class
-from benchmarks.cv.on_disk import OnDiskImages, Prepared
+from benchmarks.cv.on_disk import DecodedBatch, OnDiskImages
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Recipe, recipe_file
 from horovod_dpsgd.training.evaluation import evaluate_own
@@ -621,7 +621,7 @@ def test_workers_do_not_load_mpi(folder):
 class LoadedModules:
     def __getitem__(self, request: BatchRequest):
         loaded = sum(name.startswith(("mpi4py.MPI", "horovod.")) for name in sys.modules)
-        return Prepared((torch.tensor([loaded]), torch.zeros(1)))
+        return DecodedBatch((torch.tensor([loaded]), torch.zeros(1)))
 
 
 # ---- distribution of samples ----

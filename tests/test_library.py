@@ -10,8 +10,9 @@ from importlib import import_module
 from pathlib import Path
 
 import torch
-from conftest import REPOSITORY, environment
+from conftest import HUNG, REPOSITORY, environment, run
 
+import horovod_dpsgd
 from horovod_dpsgd import __version__
 from horovod_dpsgd.moved import NEW_NAMES
 
@@ -35,15 +36,15 @@ def test_starting_a_job_again_needs_no_pytorch():
     assert done.returncode == 0, done.stderr
 
 
-def test_other_systems_than_linux_are_refused():
-    done = python("import sys, horovod_dpsgd.job.connecting; sys.platform = 'darwin'; horovod_dpsgd.init()")
-    assert "MachineError: horovod_dpsgd needs Linux, not darwin" in done.stderr
+def test_other_systems_than_linux_are_refused(loaded_python):
+    code = "import sys, horovod_dpsgd.job.connecting; sys.platform = 'darwin'; horovod_dpsgd.init()"
+    assert "MachineError: horovod_dpsgd needs Linux, not darwin" in run([loaded_python, "-c", code], HUNG, 1).stderr
 
 
 def test_public_names_are_there():
-    done = python("import horovod_dpsgd as d; assert set(d.__all__) <= set(dir(d)); [getattr(d, n) for n in d.__all__]")
-    assert done.returncode == 0, done.stderr
-    assert "has no attribute 'nothing'" in python("import horovod_dpsgd; horovod_dpsgd.nothing").stderr
+    assert set(horovod_dpsgd.__all__) <= set(dir(horovod_dpsgd))
+    assert all(getattr(horovod_dpsgd, name) for name in horovod_dpsgd.__all__)
+    assert not hasattr(horovod_dpsgd, "nothing")
 
 
 def test_modules_that_have_moved_keep_their_released_names():

@@ -21,7 +21,7 @@ from benchmarks.nlp import corpora, encoder_task, language_task, prepare, texts,
 from benchmarks.nlp.language_task import DataOptions, LanguageTask
 from benchmarks.nlp.tasks import TASKS
 from benchmarks.nlp.texts import PlainText
-from benchmarks.nlp.tokenizing import Encoder, TrainedHere
+from benchmarks.nlp.tokenizing import Encoder, TrainedTokenizer
 from benchmarks.options import parse
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training.from_recipe import make_schedule
@@ -72,7 +72,7 @@ def test_a_wrong_model_is_named_before_training(text):
 
 def test_tokens_are_those_of_all_lines(text):
     source = PlainText((text / "train.txt",))
-    tokenizing = TrainedHere(source, 300)
+    tokenizing = TrainedTokenizer(source, 300)
     tokens = token_files.load(source, tokenizing, "train")
     expected = tokens_of(tokenizing.encoder(), lines("train"))
     assert isinstance(tokens.numbers, np.memmap) and not tokens.numbers.flags.writeable
@@ -85,10 +85,10 @@ def test_tokens_are_those_of_all_lines(text):
 def test_large_vocabularies_take_four_bytes(text, monkeypatch):
     monkeypatch.setattr(Encoder, "encode_parts", lambda self, parts: np.full(len(parts), 70_000))
     source = PlainText((text / "valid.txt",))
-    tokenizing = TrainedHere(source, 300)
+    tokenizing = TrainedTokenizer(source, 300)
     encoder = tokenizing.encoder()
     encoder.vocabulary = 70_001
-    monkeypatch.setattr(TrainedHere, "encoder", lambda self: encoder)
+    monkeypatch.setattr(TrainedTokenizer, "encoder", lambda self: encoder)
     tokens = token_files.load(source, tokenizing, "valid")
     assert set(tokens.numbers) == {70_000} and tokens.counts[70_000] == PARTS["valid"]
 
@@ -104,7 +104,7 @@ def test_the_manifest_says_what_the_tokens_are_of(text, cache):
 
 def test_text_is_tokenized_once(text, monkeypatch):
     first = task("text", text)
-    monkeypatch.setattr(TrainedHere, "encoder", None)
+    monkeypatch.setattr(TrainedTokenizer, "encoder", None)
     again = LanguageTask(recipe("text", text), may_fetch=False)
     assert again.data == first.data
     np.testing.assert_array_equal(again.train, first.train)
@@ -144,7 +144,7 @@ def test_tokenizing_goes_on_where_it_was_interrupted(text, between, monkeypatch)
     content = between.join(line for line in lines("train") if line)
     (text / "train.txt").write_text(content, encoding="utf-8")
     source = PlainText((text / "train.txt",))
-    tokenizing = TrainedHere(source, 300)
+    tokenizing = TrainedTokenizer(source, 300)
     encoder = tokenizing.encoder()
     whole = tokens_of(encoder, content.split("\n"))
     encode, calls = encoder.encode_parts, []
@@ -156,7 +156,7 @@ def test_tokenizing_goes_on_where_it_was_interrupted(text, between, monkeypatch)
         return encode(some)
 
     encoder.encode_parts = encode_until_interrupted
-    monkeypatch.setattr(TrainedHere, "encoder", lambda self: encoder)
+    monkeypatch.setattr(TrainedTokenizer, "encoder", lambda self: encoder)
     with pytest.raises(KeyboardInterrupt):
         token_files.load(source, tokenizing, "train")
     tokens = token_files.load(source, tokenizing, "train")
@@ -246,7 +246,7 @@ def task_and_counts(text, monkeypatch):
     monkeypatch.setattr(language_task.models, "logits", lambda model, tokens: model(tokens))
     made = task("text", text)
     source = PlainText((text / "train.txt",))
-    return made, token_files.load(source, TrainedHere(source, 300), "text-train").counts
+    return made, token_files.load(source, TrainedTokenizer(source, 300), "text-train").counts
 
 
 @pytest.mark.parametrize("blocks", [None, 5])
@@ -334,7 +334,7 @@ def test_prepare_tokenizes_beforehand(text, monkeypatch, capsys):
     length = sum(len(line) + 1 for line in lines_in(PlainText((text / "train.txt",))))
     assert f"training a tokenizer on {length:,} characters" in printed.err
     assert f"tokenizing novels-train, {length:,} characters" in printed.err
-    monkeypatch.setattr(TrainedHere, "encoder", None)
+    monkeypatch.setattr(TrainedTokenizer, "encoder", None)
     prepare.main()
     monkeypatch.setattr(sys, "argv", [*words, "--set", "data_options.heldout=none"])
     with pytest.raises(SystemExit) as ended:

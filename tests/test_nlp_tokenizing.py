@@ -12,7 +12,7 @@ from sample_text import encoder_of, lines, lines_in, task, tokens_of
 
 from benchmarks.nlp import texts, tokenizing
 from benchmarks.nlp.texts import PlainText
-from benchmarks.nlp.tokenizing import Encoder, Given, TrainedHere
+from benchmarks.nlp.tokenizing import Encoder, ExistingTokenizer, TrainedTokenizer
 from horovod_dpsgd.errors import DataError
 
 tokenizers = pytest.importorskip("tokenizers")
@@ -40,7 +40,7 @@ def test_unknown_words_of_wikitext_are_one_token(text):
 def test_bpe_is_trained_once(text, cache, monkeypatch):
     digest = encoder_of(text).digest
     (kept,) = cache.rglob("tokenizer.json")
-    monkeypatch.setattr(TrainedHere, "_train", None)
+    monkeypatch.setattr(TrainedTokenizer, "_train", None)
     assert encoder_of(text).digest == digest
     monkeypatch.undo()
     monkeypatch.setenv("XDG_CACHE_HOME", str(cache))
@@ -65,7 +65,7 @@ def word_pieces(folder: Path) -> Path:
 def test_a_given_tokenizer_is_used_as_it_is(tmp_path, file):
     path = word_pieces(tmp_path / "own") / "tokenizer.json"
     path.write_bytes(path.read_text().encode("utf-8-sig"))
-    encoder = Given(str(tmp_path / "own" / file), may_fetch=False).encoder()
+    encoder = ExistingTokenizer(str(tmp_path / "own" / file), may_fetch=False).encoder()
     assert tokens_of(encoder, ["the whale <unk>", "", "a ship"]).tolist() == [2, 3, 0, 1, 1, 5, 6, 1]
 
 
@@ -162,7 +162,7 @@ def test_a_tokenizer_in_other_files_is_read_by_transformers(tmp_path):
     settings = {"tokenizer_class": "BertTokenizer", "do_lower_case": False, "model_max_length": 4}
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings))
     assert transformers
-    encoder = Given(str(tmp_path), may_fetch=False).encoder()
+    encoder = ExistingTokenizer(str(tmp_path), may_fetch=False).encoder()
     assert tokens_of(encoder, ["The whale <unk> The whale"]).tolist() == [5, 6, 1, 5, 6, 3]
 
 
@@ -170,5 +170,5 @@ def test_a_tokenizer_that_is_none_is_named(text, tmp_path):
     (tmp_path / "tokenizer.json").write_text("{}")
     words = error_line(DataError, task, "text", text, vocabulary=None, tokenizer=str(tmp_path))
     assert "tokenizer.json is damaged or not a tokenizer" in words
-    words = error_line(DataError, Given(str(text), may_fetch=False).encoder)
+    words = error_line(DataError, ExistingTokenizer(str(text), may_fetch=False).encoder)
     assert f"data_options.tokenizer: {text} cannot be read" in words

@@ -29,7 +29,7 @@ class Alignment(NamedTuple):
     silence: np.ndarray
 
 
-class Unaligned(Exception):
+class AlignmentError(Exception):
     """No alignment was found. The message is the reason; `detail` may add the words or the file concerned."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
@@ -47,19 +47,19 @@ class Aligner:
         self.lexicon = read_lexicon(lexicon) if lexicon else {}
 
     def align(self, sound: np.ndarray, words: tuple[str, ...]) -> Alignment:
-        """Align float32 audio [samples] of 16 kHz with its transcript. Raises Unaligned if that fails."""
+        """Align float32 audio [samples] of 16 kHz with its transcript. Raises AlignmentError if that fails."""
         entries = {word: words_of(word, self._knows) for word in words}
         if unknown := [word for word, entry in entries.items() if entry is None]:
-            raise Unaligned("a word not in the dictionary", " ".join(unknown))
+            raise AlignmentError("a word not in the dictionary", " ".join(unknown))
         words = tuple(entry for word in words for entry in entries[word] or ())
         if not words:
-            raise Unaligned("no words")
+            raise AlignmentError("no words")
         for pcm, beam in product(_versions(sound), WORD_BEAMS):
             try:
                 return _aligned(self._decoder(beam), pcm, words)
             except RuntimeError:  # from the decoder, or from `_aligned` for an incomplete alignment
                 continue
-        raise Unaligned("the aligner found no path")
+        raise AlignmentError("the aligner found no path")
 
     def _knows(self, word: str) -> bool:
         return self._decoder(WORD_BEAMS[0]).lookup_word(word) is not None

@@ -28,7 +28,7 @@ import numpy as np
 import torch
 
 from benchmarks.asr import alignment, features
-from benchmarks.asr.alignment import Aligner, Unaligned
+from benchmarks.asr.alignment import Aligner, AlignmentError
 from benchmarks.asr.commands import WHOLE
 from benchmarks.asr.corpora import Spoken
 from benchmarks.asr.features import MELS, MeanAndVariance
@@ -100,17 +100,17 @@ class Piece:
 
 
 def measure(spoken: Spoken, aligner: Aligner, settings: Settings) -> tuple[np.ndarray, alignment.Alignment]:
-    """Return log-mel features [T, 40] and T aligned states. Raises Unaligned, and DataError for a damaged file."""
+    """Return log-mel features [T, 40] and T aligned states. Raises AlignmentError, and DataError for a damaged file."""
     if spoken.audio is None:
-        raise Unaligned("no audio")
+        raise AlignmentError("no audio")
     sound = features.read_audio(spoken.audio, settings.rate, spoken.excerpt)
     frames = features.log_mel(sound, settings.rate)
     if not len(frames):
-        raise Unaligned("no frames", f"{spoken.audio} has {len(sound)} samples")
+        raise AlignmentError("no frames", f"{spoken.audio} has {len(sound)} samples")
     states, silence = aligner.align(features.resampled(sound, settings.rate, alignment.RATE), spoken.words)
     length = min(len(frames), len(states))
     if max(len(frames), len(states)) > length + SLACK:
-        raise Unaligned("another number of frames in the features than in the alignment")
+        raise AlignmentError("another number of frames in the features than in the alignment")
     return frames[:length], alignment.Alignment(states[:length], silence[:length])
 
 
@@ -123,7 +123,7 @@ def make_piece(path: Path, utterances: list[Spoken], aligner: Aligner, settings:
             # A recording may have hundreds of segments: reading all of it for each would take long
             whole = spoken.audio if spoken.excerpt == WHOLE else None
             digest = hashlib.sha256(whole.read_bytes() if whole else its_frames.tobytes())
-        except Unaligned as problem:
+        except AlignmentError as problem:
             piece.skipped.append((spoken.name, str(problem), problem.detail))
             continue
         except (DataError, OSError) as problem:

@@ -149,7 +149,7 @@ class Table(Mapping[str, np.ndarray]):
         return len(self._arrays)
 
 
-class LeaveOut(Exception):
+class UnusableUtterance(Exception):
     """An utterance cannot be used. The message is the reason."""
 
 
@@ -192,7 +192,7 @@ class KaldiPart:
         for name in self.tables[0]:
             try:
                 streams = self._streams(name, self.tables[0][name].shape[0])
-            except LeaveOut as problem:
+            except UnusableUtterance as problem:
                 reason = reason or f"{name} has {problem}"
                 continue
             except DataError as error:
@@ -212,7 +212,7 @@ class KaldiPart:
                 seen.add(name)
                 try:
                     writer.add(self._joined(name, states, dimensions))
-                except LeaveOut as reason:
+                except UnusableUtterance as reason:
                     writer.skip(name, str(reason))
                 except DataError as error:
                     writer.skip(name, "features that cannot be read", str(error))
@@ -222,10 +222,10 @@ class KaldiPart:
                 writer.skip(name, "no alignment")
 
     def _joined(self, name: str, states: np.ndarray, dimensions: dict[str, int]) -> Utterance:
-        """Return an utterance with its streams concatenated. Raises LeaveOut if it cannot be used."""
+        """Return an utterance with its streams concatenated. Raises UnusableUtterance if it cannot be used."""
         streams = self._streams(name, len(states))
         if different := [stream for stream, frames in streams.items() if frames.shape[1] != dimensions[stream]]:
-            raise LeaveOut(f"another dimension in {different[0]}")
+            raise UnusableUtterance(f"another dimension in {different[0]}")
         frames = np.concatenate(list(streams.values()), 1)
         inputs = hashlib.sha256(np.ascontiguousarray(frames, "<f4").data)
         inputs.update(np.ascontiguousarray(states, "<i4").data)
@@ -248,16 +248,16 @@ class KaldiPart:
                 raise _unreadable(path, error) from error
 
     def _streams(self, name: str, length: int) -> dict[str, np.ndarray]:
-        """Return the frames [T, D] of each stream of an utterance. Raises LeaveOut if a stream is missing."""
+        """Return the frames [T, D] of each stream of an utterance. Raises UnusableUtterance if a stream is missing."""
         if name not in self.speakers:
-            raise LeaveOut("no speaker in utt2spk")
+            raise UnusableUtterance("no speaker in utt2spk")
         streams = {}
         for stream, table, statistics in zip(self.streams, self.tables, self.statistics, strict=True):
             if name not in table:
-                raise LeaveOut(f"no features in {stream.name}")
+                raise UnusableUtterance(f"no features in {stream.name}")
             frames = table[name]
             if len(frames) != length:
-                raise LeaveOut(f"another number of frames in {stream.name} than in the alignment")
+                raise UnusableUtterance(f"another number of frames in {stream.name} than in the alignment")
             its = None if statistics is None else self._by_speaker(statistics, name, f"no statistics for {stream.name}")
             streams[stream.name] = stream.processed(frames, its)
         if self.ivector_table is not None:
@@ -269,14 +269,14 @@ class KaldiPart:
         for key in (name, self.speakers[name]):
             if key in table:
                 return table[key]
-        raise LeaveOut(otherwise)
+        raise UnusableUtterance(otherwise)
 
     def _to_frames(self, vectors: np.ndarray, length: int) -> np.ndarray:
         """Repeat an i-vector [D], or one for each period [T / period, D], forevery frame: returns [T, D]."""
         if vectors.ndim == 1:
             return np.broadcast_to(vectors, (length, len(vectors)))
         if len(vectors) != -(-length // self.ivector_period):
-            raise LeaveOut("a number of i-vectors that does not match the frames and the period")
+            raise UnusableUtterance("a number of i-vectors that does not match the frames and the period")
         return vectors.repeat(self.ivector_period, 0)[:length]
 
 

@@ -27,7 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 import psutil
 
-from benchmarks.comm.methods import FLOOR, GET, HOROVOD, MPI_ALL_REDUCE, SEND, Gossip, Others
+from benchmarks.comm.methods import FLOOR, GET, HOROVOD, MPI_ALL_REDUCE, SEND, Gossip, OtherMethods
 from benchmarks.timing import measure, shared_options
 from benchmarks.timing.output import Output, duration, size_name, with_quartiles
 from horovod_dpsgd.job import hardware
@@ -70,7 +70,7 @@ def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output,
     learners = stopwatch.learners
     rows = []
     for nbytes in sizes:
-        others = Others(learners, nbytes // 4)
+        others = OtherMethods(learners, nbytes // 4)
         methods: dict[str, measure.Contender] = {FLOOR: others.floor}
         if ours:
             gossip = Gossip(learners, others.own, ours["topology"], ours["compression"])

@@ -39,7 +39,7 @@ class Gossip:
         self.exchange.mix()  # publishes first
 
 
-class Others:
+class OtherMethods:
     """Other methods, each of which averages `own` [numel] once. Constructor and `close` are collective.
 
     polite: whether they wait by polling with a back-off. MPI's own wait is fastest, but it spins: with more learners

@@ -41,7 +41,7 @@ from horovod_dpsgd.terminal.progress import bar
 Color = tuple[float, ...]  # one number for each channel
 
 
-class Found(NamedTuple):
+class DataSetFiles(NamedTuple):
     """A data set on this machine.
 
     title: its name for the result; train, heldout: the files of the two parts; remarks: lines to show the user before
@@ -71,7 +71,7 @@ class DataSet:
     mean: Color
     std: Color
     augmentation: CropAndFlip  # of images in memory; images read from disk are augmented as ImageNet is
-    find: Callable[[Path | None, bool], Found]
+    find: Callable[[Path | None, bool], DataSetFiles]
     any_size: bool = False  # images differ in size, and are resized and cropped to one
 
 
@@ -114,7 +114,7 @@ def cifar_batches() -> tuple[dict[str, str], dict[str, str]]:
     return dict(CIFAR10.train_list), dict(CIFAR10.test_list)
 
 
-def find_cifar10(data_dir: Path | None, may_fetch: bool) -> Found:
+def find_cifar10(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     data_dir = _given(data_dir, "cifar10", CIFAR_HELP)
     roots = _roots(data_dir, "cifar10", "cifar10-jpeg")
     for folder in [folder for root in roots for folder in (root / "cifar-10-batches-py", root)]:
@@ -123,7 +123,7 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool) -> Found:
         train, heldout = cifar_batches()
         if missing := [name for name in (*train, *heldout) if not (folder / name).is_file()]:
             raise DataError(f"CIFAR-10 in {folder} is incomplete: {', '.join(missing)} missing; {CIFAR_HELP}")
-        return Found("CIFAR-10", CifarBatches(folder, train), CifarBatches(folder, heldout))
+        return DataSetFiles("CIFAR-10", CifarBatches(folder, train), CifarBatches(folder, heldout))
     root = next((root for root in roots if (root / "train").is_dir()), None)
     if root is None:
         raise DataError(f"--data-dir {data_dir} does not hold CIFAR-10: {CIFAR_HELP}")
@@ -136,7 +136,7 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool) -> Found:
     jpeg = images.path(0).suffix.lower() in (".jpg", ".jpeg")
     title = "CIFAR-10 (JPEG re-encoded)" if jpeg else "CIFAR-10 (image files)"
     remarks = tuple(class_folders.remarks(images, others))
-    return Found(title, DecodedFolders(images, 32, cut=False), DecodedFolders(others, 32, cut=False), remarks)
+    return DataSetFiles(title, DecodedFolders(images, 32, cut=False), DecodedFolders(others, 32, cut=False), remarks)
 
 
 # ---- MNIST, Fashion-MNIST, and others in files of the same names ----
@@ -168,7 +168,7 @@ class IdxFiles:
         return Decoded(images[:, None], labels)
 
 
-def find_fashion_mnist(data_dir: Path | None, may_fetch: bool) -> Found:
+def find_fashion_mnist(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     data_dir = _given(data_dir, "fashion-mnist", FASHION_HELP)
     parts = _idx_files(data_dir, "Fashion-MNIST", FASHION_HELP, "FashionMNIST/raw")
     for name, files in parts.items():
@@ -180,14 +180,14 @@ def find_fashion_mnist(data_dir: Path | None, may_fetch: bool) -> Found:
                 f"{files.labels} is not of Fashion-MNIST, but of another data set with files of these names, as KMNIST "
                 "has them: use --set task=idx"
             )
-    return Found("Fashion-MNIST", parts["train"], parts["t10k"])
+    return DataSetFiles("Fashion-MNIST", parts["train"], parts["t10k"])
 
 
-def find_idx(data_dir: Path | None, may_fetch: bool) -> Found:
+def find_idx(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     data_dir = _given(data_dir, "idx", IDX_HELP)
     parts = _idx_files(data_dir, "images as IDX files", IDX_HELP)
     folder = data_dir.resolve()
-    return Found(folder.parent.name if folder.name == "raw" else folder.name, parts["train"], parts["t10k"])
+    return DataSetFiles(folder.parent.name if folder.name == "raw" else folder.name, parts["train"], parts["t10k"])
 
 
 def _idx_files(data_dir: Path, title: str, help_line: str, *places: str) -> dict[str, IdxFiles]:
@@ -213,10 +213,10 @@ class MnistSplit:
         return Decoded(images[:, None].numpy(), labels.numpy())
 
 
-def find_mnist(data_dir: Path | None, may_fetch: bool) -> Found:
+def find_mnist(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     source = mnist.find_mnist(data_dir, allow_download=may_fetch)
     title = "5,000 digits of MNIST" if source.reduced else "MNIST"
-    return Found(title, MnistSplit(source, 0), MnistSplit(source, 1))
+    return DataSetFiles(title, MnistSplit(source, 0), MnistSplit(source, 1))
 
 
 # ---- folders of images ----
@@ -271,7 +271,7 @@ class DecodedFolders:
         return v2.Compose([v2.Resize(self.size), v2.CenterCrop(self.size), v2.PILToTensor()])(image).numpy()
 
 
-def find_imagenet(data_dir: Path | None, may_fetch: bool) -> Found:
+def find_imagenet(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     data_dir = _given(data_dir, "imagenet", IMAGENET_HELP)
     roots = _roots(data_dir, "imagenet", "ILSVRC/Data/CLS-LOC")
     root = next((root for root in roots if (root / "train").is_dir()), None)
@@ -281,17 +281,17 @@ def find_imagenet(data_dir: Path | None, may_fetch: bool) -> Found:
     if len(train.classes) != 1000:
         raise DataError(f"{train.root} has {len(train.classes)} class folders, not 1,000; task folder accepts any")
     _check_number(train, "ImageNet-1K", 1_281_167)
-    return Found("ImageNet-1K", train, heldout, tuple(class_folders.remarks(train, heldout)))
+    return DataSetFiles("ImageNet-1K", train, heldout, tuple(class_folders.remarks(train, heldout)))
 
 
-def find_folder(data_dir: Path | None, may_fetch: bool) -> Found:
+def find_folder(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     data_dir = _given(data_dir, "folder", FOLDER_HELP)
     train, heldout = class_folders.find_parts(data_dir)
     if len(train.classes) == 1:
         problem = f"{train.root} has a single class folder, {train.classes[0]}"
         raise DataError(f"{problem}, and training needs two or more: if the classes are folders in it, move them up")
     title = f"{data_dir.resolve().name} ({len(train.classes)} classes)"
-    return Found(title, train, heldout, tuple(class_folders.remarks(train, heldout)))
+    return DataSetFiles(title, train, heldout, tuple(class_folders.remarks(train, heldout)))
 
 
 def _check_number(train: ClassFolders, title: str, most: int) -> None:

@@ -18,7 +18,7 @@ from torch.nn import functional as F
 from benchmarks import lora
 from benchmarks.cv import in_memory, models
 from benchmarks.cv.class_folders import ClassFolders
-from benchmarks.cv.datasets import DATA_SETS, DataSet, DecodedFolders, Found
+from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles, DecodedFolders
 from benchmarks.cv.images import BatchRequest, Images, first_of_each_class
 from benchmarks.cv.in_memory import InMemoryImages, RandomImages, Source
 from benchmarks.cv.pixels import USUAL, Range, Ranges
@@ -137,7 +137,7 @@ class ImageTask(Task):
             for samples in (data_set.samples, SYNTHETIC_HELDOUT)
         )
 
-    def _use_files(self, parts: Found, data_set: DataSet) -> list[str]:
+    def _use_files(self, parts: DataSetFiles, data_set: DataSet) -> list[str]:
         """Open both parts. Return lines for the user about files that are left out and about assumed pixel ranges."""
         self.data = parts.title
         self.class_names = parts.train.classes if isinstance(parts.train, ClassFolders) else ()

@@ -39,7 +39,7 @@ def training_view(size: int) -> v2.Transform:
     return v2.Compose([v2.RandomResizedCrop(size), v2.RandomHorizontalFlip(), v2.PILToTensor()])
 
 
-class Prepared(NamedTuple):
+class DecodedBatch(NamedTuple):
     """A batch. damaged: an error line for each of its images that could not be decoded."""
 
     batch: Batch
@@ -53,7 +53,7 @@ class Decoder(Dataset):
         self.folders = folders
         self.for_evaluation, self.for_training = evaluation_view(size), training_view(size)
 
-    def __getitem__(self, request: BatchRequest) -> Prepared | DataError:
+    def __getitem__(self, request: BatchRequest) -> DecodedBatch | DataError:
         """Return the batch, or the error: raised in a worker, its reason would be hidden in two tracebacks."""
         samples, images, damaged = [], [], []
         for sample in request.samples:
@@ -70,7 +70,7 @@ class Decoder(Dataset):
             samples.append(sample)
             images.append(image)
         labels = torch.from_numpy(self.folders.labels[np.array(samples, np.int64)])
-        return Prepared((self._viewed(images, request.seed), labels), tuple(damaged))
+        return DecodedBatch((self._viewed(images, request.seed), labels), tuple(damaged))
 
     def _substitute(self, damaged: int) -> tuple[int, Image.Image] | None:
         """Return the number of a random substitute for a damaged image, the same every time, and the substitute.
@@ -122,7 +122,7 @@ class OnDiskImages(Images):
             raise RuntimeError(f"a DataLoader worker exited unexpectedly while it sent a batch ({error})") from error
         self._idle.append((loader, sampler))
 
-    def _checked(self, prepared: Prepared | DataError) -> Batch:
+    def _checked(self, prepared: DecodedBatch | DataError) -> Batch:
         if isinstance(prepared, DataError):
             raise DataError(*prepared.args)  # a new one: `prepared` would refer to itself through its traceback
         for line in prepared.damaged:

@@ -59,7 +59,7 @@ CORPORA = {
 
 
 @dataclass(frozen=True)
-class Found:
+class CorpusFiles:
     """A corpus on this machine: its title, the training text and the held-out text, if there is one."""
 
     title: str
@@ -67,7 +67,7 @@ class Found:
     heldout: Text | None
 
 
-def find(task: str, data_dir: Path | None, heldout: str, may_fetch: bool) -> Found:
+def find(task: str, data_dir: Path | None, heldout: str, may_fetch: bool) -> CorpusFiles:
     """Return the corpus of a task. heldout: the part to hold out, "valid" or "test".
 
     If the corpus is missing, raise DataError, which says where to get it.
@@ -95,7 +95,7 @@ def find(task: str, data_dir: Path | None, heldout: str, may_fetch: bool) -> Fou
             say(line)
         if code := layouts.encoded_as(text):
             say(f"warning: {text.paths[0]} holds {code}, which are tokenized as text: if they encode a text, give that")
-    return Found(corpus.title or layouts.title(folder, data_dir), train.text, kept.text if kept else None)
+    return CorpusFiles(corpus.title or layouts.title(folder, data_dir), train.text, kept.text if kept else None)
 
 
 # ---- from the hub ----

@@ -16,7 +16,7 @@ from torch.nn import functional as F
 from benchmarks.nlp import corpora, layouts, models, token_files, unigram
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.token_files import Tokens
-from benchmarks.nlp.tokenizing import Given, Tokenizing, TrainedHere, for_transformers
+from benchmarks.nlp.tokenizing import ExistingTokenizer, TokenizerSource, TrainedTokenizer, for_transformers
 from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
@@ -60,7 +60,7 @@ class LanguageTask(Task):
     """
 
     heldout_part = "the valid part"
-    tokenizing: Tokenizing | None = None  # None for synthetic text
+    tokenizing: TokenizerSource | None = None  # None for synthetic text
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe = recipe
@@ -107,7 +107,7 @@ class LanguageTask(Task):
             raise DataError(f"{texts.train.paths[0]} is not {texts.title}: {train.words:,} words; use task text")
         return train, heldout, f"{texts.title} ({tokenizing.description})"
 
-    def _tokenizing(self, texts: corpora.Found, may_fetch: bool) -> Tokenizing:
+    def _tokenizing(self, texts: corpora.CorpusFiles, may_fetch: bool) -> TokenizerSource:
         options = self.options
         if options.vocabulary and not options.tokenizer:
             if may_fetch and self.pretrained:
@@ -115,11 +115,11 @@ class LanguageTask(Task):
                     "the pretrained weights know other tokens than those of this text: use the model's own tokenizer "
                     "by --set data_options.vocabulary=null"
                 )
-            return TrainedHere(texts.train, options.vocabulary)
+            return TrainedTokenizer(texts.train, options.vocabulary)
         if options.tokenizer and not options.vocabulary:
-            return Given(options.tokenizer, may_fetch)
+            return ExistingTokenizer(options.tokenizer, may_fetch)
         if not options.tokenizer and self.recipe.model.startswith(hugging_face.PREFIX):
-            return Given(self.recipe.model.removeprefix(hugging_face.PREFIX), may_fetch)
+            return ExistingTokenizer(self.recipe.model.removeprefix(hugging_face.PREFIX), may_fetch)
         raise RecipeError("data_options: set either vocabulary (trains a tokenizer) or tokenizer (an existing one)")
 
     def _synthetic(self) -> tuple[Tokens, Tokens, str]:

@@ -13,7 +13,7 @@ from benchmarks.nlp import layouts, token_files
 from benchmarks.nlp.encoder_task import DataOptions, EncoderTask
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.texts import PlainText
-from benchmarks.nlp.tokenizing import Given
+from benchmarks.nlp.tokenizing import ExistingTokenizer
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch
@@ -42,8 +42,9 @@ class PassageTask(EncoderTask):
     def _passages(self, files: list[Path], most: int | None, may_fetch: bool) -> Batch:
         ends = self.tokenizer.cls_token_id, self.tokenizer.sep_token_id
         size, texts = self.options.block_size - len(ends), []
+        source = ExistingTokenizer(self.encoder, may_fetch)
         for file in files:
-            tokens = token_files.load(PlainText((file,)), Given(self.encoder, may_fetch), file.stem, may_fetch).numbers
+            tokens = token_files.load(PlainText((file,)), source, file.stem, may_fetch).numbers
             if len(tokens) < size:
                 raise DataError(f"{file}: {len(tokens)} tokens are not enough for a passage of {size}")
             texts.append(tokens[: len(tokens) // size * size].reshape(-1, size))

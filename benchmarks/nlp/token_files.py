@@ -19,7 +19,7 @@ import numpy as np
 
 from benchmarks.cache import cache_folder, found_or_made, key_of
 from benchmarks.nlp.texts import Part, Text
-from benchmarks.nlp.tokenizing import Encoder, Tokenizing
+from benchmarks.nlp.tokenizing import Encoder, TokenizerSource
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import sha256, sync, write_whole
 from horovod_dpsgd.terminal.progress import bar, say
@@ -60,7 +60,7 @@ class Tokens:
         )
 
 
-def load(text: Text, tokenizing: Tokenizing, name: str, verify: bool = True) -> Tokens:
+def load(text: Text, tokenizing: TokenizerSource, name: str, verify: bool = True) -> Tokens:
     """Return the tokens of `text`, mapped from the cache. On a cache miss the text is tokenized first.
 
     verify: compare the checksum of the cached tokens, which reads all of them, and not only their number.
@@ -120,7 +120,7 @@ def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
 
 
 @dataclass
-class Done:
+class Progress:
     """The progress of tokenizing a text."""
 
     tokenizer: str
@@ -130,7 +130,7 @@ class Done:
     parts: int = 0  # as `Text.parts` yields them
 
 
-def _encode(folder: Path, text: Text, encoder: Encoder, dtype: np.dtype[Any], name: str) -> Done:
+def _encode(folder: Path, text: Text, encoder: Encoder, dtype: np.dtype[Any], name: str) -> Progress:
     """Tokenize the text into the partial file, and continue if an earlier attempt was interrupted."""
     done = _begun(folder, encoder.digest, dtype)
     say(f"tokenizing {name}, {text.characters:,} characters, once for all runs")
@@ -157,14 +157,14 @@ def _encode(folder: Path, text: Text, encoder: Encoder, dtype: np.dtype[Any], na
     return done
 
 
-def _begun(folder: Path, tokenizer: str, dtype: np.dtype[Any]) -> Done:
+def _begun(folder: Path, tokenizer: str, dtype: np.dtype[Any]) -> Progress:
     """Return the progress of an earlier attempt, if it used the same tokenizer and its tokens are all on disk."""
     try:
-        done = Done(**json.loads((folder / PROGRESS).read_text()))
+        done = Progress(**json.loads((folder / PROGRESS).read_text()))
         size = (folder / PARTIAL).stat().st_size
     except (OSError, ValueError, TypeError):
-        return Done(tokenizer)
-    return done if done.tokenizer == tokenizer and size >= done.tokens * dtype.itemsize else Done(tokenizer)
+        return Progress(tokenizer)
+    return done if done.tokenizer == tokenizer and size >= done.tokens * dtype.itemsize else Progress(tokenizer)
 
 
 def _batches(parts: Iterable[Part]) -> Iterator[list[Part]]:

@@ -86,7 +86,7 @@ class Encoder:
 
 
 @dataclass(frozen=True)
-class TrainedHere:
+class TrainedTokenizer:
     """Byte-level BPE with `vocabulary` tokens, trained on `text` once and then kept in the cache."""
 
     text: Text
@@ -133,7 +133,7 @@ class TrainedHere:
 
 
 @dataclass(frozen=True)
-class Given:
+class ExistingTokenizer:
     """An existing tokenizer. place: a tokenizer.json, a folder that holds one or any tokenizer that transformers reads,
     or a name on the hub; may_fetch: whether this learner may download it."""
 
@@ -174,13 +174,13 @@ class Given:
 
 # The choice of a tokenizer, before it is loaded or trained. `description` is for results, and the repr of `state()`
 # is hashed for the cache. `encoder()` raises DataError if a file is missing or damaged.
-Tokenizing = TrainedHere | Given
+TokenizerSource = TrainedTokenizer | ExistingTokenizer
 
 
-def for_transformers(tokenizing: Tokenizing) -> Any:
+def for_transformers(tokenizing: TokenizerSource) -> Any:
     """Return the tokenizer as transformers has it: with its special tokens and chat template, if it came with them."""
     library = require("transformers", "exporting a tokenizer")
-    if isinstance(tokenizing, Given):
+    if isinstance(tokenizing, ExistingTokenizer):
         path = Path(tokenizing.place)
         if not path.exists() or any(path.glob("*config.json")):
             return library.AutoTokenizer.from_pretrained(tokenizing.place, local_files_only=not tokenizing.may_fetch)

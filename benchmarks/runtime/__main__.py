@@ -21,7 +21,7 @@ from pathlib import Path
 from benchmarks.runtime import documents, fit, mixing_speed, plots, validate
 from benchmarks.runtime import predict as predicting
 from benchmarks.runtime.costs import Cost
-from benchmarks.runtime.fit import Fitted
+from benchmarks.runtime.fit import FittedCluster
 from benchmarks.runtime.predict import Question
 from benchmarks.runtime.step_times import OTHER_WAYS, WAYS
 from benchmarks.timing import shared_options
@@ -64,7 +64,7 @@ def _predict(args: argparse.Namespace) -> None:
     figures.save(plots.scaling(predictions, predicting.heading(question, link)), args.output / "prediction")
 
 
-def _cluster(measured: list[Lines], args: argparse.Namespace) -> tuple[Fitted, str]:
+def _cluster(measured: list[Lines], args: argparse.Namespace) -> tuple[FittedCluster, str]:
     """Return the cluster, and a description of its link."""
     known = any(lines.name == f"{fit.BETWEEN}-{args.link}" for lines in measured)
     rate = None if known else bits_per_second(args.link or "")
@@ -91,7 +91,7 @@ def _validate(args: argparse.Namespace) -> None:
     figures.save(plots.agreement(compared), args.output / "validation")
 
 
-def _as_csv(compared: list[validate.Compared]) -> str:
+def _as_csv(compared: list[validate.ComparedTime]) -> str:
     lines = []
     for case in compared:
         line = {"file": case.file, "what": case.what, "learners": case.learners, "bytes": case.nbytes}

@@ -6,14 +6,14 @@ import numpy as np
 
 from benchmarks.runtime import idling, mixing_speed, spread_of_delay
 from benchmarks.runtime.idling import Times
-from benchmarks.runtime.validate import Compared
+from benchmarks.runtime.validate import ComparedTime
 from benchmarks.timing.output import Row, duration, off_by
 from horovod_dpsgd.report import table
 
 LARGE = 2**20  # bytes; from this size on, start-up time matters little
 
 
-def errors(compared: Sequence[Compared]) -> str:
+def errors(compared: Sequence[ComparedTime]) -> str:
     """Return a table of median and largest errors, fitted and held out, with a row per group of measurements."""
     rows = []
     for group in dict.fromkeys(case.group for case in compared):
@@ -26,7 +26,7 @@ def errors(compared: Sequence[Compared]) -> str:
     return table.markdown(header, rows)
 
 
-def _errors(compared: Sequence[Compared]) -> list[str]:
+def _errors(compared: Sequence[ComparedTime]) -> list[str]:
     columns = zip(*(case.errors for case in compared), strict=True)
     return [_median_and_largest([error for error in column if error is not None]) for column in columns] or ["", ""]
 
@@ -38,7 +38,7 @@ def _median_and_largest(values: Sequence[float]) -> str:
     return f"{100 * np.median(np.abs(values)):.0f}% ({100 * largest:+.0f}%)"
 
 
-def steps(compared: Sequence[Compared]) -> str:
+def steps(compared: Sequence[ComparedTime]) -> str:
     """Return a table of all measured steps and their predictions."""
     rows = []
     for case in compared:

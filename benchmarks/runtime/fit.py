@@ -24,11 +24,11 @@ EXPONENTS = np.arange(0.5, 3.01, 0.125)  # candidates for `Shared.exponent`
 BETWEEN, STEPS_BETWEEN = "exchange-two-hosts", "step-two-hosts"  # prefixes of the names of measurements between nodes
 IN_ALL_REDUCE = 2.0  # messages in sequence, for two learners
 NO_LINK = Cost(0.0, 0.0)
-LINK, THREAD, DRIVING = "a link", "Horovod's thread", "driving messages"  # keys of `Fitted.sources`
+LINK, THREAD, DRIVING = "a link", "Horovod's thread", "driving messages"  # keys of `FittedCluster.sources`
 
 
 @dataclass
-class Fitted:
+class FittedCluster:
     """A cluster, the files that each of its numbers comes from, and assumptions for what was not measured."""
 
     cluster: Cluster
@@ -110,7 +110,7 @@ def rows_of(measured: Sequence[Lines], method: str) -> list[Row]:
     return [row for lines in measured for row in lines.rows if row.get("method") == method]
 
 
-def cluster(measured: Sequence[Lines], per_node: int, link: str | None = None, need_link: bool = True) -> Fitted:
+def cluster(measured: Sequence[Lines], per_node: int, link: str | None = None, need_link: bool = True) -> FittedCluster:
     """Fit a cluster with `per_node` learners per node.
 
     link: the name of the measurement between two nodes (exchange-two-hosts-LINK); None: the one between real hosts.
@@ -133,7 +133,7 @@ def cluster(measured: Sequence[Lines], per_node: int, link: str | None = None, n
     if remote is not None:
         _fit_link(cluster, remote)
         sources[LINK] = remote.name
-    fitted = Fitted(cluster, sources, assumed)
+    fitted = FittedCluster(cluster, sources, assumed)
     _fit_thread(fitted, measured)
     _fit_driving(fitted, measured, remote.name.removeprefix(BETWEEN) if remote else "")
     return fitted
@@ -165,7 +165,7 @@ def _between(exchanges: Sequence[Lines], link: str | None) -> Lines | None:
     return remote[link]
 
 
-def _fit_thread(fitted: Fitted, measured: Sequence[Lines]) -> None:
+def _fit_thread(fitted: FittedCluster, measured: Sequence[Lines]) -> None:
     """Fit `background` and `overlap` to steps of SSGD."""
     steps = [row for lines in measured if lines.about.get("bench") == "step_overhead" for row in lines.rows]
     ours = [row for row in steps if row["algo"] == "ssgd" and row["learners"] > 1 and "background_cost" in row]
@@ -189,7 +189,7 @@ def _fit_thread(fitted: Fitted, measured: Sequence[Lines]) -> None:
     fitted.sources[THREAD] = f"{len(ours)} rows of step-*"
 
 
-def _fit_driving(fitted: Fitted, measured: Sequence[Lines], link: str) -> None:
+def _fit_driving(fitted: FittedCluster, measured: Sequence[Lines], link: str) -> None:
     """Fit `driving` to steps of DPSGD over the same link.
 
     It is what such a step takes beyond a local one and the communication that the learner waited for.

@@ -12,7 +12,7 @@ from matplotlib.ticker import NullLocator
 from benchmarks.runtime import mixing_speed
 from benchmarks.runtime.predict import Prediction
 from benchmarks.runtime.step_times import OTHER_WAYS, WAYS
-from benchmarks.runtime.validate import Compared
+from benchmarks.runtime.validate import ComparedTime
 from horovod_dpsgd.report.figures import plt
 
 # Okabe and Ito's palette is safe for color-blind readers; markers and line styles differ too.
@@ -61,7 +61,7 @@ def scaling(predictions: Sequence[Prediction], title: str) -> Figure:
     return figure
 
 
-def agreement(compared: Sequence[Compared]) -> Figure:
+def agreement(compared: Sequence[ComparedTime]) -> Figure:
     """Draw predicted against measured times: fitted on the left, held out on the right."""
     figure, axes = _panels(2, 1, "the model against every measurement of benchmarks/comm")
     held_out = [case for case in compared if case.held_out is not None]

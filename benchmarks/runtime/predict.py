@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
 from benchmarks.runtime.costs import Cost
-from benchmarks.runtime.fit import Fitted
+from benchmarks.runtime.fit import FittedCluster
 from benchmarks.runtime.step_times import WAYS, Cluster, Way, averages_done, step_seconds
 from benchmarks.timing.output import csv_text, duration, size_name
 from horovod_dpsgd.report import table
@@ -73,7 +73,7 @@ def as_csv(predictions: Sequence[Prediction]) -> str:
     return csv_text([row | {key: f"{row[key]:.6g}" for key in FRACTIONS} for row in rows])
 
 
-def numbers(fitted: Fitted) -> str:
+def numbers(fitted: FittedCluster) -> str:
     """Return the cluster's numbers as a table, followed by their sources and the assumptions."""
     c = fitted.cluster
     rows = [

@@ -21,7 +21,7 @@ WAY_OF = {"dpsgd": Way("dpsgd", "matching"), "adpsgd": Way("adpsgd", "matching")
 
 
 @dataclass(frozen=True)
-class Compared:
+class ComparedTime:
     """A measurement in seconds, and its predictions.
 
     group: measurements whose errors are summarized together; basis: what the fitted prediction is based on.
@@ -43,7 +43,7 @@ class Compared:
         return self.fitted / self.measured - 1, None if self.held_out is None else self.held_out / self.measured - 1
 
 
-def compare(measured: Sequence[Lines]) -> list[Compared]:
+def compare(measured: Sequence[Lines]) -> list[ComparedTime]:
     """Return all comparisons. Raises UserError if there are none, or too few measurements to fit a cluster."""
     exchanges = [lines for lines in measured if lines.about.get("bench") == "exchange"]
     comparisons = list(_exchanges(exchanges))
@@ -59,7 +59,7 @@ def _methods(exchanges: Sequence[Lines]) -> list[str]:
     return list(dict.fromkeys(row["method"] for lines in exchanges for row in lines.rows))
 
 
-def _exchanges(exchanges: Sequence[Lines]) -> Iterator[Compared]:
+def _exchanges(exchanges: Sequence[Lines]) -> Iterator[ComparedTime]:
     local = [lines for lines in exchanges if not lines.between_nodes]
     for method, lines in product(_methods(local), local):
         others = fit.rows_of([other for other in local if other is not lines], method)
@@ -76,12 +76,12 @@ def _exchanges(exchanges: Sequence[Lines]) -> Iterator[Compared]:
             yield from (_exchange(lines, row, cost.seconds(row["bytes"]), None, "these rows") for row in rows)
 
 
-def _exchange(lines: Lines, row: Row, fitted: float, held_out: float | None, basis: str) -> Compared:
+def _exchange(lines: Lines, row: Row, fitted: float, held_out: float | None, basis: str) -> ComparedTime:
     what, group = row["method"], f"{row['method']}, {'two nodes' if lines.between_nodes else 'one node'}"
-    return Compared(lines.name, group, what, row["learners"], row["bytes"], row["seconds"], fitted, held_out, basis)
+    return ComparedTime(lines.name, group, what, row["learners"], row["bytes"], row["seconds"], fitted, held_out, basis)
 
 
-def _steps(lines: Lines, measured: Sequence[Lines]) -> Iterator[Compared]:
+def _steps(lines: Lines, measured: Sequence[Lines]) -> Iterator[ComparedTime]:
     """Compare steps with predictions from two local steps: beside the algorithm, and with nothing else running."""
     link = lines.name.removeprefix(fit.STEPS_BETWEEN).strip("-") if lines.between_nodes else None
     if link is not None and not any(other.name == f"{fit.BETWEEN}-{link}".strip("-") for other in measured):
@@ -110,4 +110,4 @@ def _steps(lines: Lines, measured: Sequence[Lines]) -> Iterator[Compared]:
             ("from the local step alone", row["seconds"], alone, known),
         ):
             group, held_out = f"{row['algo']} step, {place}, {part}", None if was_fitted else predicted
-            yield Compared(lines.name, group, f"{name}, {part}", n, nbytes, seconds, predicted, held_out, basis)
+            yield ComparedTime(lines.name, group, f"{name}, {part}", n, nbytes, seconds, predicted, held_out, basis)

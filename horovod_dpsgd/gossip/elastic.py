@@ -43,7 +43,7 @@ class ElasticExchange(PartnerExchange):
         self._swap: Callable[[], Swap] | None = None  # returns the swap, once it has started
         self._received: dict[int, Tensor] = {}
         self._peers: dict[int, Peer] = {}
-        self._stragglers = Stragglers(self._network, self.topology.local_steps)
+        self._stragglers = StragglerCheck(self._network, self.topology.local_steps)
 
     def _exchanges_at(self, step: int) -> bool:
         return self.topology.exchange(step) is not None  # also without a partner: others may take this one for theirs
@@ -99,7 +99,7 @@ class ElasticExchange(PartnerExchange):
         self._received = {}
 
 
-class Stragglers:
+class StragglerCheck:
     """Names a learner that slows the job down, once. Waiting spreads to all, so the time between waits counts."""
 
     def __init__(self, network: Network, local_steps: int) -> None:

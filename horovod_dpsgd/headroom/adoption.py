@@ -25,7 +25,7 @@ def trained_by(optimizer: Optimizer, models: Iterable[DistributedDataParallel]) 
     return [model for model in models if held_by(optimizer).intersection(map(id, model.parameters()))]
 
 
-class Adopted(DecentralizedOptimizer):
+class AdoptedOptimizer(DecentralizedOptimizer):
     """Takes a step whenever the script calls `step` of the wrapped optimizer. Raises ValueError if it cannot."""
 
     def __init__(self, optimizer: Optimizer, models: list[DistributedDataParallel]) -> None:

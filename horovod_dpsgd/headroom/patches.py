@@ -22,7 +22,7 @@ def around(owner: object, name: str, replacement: Call) -> None:
     setattr(owner, name, functools.wraps(original)(lambda *args, **named: replacement(original, *args, **named)))
 
 
-class Losses:
+class LossRecorder:
     """Collects each loss whose `backward` is called, without GradScaler's factor."""
 
     def __init__(self) -> None:

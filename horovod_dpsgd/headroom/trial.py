@@ -27,8 +27,8 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 
 from horovod_dpsgd.algorithms.rescaling.optimizers import Rule, rules_of
 from horovod_dpsgd.algorithms.ssgd import SSGD
-from horovod_dpsgd.headroom.adoption import Adopted, held_by, trained_by
-from horovod_dpsgd.headroom.patches import Call, Losses, around, before_saving, reorder_data
+from horovod_dpsgd.headroom.adoption import AdoptedOptimizer, held_by, trained_by
+from horovod_dpsgd.headroom.patches import Call, LossRecorder, around, before_saving, reorder_data
 from horovod_dpsgd.headroom.record import Record
 from horovod_dpsgd.headroom.spec import ADD_LINE, ALGO, NO_STEP, TRIAL, TrialSpec
 from horovod_dpsgd.headroom.undo import Journal
@@ -40,7 +40,7 @@ DDP_TIMEOUT = 20.0  # seconds for which a script without DecentralizedOptimizer 
 WRAPS = re.compile(rb"DecentralizedOptimizer|horovod_dpsgd\.integrations")
 
 
-class CannotBeTried(BaseException):
+class TrialAborted(BaseException):
     """Ends the job, also if the script catches every `Exception` of a step."""
 
 
@@ -84,9 +84,9 @@ class Trial:
     """Watches this process from now on."""
 
     def __init__(self, spec: TrialSpec) -> None:
-        self._spec, self._passes, self.record = spec, Losses(), Record(spec)
+        self._spec, self._passes, self.record = spec, LossRecorder(), Record(spec)
         self._models: weakref.WeakKeyDictionary[DistributedDataParallel, None] = weakref.WeakKeyDictionary()  # in order
-        self._adopted: list[Adopted] = []  # keeps them alive: learners collect garbage at different times
+        self._adopted: list[AdoptedOptimizer] = []  # keeps them alive: learners collect garbage at different times
         self._optimizers: list[weakref.ref[DecentralizedOptimizer]] = []
         self._may_adopt = True
         self._idle_since: float | None = None
@@ -132,7 +132,7 @@ class Trial:
             self._refuse(NO_STEP)
 
     def _wrap(self, wrap: Call, optimizer: DecentralizedOptimizer, *args: Any, **named: Any) -> None:
-        if self._may_adopt and not isinstance(optimizer, Adopted):
+        if self._may_adopt and not isinstance(optimizer, AdoptedOptimizer):
             self._may_adopt = False
             self._passes.take()
             for adopted in self._adopted:  # the script has begun by DDP, and now changes over itself
@@ -163,7 +163,7 @@ class Trial:
 
     def _refuse(self, reason: str) -> NoReturn:
         self._spec.report("refusal", reason)
-        raise CannotBeTried(reason)
+        raise TrialAborted(reason)
 
     # Updates have the rates that are tried. Schedulers see their own
 
@@ -182,7 +182,7 @@ class Trial:
         if not (wrapper or (self._may_adopt and trained_by(optimizer, self._models))):
             self._check_patience()
             return
-        if isinstance(wrapper, Adopted) and not wrapper.is_in_step:
+        if isinstance(wrapper, AdoptedOptimizer) and not wrapper.is_in_step:
             self._refuse(f"the script has replaced its optimizer's step(), or calls it under another name. {ADD_LINE}")
         self._depth = 1
         self._own_rates = [(group, group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None]
@@ -207,7 +207,7 @@ class Trial:
             if held_by(earlier) <= held_by(optimizer):  # the script has replaced it, as after unfreezing layers
                 earlier.close()
         try:
-            self._adopted.append(Adopted(optimizer, trained_by(optimizer, self._models)))
+            self._adopted.append(AdoptedOptimizer(optimizer, trained_by(optimizer, self._models)))
         except ValueError as error:
             self._refuse(f"headroom cannot run the script unchanged: {error}")
         self._note_step(self._adopted[-1])

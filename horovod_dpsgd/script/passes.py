@@ -18,7 +18,7 @@ from horovod_dpsgd.script.step_reports import Position
 RECENT = 8  # steps from which the usual counts are taken
 
 
-class Counts(NamedTuple):
+class StepCounts(NamedTuple):
     """What a script has done between two steps. `Position` explains the first three."""
 
     collectives: float = 0
@@ -38,8 +38,8 @@ class PassCounter:
         self._parameters, self._whereabouts = parameters, whereabouts
         self._watched: Tensor | None = None
         self._handle: RemovableHandle | None = None
-        self._recent: deque[Counts] = deque(maxlen=RECENT)
-        self.usual = Counts()  # the least that recent steps had
+        self._recent: deque[StepCounts] = deque(maxlen=RECENT)
+        self.usual = StepCounts()  # the least that recent steps had
         self._steps = 0
         self.is_paused = self._has_ddp = False
         self.reset()
@@ -127,8 +127,8 @@ class PassCounter:
         self._steps += 1
         if self._steps == 2:  # the first step lacks the calls that follow a step
             self._recent.clear()
-        self._recent.append(Counts(collectives, self._ddp_passes, self._rejections, self._backward_passes))
-        self.usual = Counts(*map(min, zip(*self._recent, strict=True)))
+        self._recent.append(StepCounts(collectives, self._ddp_passes, self._rejections, self._backward_passes))
+        self.usual = StepCounts(*map(min, zip(*self._recent, strict=True)))
         is_unused = self._watched is None or self._watched.grad is None
         if is_unused and (used := [p for p in self._parameters() if p.requires_grad and p.grad is not None]):
             self.watch(used)

@@ -57,7 +57,7 @@ SMALL = 64  # pixels per side: for larger images, names that both have mean torc
 NAMES = (*MODELS, *imagenet.PAPER)
 
 
-class Common(lora.Tuning):
+class CommonOptions(lora.Tuning):
     """What `make` takes forevery model."""
 
     classes: PositiveInt
@@ -83,7 +83,7 @@ def make(
     """
     shape = Shape(classes, width, image_size, channels)
     for_all = {key: options.pop(key) for key in lora.Tuning.model_fields if key in options}
-    common = parse(Common, "model_options", shape._asdict() | for_all)
+    common = parse(CommonOptions, "model_options", shape._asdict() | for_all)
     model = _without_adapters(name, shape, common.pretrained, options)
     return lora.adapted(model, common.lora_rank, head=lora.layers(model)[-1:])
 

@@ -25,7 +25,7 @@ __all__ = ["Model", "find", "logits"]
 GAIN_STD = 0.02
 
 
-class Common(lora.Tuning):
+class CommonOptions(lora.Tuning):
     """Options of all models, except that `pretrained` and `lora_rank` are for hf: models only."""
 
     layer_norm_init: Literal["normal", "ones"] | None = None  # None: the model's default
@@ -56,8 +56,8 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
     may_fetch: whether `hf:` models may be downloaded from the hub. Raises RecipeError for an unknown name, and for an
     unknown or invalid option.
     """
-    names = Common.model_fields.keys()
-    common = parse(Common, "model_options", {key: value for key, value in options.items() if key in names})
+    names = CommonOptions.model_fields.keys()
+    common = parse(CommonOptions, "model_options", {key: value for key, value in options.items() if key in names})
     others = {key: value for key, value in options.items() if key not in names}
     named = name.startswith(hugging_face.PREFIX)
     if common.pretrained and not named:

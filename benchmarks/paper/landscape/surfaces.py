@@ -71,7 +71,7 @@ class Curvature(Contour):
         return {f"{name} abs(min/max)": _of_finite(kind, shares) for name, kind in kinds.items()}
 
 
-class Through(Picture):
+class ThroughSolutions(Picture):
     """The loss on a line or plane through the solutions. states: of each its weights, then its BatchNorm statistics."""
 
     def __init__(self, landscape: Landscape, options: Options) -> None:
@@ -86,7 +86,7 @@ class Through(Picture):
         return self.objective.loss(w)
 
 
-class Plane(Through):
+class Plane(ThroughSolutions):
     """The loss on the plane through three solutions, or through two solutions and a random direction."""
 
     def __init__(self, landscape: Landscape, options: Options) -> None:
@@ -118,7 +118,7 @@ class Plane(Through):
         return markdown(["run", "place", "loss"], rows)
 
 
-class Line(Through):
+class Line(ThroughSolutions):
     """The loss along the line through two solutions, or from a single one along a random filter-normalized direction.
 
     Between two solutions BatchNorm's statistics are interpolated too.
