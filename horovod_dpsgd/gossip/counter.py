@@ -25,7 +25,7 @@ class SharedCounter:
             self._window.Fetch_and_op(value, before, 0, op=MPI.REPLACE)
             self._window.Flush(0)
         self._add = MPI.SUM
-        learners.barrier("the creation of a counter")
+        learners.barrier("the making of a counter")
 
     def take(self) -> int:
         one, taken = np.ones(1, np.int64), np.empty(1, np.int64)
