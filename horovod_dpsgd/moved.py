@@ -34,8 +34,8 @@ MOVES = {
     ("horovod_dpsgd.elastic", "horovod_dpsgd.script"): "optimizer",
     ("horovod_dpsgd.elastic", "horovod_dpsgd.job.elastic"): "learners link membership network options peer state swap",
     ("horovod_dpsgd.gossip", "horovod_dpsgd.gossip"): (
-        "base=exchange neighbours=main_memory nodes=hierarchical pairs=asynchronous peers=main_memory progress=engine "
-        "room=shared_memory slots=exchange"
+        "base=exchange main_memory=host_memory neighbours=host_memory nodes=hierarchical pairs=asynchronous "
+        "peers=host_memory progress=engine room=shared_memory slots=exchange"
     ),
     ("horovod_dpsgd.gossip", "horovod_dpsgd.script"): "joining=uneven_inputs",
     ("horovod_dpsgd.groups", "horovod_dpsgd.job.groups"): "alone find group mpi torch_distributed",
@@ -45,9 +45,10 @@ MOVES = {
     ("horovod_dpsgd.report", "benchmarks.paper.landscape"): "landscape_figures=drawing landscapes=drawing",
     ("horovod_dpsgd.script", "horovod_dpsgd.script"): (
         "agreement=state_sync callers=dcp_callers changes=participant contents=frozen_weights joining=uneven_inputs "
-        "lasting=erased_averages loads=loaded_weights mistakes=warnings refusals=validation skipping=skipped_steps "
+        "loads=loaded_weights mistakes=warnings refusals=validation skipping=skipped_steps "
         "uneven=participant usage=model_hooks"
     ),
+    ("horovod_dpsgd.script", "horovod_dpsgd.script.checks"): "drift erased_averages lasting=erased_averages",
     ("horovod_dpsgd.training", "horovod_dpsgd.job"): "requests=signals signals",
     ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency outcome=result",
     ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape",

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
 from benchmarks.runtime.costs import Cost
-from benchmarks.runtime.fit import Fitted
+from benchmarks.runtime.fit import FittedCluster
 from benchmarks.runtime.step_times import WAYS, Cluster, Way, averages_done, step_seconds
 from benchmarks.timing.output import csv_text, duration, size_name
 from horovod_dpsgd.report import table
@@ -39,7 +39,7 @@ class Prediction:
 
 
 def predict(cluster: Cluster, question: Question, ways: Sequence[Way] = WAYS) -> list[Prediction]:
-    """Return a prediction for every way and number of learners, in this order."""
+    """Return a prediction forevery way and number of learners, in this order."""
     predictions = []
     alone = question.compute * (1 + question.jitter)
     for way in ways:
@@ -73,7 +73,7 @@ def as_csv(predictions: Sequence[Prediction]) -> str:
     return csv_text([row | {key: f"{row[key]:.6g}" for key in FRACTIONS} for row in rows])
 
 
-def numbers(fitted: Fitted) -> str:
+def numbers(fitted: FittedCluster) -> str:
     """Return the cluster's numbers as a table, followed by their sources and the assumptions."""
     c = fitted.cluster
     rows = [

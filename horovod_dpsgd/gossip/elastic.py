@@ -26,11 +26,11 @@ from horovod_dpsgd.topology import restrict
 log = logging.getLogger(__name__)
 
 TIMED = 20  # exchanges. The median of their times is not moved by an evaluation or a checkpoint
-SLOWER, LATER = 1.5, 0.02  # a straggler takes so many times as long as most learners, and so many seconds longer
+SLOWER, LATER = 1.5, 0.02  # the factor, and the seconds, by which a straggler's step exceeds the usual one
 
 
 class ElasticExchange(PartnerExchange):
-    """The exchange with partners that may be absent, or die in it. Weights on a GPU go through main memory."""
+    """The exchange with partners that may be absent, or die in it. Weights on a GPU go through host memory."""
 
     learners: ElasticLearners
 
@@ -43,7 +43,7 @@ class ElasticExchange(PartnerExchange):
         self._swap: Callable[[], Swap] | None = None  # returns the swap, once it has started
         self._received: dict[int, Tensor] = {}
         self._peers: dict[int, Peer] = {}
-        self._stragglers = Stragglers(self._network, self.topology.local_steps)
+        self._stragglers = StragglerCheck(self._network, self.topology.local_steps)
 
     def _exchanges_at(self, step: int) -> bool:
         return self.topology.exchange(step) is not None  # also without a partner: others may take this one for theirs
@@ -99,7 +99,7 @@ class ElasticExchange(PartnerExchange):
         self._received = {}
 
 
-class Stragglers:
+class StragglerCheck:
     """Names a learner that slows the job down, once. Waiting spreads to all, so the time between waits counts."""
 
     def __init__(self, network: Network, local_steps: int) -> None:

@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 
 def is_called_by_dcp() -> bool:
@@ -34,7 +34,7 @@ def wait_for_staging() -> None:
 
 
 def own_names(saved: Iterable[str], own: Iterable[str]) -> dict[str, str]:
-    """Map saved names of tensors to a model's own, which torch.compile and DistributedDataParallel add words to."""
+    """Map saved names of tensors to a model's own, which torch.compile and DistributedDataParallel add prefixes to."""
 
     def bare(name: str) -> tuple[str, ...]:
         return tuple(word for word in name.split(".") if word not in ("_orig_mod", "module"))
@@ -59,3 +59,8 @@ def load_unrounded(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> N
         for key, saved in state.get("state", {}).get(number, {}).items():
             if type(saved) is type(loaded.get(key)) is Tensor and saved.dtype != loaded[key].dtype:
                 loaded[key] = saved.to(loaded[key].device)
+
+
+def non_persistent_buffers(model: nn.Module) -> list[Tensor | None]:
+    """Return the buffers that the model's state dict leaves out."""
+    return [module._buffers.get(name) for module in model.modules() for name in module._non_persistent_buffers_set]

@@ -21,7 +21,7 @@ ENOUGH_FOR_A_MAP = 1e-2
 
 
 class Contour(OfEachRun):
-    """The loss around each solution, along two random filter-normalised directions with the same seed for all runs."""
+    """The loss around each solution, along two random filter-normalized directions with the same seed for all runs."""
 
     def points(self) -> list[Point]:
         axis = self.axis()
@@ -52,7 +52,7 @@ class Contour(OfEachRun):
 class Curvature(Contour):
     """|lambda_min / lambda_max| of the Hessian on the same plane (Li et al. 2018, Section 6; "Hessian 2D projection").
 
-    It includes all weights; Li et al. exclude biases and normalisation layers.
+    It includes all weights; Li et al. exclude biases and normalization layers.
     """
 
     value_options = ("seed", "lanczos_steps")
@@ -71,7 +71,7 @@ class Curvature(Contour):
         return {f"{name} abs(min/max)": _of_finite(kind, shares) for name, kind in kinds.items()}
 
 
-class Through(Picture):
+class ThroughSolutions(Picture):
     """The loss on a line or plane through the solutions. states: of each its weights, then its BatchNorm statistics."""
 
     def __init__(self, landscape: Landscape, options: Options) -> None:
@@ -86,7 +86,7 @@ class Through(Picture):
         return self.objective.loss(w)
 
 
-class Plane(Through):
+class Plane(ThroughSolutions):
     """The loss on the plane through three solutions, or through two solutions and a random direction."""
 
     def __init__(self, landscape: Landscape, options: Options) -> None:
@@ -118,8 +118,8 @@ class Plane(Through):
         return markdown(["run", "place", "loss"], rows)
 
 
-class Line(Through):
-    """The loss along the line through two solutions, or from a single one along a random filter-normalised direction.
+class Line(ThroughSolutions):
+    """The loss along the line through two solutions, or from a single one along a random filter-normalized direction.
 
     Between two solutions BatchNorm's statistics are interpolated too.
     """
