@@ -6,7 +6,7 @@ interrupted measurement continues with the results that exist, with any number o
 
 import json
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -37,6 +37,13 @@ def load(path: Path) -> Points:
     if not lines or "setup" not in lines[0]:
         raise UserError(f"{path} holds no points")
     return Points(path.stem, lines[0]["setup"], [line["point"] | _numbers(line["measured"]) for line in lines[1:]])
+
+
+def save(path: Path, setup: Point, results: Iterable[tuple[Point, Point]]) -> None:
+    """Write such a file from points, each with its measured values."""
+    lines = [{"setup": setup}, *({"point": point, "measured": values} for point, values in results)]
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_whole(path, "".join(json.dumps(line) + "\n" for line in lines))
 
 
 def measure_all(
@@ -123,8 +130,7 @@ def _write(path: Path, setup: Point, points: Sequence[Point], done: dict[str, Po
     """Write all results to one file, first those of `points`, in order, then the others; delete the learners' files."""
     requested = {_key(point): point for point in points}
     keys = [*requested, *(key for key in done if key not in requested)]
-    lines = [{"setup": setup}, *({"point": json.loads(key), "measured": done[key]} for key in keys)]
-    write_whole(path, "".join(json.dumps(line) + "\n" for line in lines))
+    save(path, setup, ((json.loads(key), done[key]) for key in keys))
     for part in path.parent.glob(f"{path.name}.part-*"):
         part.unlink()
 

@@ -16,6 +16,7 @@ from benchmarks.paper.pretrained import LADDER, LEARNERS, ONLY_THE_RESULT
 from benchmarks.paper.tables import ACCURACY, LOSS, Measure
 
 RESCALED = dpsgd("DPSGD, rescaled", "rescale_updates=true", style="ssgd-star")
+COMPRESSED = dpsgd("DPSGD, rescaled, compression=64", "rescale_updates=true", "compression=64", style="adpsgd")
 
 
 def _cell_by_cell(cells: Sequence[Cell], _scale: Scale, seeds: Sequence[int]) -> list[Job]:
@@ -33,7 +34,7 @@ def _experiment(name: str, net: Net, usual: float, measure: Measure, *more: tupl
 
 
 EXPERIMENTS = [
-    _experiment("rescaling-resnet", pretrained.RESNET, 1e-3, ACCURACY, (SSGD, 1)),
+    _experiment("rescaling-resnet", pretrained.RESNET, 1e-3, ACCURACY, (SSGD, 1), (COMPRESSED, 1)),
     _experiment("rescaling-encoder", pretrained.ENCODER, 5e-5, ACCURACY),
     _experiment("rescaling-gpt2", pretrained.GPT2, 5e-5, LOSS),
 ]

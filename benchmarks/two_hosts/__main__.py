@@ -17,7 +17,7 @@ IMPOSSIBLE = 3
 
 def main() -> None:
     parser = OneLineParser("python -m benchmarks.two_hosts", description=__doc__)
-    parser.add_argument("--rate", help='limit of each cable in each direction, as "1gbit"; default: none')
+    parser.add_argument("--rate", help='of each cable, as "1gbit", or "2mbit+50ms" with a latency; default: no limit')
     parser.add_argument("--hosts", type=count, default=2, metavar="N", help="default: %(default)s")
     parser.add_argument("--timeout", type=float, default=3600, metavar="SECONDS", help="default: %(default)s")
     parser.add_argument("command", nargs=argparse.REMAINDER)

@@ -3,11 +3,13 @@
 # netns.py starts it as process 1 of new pid, mount and net namespaces, so that nothing is visible outside, and everything
 # ends with this script.
 #   world.sh SCRATCH RATE SSHD "CORES1 CORES2 ..." COMMAND...
-#       RATE: for `tc`, such as 1gbit; "-" for no limit. SSHD: the ssh server for all hosts; "-" for fake_ssh.sh.
+#       RATE: for `tc`, such as 1gbit; "-" for no limit; 2mbit+50ms adds a one-way latency between hosts.
+#       SSHD: the ssh server for all hosts; "-" for fake_ssh.sh.
 #       CORES1 ...: the cores of each host, for `taskset --cpu-list`
 set -eu
 here=$(dirname "$0")
-scratch=$1 rate=$2 sshd=$3 cores=$4
+scratch=$1 rate=${2%+*} sshd=$3 cores=$4
+latency=$(echo "$2" | sed -n 's/.*+\([0-9]*\)ms$/\1/p')
 shift 4
 
 echo '127.0.0.1 localhost' >"$scratch/hosts"
@@ -29,7 +31,18 @@ start_host() { # NAME; sets $pid to a process that holds the host's namespaces
     done
 }
 on() { nsenter --target "$1" --net -- sh -c "$2"; }
-limit() { [ "$rate" = - ] || echo "tc qdisc add dev $1 root tbf rate $rate burst 256k latency 50ms"; }
+# A veth pair passes packets of up to 64 kB, and needs a large burst. With a latency, TCP needs a longer queue
+if [ "$latency" ]; then queue="burst 4k latency $((4 * latency))ms"; else queue="burst 256k latency 50ms"; fi
+limit() { [ "$rate" = - ] || echo "tc qdisc add dev $1 root tbf rate $rate $queue"; }
+cable() { # PORT PID
+    [ "$latency" ] || { ip link add "$1" type veth peer name eth0 netns "$2"; return; }
+    python3 "$here/cable.py" "$1" eth0 $((latency / 2)) &
+    until ip link show eth0 >/dev/null 2>&1; do
+        kill -0 $! 2>/dev/null || { echo "two hosts: a latency needs /dev/net/tun" >&2; exit 90; }
+        sleep 0.02
+    done
+    ip link set eth0 netns "$2"
+}
 
 # A switch with a cable to each host. The hosts' ends are called eth0, because Horovod needs an interface name that all
 # have. Both ends have the limit, or a host could receive from several others at more than the rate.
@@ -39,7 +52,7 @@ for own in $cores; do
     number=$((number + 1))
     start_host "host$number"
     echo "host$number $pid $own" >>"$scratch/started"
-    ip link add "port$number" type veth peer name eth0 netns $pid
+    cable "port$number" $pid
     ip link set "port$number" master switch up
     on $pid "ip addr add 10.77.0.$number/24 dev eth0 && ip link set eth0 up; $(limit eth0)"
     sh -c "$(limit "port$number")"
@@ -47,7 +60,7 @@ done
 
 # the state changes a moment after "up"; until then UCX finds no network
 while read -r _ pid _; do
-    until on "$pid" "ip link show eth0" | grep -q "state UP"; do sleep 0.05; done
+    until on "$pid" "ip link show eth0" | grep -Eq "state (UP|UNKNOWN)"; do sleep 0.05; done
 done <"$scratch/started"
 
 # Launchers name their session folders in TMPDIR by process id. Process ids begin with 1 in every world, so in a common

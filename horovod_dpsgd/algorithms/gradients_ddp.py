@@ -14,6 +14,7 @@ from datetime import timedelta
 from typing import Any
 
 from torch import Tensor, distributed, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
@@ -40,6 +41,9 @@ class ByDDP(Gradients):
         if rank:
             self._compression = PowerSGDState(group, rank, FIRST_COMPRESSED, random_seed=settings.seed)
             network.register_comm_hook(self._compression, powerSGD_hook)
+        elif settings.compressed:
+            # DDP refuses this hook by its name without NCCL, although gloo adds bfloat16 too
+            network.register_comm_hook(group, lambda group, bucket: bf16_compress_hook(group, bucket))
         return network
 
     def _note_gradient(self, _: Tensor) -> None:
@@ -50,6 +54,8 @@ class ByDDP(Gradients):
         return True
 
     def compression(self, step: int) -> float:
+        if self._compression is None and self.algorithm.settings.compressed:
+            return self.algorithm.parameters.dtype.itemsize / 2
         if self._compression is None or step <= FIRST_COMPRESSED:
             return 1.0
         rate, *_ = self._compression.compression_stats()

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 SAMPLED = 8  # r is measured on every eighth weight of a chunk
-HIGHEST = 0.95  # correlation. Above it, small errors of r would change the prediction too much
+MAX_CORRELATION = 0.95  # above it, small errors of r would change the prediction too much
 
 
 class Extrapolation:
@@ -47,7 +47,7 @@ class Extrapolation:
         new, old = update[:, ::SAMPLED], (last[:, ::SAMPLED] - earlier).nan_to_num_(0, 0, 0)
         # Unlike a cosine, this is small if only one of the two updates is a jump
         r = 2 * (new * old).sum(1, keepdim=True) / new.square().addcmul_(old, old).sum(1, keepdim=True)
-        r = r.nan_to_num_(0).clamp_(0, HIGHEST)
+        r = r.nan_to_num_(0).clamp_(0, MAX_CORRELATION)
         values.addcmul_(update, r * (1 - r**self._horizon) / (1 - r))
 
     def state_dict(self) -> dict[str, Any]:

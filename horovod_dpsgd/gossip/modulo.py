@@ -32,10 +32,10 @@ from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
 from horovod_dpsgd.topology import Topology
 
 LEVELS = 16  # of a code
-SHORTEST, LONGEST = 64, 1024  # weights in a chunk. Short chunks rotate badly, and are only for tiny models
-LONGEST_STRIDE = 15  # beyond it, each weight that is read would cost a whole cache line
+MIN_LENGTH, MAX_LENGTH = 64, 1024  # weights in a chunk. Short chunks rotate badly, and are only for tiny models
+MAX_STRIDE = 15  # beyond it, each weight that is read would cost a whole cache line
 CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
-FEWEST_SHARES = 3  # to extrapolate. Larger shares are averaged so often that it gains nothing, and cost more memory
+MIN_SHARES = 3  # to extrapolate. Larger shares are averaged so often that it gains nothing, and cost more memory
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
 # A scale is a byte that stands for 2^(scale / 4 + FINEST). The grid is the next lower power of two
 FINEST, FIRST_SCALE = -44, 96
@@ -79,8 +79,8 @@ class ModuloCodec(Codec):
         weights = sum(p.numel() for p in parameters.parameters)
         budget = 4 * weights / ratio / max(1, partners) - HEADER_BYTES
         budget = max(ALIGNMENT, budget // ALIGNMENT * ALIGNMENT)
-        length = min(LONGEST, max(SHORTEST, 2 ** int(math.log2(budget / 4))))
-        stride = min(LONGEST_STRIDE, round(weights / (2 * budget)) | 1)  # odd: an even one may stay in one column
+        length = min(MAX_LENGTH, max(MIN_LENGTH, 2 ** int(math.log2(budget / 4))))
+        stride = min(MAX_STRIDE, round(weights / (2 * budget)) | 1)  # odd: an even one may stay in one column
         self._chunks = Chunks(parameters, groups, length, stride)
         self._resize(budget)
         self._first, self._advance = 0, self._count  # in chunks: where the first share begins, and how far the next
@@ -90,7 +90,7 @@ class ModuloCodec(Codec):
         self._signs = torch.from_numpy(signs).to(device)
         self._scales = torch.full((len(self._chunks), 1), FIRST_SCALE, dtype=torch.uint8, device=device)
         shares = len(self._chunks) / self._count
-        self.observed_updates = 2 if shares >= FEWEST_SHARES else 0
+        self.observed_updates = 2 if shares >= MIN_SHARES else 0
         self._extrapolation = Extrapolation(horizon=shares * topology.local_steps)
 
     def _resize(self, budget: float) -> None:

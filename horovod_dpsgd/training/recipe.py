@@ -182,6 +182,8 @@ class Recipe(BaseModel):
 
     def _check_mixing(self, takes: Collection[str]) -> None:
         used = self.mixing.used() + ["mixing_strength"] * (self.mixing_strength_end is not None)
+        if "power_sgd_rank" in takes and self.compression == "bfloat16" and not self.power_sgd_rank:
+            used.remove("compression")  # DDP's other communication hook
         for key in (key for key in used if key not in takes):
             raise ValueError(f"{key} is for algo {taking(key)}")
         asynchronous, ranks = ALGORITHMS[self.algo].asynchronous, self.ranks_per_learner
@@ -210,8 +212,9 @@ class Recipe(BaseModel):
         needed = algorithm.needs if uses_mpi else None
         if needed and find_spec(needed) is None:
             raise RecipeError(f"algo {self.algo} needs the package {needed}: make env, in a clone, builds it")
-        if self.power_sgd_rank and uses_mpi:
-            raise RecipeError("power_sgd_rank is an option of PyTorch's SSGD: start the learners by torchrun")
+        if "power_sgd_rank" in algorithm.takes and uses_mpi and (self.power_sgd_rank or self.compression != "none"):
+            key = "power_sgd_rank" if self.power_sgd_rank else "compression"
+            raise RecipeError(f"{key} is an option of PyTorch's SSGD: start the learners by torchrun")
 
     def check_learners(self, size: int) -> None:
         """Raise RecipeError if the recipe cannot be run by `size` learners."""

@@ -1,0 +1,101 @@
+"""Measure the time of a training step, and the bytes that it puts on the network interface, for several methods.
+
+    mpirun ... python benchmarks/paper/link_costs.py AREA METHODS_AS_JSON --output DIR [ARGUMENTS OF ALL RUNS]
+
+METHODS_AS_JSON has a list for each method: its name, the steps of the start and of a block, and the arguments of its
+run. After the start, in which PowerSGD does not compress yet, three blocks are timed. Each learner needs its own host.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+import torch
+
+from benchmarks import tasks
+from benchmarks.paper import points
+from horovod_dpsgd.job import hardware
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.seeds import seed_everything
+from horovod_dpsgd.training.cli import make_task, recipe_of
+from horovod_dpsgd.training.from_recipe import make_algorithm, make_schedule
+from horovod_dpsgd.training.recipe import Recipe
+from horovod_dpsgd.training.run_log import git_revision
+
+BLOCKS = 3
+FILE = "costs.jsonl"
+
+
+def _steps(recipe: Recipe, learners: Learners) -> Iterator[None]:
+    """Yield when the algorithm is ready, and then after each training step."""
+    task = make_task(recipe, tasks.find(recipe.task), learners)
+    seed_everything(recipe.seed)
+    model = task.make_model()
+    algorithm, schedule = make_algorithm(recipe, task.samples, model, learners), make_schedule(recipe, task.samples)
+    network, samples = algorithm.network(model), torch.Generator().manual_seed(learners.rank)
+    size = (recipe.batch_size // learners.size,)
+    batches = task.train_batches(iter(lambda: torch.randint(task.samples, size, generator=samples), None))
+    learners.barrier()
+    try:
+        yield
+        for step, batch in enumerate(batches):
+            for group in algorithm.optimizer.param_groups:
+                group["lr"] = schedule(step)
+            algorithm.begin_step()
+            algorithm.optimizer.zero_grad()
+            with torch.autocast("cpu", torch.bfloat16, enabled=recipe.amp):
+                loss = task.loss(network, batch)
+            loss.backward()
+            algorithm.end_step()
+            yield
+    finally:
+        algorithm.close()
+
+
+def _counters() -> torch.Tensor:
+    """Return the time, and the bytes that this host has sent to others: with headers, acknowledgements and repeats."""
+    lines = [line.replace(":", " ").split() for line in Path("/proc/net/dev").read_text().splitlines()[2:]]
+    sent = sum(int(fields[9]) for fields in lines if fields[0] != "lo")
+    return torch.tensor([time.perf_counter(), sent], dtype=torch.float64)
+
+
+def measure(recipe: Recipe, learners: Learners, start: int, block: int) -> points.Point:
+    """Return the seconds of the start, and each block's seconds and bytes per step, as means over learners."""
+    counters = []
+    for done, _ in enumerate(_steps(recipe, learners)):
+        if done == 0 or (done >= start and (done - start) % block == 0):
+            counters.append(_counters())
+        if done == start + BLOCKS * block:
+            break
+    seconds, nbytes = learners.mean(torch.stack(counters).diff(dim=0)).T
+    per_step = {"seconds": (seconds[1:] / block).tolist(), "bytes": (nbytes[1:] / block).tolist()}
+    return {"start_steps": start, "start_seconds": float(seconds[0])} | per_step
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("area")
+    parser.add_argument("methods", type=json.loads)
+    parser.add_argument("--output", type=Path, required=True)
+    arguments, more = parser.parse_known_args()
+    learners, recipes = connect(), Path(__file__).resolve().parents[1] / arguments.area / "recipes"
+    hardware.use_threads(learners)
+    setup, lines = {"git": learners.by_first(git_revision)}, []
+    for method, start, block, words in arguments.methods:
+        lines.append(({"method": method}, measure(recipe_of([*words, *more], recipes), learners, start, block)))
+        if learners.rank == 0:
+            print(*lines[-1], flush=True)
+    if learners.rank == 0:
+        points.save(arguments.output / FILE, setup | {"link": arguments.output.name}, lines)
+
+
+if __name__ == "__main__":
+    main()
