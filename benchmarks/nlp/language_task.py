@@ -1,4 +1,4 @@
-"""Causal language modelling: predict the next token, in blocks of a text."""
+"""Causal language modeling: predict the next token, in blocks of a text."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from torch.nn import functional as F
 from benchmarks.nlp import corpora, layouts, models, token_files, unigram
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.token_files import Tokens
-from benchmarks.nlp.tokenizing import Given, Tokenizing, TrainedHere, for_transformers
+from benchmarks.nlp.tokenizing import ExistingTokenizer, TokenizerSource, TrainedTokenizer, for_transformers
 from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
@@ -34,12 +34,12 @@ class DataOptions(Options):
     """A recipe's data_options. Set vocabulary or tokenizer; a model hf:NAME otherwise uses its own tokenizer.
 
     block_size: tokens in a sample.
-    vocabulary: train a tokenizer with so many tokens on the text.
+    vocabulary: train a tokenizer with this many tokens on the text.
     tokenizer: use an existing tokenizer: a file, a folder or a name on the hub.
     order: of the blocks in training: "random", reshuffled every epoch, or "sequential", in the order of the text, where
         each learner reads its own stretches.
     heldout: the part of the text to evaluate on.
-    heldout_blocks: evaluate on so many of its blocks, evenly spread (default: all).
+    heldout_blocks: evaluate on this many of its blocks, evenly spread (default: all).
     """
 
     block_size: int = Field(256, ge=4)
@@ -60,7 +60,7 @@ class LanguageTask(Task):
     """
 
     heldout_part = "the valid part"
-    tokenizing: Tokenizing | None = None  # None for synthetic text
+    tokenizing: TokenizerSource | None = None  # None for synthetic text
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe = recipe
@@ -82,7 +82,7 @@ class LanguageTask(Task):
         self.model = models.find(recipe.model, self.classes, self.options.block_size, recipe.model_options, may_fetch)
         self.data = (
             f"{title}, {len(train.numbers):,} tokens of {self.classes:,} different ones, unigram entropy "
-            f"{self.entropy:.4f}; {self._heldout_words()}"
+            f"{self.entropy:.4f}; {self._describe_heldout()}"
         )
 
     def _text(self, may_fetch: bool) -> tuple[Tokens, Tokens, str]:
@@ -105,9 +105,9 @@ class LanguageTask(Task):
         least = corpora.CORPORA[recipe.task].words
         if train.words + train.lines < least:
             raise DataError(f"{texts.train.paths[0]} is not {texts.title}: {train.words:,} words; use task text")
-        return train, heldout, f"{texts.title} ({tokenizing.words})"
+        return train, heldout, f"{texts.title} ({tokenizing.description})"
 
-    def _tokenizing(self, texts: corpora.Found, may_fetch: bool) -> Tokenizing:
+    def _tokenizing(self, texts: corpora.CorpusFiles, may_fetch: bool) -> TokenizerSource:
         options = self.options
         if options.vocabulary and not options.tokenizer:
             if may_fetch and self.pretrained:
@@ -115,11 +115,11 @@ class LanguageTask(Task):
                     "the pretrained weights know other tokens than those of this text: use the model's own tokenizer "
                     "by --set data_options.vocabulary=null"
                 )
-            return TrainedHere(texts.train, options.vocabulary)
+            return TrainedTokenizer(texts.train, options.vocabulary)
         if options.tokenizer and not options.vocabulary:
-            return Given(options.tokenizer, may_fetch)
+            return ExistingTokenizer(options.tokenizer, may_fetch)
         if not options.tokenizer and self.recipe.model.startswith(hugging_face.PREFIX):
-            return Given(self.recipe.model.removeprefix(hugging_face.PREFIX), may_fetch)
+            return ExistingTokenizer(self.recipe.model.removeprefix(hugging_face.PREFIX), may_fetch)
         raise RecipeError("data_options: set either vocabulary (trains a tokenizer) or tokenizer (an existing one)")
 
     def _synthetic(self) -> tuple[Tokens, Tokens, str]:
@@ -144,7 +144,7 @@ class LanguageTask(Task):
         wanted = min(self.options.heldout_blocks or available, available)
         return np.arange(wanted) * available // wanted
 
-    def _heldout_words(self) -> str:
+    def _describe_heldout(self) -> str:
         available, used = len(self.heldout), len(self.evaluated)
         blocks = f"{available:,}" if used == available else f"{used:,} of {available:,}"
         return f"held out: {blocks} blocks of {self.options.block_size} of {self.heldout_part}"
