@@ -100,6 +100,10 @@ def test_a_learners_ranks_agree_through_a_death_and_a_preemption(loaded_python, 
     assert all(torch.equal(seen["mean"], everyone[0]["mean"]) and seen["loss"] < 0.01 for seen in everyone)
 
 
+def test_what_scripts_do_between_steps(loaded_python):
+    assert run(command(loaded_python, 2, 2, PROGRAMS / "elastic_ranks_calls.py"), HUNG, 0).stdout == "passed\n" * 4
+
+
 def test_a_sampler_that_has_asked_the_process_group_is_an_error(loaded_python, tmp_path):
     done = run(command(loaded_python, 2, 1, PROGRAM, tmp_path, "forgetful", 1, "{}"), HUNG, 1)
     assert "Write DistributedSampler(dataset, num_replicas=dpsgd.size(), rank=dpsgd.rank())" in done.stderr

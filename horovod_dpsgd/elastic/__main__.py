@@ -152,6 +152,7 @@ def _say(line: str) -> None:
 
 def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, str]:
     cpus = min([len(os.sched_getaffinity(0)), *cgroups.cpu_quotas().values()])
+    processes = args.learners * args.ranks_per_learner
     variables = {
         "DPSGD_MEET": ",".join(map(str, args.meet)),
         "DPSGD_LISTEN": args.listen,
@@ -174,7 +175,7 @@ def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, 
         "MASTER_PORT": 0,  # any free one
         "LOCAL_RANK": index,
         "LOCAL_WORLD_SIZE": args.learners,
-        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or max(1, int(cpus / args.learners / args.ranks_per_learner)),
+        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or max(1, int(cpus / processes)),
     }
     return os.environ | {name: str(value) for name, value in variables.items()}
 

@@ -55,6 +55,7 @@ class Rank:
         self.ranks.enter("DecentralizedOptimizer()")
         self.model = WholeCopy([model, *(p for group in optimizer.param_groups for p in group["params"])], self.ranks)
         self.is_sharded = any(map(is_sharded, self.model.tensors()))
+        self.device = optimizer.param_groups[0]["params"][0].device
         self.inner: Any = None
         self.step, self.progress, self.signals = 0, Progress(job.size), LearnerSignals(self)
         self.update: Callable[[], object] | None = None
@@ -69,7 +70,7 @@ class Rank:
 
         def start() -> None:
             self.inner = DecentralizedOptimizer(WholeOptimizer(self), self.model.copies[0], **options)
-            self.progress = self.inner._run.progress
+            self.progress, self.inner._run.device = self.inner._run.progress, self.device
             self.progress.count_ranks(job.size)
 
         self.call("DecentralizedOptimizer()", start)
@@ -133,7 +134,7 @@ class Rank:
                 is_tensor = torch.is_tensor(group.get(key)) and torch.is_tensor(values[key])  # it keeps its device
                 group[key] = group[key].copy_(values[key]) if is_tensor else values[key]
         for k, (state, on_gpu) in news.states.items():
-            registered.load(self._others[k], state, on_gpu, self.optimizer.param_groups[0]["params"][0].device)
+            registered.load(self._others[k], state, on_gpu, self.device)
 
     def register(self, thing: Any) -> None:
         self.ranks.enter("register_state()")
@@ -241,11 +242,9 @@ class OptimizerOfRanks(DecentralizedOptimizer):
         """Finish the construction of a `DecentralizedOptimizer`, or of an object of the script's subclass."""
         if schedule_free.is_training(self.optimizer) is not None or isinstance(self.optimizer, torch.optim.LBFGS):
             raise ValueError(f"{type(self.optimizer).__name__} needs learners of one rank in an elastic job")
-        if (mesh := options.pop("mesh")) is not None and mesh.size() > 1:
-            raise ValueError(f"the mesh has {mesh.size()} replicas, but a learner of an elastic job holds only one")
         self.__class__ = cls if (kind := type(self)) is DecentralizedOptimizer else type(kind.__name__, (kind, cls), {})
         module = model.module if isinstance(model, DistributedDataParallel) else model
-        self._rank = rank = Rank(self.optimizer, module, options)
+        self._rank = rank = Rank(self.optimizer, module, options | {"mesh": None})
         self.has_overflowed, self._gradients = False, None
         has_ddp = any(isinstance(part, DistributedDataParallel) for part in model.modules())
         if not (has_ddp or rank.is_sharded):
@@ -259,7 +258,7 @@ class OptimizerOfRanks(DecentralizedOptimizer):
     def _average_gradients(self, model: nn.Module) -> None:
         """Do what DDP would, unless a forward pass shows that there is one around the model."""
         ranks = describe(self._rank.ranks.group.duplicate(), self._rank.ranks.stall_timeout)
-        self._gradients = gradients = LearnerGradients(ranks, self.param_groups[0]["params"][0].device, None)
+        self._gradients = gradients = LearnerGradients(ranks, self._rank.device, None)
         gradients.add(self.optimizer, model)
         gradients.watch()
 

@@ -11,6 +11,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from horovod_dpsgd.job.elastic.state import pack, unpack
@@ -34,6 +35,7 @@ class Run:
 
     everyone: the processes that save a checkpoint together.
     script_optimizer: the one that the script has wrapped. The algorithm's may hold shards or a copy instead.
+    device: where the script's model is, if the algorithm has a copy of it elsewhere.
     registered: the objects given to `register_state`.
     loads: how often a state was loaded, or taken over from another learner.
     on_step: if set, it is called when a step begins, with the job's step at the last call and now.
@@ -44,6 +46,7 @@ class Run:
         self.everyone = self.algorithm.learners
         self.script_optimizer = getattr(self.algorithm.optimizer, "of_whole_tensors", self.algorithm.optimizer)
         self.progress = participant.agreement.progress
+        self.device: torch.device | None = None
         self.registered: list[Any] = []
         self.on_step: Callable[[int, int], None] | None = None
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
@@ -94,7 +97,7 @@ class Run:
         self.loads += 1
 
     def _load(self, thing: Any, state: Any, on_gpu: list[registered.Keys]) -> None:
-        registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
+        registered.load(thing, state, on_gpu, self.device or self.algorithm.parameters.device)
 
     def optimizer_state(self, known: dict[str, int] | None = None) -> dict[str, Any]:
         self.participant.usage.note_checkpoint()

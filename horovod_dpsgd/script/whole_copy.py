@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate, compress
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -33,7 +33,9 @@ class WholeCopy:
         self._things, self._is_leader = things, ranks.is_leader
         tensors = self.tensors()
         if any(map(ddp.ignored, self._modules())) or not all(is_plain(local(t)) for t in tensors):
-            raise ModelError("the ranks of an elastic learner cannot hold quantized or sparse tensors, or their own")
+            raise ModelError("an elastic learner's ranks cannot share quantized, sparse or DDP-ignored tensors")
+        if any(is_sharded(t) and cast(Any, t).device_mesh.size() != ranks.size for t in tensors):
+            raise ModelError(f"a learner of an elastic job is one replica: shard the model over all {ranks.size} ranks")
         if len(set(ranks.gather(tuple((t.shape, t.dtype) for t in tensors)))) > 1:
             raise ModelError("the ranks of this learner have different models: each needs all layers, or their shards")
         sizes = [t.numel() * t.dtype.itemsize for t in tensors]
