@@ -17,7 +17,7 @@ from matplotlib.figure import Figure
 from benchmarks.paper import cv, nlp
 from benchmarks.paper.cells import SSGD, Cell, Method, Net, dpsgd, file_name, settings
 from benchmarks.paper.experiment import Experiment, Outcomes, Scale, markdown
-from benchmarks.paper.launch import Job, Place
+from benchmarks.paper.launch import Job
 from benchmarks.paper.measurement import Measurement
 from benchmarks.paper.mixing import AFTER
 from benchmarks.paper.points import Point
@@ -157,7 +157,7 @@ def _figure(rows: Sequence[Row], panels: Mapping[str, tuple[Mapping[str, Point],
                 x = [statistics.median(cost(points[method.label], runs[0].result["steps"])) for runs in own]
                 _draw(axes, method, marker, x, [[run.heldout_loss for run in runs] for runs in own])
         axes.set(xlabel=label, ylabel="final held-out loss", xscale="log")
-    figures.legend_above(figure, grid, "Median and range of the seeds. Lines lead to the longer runs. Gray: DDP's range")
+    figures.legend_above(figure, grid, "Median and range of the seeds, DDP's in gray. Lines lead to the longer runs")
     return figure
 
 
