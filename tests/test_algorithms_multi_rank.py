@@ -22,10 +22,10 @@ def test_they_do_under_mpirun_and_with_a_learner_that_has_no_partner(mpirun, soa
 
 @pytest.mark.mpi
 def test_frameworks_clip_the_mean_gradient_of_a_learner(torchrun, tmp_path, soak):
-    pytest.importorskip("accelerate")
-    pytest.importorskip("lightning")
     if not soak:
         pytest.skip("only with --soak; test_simulated_gpu.py has a short form")
+    pytest.importorskip("accelerate")
+    pytest.importorskip("lightning")
     done = torchrun(4, PROGRAMS / "several_ranks_in_frameworks.py", tmp_path)
     assert done.stdout.count("passed") == 3
 
