@@ -86,14 +86,14 @@ class Encoder:
 
 
 @dataclass(frozen=True)
-class TrainedHere:
+class TrainedTokenizer:
     """Byte-level BPE with `vocabulary` tokens, trained on `text` once and then kept in the cache."""
 
     text: Text
     vocabulary: int
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         return "byte-level BPE trained on it"
 
     def state(self) -> object:
@@ -119,7 +119,7 @@ class TrainedHere:
             show_progress=False,
         )
         say(f"training a tokenizer on {self.text.characters:,} characters, once for all runs")
-        with ExitStack() as after_reading:  # the library goes on for as long again, on a large text
+        with ExitStack() as after_reading:  # the library continues for as long again, on a large text
             tokenizer.train_from_iterator(self._read(after_reading), trainer)
         write_whole(path, tokenizer.to_str())
         return tokenizer
@@ -133,7 +133,7 @@ class TrainedHere:
 
 
 @dataclass(frozen=True)
-class Given:
+class ExistingTokenizer:
     """An existing tokenizer. place: a tokenizer.json, a folder that holds one or any tokenizer that transformers reads,
     or a name on the hub; may_fetch: whether this learner may download it."""
 
@@ -141,7 +141,7 @@ class Given:
     may_fetch: bool
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         return f"the tokenizer {Path(self.place).name}"
 
     def state(self) -> object:
@@ -172,15 +172,15 @@ class Given:
             ) from error
 
 
-# The choice of a tokenizer, before it is loaded or trained. `words` describes it in results, and the repr of `state()`
+# The choice of a tokenizer, before it is loaded or trained. `description` is for results, and the repr of `state()`
 # is hashed for the cache. `encoder()` raises DataError if a file is missing or damaged.
-Tokenizing = TrainedHere | Given
+TokenizerSource = TrainedTokenizer | ExistingTokenizer
 
 
-def for_transformers(tokenizing: Tokenizing) -> Any:
+def for_transformers(tokenizing: TokenizerSource) -> Any:
     """Return the tokenizer as transformers has it: with its special tokens and chat template, if it came with them."""
     library = require("transformers", "exporting a tokenizer")
-    if isinstance(tokenizing, Given):
+    if isinstance(tokenizing, ExistingTokenizer):
         path = Path(tokenizing.place)
         if not path.exists() or any(path.glob("*config.json")):
             return library.AutoTokenizer.from_pretrained(tokenizing.place, local_files_only=not tokenizing.may_fetch)
