@@ -149,7 +149,8 @@ class MultiRankDPSGD(DPSGD):
             self.masters.write_back(updated=False)
 
     def _mix(self) -> None:
-        if has_partners := self._has_partners(self.step):
+        has_partners = self._has_partners(self.step)
+        if has_partners or self.exchange.codec.observed_updates:
             self._share.read()
         with self._counterparts.inside("step()"):
             super()._mix()
@@ -166,7 +167,7 @@ class MultiRankDPSGD(DPSGD):
     def _take(self, parts: dict[int, torch.Tensor]) -> None:
         """Let each of these ranks broadcast its part of the flat copy, then set the weights to that copy."""
         group = self.gradients.group
-        staged = {root: part.to(group.device) for root, part in parts.items()}  # without NCCL: in main memory
+        staged = {root: part.to(group.device) for root, part in parts.items()}  # without NCCL: in host memory
         for done in [group.broadcast(part, root) for root, part in staged.items()]:
             self.gradients.wait(done)
         for root, part in parts.items():
@@ -177,14 +178,18 @@ class MultiRankDPSGD(DPSGD):
     def own_state(self) -> dict[str, Any]:
         """The state of the exchange is stored under the name of this rank's share, since it fits no other."""
         state = super().own_state()
-        of_exchange = {key: state.pop(key) for key in ("published", *self.exchange.codec.state_dict()) if key in state}
+        of_exchange = {key: state.pop(key) for key in self._keys_of_exchange() if key in state}
         return state | {self._share.name: of_exchange}
+
+    def _keys_of_exchange(self) -> set[str]:
+        return {"published", *self.exchange.codec.state_dict()}
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         checksums = self.learners.gather((self._counterparts.rank, checksum(self.parameters.parameters)))
         if len(set(checksums)) > self._counterparts.size:
             raise ModelError("the ranks of a learner have loaded different weights: place ranks on hosts as before")
-        super().load_own_state({k: v for k, v in state.items() if k != "published"} | state.get(self._share.name, {}))
+        others = {key: state[key] for key in state.keys() - self._keys_of_exchange()}
+        super().load_own_state(others | state.get(self._share.name, {}))
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         """Add what a ring sends inside the learner: all of it to average gradients, and half to gather the weights."""

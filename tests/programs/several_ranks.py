@@ -187,6 +187,16 @@ def compressed():
     check(model, optimizer)
 
 
+def observed_share():
+    """The codec predicts weights from their updates, so it must also see them in steps without an exchange."""
+    optimizer = wrap(model := Network(), compression=4, local_steps=4)
+    seen = []
+    optimizer.algorithm.exchange.codec.observe = lambda _, __, weights: seen.append(torch.cat(weights))
+    train(model, optimizer, range(3))
+    assert len(seen) in (0, 2) and any(job.gather(seen)) and not (seen and torch.equal(*seen))
+    optimizer.close()
+
+
 def rescaled():
     """On a ring each learner draws the partner with which it compares its gradients."""
     model = Network()
@@ -373,8 +383,8 @@ def recipe():
 
 
 CHECKS = (
-    one_learner, equation, ddp_before_and_after, options, compressed, rescaled, overflow, skipped, uneven, unusual_gradients,
-    sparse_and_unfrozen, resumed, checkpointed, loaded_on_rank_0, errors, recipe,
+    one_learner, equation, ddp_before_and_after, options, compressed, observed_share, rescaled, overflow, skipped,
+    uneven, unusual_gradients, sparse_and_unfrozen, resumed, checkpointed, loaded_on_rank_0, errors, recipe,
 )  # fmt: skip
 for each in CHECKS:
     if each.__name__ in sys.argv[1:] or not sys.argv[1:]:
