@@ -48,6 +48,7 @@ def check(recipe: Recipe, learners: int) -> None:
         **{key: key not in BY_MATRICES for key in recipe.mixing.used()},
         **{key: getattr(recipe, key) for key in ("power_sgd_rank", "exempt_vectors", "compile")},
         "accumulate": recipe.accumulate != 1,
+        "ranks_per_learner": recipe.ranks_per_learner not in (None, 1),  # --learners gives the same result
         "optimizer lamb": recipe.optimizer == "lamb",  # it needs the norm of each layer
         "mix_moments with mix_after_update": recipe.mix_after_update and recipe.mix_moments,
     }

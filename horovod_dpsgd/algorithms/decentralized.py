@@ -76,10 +76,14 @@ class Decentralized(Adaptable):
         """Return the codec for `parameters` that `settings.compressed` asks for. Arguments: see `ModuloCodec`."""
         if not (ratio := self.settings.compression_ratio):
             return CopyCodec(self.parameters, bool(self.settings.compressed))
-        group_of = {id(p): index for index, group in enumerate(self.optimizer.param_groups) for p in group["params"]}
-        group_of |= {id(copy): group_of.get(id(p), 0) for p, copy in self.masters.of.values()}
-        groups = [group_of.get(id(p), 0) for p in self.parameters.parameters]
+        groups = self._groups_of(self.parameters.parameters)
         return ModuloCodec(self.parameters, ratio, topology or self.topology, groups, device)
+
+    def _groups_of(self, parameters: Iterable[torch.Tensor]) -> list[int]:
+        """Return the index of each parameter's group in the optimizer. A master copy has that of its parameter."""
+        group_of = {p: index for index, group in enumerate(self.optimizer.param_groups) for p in group["params"]}
+        group_of |= {copy: group_of.get(p, 0) for p, copy in self.masters.of.values()}
+        return [group_of.get(p, 0) for p in parameters]
 
     def count_learners(self) -> int:
         """Return the number of learners that are training."""

@@ -23,7 +23,6 @@ from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Point
 from horovod_dpsgd.errors import ModelError
-from horovod_dpsgd.gossip.codec import CopyCodec
 from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.gossip.share import Share
 from horovod_dpsgd.job import subgroups
@@ -106,13 +105,10 @@ class MultiRankDPSGD(DPSGD):
     def make_exchange(self) -> gossip.Exchange:
         self._share = share = Share(self.parameters, self._place, self._count)
         settings, topology = self.settings, self.topology.inner
-        codec: ModuloCodec | CopyCodec = CopyCodec(share.parameters, bool(settings.compressed))
+        codec: ModuloCodec | bool = bool(settings.compressed)
         if ratio := settings.compression_ratio:
-            group_of = {p: index for index, group in enumerate(self.optimizer.param_groups) for p in group["params"]}
-            group_of |= {copy: group_of.get(p, 0) for p, copy in self.masters.of.values()}
-            codec = ModuloCodec(share.parameters, ratio, topology, [group_of.get(p, 0) for p in share.origins])
-        chosen = codec if settings.compressed else False
-        return gossip.create(self._counterparts, share.parameters, topology, chosen, delay=settings.mixing_delay)
+            codec = ModuloCodec(share.parameters, ratio, topology, self._groups_of(share.origins))
+        return gossip.create(self._counterparts, share.parameters, topology, codec, delay=settings.mixing_delay)
 
     def _has_partners(self, step: int) -> bool:
         return bool(self.topology.partners(step, self.learners.rank))

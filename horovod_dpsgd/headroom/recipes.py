@@ -24,7 +24,7 @@ BARE = (
 PEAK_HELD = ("--log-every", "5", "--set", "decay=constant", "--set", "decay_epochs=[]")
 NO_MIXING = [  # SSGD refuses other values
     f"--set={key}={json.dumps(Recipe.model_fields[key].default)}"
-    for key in (*mixing.DEFAULTS, "mixing_strength_end", "mix_moments")  # only recipes have the last two
+    for key in (*mixing.DEFAULTS, "mixing_strength_end", "mix_moments", "ranks_per_learner")
 ]
 OPTIONS = {"lr": ("--lr",), "batch": ("--lr", "RATE", "--batch-size"), "warmup": ("--warmup",)}  # to print, by --over
 FACTS = ("task", "model", "data", "learners", "global_batch", "lr", "chance_loss", "versions", "hosts", "git")

@@ -13,7 +13,7 @@ from horovod_dpsgd.report.runs import INDIFFERENT, Run, by_settings
 # Keys that belong to the algorithm. Runs that differ in any other key that shapes a result have different conditions.
 METHOD = (
     "algo", "power_sgd_rank", "topology", "noise_std", "mix_moments", *mixing.DEFAULTS, "mixing_strength_end",
-    "optimizer", "slow_learner", "jitter",
+    "ranks_per_learner", "optimizer", "slow_learner", "jitter",
 )  # fmt: skip
 NAMED = ("algo", "topology", "noise_std")  # keys of `METHOD` that `Run.label` has already
 FIRST = ("task", "model")  # name conditions by these first: other differences often follow from them

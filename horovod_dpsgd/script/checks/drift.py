@@ -3,7 +3,8 @@
 Exchanged weights stay together as long as their averages persist, however far apart a large learning rate or
 weak mixing keeps them. So their distance is never judged. It only bounds that of a moving average of them.
 
-Now and then learner 1 sends learner 0 a sample of some unexchanged weights that have changed. Neither waits.
+Now and then the last rank sends rank 0 a sample of some unexchanged weights that have changed. Neither waits. Rank 1
+would not do, as it may belong to the same learner.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ class DriftCheck(StepObserver):
     def __init__(self, algorithm: Adaptable, exchanged: Callable[[], Iterable[Tensor]], is_enabled: bool) -> None:
         group = algorithm.learners.group
         self._algorithm, self._exchanged, self._mailbox = algorithm, exchanged, group.mailbox()
-        self._is_enabled = is_enabled and group.rank < 2 <= group.size
-        self._taken: dict[int, dict[str, Tensor]] = {}  # samples by step: learner 1 keeps its first, learner 0 its last
+        self._is_enabled = is_enabled and group.size > 1 and group.rank in (0, group.size - 1)
+        self._taken: dict[int, dict[str, Tensor]] = {}  # samples by step: the sender keeps its first, rank 0 its last
         self._first: dict[str, float] = {}
         self._references: dict[str, float] = {}  # the largest distance of the most similar exchanged tensor
 
@@ -67,7 +68,7 @@ class DriftCheck(StepObserver):
             self._mailbox.send((step, pairs), 0)
 
     def _compare(self, own: dict[str, Tensor], pairs: list[dict[str, list[float]]]) -> None:
-        """pairs: learner 1's samples of an unexchanged tensor and, if there is one, of the most similar exchanged."""
+        """pairs: the sender's samples of an unexchanged tensor and, if there is one, of the most similar exchanged."""
         named, drifting = dict(self._algorithm.model.named_parameters()), []
         for pair in (pair for pair in pairs if pair.keys() <= own.keys() & named.keys()):
             name = next(iter(pair))
