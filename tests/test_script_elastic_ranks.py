@@ -81,15 +81,13 @@ def test_unsharded_learners_train_by_equation_2(loaded_python, tmp_path, wrapper
     check_equation_2(train(loaded_python, 2, ranks, tmp_path, wrapper, 2)[1], 2)
 
 
-@pytest.mark.parametrize(
-    ("wrapper", "keywords"),
-    [("ddp", {"asynchronous": True, "compression": 4}), pytest.param("fsdp", {"compression": 4}, marks=needs_fsdp)],
-    ids=["asynchronous", "synchronous"],
-)
-def test_a_learners_ranks_agree_through_a_death_and_a_preemption(loaded_python, tmp_path, soak, wrapper, keywords):
-    if wrapper == "fsdp" and not soak:
-        pytest.skip("the example has the death of a sharded learner")
-    done, everyone = train(loaded_python, 2, 2, tmp_path, wrapper, 0, rescale_updates=True, **keywords)
+@pytest.mark.parametrize("asynchronous", [True, False], ids=["asynchronous", "synchronous"])
+@pytest.mark.parametrize("wrapper", ["ddp", pytest.param("fsdp", marks=needs_fsdp)])
+def test_ranks_agree_through_a_death_and_a_preemption(loaded_python, tmp_path, soak, wrapper, asynchronous):
+    if not soak and (wrapper, asynchronous) != ("fsdp", True):
+        pytest.skip("the other combinations are for --soak")
+    keywords = {"asynchronous": asynchronous, "compression": 4, "rescale_updates": True}
+    done, everyone = train(loaded_python, 2, 2, tmp_path, wrapper, 0, **keywords)
     assert re.findall(r"ended by signal (\d+): a new learner starts", done.stderr) == ["9", "15"]
     assert len(list((tmp_path / "saved").iterdir())) == 2  # at the preemption, and at the end
     for leader, life in [(0, 0), (2, 0), (2, 1), (2, 2)]:
@@ -118,6 +116,9 @@ def test_a_learner_ends_at_once_with_the_status_of_the_rank_that_has_failed(load
 
 @needs_fsdp
 def test_the_sharded_example_ends_at_its_loss_after_the_death_of_a_rank(loaded_python, tmp_path, soak):
+    if not soak:
+        pytest.skip("it takes a minute")
+
     def last_loss(*words):
         done = run(command(loaded_python, 2, 2, *words, REPOSITORY / "examples/sharded_transformer.py"), HUNG, 0)
         (loss,) = re.findall(r"loss ([\d.]+), accuracy", done.stdout)
@@ -125,4 +126,4 @@ def test_the_sharded_example_ends_at_its_loss_after_the_death_of_a_rank(loaded_p
 
     disturbed = last_loss(PROGRAMS / "elastic_victim.py", tmp_path)
     assert (tmp_path / "back").exists()
-    assert disturbed < 0.03 + (last_loss() if soak else 0)  # it begins at 2.4
+    assert disturbed == pytest.approx(last_loss(), abs=0.005)  # it begins at 2.4

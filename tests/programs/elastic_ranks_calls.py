@@ -76,7 +76,7 @@ own, statistics = weights(), model[1].running_mean.clone()
 dist.broadcast(statistics, 0)
 mean, mean_statistics = dpsgd.init().mean(own), dpsgd.init().mean(statistics)
 assert optimizer.consensus_distance() > 0
-with pytest.raises(KeyError), optimizer.averaged():
+with pytest.raises(KeyError), optimizer.averaged():  # noqa: PT012
     torch.testing.assert_close([weights(), model[1].running_mean], [mean, mean_statistics])
     raise KeyError
 optimizer.consensus_distance()
