@@ -1,10 +1,11 @@
 """DPSGD between replicas of a model that is larger than a device: the numbered lines are what it adds to FSDP2.
 
-    torchrun --nproc-per-node 4 examples/sharded_transformer.py [FOLDER]
-    horovod-dpsgd elastic --learners 2 --ranks-per-learner 2 examples/sharded_transformer.py [FOLDER]
+    torchrun --nproc-per-node 4 examples/sharded_transformer.py [FOLDER [CHECKPOINTS]]
+    horovod-dpsgd elastic --learners 2 --ranks-per-learner 2 examples/sharded_transformer.py [FOLDER [CHECKPOINTS]]
 
 Two replicas of a small transformer, each divided between two processes, learn to sort letters. Under the second command
-you can kill any process: its learner restarts, and the other one trains on.
+you can kill any process: its learner restarts, and the other one trains on. FOLDER gets the final model, and
+CHECKPOINTS the states to resume from.
 """
 
 import os
@@ -13,6 +14,7 @@ from contextlib import nullcontext
 
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as checkpoint
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -57,7 +59,7 @@ def loss_and_accuracy(count: int, seed: int) -> tuple[torch.Tensor, torch.Tensor
     return nn.functional.cross_entropy(scores, targets), (scores.argmax(1) == targets).float().mean()
 
 
-with optimizer.checkpointing(sys.argv[1], every=20) if len(sys.argv) > 1 else nullcontext():  # 3: resumes and saves
+with optimizer.checkpointing(sys.argv[2], every=20) if len(sys.argv) > 2 else nullcontext():  # 3: resumes and saves
     while (step := optimizer.steps_taken) < STEPS:  # 4: a restarted learner begins where the others are
         loss, _ = loss_and_accuracy(64, seed=1 + step * dpsgd.size() + dpsgd.rank())  # every process has its own data
         optimizer.zero_grad()
@@ -66,8 +68,12 @@ with optimizer.checkpointing(sys.argv[1], every=20) if len(sys.argv) > 1 else nu
         if optimizer.is_first and step % 20 == 0:
             print(f"step {step}: loss {loss.item():.4f}", flush=True)
 
-with optimizer.averaged(), torch.no_grad():  # 5: the replicas' weights differ, so judge their mean
+with optimizer.averaged(), torch.no_grad():  # 5: the replicas' weights differ, so judge and save their mean
     loss, right = loss_and_accuracy(1000, seed=0)
+    has_first = torch.tensor(int(optimizer.is_first))
+    dist.all_reduce(has_first)  # in an elastic job only one learner's process group saves
+    if has_first and len(sys.argv) > 1:
+        checkpoint.save({"model": model.state_dict()}, checkpoint_id=sys.argv[1])
 if optimizer.is_first:
     print(f"loss {loss:.4f}, accuracy {100 * right:.1f} %")
 dist.destroy_process_group()

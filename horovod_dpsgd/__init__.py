@@ -68,7 +68,4 @@ def local_size() -> int:
     return init().local_size
 
 
-if processes.is_elastic() and "RANK" not in os.environ and "torch" in sys.modules:  # this import never loads it
-    import_module("horovod_dpsgd.pytorch.rendezvous").refuse_process_groups()
-
 processes.call_import_hook()

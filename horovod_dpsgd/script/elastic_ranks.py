@@ -325,7 +325,7 @@ class OptimizerOfRanks(DecentralizedOptimizer):
 
     @contextmanager
     def averaged(self, *others: mean.Weights) -> Iterator[None]:
-        rank, leaves = self._rank, list(mean._leaves(others))
+        rank, leaves = self._rank, list(mean.leaves_of(others))
         rank.ranks.enter("averaged()")
         copy = WholeCopy(leaves, rank.ranks)
         block = rank.inner.averaged(*copy.copies) if rank.inner else nullcontext()

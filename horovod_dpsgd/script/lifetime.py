@@ -18,12 +18,12 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
 from horovod_dpsgd.script.participant import of_model, open_in
 from horovod_dpsgd.script.warnings import log
-from horovod_dpsgd.system.processes import at_orderly_exit
+from horovod_dpsgd.system.processes import at_orderly_exit, is_elastic
 
 
 def before_new_optimizer(job: Learners, model: nn.Module) -> None:
     """Warn of a start that the script will not have meant, and close what no learner uses any more. Collective."""
-    if job.size == 1 and TORCHRUN in os.environ:
+    if job.size == 1 and TORCHRUN in os.environ and not is_elastic():
         log.warning("torchrun has started one process, which averages with nobody: give it --nproc-per-node")
     if job.size > 1 and job.rank == 0 and any(other.usage.steps for other in of_model(model, job.group)):
         log.warning(

@@ -52,19 +52,19 @@ def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[No
 
 def modules_and_tensors(things: Iterable[Weights]) -> tuple[list[nn.Module], list[Tensor]]:
     """Return the modules in nested lists and dictionaries, and the tensors that have a mean, the modules' too."""
-    leaves = list(_leaves(things))
+    leaves = list(leaves_of(things))
     tensors = (t for leaf in leaves for t in (leaf.parameters() if isinstance(leaf, nn.Module) else [leaf]))
     modules = [leaf for leaf in leaves if isinstance(leaf, nn.Module)]
     with torch.no_grad():  # of a sharded tensor this process averages its own part
         return modules, [t.to_local() if hasattr(t, "to_local") else t for t in tensors if t.is_floating_point()]
 
 
-def _leaves(thing: object) -> Iterator[nn.Module | Tensor]:
+def leaves_of(thing: object) -> Iterator[nn.Module | Tensor]:
     if isinstance(thing, nn.Module | Tensor):
         yield thing
     elif isinstance(thing, Iterable) and not isinstance(thing, str):
         for part in thing.values() if isinstance(thing, Mapping) else thing:
-            yield from _leaves(part)
+            yield from leaves_of(part)
     else:
         raise TypeError(
             f"averaged() takes modules, tensors, and lists or dictionaries of them, not {type(thing).__name__}: "

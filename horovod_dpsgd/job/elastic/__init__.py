@@ -18,4 +18,5 @@ health       notice weights that have gone bad
 standing     who writes the result; the quorum; the end of the job
 membership   take a place; begin a job, or take over the state of one that runs
 learners     the interface of a fixed group
+ranks        a learner of several processes, of which one is the member of the job
 """
