@@ -22,6 +22,7 @@ from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Stage, Status
 from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.script.asynchronous_run import AsynchronousRun
 from horovod_dpsgd.topology import Matching
 
 NUMEL, COUNTERS = 8192, 32
@@ -60,6 +61,11 @@ class SimulatedNetwork:
     def note(self, **changes):
         self.status = self.status._replace(**changes)
 
+    announce = note
+
+    def in_worker(self, work):
+        work()
+
     def wait_for(self, done, describe, late):
         deadline = self.job.now + 1000
         while not done():
@@ -78,6 +84,10 @@ class Learner:
         self.network = SimulatedNetwork(job, Status(self.number, {}, place, Stage.TRAINING))
         self.count = BatchCount(self.network)
         self.count.restart(0)
+        self.signals = SimpleNamespace(wants_save=False)
+        self.run = SimpleNamespace(_network=self.network, _count=self.count, _saved_for=job.saved_for)
+        self._requests = AsynchronousRun.requests(self.run, self.signals)
+        self._asked = self._requests.__enter__()
         self.build_exchange()
         job.at(job.now + seconds, self._step)
 
@@ -102,6 +112,8 @@ class Learner:
         if not self.is_alive:
             return
         job.at(job.now + self.seconds * job.random.uniform(0.8, 1.2), self._step)
+        if not self.is_waiting and self._asked(0, self.network.status.step):
+            self.is_waiting, self.signals.wants_save, job.saved_for = True, False, self.run._saved_for
         if self.is_waiting:
             return
         others = [place for place in range(job.places) if place != self.place]
@@ -123,6 +135,7 @@ class Job:
         self.random, self.generator = random.Random(seed), torch.Generator().manual_seed(seed)
         self.compression, self.places, self.link, self.drift = compression, len(seconds), link, drift
         self.now, self._events, self._order, self.started, self.sent = 0.0, [], itertools.count(), [], []
+        self.saved_for = 0
         for module in (elastic_pairs, pair_coding, pair_protocol):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
         monkeypatch.setattr(elastic_pairs, "meet", lambda _: self._bring_the_next_to_the_mean())
@@ -169,9 +182,14 @@ class Job:
         self.cut([learner])
         learner.is_alive = False
 
-    def sum_of_weights(self):
-        """Lets the learners come to a mean one after the other, while the rest train on."""
-        self._absent = self.random.sample(self.living, len(self.living))
+    def sum_of_weights(self, signaled=()):
+        """Lets the learners come to a mean one after the other, while the rest train on.
+
+        signaled: learners that get a signal to save. Each learner then comes when the library tells it to.
+        """
+        self._absent, self._is_signaled = self.random.sample(self.living, len(self.living)), bool(signaled)
+        for learner in signaled:
+            learner.signals.wants_save = True
         self._bring_the_next_to_the_mean()
         for learner in self.living:
             learner.is_waiting = False
@@ -180,6 +198,11 @@ class Job:
     def _bring_the_next_to_the_mean(self):
         if self._absent:
             self.run(self.random.uniform(0, 0.2))
+            deadline = self.now + 10
+            while self._is_signaled and not any(learner.is_waiting for learner in self._absent):
+                assert self.now < deadline, "a learner does not follow the request to save"
+                self.next_event()
+            self._absent.sort(key=lambda learner: learner.is_waiting)
             learner = self._absent.pop()
             learner.is_waiting = True
             learner.exchange.settle()

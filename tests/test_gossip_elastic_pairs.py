@@ -1,6 +1,7 @@
 """The asynchronous exchange of an elastic job: on a simulated network, and with learners as threads."""
 
 import random
+import threading
 from functools import partial
 from types import SimpleNamespace
 
@@ -30,17 +31,24 @@ def two_sites(rate):
     return lambda one, other: (1e9, 1e-4) if one // 2 == other // 2 else (rate, 0.02)
 
 
+def replace(job, learner):
+    """The new learner begins with weights that are old when they arrive."""
+    job.kill(learner)
+    old = job.random.choice(job.living).weights.clone()
+    job.run(job.random.uniform(0, 1))
+    job.start(learner.place, learner.seconds, old).exchange.renew()
+
+
 def disturb(job):
     learner, event = job.random.choice(job.living), job.random.choice(["death", "partition", "rebuild", "nothing"])
-    if event == "death":  # its replacement begins with weights that are old when they arrive
-        job.kill(learner)
-        old = job.random.choice(job.living).weights.clone()
-        job.run(job.random.uniform(0, 1))
-        job.start(learner.place, learner.seconds, old).exchange.renew()
+    if event == "death":
+        replace(job, learner)
     elif event == "partition":
         job.cut(job.random.sample(job.living, 2))
         job.run(job.random.uniform(0, 1))
         job.connect()
+        with learner.exchange.continuing():  # as when it moves to the job's step
+            learner.exchange.restart(0)
     elif event == "rebuild":  # as when a layer is unfrozen
         learner.is_waiting = True
         learner.exchange.close()
@@ -60,11 +68,14 @@ def test_the_mean_holds_every_batch_of_every_living_learner_once(monkeypatch, so
                 job.run(chance.uniform(0, 1))
                 if round_:
                     disturb(job)
-            total = job.sum_of_weights()
+            signaled = chance.sample(job.living, chance.randint(1, 2) if round_ % 2 else 0)
+            total = job.sum_of_weights(signaled)
             # Beside its batches a learner has only what it has started with, and what it has exchanged with the dead
             expected = sum(each.updates + each.first + each.taken for each in job.living)
             expected += sum(d for each in job.living for other, d in each.gained.items() if not other.is_alive)
             torch.testing.assert_close(total, expected, rtol=0, atol=0.02, msg=f"seed {seed}, round {round_}")
+            if round_ == 1:  # that signal was a preemption: the learner ends after the save
+                replace(job, signaled[0])
         assert any(difference.any() for learner in job.living for difference in learner.gained.values())
 
 
@@ -91,6 +102,14 @@ def test_a_slow_link_does_not_drive_learners_apart_that_train_alike(monkeypatch)
         assert abs(one - other) < 20  # a transfer takes 100 steps
 
 
+def test_whole_copies_cross_a_slow_link_only_in_both_directions_at_once(monkeypatch):
+    """Also if partners are busy with others, or one direction is slower. A later answer would set its sender back."""
+    job = Job(monkeypatch, 0, "none", [0.1] * 3, lambda one, other: (WHOLE / (2 + 3 * (one < other)), 0.01))
+    job.run(25)
+    whole = [kind for _, _, kind, size in job.sent if size == WHOLE and kind in ("request", "answer")]
+    assert len(whole) > 4 and set(whole) == {"request"}
+
+
 @pytest.mark.parametrize("header", [{}, {"kind": "other"}, {"kind": "answer"}, {"kind": "probe", "sent_at": "now"}])
 def test_a_malformed_message_is_blamed_on_its_sender(monkeypatch, header):
     one, other = Job(monkeypatch, 0, "none", [0.05, 0.05], two_sites(WHOLE)).living
@@ -107,19 +126,20 @@ def test_neighbours_average_while_they_wait_for_another_site(monkeypatch):
     assert sum(kind == "request" for sender, place, kind, _ in job.sent if sender == 0 and place > 1) <= 2
 
 
-def test_auto_sends_what_each_link_carries_in_a_step(monkeypatch):
-    job = Job(monkeypatch, 0, "auto", [0.1] * 4, two_sites(20_000), drift=1)
-    job.run(20)
+def test_auto_fits_an_exchange_into_a_step_and_neighbors_make_up_for_distant_partners(monkeypatch):
+    job = Job(monkeypatch, 0, "auto", [0.1] * 4, two_sites(40_000), drift=1)
+    job.run(10)
     job.sent.clear()
     job.run(10)
     requests = [(one // 2 == other // 2, size) for one, other, kind, size in job.sent if kind == "request"]
     assert {size for is_near, size in requests if is_near} == {WHOLE}
     distant = sorted(size for is_near, size in requests if not is_near)
-    assert 1000 < distant[len(distant) // 2] <= distant[-1] <= 2200
+    assert 1000 < distant[len(distant) // 2] <= distant[-1] <= 2000
+    assert len(requests) - len(distant) > 160, "of 400 steps 200 begin an average, and 67 draw the neighbor"
     first, _, third, _ = job.living
     assert (first.weights - third.weights).std() < (first.updates - third.updates).std() / 5
     rates = first.network.status.link_kbits
-    assert rates[2] == pytest.approx(160, rel=0.3) and rates[1] > 1e5
+    assert rates[2] == pytest.approx(320, rel=0.3) and rates[1] > 1e5
 
 
 def test_status_shows_the_rates_of_links():
@@ -143,6 +163,28 @@ def step(exchange, partner=None):
     exchange.begin(partner)
     with exchange.mixed():
         pass
+
+
+def test_coding_does_not_delay_a_status_and_its_errors_are_raised():
+    with Networks(2) as networks:
+        (busy, _), (partner, _) = map(exchange_of, networks.add_training(2), (0.0, 8.0))
+        has_begun, may_end = threading.Event(), threading.Event()
+
+        def encode(_):
+            has_begun.set()
+            may_end.wait(2 * PATIENCE)
+            raise ZeroDivisionError
+
+        busy._encode = encode
+        step(partner, 0)
+        try:
+            assert has_begun.wait(PATIENCE)
+            in_thread(partial(networks[0].announce, save_at=7))
+            until(lambda: networks[1].training()[0].status.save_at == 7)
+        finally:
+            may_end.set()
+        with pytest.raises(ZeroDivisionError):
+            until(networks[0].note)
 
 
 def test_a_learner_answers_while_it_waits_for_its_device():

@@ -82,9 +82,9 @@ def test_absurd_sizes_break_the_link(server, data):
 
 
 @quick
-@given(st.integers(0, len(Status._fields) - 1), JSON)
+@given(st.sampled_from(Status._fields), JSON)
 def test_a_status_that_is_accepted_can_be_compared(field, value):
-    fields = json.loads(json.dumps(Status(1, {"mean": [1, 2]}, 0, Stage.TRAINING)))
+    fields = json.loads(json.dumps(Status(1, {"mean": [1, 2]}, 0, Stage.TRAINING).as_json()))
     assert Status.parse(fields).sent == {"mean": [1, 2]}
     fields[field] = value
     try:

@@ -291,6 +291,7 @@ def test_a_bug_elsewhere_on_the_network_thread_is_raised_too(job, monkeypatch, w
         {"tag": ["question"]},
         {"tag": ["question"], "at": [1, None]},
         {"status": [1, {}], "serial": 9},
+        {"status": {"born": 1}, "serial": 9},
     ],
     ids=str,
 )

@@ -1,17 +1,20 @@
 """The asynchronous exchange of an elastic job: `pair_protocol` over links that break, with partners that come and go.
 
-The network's thread answers, so a slow learner's x_j follows the others while it computes, and only its gradient is
-old. If two learners send each other whole copies at the same moment, each request is the other's answer. Over a slow
-link an invitation brings that about: an answer that is a whole transfer newer than its request would make the two
-learners differ by the training in between. An answer is kept until its receipt arrives, so that an exchange can be
-finished after a broken link.
+A background thread answers, so a slow learner's x_j follows the others while it computes, and only its gradient is
+stale. An answer is kept until its receipt arrives, so that an exchange can be finished after a broken link.
+
+If two learners send each other whole copies at the same moment, each request is the other's answer. Over a slow link
+they always do, since an answer that is a whole transfer newer than its request would set its sender back by half of
+the training in between. So a learner sends only an invitation, which a partner returns if it is free, or declines.
 """
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from weakref import WeakKeyDictionary
 
 import torch
@@ -30,6 +33,7 @@ from horovod_dpsgd.topology import Topology
 
 PAIR = "pair"  # the tag of the messages
 INVITATION, RECEIPT, REMINDER = "invitation", "receipt", "reminder"
+NO_NUMBER = -1  # of an invitation. A learner has at most one for each partner, and messages keep their order
 FIELDS: dict[str, dict[str, type]] = {  # that each kind of message must have
     REQUEST: {"number": int, "about": list, "coding": dict, "is_one_way": bool},
     INVITATION: {"about": list, "coding": dict},
@@ -47,12 +51,13 @@ _unconfirmed: WeakKeyDictionary[Network, dict[Process, tuple[int, Tensor]]] = We
 class ElasticPairs(PairProtocol[Process]):
     """Holds x_j in host memory: the weights that were published last, plus what averages have added since.
 
-    The network's lock guards all of it. step: counts this learner's steps.
+    It has its own lock, so that coding does not delay heartbeats. That lock is taken before the network's.
+    step: counts this learner's steps.
     """
 
     staleness = None
     exposed_seconds = 0.0
-    _is_settling = False
+    _is_settling = _is_continuing = False
 
     def __init__(
         self, learners: ElasticLearners, parameters: FlatParameters, coding: PairCoding, topology: Topology
@@ -61,24 +66,37 @@ class ElasticPairs(PairProtocol[Process]):
         self.learners, self._topology, membership = learners, topology, learners.membership
         self._network, self._health, self._count = membership.network, membership.health, membership.count
         self.weights = torch.zeros(parameters.numel, dtype=parameters.dtype, device="cpu")
+        self._lock = threading.RLock()
         self._peers: dict[Process, Peer] = {}
+        self._neighbor: int | None = None  # the last partner over a fast link
         self._answers = _unconfirmed.setdefault(self._network, {})
         self.restart(0)
-        self._network.handlers[PAIR] = self._handle
+        self._network.handlers[PAIR] = self._enqueue
 
     def restart(self, step: int) -> None:
         """Forget the averages so far. None take place until the end of the next step."""
-        with self._network.changed:
+        if self._is_continuing:
+            return
+        with self._lock:
             self.step, self._is_published = step, False
             self._unmixed: Tensor | None = None  # x_j without the averages that the model does not have yet
             self._outdated: Tensor | None = None  # the weights that `renew` replaces
             for request in self._requests.values():
                 request.message = None
 
+    @contextmanager
+    def continuing(self) -> Iterator[None]:
+        """Inside the block `restart` has no effect: the learner moves to another step, but keeps its weights."""
+        self._is_continuing = True
+        try:
+            yield
+        finally:
+            self._is_continuing = False
+
     def renew(self) -> None:
         """Replace the model's weights by a partner's, and give none until then. Updates in the meantime are kept."""
         outdated = self.parameters.gather().cpu()
-        with self._network.changed:
+        with self._lock:
             self._outdated, self._tried = outdated, set[Process]()
             self.weights.copy_(outdated)
             self._ask_for_weights()
@@ -107,14 +125,14 @@ class ElasticPairs(PairProtocol[Process]):
 
     def close(self) -> None:
         """Finish this learner's exchanges, and decline further ones."""
-        with self._network.changed:
+        with self._lock:
             self._is_published = False
         self._wait_for_answers()
         self._add_averages()
 
     @torch.no_grad()
     def _add_averages(self) -> None:
-        with self._network.changed:
+        with self._lock:
             added = self._take_averages()
         # Without the lock: a copy to a GPU waits for the backward pass, and partners need their answers meanwhile
         if added is not None:
@@ -131,22 +149,33 @@ class ElasticPairs(PairProtocol[Process]):
     def _publish(self) -> None:
         """Give x_j the model's updates, and ask this step's partner."""
         on_gpu = None if self.weights.device == self.parameters.device else self.parameters.gather().cpu()
-        with self._network.changed:
+        # Without the lock, because the check may have to ask other learners
+        is_healthy = self._health.check(self.parameters.parameters if on_gpu is None else [on_gpu])
+        with self._lock:
             added = self._take_averages()
             self.weights = self.parameters.gather(out=self.weights) if on_gpu is None else on_gpu
             if added is not None:  # they have arrived during the update
                 self._before_change()
                 self.weights += added
-            self._is_published = False  # the check releases the lock if it has to ask other learners
-            self._is_published = self._health.check([self.weights])
+            self._is_published = is_healthy
             self._follow_links()
-            peer = None if self._partner is None else self._network.training().get(self._partner)
-            if peer and self._may_give():
-                self._ask(self._process(peer), **self._about())
+            if self._may_give():
+                self._ask_partner()
             rates = [0] * self._topology.size
             for place, peer in self._network.training().items():
                 rates[place] = round((self._links[place, peer.status.born].bytes_per_second or 0) / 125)
             self._network.note(link_kbits=rates)
+
+    def _ask_partner(self) -> None:
+        """An average over a slow link arrives late or is skipped. A second one over a fast link makes up for that."""
+        training = self._network.training()
+        if self._partner in training:
+            partner = self._process(training[self._partner])
+            self._ask(partner, **self._about())
+            if self._tier(partner) == 0:
+                self._neighbor = self._partner
+            elif self._neighbor in training and self._tier(neighbor := self._process(training[self._neighbor])) == 0:
+                self._ask(neighbor, **self._about())
 
     def _about(self) -> Header:
         """Return what must be equal on both partners. After an unfreezing or a resume it differs for a while."""
@@ -158,14 +187,19 @@ class ElasticPairs(PairProtocol[Process]):
         return is_training and self._is_published and self._outdated is None
 
     def _wait_for_answers(self) -> None:
-        def late() -> list[Peer]:
-            return [self._peers[process] for process in self._awaited()]
+        late: list[Peer] = []
 
         def is_done() -> bool:
-            self._follow_links()
-            return not late()
+            if not self._lock.acquire(blocking=False):  # its holder may need the network's lock, and notifies later
+                return False
+            try:
+                self._follow_links()
+                late[:] = [self._peers[process] for process in self._awaited()]
+            finally:
+                self._lock.release()
+            return not late
 
-        self._network.wait_for(is_done, lambda: f"no answer to an average yet from {late()[0]}", late=late)
+        self._network.wait_for(is_done, lambda: f"no average yet with {', '.join(map(str, late))}", late=late.copy)
 
     # Partners and links
 
@@ -187,7 +221,7 @@ class ElasticPairs(PairProtocol[Process]):
         return process
 
     def _follow_links(self) -> None:
-        for peer in self._network.peers.values():
+        for peer in self._network.peers.copy().values():
             if (peer.status.place, peer.status.born) in self._requests:
                 self._process(peer)
         self._ask_for_weights()
@@ -215,32 +249,52 @@ class ElasticPairs(PairProtocol[Process]):
 
     def _request(self, partner: Process, header: Header, base: Tensor | None = None) -> None:
         is_whole = base is None and header["coding"]["kind"] != SHARE
-        if is_whole and not self.coding.is_auto and self.coding.tier(self._links[partner]):
-            self._send(partner, header | {"kind": INVITATION})
-        super()._request(partner, header, base)
+        if is_whole and not self.coding.is_auto and (tier := self._tier(partner)):
+            header = header | {"kind": INVITATION, "number": NO_NUMBER, "is_one_way": False}
+            self._requests[partner] = Request(header, None, tier, time.monotonic())
+            self._send(partner, header)
+        else:
+            super()._request(partner, header, base)
 
-    def _handle(self, peer: Peer, message: Message) -> None:
-        if self._network.peers.get(peer.address) is not peer:  # the rest of a link that a new one has replaced
-            return
-        header, partner = message.header, self._process(peer)
+    def _answer_invitation(self, partner: Process, header: Header) -> None:
+        own = self._requests.get(partner)
+        if has_invited := own is not None and own.header["kind"] == INVITATION:
+            del self._requests[partner]
+        is_free = has_invited or (not self._is_settling and self._is_free_for(partner))
+        if is_free and self._may_give() and header["about"] == self._about()["about"]:
+            if not has_invited:
+                self._send(partner, header)
+            super()._request(partner, self._about() | {"coding": header["coding"]})
+        elif not has_invited:
+            self._send(partner, {"kind": ANSWER, "number": NO_NUMBER})
+
+    def _enqueue(self, peer: Peer, message: Message) -> None:
+        """Check a message on the network's thread, and leave its coding to another."""
+        header = message.header
         if field(header, "kind", str) not in FIELDS:
             raise Malformed("a message has no valid 'kind'")
         for name, kind in (FIELDS[header["kind"]] | {"batches": list[int], "answered": int | None}).items():
             field(header, name, kind)
         self._count.hear(header["batches"], self._network.status.step)
+        self._network.in_worker(partial(self._handle, peer, message, time.monotonic()))
+
+    def _handle(self, peer: Peer, message: Message, arrived_at: float) -> None:
+        with self._lock:
+            if self._network.peers.get(peer.address) is peer:  # else the link has broken since
+                self._dispatch(self._process(peer), message.header, message.payload, arrived_at)
+
+    def _dispatch(self, partner: Process, header: Header, payload: Tensor, arrived_at: float) -> None:
         number, answer = self._answers.get(partner, (None, NOTHING))
         if header["kind"] == REMINDER:
             answer = answer if number == header["number"] else NOTHING
             self._send(partner, {"kind": ANSWER, "number": header["number"]}, answer)
         elif header["kind"] == INVITATION:
-            is_free = not self._is_settling and self._is_free_for(partner)
-            if is_free and self._may_give() and header["about"] == self._about()["about"]:
-                super()._request(partner, self._about() | {"coding": header["coding"]})
+            self._answer_invitation(partner, header)
         elif header["kind"] != RECEIPT:
-            self._receive(partner, header, message.payload, time.monotonic())
+            self._receive(partner, header, payload, arrived_at)
         elif number == header["number"]:
             del self._answers[partner]
-        if header["kind"] == ANSWER and len(message.payload):
+        if header["kind"] == ANSWER and len(payload):
             self._send(partner, {"kind": RECEIPT, "number": header["number"]})
 
     def _answer(self, partner: Process, header: Header, payload: Tensor, arrived_at: float) -> None:

@@ -22,6 +22,7 @@ TIER_FACTOR = 8  # between the speeds of two tiers
 UNMEASURED = -1  # the tier of a link before its first exchange
 PROBE_BYTES = 2**18  # more than the burst that a rate limiter usually lets through
 GROWTH = 16  # times the largest recent message on a link: the rate of small messages says little about large ones
+ONE_WAY = 0.4  # of a step, for a message: its answer must also arrive in that step, or the next average is skipped
 EXACT, ROUNDED, SHARE = "exact", "rounded", "share"
 
 
@@ -55,7 +56,7 @@ class PairCoding:
     """Chooses the codec of each request. The choice travels in its header, from which both partners get the codec.
 
     make_codec: returns a new codec for weights in host memory.
-    is_auto: whether to send what the link carries in a step: exact weights, rounded ones, or a share of that codec's.
+    is_auto: whether an exchange should fit into a step, with exact weights, rounded ones, or a share of that codec's.
     nbytes: of the last request.
     """
 
@@ -90,7 +91,7 @@ class PairCoding:
         """Return the coding of the next request over this link."""
         tier = self.tier(link)
         codec = self._codecs[tier]
-        nbytes = link.carries(self._seconds) if self.is_auto else codec.nbytes
+        nbytes = link.carries(ONE_WAY * self._seconds) if self.is_auto else codec.nbytes
         for kind, copy in self._copies.items():
             if copy.nbytes <= nbytes if self.is_auto else copy.dtype == codec.dtype:
                 self.nbytes = copy.nbytes

@@ -69,14 +69,16 @@ class PairProtocol(ABC, Generic[Partner]):
     def _awaited(self) -> dict[Partner, Request]:
         return self._requests
 
+    def _tier(self, partner: Partner) -> int:
+        return self.coding.tier(self._links[partner])
+
     def _is_free_for(self, partner: Partner) -> bool:
-        tier = self.coding.tier(self._links[partner])
+        tier = self._tier(partner)
         return partner not in self._requests and all(request.tier != tier for request in self._awaited().values())
 
     def _ask(self, partner: Partner, **header: Any) -> None:
         """Begin an average with `partner`, unless one is in progress with it, or over another link of its tier."""
-        link = self._links[partner]
-        tier = self.coding.tier(link)
+        tier = self._tier(partner)
         if tier == UNMEASURED and not self._probes[partner]:
             self._probe(partner, 0)
             self._probe(partner, self.coding.probe_bytes)
@@ -85,7 +87,7 @@ class PairProtocol(ABC, Generic[Partner]):
             return
         if tier > 0:  # earlier probes may have queued behind other messages
             self._probe(partner, 0)
-        self._request(partner, header | {"coding": self.coding.choose(link)})
+        self._request(partner, header | {"coding": self.coding.choose(self._links[partner])})
 
     def _probe(self, partner: Partner, size: int) -> None:
         """Time a message of so many bytes. An empty one measures the latency."""
@@ -97,7 +99,7 @@ class PairProtocol(ABC, Generic[Partner]):
         """base: send no weights, and add the whole difference between the partner's and these."""
         header = header | {"kind": REQUEST, "number": next(_numbers), "is_one_way": base is not None}
         message = self._encode(header) if base is None else base
-        self._requests[partner] = Request(header, message, self.coding.tier(self._links[partner]), time.monotonic())
+        self._requests[partner] = Request(header, message, self._tier(partner), time.monotonic())
         self._send(partner, header, message.view(torch.uint8) if base is None else NOTHING)
 
     def _receive(self, partner: Partner, header: Header, payload: Tensor, arrived_at: float) -> None:

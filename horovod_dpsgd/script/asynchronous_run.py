@@ -30,7 +30,7 @@ class AsynchronousRun(ElasticRun):
         self._count, self._shares = self._membership.count, Shares(self._membership)
         self._schedules: dict[int, Schedule] = {}  # by the id of the scheduler
         self._began_at = self._saved_for = 0
-        self._lag = self._stale  # after a short partition the counts add up, and the exchanges are finished
+        self._lag = self._stale  # after a short partition the counts add up
 
     def stop_at(self, step: int) -> None:
         self._count.stops.add(step)
@@ -77,10 +77,17 @@ class AsynchronousRun(ElasticRun):
         self._shares.check()
 
     def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
-        """Nobody waits for current weights: they replace this learner's in a later step."""
-        self._go_to(progress)
-        if is_stale or is_new:
-            cast(ElasticPairs, self.algorithm.exchange).renew()
+        """A learner that was cut off keeps its weights, which hold its batches since then, and its exchanges.
+
+        Those of a new or suspended learner would only set the job back. A partner's replace them in a later step.
+        """
+        exchange = cast(ElasticPairs, self.algorithm.exchange)
+        if is_new or (is_stale and self.algorithm.step <= self._network.suspended_at + self._stale):
+            self._go_to(progress)
+            exchange.renew()
+        else:
+            with exchange.continuing():
+                self._go_to(progress)
         return True
 
     def _state(self, request: dict[str, Any]) -> dict[str, Any]:

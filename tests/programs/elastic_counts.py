@@ -2,7 +2,7 @@
 
 So the means of both are equal if no batch is lost or counted twice. A death or a join shifts their difference once.
 Learner 2 is slow, and the answers of learner 1 are late. Learners send themselves signals: SIGUSR1 asks for a
-checkpoint, and with `deaths` SIGKILL ends them.
+checkpoint, and with `deaths` SIGKILL ends them, or SIGTERM does after a checkpoint.
 
 usage: elastic_counts.py FOLDER EPOCHS [deaths]
 """
@@ -77,5 +77,5 @@ with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(fold
                 if optimizer.is_first:
                     tally.note("evaluation")
             if has_deaths and place and len(entered) > 20 and random.Random(epoch).randrange(12) == place:
-                os.kill(os.getpid(), signal.SIGKILL)
+                os.kill(os.getpid(), signal.SIGKILL if epoch // EVALUATE_EVERY % 2 else signal.SIGTERM)
 (folder / f"{place}.json").write_text(json.dumps({"entered": entered, "batches": tally.batches[place].item()}))

@@ -9,6 +9,7 @@ handshake    prove the secret, start TLS, and exchange greetings
 status       the command that asks a job who is there; it and the modules above need no PyTorch
 link         messages over a connection
 peer         another learner: what it says of itself, and the messages to and from it
+events       joins, losses and saves as JSON lines
 mesh         find the other learners, and admit them
 network      heartbeats, messages and waiting
 swap         send a tensor to some learners, and get theirs unless they die

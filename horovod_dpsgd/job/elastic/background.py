@@ -1,4 +1,4 @@
-"""The threads of the network: one event loop for all connections, and a few workers for large transfers."""
+"""The threads of the network: one event loop for all connections, and workers for large transfers and for coding."""
 
 from __future__ import annotations
 
@@ -61,6 +61,19 @@ def in_idle_worker(transfer: Callable[[], int]) -> asyncio.Future[int] | None:
     future: Future[int] = Future()
     _transfers.put((future, transfer))
     return asyncio.wrap_future(future)
+
+
+@functools.cache
+def ordered_jobs() -> SimpleQueue[Callable[[], None]]:
+    """Return the queue of a thread that calls one function after the other. They must not raise."""
+    jobs: SimpleQueue[Callable[[], None]] = SimpleQueue()
+
+    def work() -> None:
+        while True:
+            jobs.get()()
+
+    threading.Thread(target=work, name="horovod_dpsgd-coding", daemon=True).start()
+    return jobs
 
 
 def _work() -> None:

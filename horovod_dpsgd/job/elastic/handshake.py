@@ -29,7 +29,7 @@ from horovod_dpsgd.job.elastic import tls
 from horovod_dpsgd.job.elastic.connection import Connection
 from horovod_dpsgd.job.elastic.malformed import Malformed, decoding, field
 
-PROTOCOL = b"DPSGD/3\n"
+PROTOCOL = b"DPSGD/4\n"
 TOKEN = 32  # bytes of a nonce, and of an HMAC-SHA256
 LONGEST_CALL, LONGEST_ANSWER = 2**16, 2**22  # bytes of a signed message
 PATIENCE = 10.0  # seconds for the whole handshake, whose four round trips may queue behind other learners' weights

@@ -126,7 +126,7 @@ class Membership:
                 return None
             for status in callers():
                 if status.offer is None or len(status.means) < len(means) or (status.place or 0) < self.place:
-                    return f"learner {status.place} has not taken its part in a mean"
+                    return f"learner {status.place} has not contributed to a mean"
             return None if network.training() else self._why_too_few() or self._why_not_connected()
 
         with network.changed:
@@ -221,6 +221,7 @@ class Membership:
         advance(self.network, WEIGHTS, [step - 1])
         advance(self.network, MEAN, [self.mean_turn(step), 0, 0])
         self.network.announce(stage=Stage.TRAINING, step=step)
+        self.network.events.write("joined", self.network.status)
 
     def is_behind(self, slack: int) -> bool:
         """Return whether this learner has just found lost ones again, and the job is more than `slack` steps ahead."""

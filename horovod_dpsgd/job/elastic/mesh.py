@@ -201,7 +201,7 @@ class Mesh(ABC):
     # Both sides
 
     def _greeting(self, **more: Any) -> dict[str, Any]:
-        own = {"job": self._job, "arguments": self._arguments, "status": self.status}
+        own = {"job": self._job, "arguments": self._arguments, "status": self.status.as_json()}
         return own | more | {"learners": [self.address, *self.peers]}
 
     def _meet(self, greeting: dict[str, Any], link: Link, is_kept: bool) -> tuple[Peer | None, set[Address]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import secrets
 import time
@@ -15,6 +16,7 @@ from typing import Any
 from torch import Tensor
 
 from horovod_dpsgd.job.elastic import background
+from horovod_dpsgd.job.elastic.events import EventLog
 from horovod_dpsgd.job.elastic.link import Link, Message, new_bytes
 from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.job.elastic.mesh import Mesh
@@ -35,6 +37,7 @@ class Network(Mesh):
     has_reunited: whether a link to a learner that trains was made while this one trained.
     has_seen_end: whether the last learner to stop training came to the end of its script.
     was_suspended: whether this process has stood still for so long that others may have dropped it.
+    suspended_at: its step when that last happened.
     handlers: by the first word of a tag, a function that gets such messages instead of the peer's inbox. It runs on the
         network's thread with `changed` held, so it may post an answer but must not wait. It reads the header by
         `malformed.field`, whose exception ends the link. Any other exception is raised in the training thread.
@@ -45,10 +48,10 @@ class Network(Mesh):
     def __init__(self, options: Options) -> None:
         super().__init__(options)
         self.has_reunited = self.has_seen_end = self.was_suspended = False
-        self._awake_at = time.clock_gettime(time.CLOCK_BOOTTIME)
+        self._awake_at, self.suspended_at = time.clock_gettime(time.CLOCK_BOOTTIME), -math.inf
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
-        self.stall_timeout = 0.0
+        self.stall_timeout, self.events = 0.0, EventLog(options.job)
         self._failure: BaseException | None = None
         self._last_active = time.monotonic()
         self._empty_since = time.monotonic()
@@ -74,7 +77,8 @@ class Network(Mesh):
         with self.changed:
             self._raise_failure()
             before, self._awake_at = self._awake_at, time.clock_gettime(time.CLOCK_BOOTTIME)  # it counts hibernation
-            self.was_suspended |= self._awake_at - before > self.options.silence - 2 * HEARTBEAT
+            if self._awake_at - before > self.options.silence - 2 * HEARTBEAT:
+                self.was_suspended, self.suspended_at = True, self.status.step
 
     def announce(self, **changes: Any) -> None:
         """Change this learner's status, and tell the others at once."""
@@ -122,6 +126,19 @@ class Network(Mesh):
             yield
         finally:
             self._last_active, self.stall_timeout = time.monotonic(), limit
+
+    def in_worker(self, work: Callable[[], None]) -> None:
+        """Do a handler's slow work on another thread, in the order of these calls, and then notify `changed`."""
+
+        def run() -> None:
+            try:
+                work()
+            except Exception as error:
+                background.loop().call_soon_threadsafe(self._fail, error)
+            with self.changed:
+                self.changed.notify_all()
+
+        background.ordered_jobs().put(run)
 
     def leave(self) -> None:
         """Say that the script has ended. Return when the others have hung up, and so have read all that was sent."""
@@ -259,6 +276,9 @@ class Network(Mesh):
             error = await self._receive_all(peer, peer.link)
             if error and peer.trains and self.status.stage == Stage.TRAINING:
                 log.warning("learner %d, step %d: %s is lost: %s", self.status.place, self.status.step, peer, error)
+            if error and peer.trains and self.status.stage < Stage.ENDED:
+                lost = {"lost_rank": peer.status.place, "lost_host": peer.status.host, "reason": str(error)}
+                self.events.write("lost", self.status, **lost)
         finally:
             await peer.close()
             with self.changed:

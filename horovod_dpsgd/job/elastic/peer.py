@@ -64,12 +64,15 @@ class Status(NamedTuple):
     offer: list[float] | None = None
     link_kbits: Sequence[int] = ()
 
+    def as_json(self) -> dict[str, Any]:
+        """Return the fields by name, without those that have their default."""
+        return {name: value for name, value in self._asdict().items() if value != self._field_defaults.get(name, ...)}
+
     @classmethod
     def parse(cls, fields: Any) -> Status:
         """Raises Malformed for a status that would make this learner fail later, in another thread."""
         with decoding("a status"):
-            named = dict(zip(cls._fields, fields, strict=True))
-            status = cls(*(field(named, name, kind) for name, kind in STATUS_TYPES.items()))
+            status = cls(**{name: field(fields, name, kind) for name, kind in STATUS_TYPES.items() if name in fields})
             if status.checkpoint:
                 field(status.checkpoint, "time", float)
             return status._replace(stage=Stage(status.stage), waited=float(status.waited))
@@ -152,7 +155,7 @@ class Peer:
         """Send this learner's status over both connections. Call it with `changed` held."""
         self._told += 1
         for outbox in filter(None, (self.urgent, self._outbox)):
-            outbox.post(Message({"status": status, "serial": self._told}))
+            outbox.post(Message({"status": status.as_json(), "serial": self._told}))
 
     def hear(self, header: Any, is_urgent: bool) -> None:
         """Take in what the other side's `tell` has sent.
@@ -160,7 +163,7 @@ class Peer:
         `sent` and `stage` say that no tensor follows, so only the main connection changes them. The other fields are
         the newest from either connection, but never of another stage, in which they mean something else.
         """
-        status, serial = Status.parse(field(header, "status", list)), field(header, "serial", int)
+        status, serial = Status.parse(field(header, "status", dict)), field(header, "serial", int)
         sent = self.status.sent if is_urgent else status.sent
         if serial > self._heard if status.stage == self.status.stage else not is_urgent:
             self.status, self._heard = status, serial

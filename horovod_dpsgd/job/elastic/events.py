@@ -1,0 +1,34 @@
+"""Append a learner's events to the file DPSGD_EVENTS as JSON lines, for monitoring. docs/elastic.md has the schema."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import time
+from typing import Any
+
+from horovod_dpsgd.job.elastic.peer import Status
+
+log = logging.getLogger(__name__)
+
+
+class EventLog:
+    """Several learners may share a file, because each line is appended with one write."""
+
+    def __init__(self, job: str) -> None:
+        path = os.environ.get("DPSGD_EVENTS")
+        self._job, self._path, self._has_warned = job, path and os.path.abspath(path), False
+
+    def write(self, event: str, status: Status, **details: Any) -> None:
+        """status: of this learner. A file that cannot be written does not stop training."""
+        if not self._path:
+            return
+        line = {"event": event, "time": time.time(), "job": self._job, "host": status.host, "rank": status.place}
+        try:
+            with open(self._path, "ab", buffering=0) as file:  # opened each time, so that it can be rotated
+                file.write(json.dumps(line | {"step": status.step} | details).encode() + b"\n")
+        except OSError as error:
+            if not self._has_warned:
+                log.warning("events cannot be written to %s: %s", self._path, error.strerror)
+            self._has_warned = True
