@@ -8,9 +8,10 @@ from torch import Tensor
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.gossip import PartnerExchange
 from horovod_dpsgd.script.checks.drift import DriftCheck
 from horovod_dpsgd.script.checks.erased_averages import ErasedAverageCheck
-from horovod_dpsgd.script.checks.partners import PartnerCheck
+from horovod_dpsgd.script.checks.partners import PartnerCheck, ReportedPartnerCheck
 from horovod_dpsgd.script.checks.unaveraged import UnaveragedCheck
 from horovod_dpsgd.script.observer import StepObserver
 
@@ -31,7 +32,9 @@ class RuntimeChecks:
         is_first: bool,
         job_rank: int,
     ) -> None:
-        self.partners, self.unaveraged = PartnerCheck(algorithm), UnaveragedCheck(algorithm, exchanged)
+        needs_reports = isinstance(algorithm, Decentralized) and not isinstance(algorithm.exchange, PartnerExchange)
+        self.partners = (ReportedPartnerCheck if needs_reports else PartnerCheck)(algorithm)
+        self.unaveraged = UnaveragedCheck(algorithm, exchanged)
         self.observers: list[StepObserver] = [self.unaveraged]
         if isinstance(algorithm, Decentralized):
             self.observers += [self.partners, ErasedAverageCheck(algorithm, refuse)]

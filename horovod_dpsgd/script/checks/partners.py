@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+from bisect import bisect
+from collections import deque
+from typing import Any
+
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.gossip import PartnerExchange
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.malformed import field
+from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.warnings import log
 
 EQUAL_UPDATES = 3  # after which weights must be equal: Adam's first update has only the signs of the gradient
 UNEQUAL_STEPS = 3  # for which learning rates must differ: schedulers of several learners may be a step apart
+REPORT, REPORT_EVERY = "report", 10  # the tag of a report, and the steps between two. Each of the first steps has one
+KEPT = 1024  # steps and reports
 
 
 class PartnerCheck(StepObserver):
@@ -51,12 +61,15 @@ class PartnerCheck(StepObserver):
         self._equal[0].add(checksum([weights]))
         self._equal[1].add(checksum(self._algorithm.parameters.parameters))
         if min(map(len, self._equal)) > EQUAL_UPDATES:
-            self._weights_checked = True
-            log.warning(
-                "learners 0 and %d have equal weights after an update: they train on the same batches. Give each its "
-                "own (DistributedSampler with rank=horovod_dpsgd.rank(), or another seed)",
-                partner,
-            )
+            self._warn_about_batches(0, partner, "weights after an update")
+
+    def _warn_about_batches(self, one: int, other: int, what: str) -> None:
+        self._weights_checked = True
+        log.warning(
+            "learners %d and %d have equal %s: they train on the same batches. Give each its own (DistributedSampler "
+            "with rank=horovod_dpsgd.rank(), or another seed)",
+            one, other, what,
+        )  # fmt: skip
 
     def rates(self, partner: int, partner_rate: float) -> None:
         """Warn if the learning rates of learner 0 and its partners keep differing.
@@ -69,10 +82,93 @@ class PartnerCheck(StepObserver):
             return
         rate, partner_rate, partner = last_rates
         self._steps_apart = self._steps_apart + 1 if partner_rate not in (rate, self.rate) else 0
-        if self._steps_apart == UNEQUAL_STEPS and not self.rates_may_differ:
+        if self._steps_apart == UNEQUAL_STEPS:
+            self._warn_about_rates(0, rate, partner, partner_rate)
+
+    def _warn_about_rates(self, rank: int, rate: float, partner: int, partner_rate: float) -> None:
+        if not self.rates_may_differ:
             self.rates_may_differ = True
             log.warning(
-                "the learning rate is %g on learner 0 and %g on learner %d: give schedulers that follow the loss its "
+                "the learning rate is %g on learner %d and %g on learner %d: give schedulers that follow the loss its "
                 "mean over learners (horovod_dpsgd.init().mean_of(loss))",
-                rate, partner_rate, partner,
+                rate, rank, partner_rate, partner,
             )  # fmt: skip
+
+
+class ReportedPartnerCheck(PartnerCheck):
+    """The same warnings where no learner sees another's weights of the same step, as in asynchronous training.
+
+    All learners report to the first: their learning rate at some steps, and checksums of their first two gradients.
+    These are taken at the common initial weights, so they are equal if the batches are. Nobody waits for a report.
+    """
+
+    def __init__(self, algorithm: Algorithm) -> None:
+        super().__init__(algorithm)
+        learners = self._learners = algorithm.learners
+        self._mailbox, self._steps, self._in_flight = learners.group.mailbox(), 0, 0
+        self._network = learners.membership.network if isinstance(learners, ElasticLearners) else None
+        self._checksums: list[int] = []
+        self._owners: dict[int, int] = {}  # the first learner that has reported each checksum
+        self._history = deque[tuple[int, float]](maxlen=KEPT)  # this learner's steps and learning rates
+        self._reports = deque[tuple[int, dict[str, Any]]](maxlen=KEPT)  # that are still to be compared, with senders
+        self._apart: dict[int, int] = {}  # by learner, its successive reports with another learning rate
+        if self._network:
+            self._network.handlers[REPORT] = self._take
+
+    def begin_step(self) -> None:
+        step, rank, self._steps = self._algorithm.step, self._learners.rank, self._steps + 1
+        self.note_rate()
+        while self._history and self._history[-1][0] > step:  # the script has loaded an earlier state
+            self._history.pop()
+        self._history.append((step, self.rate))
+        if self._steps <= 2:
+            gradients = [p.grad for p in self._algorithm.parameters.parameters if type(p.grad) is Tensor]
+            gradients = [gradient.to_dense() for gradient in gradients]
+            self._checksums += [checksum(gradients)] if any(map(torch.any, gradients)) else []
+        if self._steps > REPORT_EVERY and self._steps % REPORT_EVERY:
+            return
+        report = {"step": step, "rate": self.rate, "checksums": self._checksums.copy()}
+        peers = self._network.training() if self._network else {}
+        if (first := min([rank, *peers]) if self._network else 0) == rank:
+            self._reports.append((rank, report))
+            self._compare()
+        elif self._network:
+            peers[first].post_urgent(report | {"tag": [REPORT]})
+        else:
+            self._mailbox.send(report, first)
+            self._in_flight += 1
+
+    def _take(self, peer: Peer, message: Message) -> None:
+        kinds = {"step": int, "rate": float, "checksums": list[int]}
+        self._reports.append((peer.status.place or 0, {key: field(message.header, key, kinds[key]) for key in kinds}))
+
+    def _compare(self) -> None:
+        for message in iter(self._mailbox.receive, None):
+            self._reports.append(message)
+            self._in_flight -= 1
+        history = list(self._history)
+        for sender, report in [self._reports.popleft() for _ in range(len(self._reports))]:
+            for value in report["checksums"]:
+                if self._owners.setdefault(value, sender) != sender and not self._weights_checked:
+                    self._warn_about_batches(self._owners[value], sender, "gradients")
+            # A learner of an elastic job skips steps, so the rate is compared with those just before and after
+            start, end = bisect(history, (report["step"],)), bisect(history, (report["step"] + 1,))
+            if end == len(history):
+                self._reports.append((sender, report))
+            elif start:
+                rates = [rate for _, rate in history[start - 1 : end + 1]]
+                is_equal = 0.999 * min(rates) <= report["rate"] <= 1.001 * max(rates)
+                self._apart[sender] = 0 if is_equal else self._apart.get(sender, 0) + 1
+                if self._apart[sender] == UNEQUAL_STEPS:
+                    self._warn_about_rates(self._learners.rank, rates[1], sender, report["rate"])
+
+    def close(self) -> None:
+        if self._learners.group.uses_mpi:  # MPI might deliver a report that is left over to a later mailbox
+            self._in_flight = sum(self._learners.gather(self._in_flight))
+            if self._learners.rank == 0:
+                self._learners.wait_until(self._has_all_reports, "the last reports of learning rates")
+        self._mailbox.close()
+
+    def _has_all_reports(self) -> bool:
+        self._compare()
+        return not self._in_flight

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 
 import problems
 import pytest
@@ -64,17 +65,22 @@ def check_resuming_is_exact() -> None:
         assert torch.equal(problems.flat(resumed), problems.flat(model)), options
 
 
-def check_equal_batches_are_named() -> None:
-    for compression in (16, "bfloat16"):
+def check_equal_batches_and_unequal_learning_rates_are_named_in_every_mode() -> None:
+    ways = [{"compression": compression, "topology": "ring"} for compression in (16, "bfloat16")]
+    ways += [{"topology": "complete"}, *[{"asynchronous": True, "compression": 16}] * learners.group.uses_mpi]
+    for way, mistake in itertools.product(ways, ("same batches", "the learning rate is", None)):
         model = wide_model()
-        optimizer = wrap(model, compression=compression, topology="ring")
+        optimizer = wrap(model, **way)
         with warnings() as lines:
             for step in range(8):
+                offset = 20 * learners.rank if mistake == "the learning rate is" else 0
+                optimizer.param_groups[0]["lr"] = 0.01 / (1 + step + offset)
                 optimizer.zero_grad()
-                problems.loss(model, problems.batch(step, 0)).backward()
+                problems.loss(model, problems.batch(step, 0 if mistake == "same batches" else learners.rank)).backward()
                 optimizer.step()
-        optimizer.close()
-        assert any("same batches" in line for line in lines) == (learners.rank == 0)
+            optimizer.close()
+        named = [words for words in ("same batches", "the learning rate is") for line in lines if words in line]
+        assert named == ([mistake] if mistake and learners.rank == 0 else []), (way, mistake, lines)
 
 
 def check_bad_values_are_refused() -> None:
