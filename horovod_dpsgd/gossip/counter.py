@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from horovod_dpsgd.job.learners import Learners
@@ -24,13 +26,20 @@ class SharedCounter:
             value, before = np.array([first], np.int64), np.empty(1, np.int64)  # must live until the flush
             self._window.Fetch_and_op(value, before, 0, op=MPI.REPLACE)
             self._window.Flush(0)
-        self._add = MPI.SUM
+        self._add, self._max = MPI.SUM, MPI.MAX
         learners.barrier("the making of a counter")
 
     def take(self) -> int:
-        one, taken = np.ones(1, np.int64), np.empty(1, np.int64)
-        request = self._window.Rget_accumulate(one, taken, 0, op=self._add)
-        line = f"learner {self._learners.rank} waits for learner 0, which has the counter of batches"
+        return self._update(1, self._add)
+
+    def raise_to(self, value: int) -> int:
+        """Set the counter to `value` unless it is higher, and return what it was. Do not combine this with `take`."""
+        return self._update(value, self._max)
+
+    def _update(self, value: int, operation: Any) -> int:
+        operand, taken = np.array([value], np.int64), np.empty(1, np.int64)
+        request = self._window.Rget_accumulate(operand, taken, 0, op=operation)
+        line = f"learner {self._learners.rank} waits for learner 0, which has a shared counter"
         self._learners.wait_for(request.Test, lambda: line)
         return int(taken[0])
 
