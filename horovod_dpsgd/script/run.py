@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.signals import Asked, DeferredSignals, Rounds
 from horovod_dpsgd.script import mean, registered, schedule_free
+from horovod_dpsgd.script.asynchronous_requests import Reservations
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.state_sync import DECENTRALIZED
 from horovod_dpsgd.script.warnings import log
@@ -119,7 +120,7 @@ class Run:
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
         """Yield a function like `on_step`, which returns what any learner's signals ask for at this step."""
-        rounds = Rounds(self.algorithm.learners, signals)
+        rounds = (Reservations if self.algorithm.asynchronous else Rounds)(self.algorithm.learners, signals)
         yield lambda _last, step: rounds.asked(step)
         rounds.close()
 
