@@ -15,8 +15,9 @@ from horovod_dpsgd.elastic.__main__ import free_address
 pytestmark = pytest.mark.mpi
 
 
-def elastic(python, learners, places, script, *arguments, restarts=0):
-    options = f"--learners {learners} --places {places} --meet {free_address()} --max-restarts {restarts}".split()
+def elastic(python, learners, places, script, *arguments, restarts=0, options=()):
+    options = [*options, *f"--learners {learners} --places {places} --max-restarts {restarts}".split()]
+    options += ["--meet", str(free_address())]
     return run([python, "-m", "horovod_dpsgd.elastic", *options, str(PROGRAMS / script), *map(str, arguments)], HUNG, 0)
 
 
@@ -69,6 +70,22 @@ def test_means_between_deaths_hold_every_batch_once(loaded_python, tmp_path, soa
     for before, after in pairs:
         weights, tally = (torch.tensor(after[key]) - torch.tensor(before[key]) for key in ("weights", "tally"))
         torch.testing.assert_close(weights, tally, rtol=0, atol=0.05)
+
+
+def test_a_long_partition_loses_no_batch_and_is_logged_as_are_mistakes_of_the_script(loaded_python, tmp_path):
+    log = tmp_path / "events.jsonl"
+    done = elastic(loaded_python, 2, 2, "elastic_partition.py", tmp_path, options=["--events", str(log)])
+    learners = written(tmp_path, 0, 1)
+    assert "learner 1 joins the job at step" in done.stderr
+    assert learners[0]["mean"] == pytest.approx([learner["batches"] / 2 for learner in learners], abs=1e-3)
+    assert done.stderr.count("they train on the same batches") == 1
+    assert done.stderr.count("the learning rate is 1 on learner 0 and 0.5 on learner 1") == 1
+    events = [json.loads(line) for line in log.read_text().splitlines()]
+    assert all(event.keys() >= {"event", "time", "job", "host", "rank", "step"} for event in events)
+    assert [event["event"] for event in events if event["rank"] == 1] == ["joined", "lost", "joined"]
+    joined, lost, saved = (event for event in events if event["rank"] == 0)
+    assert (joined["step"], lost["lost_rank"], saved["event"]) == (0, 1, "saved")
+    assert torch.load(saved["path"])["step"] == saved["step"]
 
 
 @pytest.mark.parametrize("keywords", [{"compression": 8}, {"asynchronous": True}], ids=["synchronous", "asynchronous"])

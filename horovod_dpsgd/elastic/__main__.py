@@ -164,6 +164,7 @@ def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, 
         "DPSGD_QUORUM": args.quorum or os.environ.get("DPSGD_QUORUM", ""),
         "DPSGD_SILENCE": args.silence,
         "DPSGD_DONE": done,
+        "DPSGD_EVENTS": args.events or os.environ.get("DPSGD_EVENTS", ""),
         "LOCAL_RANK": index,
         "LOCAL_WORLD_SIZE": args.learners,
         "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or max(1, int(cpus / args.learners)),
@@ -197,6 +198,7 @@ def _arguments() -> argparse.Namespace:
         help="after which a learner counts as dead (default: %(default)s)")  # fmt: skip
     add("--max-restarts", type=count_from_zero, default=3, metavar="N", help="default: %(default)s")
     add("--grace", type=amount, default=0, metavar="SECONDS", help="from SIGTERM to SIGKILL (default: no limit)")
+    add("--events", type=Path, metavar="FILE", help="append joins, lost learners and saves to it as JSON lines")
     add("script", type=Path)
     add("arguments", nargs=argparse.REMAINDER, help="of the script").required = False
     args = p.parse_args()
@@ -209,6 +211,8 @@ def _arguments() -> argparse.Namespace:
         p.error("--listen, --advertise and more --places than --learners are for several hosts, which need --meet")
     if not args.script.exists():
         p.error(f"there is no script {args.script}")
+    if args.events and (args.events.is_dir() or not os.access(args.events.parent, os.W_OK)):
+        p.error(f"--events: {args.events} cannot be written")
     args.done = Path(done).absolute() if (done := os.environ.get("DPSGD_DONE")) else None  # shared with other hosts
     if args.done and not os.access(args.done.parent, os.W_OK):
         p.error(f"DPSGD_DONE: no file can be created in {args.done.parent}")

@@ -96,6 +96,7 @@ class ElasticRun(Run):
 
     def note_checkpoint(self, path: Path, step: int) -> None:
         self._network.note(checkpoint={"step": step, "path": str(path), "time": time.time()})
+        self._network.events.write("saved", self._network.status, step=step, path=str(path))
 
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
