@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from horovod_dpsgd.job.elastic import background
-from horovod_dpsgd.job.elastic.link import LONGEST_HEADER, PREFIX, PROTOCOL, Link, Message
+from horovod_dpsgd.job.elastic.link import MAX_HEADER, PREFIX, PROTOCOL, Link, Message
 from horovod_dpsgd.job.elastic.malformed import Malformed
 from horovod_dpsgd.job.elastic.peer import Stage, Status
 
@@ -69,7 +69,7 @@ def test_a_damaged_message_is_read_as_it_stands_or_breaks_the_link(server, at, b
 @pytest.mark.parametrize(
     "data",
     [
-        PREFIX.pack(PROTOCOL, LONGEST_HEADER + 1, 0),
+        PREFIX.pack(PROTOCOL, MAX_HEADER + 1, 0),
         PREFIX.pack(PROTOCOL, 2, 2**64 - 1) + b"{}",
         PREFIX.pack(PROTOCOL, 2, 2**62) + b"{}",
         PREFIX.pack(PROTOCOL, 50_000, 0) + b"[" * 50_000,

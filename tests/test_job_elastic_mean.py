@@ -100,7 +100,7 @@ def test_after_several_deaths_each_has_the_mean_that_it_reports(monkeypatch, soa
 
 def test_two_that_cannot_reach_each_other_say_whose_mean_they_have(monkeypatch):
     with Networks(3).add_training(3) as job:
-        monkeypatch.setattr(Network, "_call_all", lambda *_: None)
+        monkeypatch.setattr(Network, "_connect_all", lambda *_: None)
         job[0].training()[2].link.interrupt()
         until(lambda: len(job[0].peers) == len(job[2].peers) == 1)
         results = together(average, job)

@@ -89,7 +89,7 @@ def test_a_greeting_is_checked_even_after_a_proof(job, data):
     async def call():
         with socket.create_connection(job.door) as caller:
             connection = Connection(caller)
-            await Handshake(connection, SECRET, is_caller=True).authenticate()
+            await Handshake(connection, SECRET, is_client=True).authenticate()
             await connection.write(data)
             await connection.read(1)
 
@@ -98,7 +98,7 @@ def test_a_greeting_is_checked_even_after_a_proof(job, data):
 
 
 def test_idle_callers_are_dropped_and_keep_nobody_out(job, monkeypatch):
-    monkeypatch.setattr(mesh, "MOST_STRANGERS", 8)
+    monkeypatch.setattr(mesh, "MAX_UNAUTHENTICATED", 8)
     monkeypatch.setattr(mesh, "PATIENCE", 2 * HUNG)
     with ExitStack() as stack:
         idle = [stack.enter_context(socket.create_connection(job.door, HUNG)) for _ in range(40)]
@@ -123,7 +123,7 @@ def test_a_learner_of_another_job_is_refused_and_both_say_why(job, caplog, monke
     if not other:
         monkeypatch.setattr(horovod_dpsgd, "__version__", "9.9")
     stranger = job.add(**other)
-    until(lambda: "cannot join" in caplog.text and "a caller from 127.0.0.1 is refused" in caplog.text)
+    until(lambda: "cannot join" in caplog.text and "a connection from 127.0.0.1 is refused" in caplog.text)
     assert reason in stranger.answers[job.door] and not stranger.peers and not job[0].peers
 
 
@@ -322,7 +322,7 @@ def test_a_malformed_message_ends_only_its_link(job, caplog, header, is_urgent):
 def test_a_malformed_greeting_ends_only_its_connection(job, change):
     async def call():
         with socket.create_connection(job[0].address) as caller:
-            handshake = Handshake(connection := Connection(caller), SECRET, is_caller=True)
+            handshake = Handshake(connection := Connection(caller), SECRET, is_client=True)
             await handshake.authenticate()
             await handshake.send(job[0]._greeting(called=job[0].address) | {"learners": [job.door]} | change)
             await handshake.receive()
@@ -363,7 +363,7 @@ def test_a_forwarder_between_two_hosts_sees_no_weights(settings, is_readable):
 
 async def is_encrypted(address):
     with socket.create_connection(address) as caller:
-        await Handshake(connection := Connection(caller), SECRET, is_caller=True).authenticate(encrypt=True)
+        await Handshake(connection := Connection(caller), SECRET, is_client=True).authenticate(encrypt=True)
         return connection._tls is not None
 
 

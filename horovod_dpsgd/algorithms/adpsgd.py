@@ -24,7 +24,7 @@ from horovod_dpsgd.topology import Matching, restrict
 class ADPSGD(Decentralized):
     """DPSGD without waiting: a learner averages with its partner's current weights, whatever step that is at.
 
-    The partner of a learner's t-th step is drawn from its row of T_t. The two learners of a pair take turns in starting
+    The partner of a learner's t-th step is drawn from its row of T_t. The two learners of a pair alternate in starting
     the average. Pairs therefore average as often as in DPSGD with `matching`, and AD-PSGD equals it if all learners
     keep the same pace. As in DPSGD, the optimizer's update is applied to the averaged weights, and its state stays
     local.
@@ -70,7 +70,7 @@ class ADPSGD(Decentralized):
             if update:
                 with self.rescaled():
                     self.update()  # x_j <- x_j - alpha grad L_j(w_j)
-            if isinstance(self.learners, ElasticLearners):  # in the block, so that this step's request tells of it
+            if isinstance(self.learners, ElasticLearners):  # in the block, so that this step's request reports it
                 self.step = self.learners.membership.count.add_batch(self.step)
             else:
                 self.step += 1
@@ -99,5 +99,5 @@ ElasticADPSGD = ADPSGD  # its released name in elastic jobs
 
 
 def initiates(rank: int, partner: int, round_: int) -> bool:
-    """Return whether `rank` starts the average with `partner` in this round. The two learners take turns."""
+    """Return whether `rank` starts the average with `partner` in this round. The two learners alternate."""
     return (rank < partner) == ((rank + partner + round_) % 2 == 0)

@@ -26,7 +26,7 @@ WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: news of ot
 class AsynchronousRun(ElasticRun):
     def __init__(self, participant: Participant) -> None:
         super().__init__(participant)
-        self._membership.mean_turn = self._mean_turn
+        self._membership.mean_index = self._mean_index
         self._count, self._shares = self._membership.count, Shares(self._membership)
         self._schedules: dict[int, Schedule] = {}  # by the id of the scheduler
         self._began_at = self._saved_for = 0
@@ -98,17 +98,17 @@ class AsynchronousRun(ElasticRun):
         self._count.hear(state["counts"], state["step"])
         self._saved_for = state["saved_for"]
 
-    def _mean_turn(self, _step: int) -> int:
-        """Return the turn of the next means. Learners reach them at different steps, so their meetings are numbered.
+    def _mean_index(self, _step: int) -> int:
+        """Return the index of the next means. Learners reach them at different steps, so they are numbered instead.
 
-        A learner leaves a meeting out if it trains on although it has passed the step at which others wait.
+        A learner skips an index if it trains on although it has passed the step at which others wait.
         """
-        turn, own = 0, self._network.status
+        index, own = 0, self._network.status
         for status in (own, *(peer.status for peer in self._network.training().values())):
             last, calls, *_ = status.sent.get(MEAN, [0, 0])
             is_over = status is own or status.step < self.algorithm.step
-            turn = max(turn, last + (calls > 0 and is_over))
-        return turn
+            index = max(index, last + (calls > 0 and is_over))
+        return index
 
 
 class Shares:

@@ -145,7 +145,7 @@ async def _until_ready(connection: socket.socket, is_reading: bool) -> None:
 
 
 async def accept(listener: socket.socket) -> tuple[socket.socket, Any]:
-    """Unlike the loop's `sock_accept`, this can be cancelled as a caller arrives, and lets others run in a flood."""
+    """Unlike the loop's `sock_accept`, this can be cancelled as a client arrives, and lets others run in a flood."""
     while True:
         await _until_ready(listener, is_reading=True)
         with suppress(BlockingIOError):

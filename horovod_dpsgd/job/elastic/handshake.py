@@ -1,6 +1,6 @@
 """The start of every connection: both sides prove that they know the job's secret, start TLS, and exchange greetings.
 
-    caller                                     listener
+    client                                     listener
     protocol, nonce                    ->
                                        <-      protocol, nonce
     signed terms                       ->
@@ -10,11 +10,11 @@
                                        <-      signed greeting
 
 A signature is an HMAC of the message, the sender's role and all that came before, so it cannot be replayed or
-reflected. The caller signs first, so a stranger who connects gets nothing to guess the secret from. One who listens at
+reflected. The client signs first, so an unauthenticated one gets nothing to guess the secret from. Whoever listens on
 the job's port does, which is why the secret must be long.
 
-Somebody in between can pass the terms on, but cannot take part in TLS. The caller accepts only the certificate that
-was signed. The listener accepts only a signed greeting, which the caller sends to nobody but that certificate's owner.
+Somebody in between can pass the terms on, but cannot take part in TLS. The client accepts only the certificate that
+was signed. The listener accepts only a signed greeting, which the client sends to nobody but that certificate's owner.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from horovod_dpsgd.job.elastic.malformed import Malformed, decoding, field
 
 PROTOCOL = b"DPSGD/4\n"
 TOKEN = 32  # bytes of a nonce, and of an HMAC-SHA256
-LONGEST_CALL, LONGEST_ANSWER = 2**16, 2**22  # bytes of a signed message
-PATIENCE = 10.0  # seconds for the whole handshake, whose four round trips may queue behind other learners' weights
+MAX_FROM_CLIENT, MAX_FROM_LISTENER = 2**16, 2**22  # bytes of a signed message
+HANDSHAKE_TIMEOUT = 10.0  # seconds for all four round trips, which may queue behind other learners' weights
 
 
 class Refused(ConnectionError):
@@ -42,9 +42,9 @@ class Refused(ConnectionError):
 class Handshake:
     """One side of the handshake. With an empty secret it admits whoever speaks the protocol, and does not encrypt."""
 
-    def __init__(self, connection: Connection, secret: str, is_caller: bool) -> None:
-        self._connection, self._secret, self._is_caller = connection, os.fsencode(secret), is_caller
-        self._own, self._other = (b"caller", b"listener") if is_caller else (b"listener", b"caller")
+    def __init__(self, connection: Connection, secret: str, is_client: bool) -> None:
+        self._connection, self._secret, self._is_client = connection, os.fsencode(secret), is_client
+        self._own, self._other = (b"client", b"listener") if is_client else (b"listener", b"client")
         self._transcript = b""
 
     async def authenticate(self, encrypt: bool | None = None) -> None:
@@ -55,39 +55,39 @@ class Handshake:
         await self._exchange_nonces()
         encrypt, route = encrypt and bool(self._secret), self._connection.local_route()
         terms: dict[str, Any] = {"encrypt": encrypt, "route": route}
-        if self._is_caller:
+        if self._is_client:
             await self.send(terms)
         try:
             other = await self.receive()
         except Malformed:
-            if not self._is_caller:
+            if not self._is_client:
                 await self._connection.write(bytes(4 + TOKEN))  # an empty message that is not signed
             raise Refused("the secrets differ (DPSGD_SECRET, --secret-file)") from None
         wishes = {encrypt, field(other, "encrypt", bool | None)}
         # A tunnel may look local to both sides, but they then see different ports
         uses_tls = wishes - {None} == {True} and not (route and route == other.get("route"))
-        if not self._is_caller:
+        if not self._is_client:
             await self.send(terms | {"certificate": tls.server()[1].hex() if uses_tls else None})
         if wishes >= {True, False}:
             raise Refused("only one side encrypts: give --no-encrypt (DPSGD_ENCRYPT=0) on all hosts or on none")
         if uses_tls:
-            shown = await self._connection.start_tls(tls.client() if self._is_caller else tls.server()[0])
-            if self._is_caller and shown.hex() != field(other, "certificate", str):
+            shown = await self._connection.start_tls(tls.client() if self._is_client else tls.server()[0])
+            if self._is_client and shown.hex() != field(other, "certificate", str):
                 raise Refused("its certificate is not the one that it has signed: the connection is intercepted")
 
     async def _exchange_nonces(self) -> None:
         read, write, nonce = self._connection.read, self._connection.write, secrets.token_bytes(TOKEN)
-        if self._is_caller:
+        if self._is_client:
             await write(PROTOCOL + nonce)
         protocol = await read(len(PROTOCOL))
         if not protocol.startswith(b"DPSGD/"):
             raise ConnectionError("another program uses that port")
-        if not self._is_caller:
+        if not self._is_client:
             await write(PROTOCOL + nonce)
         if protocol != PROTOCOL:
             raise Refused("it runs another version of horovod_dpsgd: install the same on all hosts")
         other_nonce = await read(TOKEN)
-        self._transcript = PROTOCOL + (nonce + other_nonce if self._is_caller else other_nonce + nonce)
+        self._transcript = PROTOCOL + (nonce + other_nonce if self._is_client else other_nonce + nonce)
 
     async def send(self, greeting: dict[str, Any]) -> None:
         text = json.dumps(greeting).encode()
@@ -95,7 +95,7 @@ class Handshake:
 
     async def receive(self) -> dict[str, Any]:
         size = int.from_bytes(await self._connection.read(4), "big")
-        if size > (LONGEST_ANSWER if self._is_caller else LONGEST_CALL):
+        if size > (MAX_FROM_LISTENER if self._is_client else MAX_FROM_CLIENT):
             raise Malformed(f"a greeting of {size} bytes is too long")
         text = await self._connection.read(size)
         if not hmac.compare_digest(await self._connection.read(TOKEN), self._sign(self._other + text)):

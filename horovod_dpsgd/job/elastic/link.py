@@ -15,11 +15,11 @@ from horovod_dpsgd.job.elastic.handshake import PROTOCOL
 from horovod_dpsgd.job.elastic.malformed import Malformed, decoding
 
 PREFIX = struct.Struct("!8sIQ")  # the protocol, and the bytes of the header and of the payload
-LONGEST_HEADER = 2**26  # bytes
+MAX_HEADER = 2**26  # bytes
 
 
 class Message(NamedTuple):
-    """header: anything that JSON can hold. payload: bytes [n] in main memory."""
+    """header: anything that JSON can hold. payload: bytes [n] in host memory."""
 
     header: Any
     payload: Tensor = torch.empty(0, dtype=torch.uint8, device="cpu")
@@ -41,7 +41,7 @@ class Link(Connection):
     async def receive(self, allocate: Callable[[int], Tensor] = new_bytes) -> Message:
         """Return the next message. allocate: returns memory for a payload of so many bytes."""
         protocol, header_size, size = PREFIX.unpack(await self.read(PREFIX.size))
-        if protocol != PROTOCOL or header_size > LONGEST_HEADER:
+        if protocol != PROTOCOL or header_size > MAX_HEADER:
             raise Malformed("a message is malformed")
         text = await self.read(header_size)
         with decoding("a message"):

@@ -40,7 +40,7 @@ class Mean(NamedTuple):
 def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True) -> Mean:
     """Average with the learners that make the same call after the same step.
 
-    flatten: returns a new floating-point tensor [n] in main memory, which is overwritten. Called for each attempt.
+    flatten: returns a new floating-point tensor [n] in host memory, which is overwritten. Called for each attempt.
     counts: whether this learner's tensor is part of the mean. It receives the mean either way.
     """
     step, calls, *_ = network.status.sent.get(MEAN, [-1, 0])
@@ -53,7 +53,7 @@ def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True) -
         if attempt:
             call.tensor = flatten()
         is_finished = call.by_pieces(attempt) if attempt < ATTEMPTS else call.by_pairs(attempt)
-    advance(network, MEAN, [*call.turn, ATTEMPTS + 1])
+    advance(network, MEAN, [*call.index, ATTEMPTS + 1])
     if absent := sorted(expected - call.members.keys()):
         log.warning("learner %d, step %d: this mean is without learners %s", call.place, network.status.step, absent)
     return Mean(call.tensor, call.counted)
@@ -68,9 +68,9 @@ def meet(network: Network) -> None:
 class _Call:
     """One learner's part in one mean. members: what each learner has said in the roll call, by place."""
 
-    def __init__(self, network: Network, turn: list[int], tensor: Tensor, counts: bool) -> None:
+    def __init__(self, network: Network, index: list[int], tensor: Tensor, counts: bool) -> None:
         assert network.status.place is not None
-        self._network, self.place, self.turn, self.tensor = network, network.status.place, turn, tensor
+        self._network, self.place, self.index, self.tensor = network, network.status.place, index, tensor
         self._own = {"born": network.status.born, "tensor": [len(tensor), str(tensor.dtype)], "counts": counts}
         self.members: dict[int, Any] = {}
 
@@ -82,7 +82,7 @@ class _Call:
         """Return whether all have finished the previous attempt. If not, note the members of this one."""
         places = self.members if is_finished else range(self._network.options.places)
         message = Message({"member": self._own, "is_finished": is_finished})
-        round_ = Round(self._network, MEAN, [*self.turn, attempt, 0], dict.fromkeys(places, message))
+        round_ = Round(self._network, MEAN, [*self.index, attempt, 0], dict.fromkeys(places, message))
         if not attempt:
             self._network.announce()  # learners that run by their own clocks come to a mean when they see one begin
         answers = {place: answer.header for place, answer in round_.messages().items()}
@@ -100,7 +100,7 @@ class _Call:
 
         def swap(number: int, pieces: dict[int, Tensor]) -> dict[int, Tensor] | None:
             messages = {place: Message({"roll": checksum}, piece.view(torch.uint8)) for place, piece in pieces.items()}
-            came = Round(self._network, MEAN, [*self.turn, attempt, number], messages).messages()
+            came = Round(self._network, MEAN, [*self.index, attempt, number], messages).messages()
             if len(came) < len(self.members) - 1 or any(each.header["roll"] != checksum for each in came.values()):
                 return None
             return {place: message.payload.view(self.tensor.dtype) for place, message in came.items()}
@@ -128,8 +128,8 @@ class _Call:
         total, members = torch.zeros_like(self.tensor, dtype=torch.promote_types(self.tensor.dtype, torch.float32)), {}
         for number in range(places):
             other = (number - self.place) % places
-            turn = [*self.turn, attempt, number + 1]
-            came = Swap(self._network, MEAN, turn, self.tensor, self.members.keys() & {other}).wait()
+            index = [*self.index, attempt, number + 1]
+            came = Swap(self._network, MEAN, index, self.tensor, self.members.keys() & {other}).wait()
             if other in came or other == self.place:
                 members[other] = self.members[other]
                 if other in counted:

@@ -28,7 +28,7 @@ from horovod_dpsgd.job.learners import STALL_TIMEOUT
 
 log = logging.getLogger(__name__)
 
-LOOK_AROUND = 3 * HEARTBEAT  # seconds in which the learners of a job that runs call at a door that has just opened
+LOOK_AROUND = 3 * HEARTBEAT  # seconds in which a running job finds a rendezvous port that has just opened
 REQUEST, REPLY = ("request",), ("reply",)  # tags
 EARLY_NUMBERS = 1024  # in all means before the job begins. Every heartbeat carries them, for later learners
 
@@ -36,7 +36,7 @@ EARLY_NUMBERS = 1024  # in all means before the job begins. Every heartbeat carr
 class Membership:
     """This learner's part in a job. Where it waits to join, it exits with status 0 if the job has ended.
 
-    mean_turn: returns the turn of the means that follow a step (see `swap`).
+    mean_index: returns the index of the means that follow a step (see `swap`).
     Raises StallError if the others cannot be found, and MachineError if the place that was asked for is taken.
     """
 
@@ -44,7 +44,7 @@ class Membership:
         self.network, self.options = network, network.options
         self._started = time.monotonic()
         self.standing, self.health, self.count = Standing(network), Health(network), BatchCount(network)
-        self.mean_turn: Callable[[int], int] = lambda step: step
+        self.mean_index: Callable[[int], int] = lambda step: step
         self.place = self._take_place()
 
     @property
@@ -91,11 +91,11 @@ class Membership:
         listed = {address for answer in network.answers.values() if isinstance(answer, set) for address in answer}
         if missing := listed - {network.address, *network.peers}:
             return f"no connection with the learner at {min(missing)}: a firewall must pass TCP both ways (see --ports)"
-        answers = {door: network.answers.get(door, "no answer") for door in self.options.meet}
+        answers = {address: network.answers.get(address, "no answer") for address in self.options.meet}
         if network.training() and listed:
             return None
         if not any(isinstance(answer, set) for answer in answers.values()):
-            return "; ".join(f"cannot meet the others at {door}: {answer}" for door, answer in answers.items())
+            return "; ".join(f"cannot meet the others at {at}: {answer}" for at, answer in answers.items())
         if len(network.peers) + 1 < self.options.places and time.monotonic() < self._started + LOOK_AROUND:
             return "a job may be running"
         return None
@@ -118,13 +118,13 @@ class Membership:
         def results() -> list[list[float]]:
             return [other.means[len(means)] for other in self._others() if len(other.means) > len(means)]
 
-        def callers() -> list[Status]:
+        def contributors() -> list[Status]:
             return [status for status in self._placed() if status.stage == Stage.STARTING]
 
         def why_not_known() -> str | None:
             if results():
                 return None
-            for status in callers():
+            for status in contributors():
                 if status.offer is None or len(status.means) < len(means) or (status.place or 0) < self.place:
                     return f"learner {status.place} has not contributed to a mean"
             return None if network.training() else self._why_too_few() or self._why_not_connected()
@@ -132,7 +132,7 @@ class Membership:
         with network.changed:
             network.announce(offer=numbers)
             self._wait_while(why_not_known)
-            offers = results()[:1] or [status.offer or [] for status in callers()]
+            offers = results()[:1] or [status.offer or [] for status in contributors()]
             if any(len(offer) != len(numbers) for offer in offers):
                 raise MachineError("learners average tensors of different sizes: all must make the same calls")
             mean = [sum(column) / len(offers) for column in zip(*offers, strict=True)]
@@ -179,7 +179,7 @@ class Membership:
             return reason
         placed = self._placed()
         if late := [status.place for status in placed if status.stage != Stage.READY]:
-            return f"learner {late[0]} has not come to its first step"
+            return f"learner {late[0]} has not reached its first step"
         first = min(placed, key=lambda status: (-status.step, status.place))
         return self._why_not_connected() if first is self.network.status else f"learner {first.place} begins the job"
 
@@ -212,14 +212,14 @@ class Membership:
     def begin_step(self, step: int) -> None:
         """Take part in `step`, and no more in the means before it."""
         with self.network.changed:
-            advance(self.network, MEAN, [self.mean_turn(step + 1), 0, 0])
+            advance(self.network, MEAN, [self.mean_index(step + 1), 0, 0])
             if self.network.status.stage != Stage.TRAINING:
                 self._train_from(step)
             self.network.note(step=step)
 
     def _train_from(self, step: int) -> None:
         advance(self.network, WEIGHTS, [step - 1])
-        advance(self.network, MEAN, [self.mean_turn(step), 0, 0])
+        advance(self.network, MEAN, [self.mean_index(step), 0, 0])
         self.network.announce(stage=Stage.TRAINING, step=step)
         self.network.events.write("joined", self.network.status)
 

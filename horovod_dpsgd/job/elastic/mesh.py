@@ -1,9 +1,9 @@
 """Make a link to every learner that lives. No learner and no server is needed for the others to continue.
 
-Each learner listens at a port of its own. On each host one of them also listens at the job's known port: that is the
-host's *door*, which another learner opens when this one dies. While a place is empty, learners call at the doors. Every
-connection begins with greetings that list the learners that each side is linked to, and those are called next. So
-newcomers find the job, and so the parts of a job find each other after a network partition.
+Each learner listens on a port of its own. On each host one of them also listens on the job's rendezvous port, which
+another takes over when this one dies. While a place is empty, learners connect to the rendezvous addresses. Every
+connection begins with greetings that list the learners that each side is linked to, and links to those are made next.
+This is how new learners find the job, and how its parts find each other after a network partition.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Any
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import background, tls
 from horovod_dpsgd.job.elastic.connection import accept, connect, listen
-from horovod_dpsgd.job.elastic.handshake import PATIENCE, Handshake, Refused
+from horovod_dpsgd.job.elastic.handshake import HANDSHAKE_TIMEOUT, Handshake, Refused
 from horovod_dpsgd.job.elastic.link import Link
 from horovod_dpsgd.job.elastic.malformed import decoding, field
 from horovod_dpsgd.job.elastic.options import Address, Options
@@ -33,37 +33,37 @@ from horovod_dpsgd.job.elastic.peer import Outbox, Peer, Stage, Status
 
 log = logging.getLogger(__name__)
 
-MOST_STRANGERS = 128  # callers in the handshake. One more displaces the oldest, so idle ones cannot block the port
+MAX_UNAUTHENTICATED = 128  # clients. One more displaces the oldest, so idle ones cannot block the port
 RETRY = 0.5  # seconds
-MOST_WARNINGS = 100  # so that strangers cannot fill the log
+MAX_WARNINGS = 100  # so that unauthenticated clients cannot fill the log
 
 
 class Mesh(ABC):
     """The half of `Network` that finds other learners and admits them.
 
     changed: guards all attributes, and is notified when a message has come or gone, or a link.
-    answers: for each door, the learners that it has listed last, or why it has not answered.
+    answers: for each rendezvous address, the learners that it has listed last, or why it has not answered.
     """
 
     def __init__(self, options: Options) -> None:
         if options.secret and options.encrypt and not ipaddress.ip_address(options.listen).is_loopback:
-            tls.server()  # fail now, and not when another host calls
+            tls.server()  # fail now, and not when another host connects
         self.options = options
         self.changed = threading.Condition()
         self.status = Status(time.time_ns(), {}, host=socket.gethostname())
         self.peers: dict[Address, Peer] = {}
         self.answers: dict[Address, set[Address] | str] = {}
-        self._door = Address(options.advertise or options.listen, options.meet[0].port)
-        self._doors = {self._door, *options.meet}
+        self._rendezvous = Address(options.advertise or options.listen, options.meet[0].port)
+        self._rendezvous_addresses = {self._rendezvous, *options.meet}
         self._unanswered = set(options.meet)
         self._job = f"{options.job} with {options.places} places (version {import_module('horovod_dpsgd').__version__})"
         self._arguments = zlib.crc32(repr(sys.argv[1:]).encode())  # a checksum, as they may contain passwords
-        self._calling: set[Address] = set()
-        self._strangers: list[Link] = []
+        self._connecting: set[Address] = set()
+        self._unauthenticated: list[Link] = []
         self._warned: set[object] = set()
         self._services: list[asyncio.Task[None]] = []  # they run until they are cancelled
-        self._listener = listen(options.listen, [port for port in options.ports if port != self._door.port])
-        self.address = Address(self._door.host, self._listener.getsockname()[1])
+        self._listener = listen(options.listen, [port for port in options.ports if port != self._rendezvous.port])
+        self.address = Address(self._rendezvous.host, self._listener.getsockname()[1])
 
     @abstractmethod
     async def _keep(self, peer: Peer) -> None:
@@ -82,16 +82,16 @@ class Mesh(ABC):
         """Return what `horovod-dpsgd status` shows."""
 
     def _warn_once(self, subject: object, message: str) -> None:
-        if subject not in self._warned and len(self._warned) < MOST_WARNINGS:
+        if subject not in self._warned and len(self._warned) < MAX_WARNINGS:
             self._warned.add(subject)
             log.warning("the learner at %s: %s", self.address, message)
 
-    # Being called
+    # Accepting connections
 
-    def _open_door(self) -> None:
-        with suppress(MachineError):  # it is open already
-            door = listen(self.options.listen, [self._door.port])
-            self._services.append(background.start(self._accept(door), self._fail))
+    def _listen_for_rendezvous(self) -> None:
+        with suppress(MachineError):  # a learner of this host listens there already
+            listener = listen(self.options.listen, [self._rendezvous.port])
+            self._services.append(background.start(self._accept(listener), self._fail))
 
     async def _accept(self, listener: socket.socket) -> None:
         with listener:
@@ -103,86 +103,86 @@ class Mesh(ABC):
                     await asyncio.sleep(RETRY)
 
     async def _answer(self, connection: socket.socket, origin: tuple[Any, ...]) -> None:
-        with connection, suppress(OSError):  # it is for the caller to report
+        with connection, suppress(OSError):  # the client reports it
             link = Link(connection)
-            self._strangers.append(link)
-            if len(self._strangers) > MOST_STRANGERS:
-                self._strangers[-MOST_STRANGERS - 1].interrupt()
+            self._unauthenticated.append(link)
+            if len(self._unauthenticated) > MAX_UNAUTHENTICATED:
+                self._unauthenticated[-MAX_UNAUTHENTICATED - 1].interrupt()
             peer = None
             try:
-                with link.within(PATIENCE):
-                    peer = await self._greet_caller(link)
+                with link.within(HANDSHAKE_TIMEOUT):
+                    peer = await self._greet_client(link)
             except Refused as error:
-                self._warn_once(origin[0], f"a caller from {origin[0]} is refused: {error}")
+                self._warn_once(origin[0], f"a connection from {origin[0]} is refused: {error}")
             finally:
-                self._strangers.remove(link)
+                self._unauthenticated.remove(link)
                 if not peer:
-                    link.interrupt()  # closing with unread bytes would look like a crash to the caller
+                    link.interrupt()  # closing with unread bytes would look like a crash to the client
             if peer:
                 await (self._keep(peer) if link is peer.link else self._keep_urgent(peer, link))
 
-    async def _greet_caller(self, link: Link) -> Peer | None:
-        handshake = Handshake(link, self.options.secret, is_caller=False)
+    async def _greet_client(self, link: Link) -> Peer | None:
+        handshake = Handshake(link, self.options.secret, is_client=False)
         await handshake.authenticate(self.options.encrypt)
         greeting = await handshake.receive()
         if greeting.get("wants") == "status":
             await handshake.send(self._report())
             return None
         with decoding("a greeting"):
-            caller, called = _address(greeting["learners"][0]), _address(greeting["called"])
+            client, called = _address(greeting["learners"][0]), _address(greeting["called"])
         if greeting.get("wants") == "urgent":
-            if (peer := self.peers.get(caller)) and not peer.urgent:
+            if (peer := self.peers.get(client)) and not peer.urgent:
                 await handshake.send({})
                 return peer
             return None
-        # If both call at once, the pair keeps the call of the lower address. A call at a door only asks who is there
-        is_crossed = caller in self._calling and self.address < caller
-        is_at_door = called != self.address
-        is_kept = not is_at_door and not is_crossed
+        # If both connect at once, the lower address's connection is kept. One to a rendezvous only lists the learners
+        is_crossed = client in self._connecting and self.address < client
+        is_rendezvous = called != self.address
+        is_kept = not is_rendezvous and not is_crossed
         await handshake.send(self._greeting(is_kept=is_kept))
         peer, learners = self._meet(greeting, link, is_kept)
-        if is_at_door:  # otherwise it is for the caller to call
-            self._call_all(learners - {caller})
+        if is_rendezvous:  # otherwise the client connects to them
+            self._connect_all(learners - {client})
         return peer
 
-    # Calling
+    # Connecting
 
-    def _call_all(self, addresses: set[Address]) -> None:
+    def _connect_all(self, addresses: set[Address]) -> None:
         if self.status.stage == Stage.ENDED:
             return
-        for address in addresses - {self.address, *self.peers, *self._calling}:
-            self._calling.add(address)
-            background.start(self._call(address), self._fail)
+        for address in addresses - {self.address, *self.peers, *self._connecting}:
+            self._connecting.add(address)
+            background.start(self._connect(address), self._fail)
 
     @asynccontextmanager
     async def _dial(self, address: Address, **more: Any) -> AsyncIterator[tuple[Link, dict[str, Any]]]:
         """Yield a new connection, and the greeting that has come over it."""
         with await connect(address, self.options.silence, self.options.listen) as connection:
             link = Link(connection)
-            with link.within(PATIENCE):
-                handshake = Handshake(link, self.options.secret, is_caller=True)
+            with link.within(HANDSHAKE_TIMEOUT):
+                handshake = Handshake(link, self.options.secret, is_client=True)
                 await handshake.authenticate(self.options.encrypt)
                 await handshake.send(self._greeting(called=address, **more))
                 greeting = await handshake.receive()
             yield link, greeting
 
-    async def _call(self, address: Address) -> None:
+    async def _connect(self, address: Address) -> None:
         try:
             async with self._dial(address) as (link, greeting):
                 peer, learners = self._meet(greeting, link, field(greeting, "is_kept", bool))
                 self._note_answer(address, learners)
-                self._call_all(learners)
+                self._connect_all(learners)
                 if peer:
-                    background.start(self._call_urgent(peer), self._fail)
+                    background.start(self._connect_urgent(peer), self._fail)
                     await self._keep(peer)
         except OSError as error:
             self._note_answer(address, str(error))
             if isinstance(error, Refused):
                 self._warn_once(address, f"cannot join the learner at {address}: {error}")
         finally:
-            self._calling.remove(address)
+            self._connecting.remove(address)
 
-    async def _call_urgent(self, peer: Peer) -> None:
+    async def _connect_urgent(self, peer: Peer) -> None:
         """Add the second connection to a link. Until that succeeds the link works without it."""
         while self.peers.get(peer.address) is peer:
             with suppress(OSError):
@@ -191,7 +191,7 @@ class Mesh(ABC):
             await asyncio.sleep(RETRY)
 
     def _note_answer(self, called: Address, answer: set[Address] | str) -> None:
-        if called in self._doors:
+        if called in self._rendezvous_addresses:
             with self.changed:
                 self.answers[called] = answer
                 if isinstance(answer, set):

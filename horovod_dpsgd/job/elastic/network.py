@@ -27,7 +27,7 @@ from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
 log = logging.getLogger(__name__)
 
 HEARTBEAT = 0.5  # seconds
-CALLERS = 8  # learners that call at the doors in one heartbeat, on average: in a large job not all need to
+SEARCHERS = 8  # learners that connect to the rendezvous in one heartbeat, on average: in a large job not all need to
 LONG_EMPTY = 60.0  # seconds after which empty places are reported
 
 
@@ -42,7 +42,7 @@ class Network(Mesh):
         network's thread with `changed` held, so it may post an answer but must not wait. It reads the header by
         `malformed.field`, whose exception ends the link. Any other exception is raised in the training thread.
     spare: payloads that were used. Receiving into new memory would cost a page fault for every page.
-    stall_timeout: seconds for which this learner may keep others waiting (0: for ever).
+    stall_timeout: seconds for which this learner may keep others waiting (0: forever).
     """
 
     def __init__(self, options: Options) -> None:
@@ -57,7 +57,7 @@ class Network(Mesh):
         self._empty_since = time.monotonic()
         self._late: Callable[[], Iterable[Peer]] = tuple
         self._steps: deque[tuple[float, int]] = deque(maxlen=20)  # the latest, and when the heartbeat saw them
-        self._doors_of_lost: dict[int | None, Address] = {}  # by place, so that they do not pile up
+        self._hosts_of_lost: dict[int | None, Address] = {}  # by place, so that they do not pile up
         background.loop().call_soon_threadsafe(self._start)
 
     def training(self) -> dict[int, Peer]:
@@ -87,7 +87,7 @@ class Network(Mesh):
             self._tell(*self.peers.values())
 
     def release(self, peer: Peer, tag: tuple[Any, ...]) -> None:
-        """If `peer` has sent for a turn that this learner has passed without it, end its wait before the heartbeat."""
+        """If `peer` waits at an index that this learner has passed without it, tell it before the next heartbeat."""
         passed = self.status.sent.get(tag[0])
         if passed and list(tag[1:]) <= passed and peer.last_posted.get(tag[0]) != tag:
             self._tell(peer)
@@ -189,7 +189,7 @@ class Network(Mesh):
                 self._drop_silent()
                 self._end_if_hung()
                 if self.status.stage != Stage.ENDED:
-                    self._open_door()
+                    self._listen_for_rendezvous()
                     self._look_for_others()
                     self._name_absent()
             await asyncio.sleep(HEARTBEAT)
@@ -214,26 +214,27 @@ class Network(Mesh):
     def _look_for_others(self) -> None:
         there = {self.status.place, *self.training()}
         is_complete = self.status.stage == Stage.TRAINING and len(there) == self.options.places
-        if not is_complete and secrets.randbelow(len(self.peers) + 1) < CALLERS:
-            self._call_all(self._doors | {door for place, door in self._doors_of_lost.items() if place not in there})
+        if not is_complete and secrets.randbelow(len(self.peers) + 1) < SEARCHERS:
+            lost = {address for place, address in self._hosts_of_lost.items() if place not in there}
+            self._connect_all(self._rendezvous_addresses | lost)
 
     def _empty_places(self) -> list[int]:
         taken = {self.status.place, *(peer.status.place for peer in self.peers.values())}
         return [place for place in range(self.options.places) if place not in taken]
 
     def _name_absent(self) -> None:
-        """Warn of hosts that have never answered, and of places that stay empty. The lowest place speaks for all."""
+        """Warn of hosts that have never answered, and of places that stay empty. Only the lowest place does."""
         if not (empty := self._empty_places()):
             self._unanswered.clear()
         if not empty or self.status.stage != Stage.TRAINING:
             self._empty_since = time.monotonic()
         elif all(place > (self.status.place or 0) for place in self.training()):
             waited = time.monotonic() - self._empty_since
-            for door in self._unanswered if waited > FIRST_WARNING else ():
+            for address in self._unanswered if waited > FIRST_WARNING else ():
                 self._warn_once(
-                    ("unanswered", door),
-                    f"{door} of --meet has never answered ({self.answers.get(door, 'no answer')}), and places {empty} "
-                    "are empty. If learners run there, they train as a separate job",
+                    ("unanswered", address),
+                    f"{address} of --meet has never answered ({self.answers.get(address, 'no answer')}), and places "
+                    f"{empty} are empty. If learners run there, they train as a separate job",
                 )
             if waited > LONG_EMPTY:
                 message = f"places {empty} stay empty. A DistributedSampler gives their share of the data to nobody"
@@ -256,7 +257,7 @@ class Network(Mesh):
         }
 
     def _end_if_hung(self) -> None:
-        """End this process if its script hangs. Its heartbeats would keep the others waiting for ever."""
+        """End this process if its script hangs. Its heartbeats would keep the others waiting forever."""
         waited = max((peer.status.waited for peer in self.training().values()), default=0.0)
         idle = time.monotonic() - self._last_active
         if self.status.stage == Stage.TRAINING and 0 < self.stall_timeout < min(waited, idle):
@@ -284,7 +285,7 @@ class Network(Mesh):
             with self.changed:
                 self.has_seen_end &= not peer.trains
                 peer.is_lost = True
-                self._doors_of_lost[peer.status.place] = Address(peer.address.host, self._door.port)
+                self._hosts_of_lost[peer.status.place] = Address(peer.address.host, self._rendezvous.port)
                 if self.peers.get(peer.address) is peer:
                     del self.peers[peer.address]
                 self.changed.notify_all()
@@ -322,7 +323,7 @@ class Network(Mesh):
                 self.handlers[tag[0]](peer, message)
             elif tag:
                 if tag[0] in self.status.sent:
-                    field({"turn": list(tag[1:])}, "turn", list[int])
+                    field({"index": list(tag[1:])}, "index", list[int])
                 self.release(peer, tag)
                 peer.inbox[tag] = message
             else:
@@ -332,7 +333,7 @@ class Network(Mesh):
                     return
                 self.has_seen_end |= trained and peer.status.stage == Stage.FINISHED
                 if peer.trains and not trained:
-                    self._tell(peer)  # which turns it need not wait for
+                    self._tell(peer)  # which indices it need not wait for
         background.notify_soon(self.changed)
 
     def _allocate(self, size: int) -> Tensor:

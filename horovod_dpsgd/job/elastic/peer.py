@@ -31,7 +31,7 @@ class Status(NamedTuple):
     """What a learner says of itself, in every heartbeat.
 
     born: when it started. Of two learners that want one place the older has it.
-    sent: for each kind of swap, the last turn for which it has sent all that it ever will (see `swap`).
+    sent: for each kind of swap, the last index for which it has sent all that it ever will (see `swap`).
     waited: the seconds for which it has been waiting for others.
     waits_for: the places of those learners. speed: its recent steps per second.
     checkpoint: the last one that it knows of, as {"step": ..., "path": ..., "time": seconds since the epoch}.

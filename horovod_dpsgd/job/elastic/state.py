@@ -43,7 +43,7 @@ def _outline(value: Any, parts: list[Tensor]) -> Any:
 
 
 def unpack(message: Message) -> Any:
-    """Return the state that `pack` was given, with its tensors in main memory.
+    """Return the state that `pack` was given, with its tensors in host memory.
 
     Raises ValueError for a message that `pack` has not made. Its tensors never take more memory than its payload.
     """

@@ -18,7 +18,7 @@ from typing import Any
 from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.elastic import options
 from horovod_dpsgd.job.elastic.connection import Connection, connect
-from horovod_dpsgd.job.elastic.handshake import PATIENCE, Handshake
+from horovod_dpsgd.job.elastic.handshake import HANDSHAKE_TIMEOUT, Handshake
 from horovod_dpsgd.terminal.command_line import OneLineParser, complain
 
 PROGRAM = "horovod-dpsgd status"
@@ -30,8 +30,9 @@ async def ask(meet: Sequence[options.Address], secret: str) -> Any:
     reasons = []
     for address in meet:
         try:
-            with await connect(address, PATIENCE) as socket, (connection := Connection(socket)).within(PATIENCE):
-                handshake = Handshake(connection, secret, is_caller=True)
+            socket = await connect(address, HANDSHAKE_TIMEOUT)
+            with socket, (connection := Connection(socket)).within(HANDSHAKE_TIMEOUT):
+                handshake = Handshake(connection, secret, is_client=True)
                 await handshake.authenticate()
                 await handshake.send({"wants": "status"})
                 return await handshake.receive()

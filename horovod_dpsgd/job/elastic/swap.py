@@ -1,9 +1,9 @@
 """Send a tensor to some learners, and get theirs. Learners need not agree on who is there.
 
-Swaps of one kind have turns, which only grow: for weights a turn is a step. A learner waits for a partner until the
-partner's tensor has come, or the partner is lost, or says that it is past this turn. A link keeps the order of its
-messages, so no tensor can follow that word. Hence the learner at the earliest turn never waits for ever, and a slow one
-is never given up. A tensor is used only if one was sent in return, so that mixing keeps the mean of a pair.
+Each swap has an index, which only grows among those of its kind: for weights it is the step. A learner waits until the
+partner's tensor has arrived, or the partner is lost, or reports that it is past this index. A link keeps the order of
+its messages, so no tensor can follow that report. Hence the learner at the lowest index never waits forever, and a
+straggler is never dropped. A tensor is used only if one was sent in return, which keeps the mean of a pair.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from horovod_dpsgd.job.elastic.peer import Peer, Stage
 
 log = logging.getLogger(__name__)
 
-WEIGHTS, MEAN = "weights", "mean"  # the kinds of swaps. Their turns are [step] and [step, call, attempt, round]
+WEIGHTS, MEAN = "weights", "mean"  # the kinds of swaps. Their indices are [step] and [step, call, attempt, round]
 
 
 class Round:
     """Starts to send each of `messages` to the learner at that place, if it trains."""
 
-    def __init__(self, network: Network, kind: str, turn: list[int], messages: Mapping[int, Message]) -> None:
-        self._network, self._kind, self._turn, self._tag = network, kind, turn, (kind, *turn)
+    def __init__(self, network: Network, kind: str, index: list[int], messages: Mapping[int, Message]) -> None:
+        self._network, self._kind, self._index, self._tag = network, kind, index, (kind, *index)
         with network.changed:
-            takes_part = network.status.stage == Stage.TRAINING and turn > network.status.sent[kind]
+            takes_part = network.status.stage == Stage.TRAINING and index > network.status.sent[kind]
             there = network.training() if takes_part else {}
             self.partners = {place: there[place] for place in messages if place in there}
             self._pending = {
                 peer: peer.post(Message(messages[place].header | {"tag": self._tag}, messages[place].payload))
                 for place, peer in self.partners.items()
             }
-            advance(network, kind, turn)
+            advance(network, kind, index)
 
     def messages(self) -> dict[int, Message]:
         """Wait until all is sent, and return the partners' messages by place, without those that do not come."""
@@ -50,7 +50,7 @@ class Round:
         return list(self._pending)
 
     def _is_done(self, peer: Peer) -> bool:
-        sends_no_more = not peer.trains or peer.status.sent.get(self._kind, []) >= self._turn
+        sends_no_more = not peer.trains or peer.status.sent.get(self._kind, []) >= self._index
         return peer.has_sent(self._pending[peer]) and (self._tag in peer.inbox or sends_no_more)
 
     def _describe(self) -> str:
@@ -61,10 +61,10 @@ class Round:
 
 
 class Swap(Round):
-    """Starts to send `tensor` [n], in main memory, to those of `places` that train. It must not change until `wait`."""
+    """Starts to send `tensor` [n], in host memory, to those of `places` that train. It must not change until `wait`."""
 
-    def __init__(self, network: Network, kind: str, turn: list[int], tensor: Tensor, places: Iterable[int]) -> None:
-        super().__init__(network, kind, turn, dict.fromkeys(places, Message({}, tensor.view(torch.uint8))))
+    def __init__(self, network: Network, kind: str, index: list[int], tensor: Tensor, places: Iterable[int]) -> None:
+        super().__init__(network, kind, index, dict.fromkeys(places, Message({}, tensor.view(torch.uint8))))
         self._tensor = tensor
 
     def wait(self) -> dict[int, Tensor]:
@@ -78,12 +78,12 @@ class Swap(Round):
         return came
 
 
-def advance(network: Network, kind: str, turn: list[int]) -> None:
-    """Note that this learner sends nothing more up to `turn`, and drop what has come for earlier turns."""
+def advance(network: Network, kind: str, index: list[int]) -> None:
+    """Note that this learner sends nothing more up to `index`, and drop what has come for earlier indices."""
     with network.changed:
-        network.note(sent=network.status.sent | {kind: max(turn, network.status.sent.get(kind, []))})
+        network.note(sent=network.status.sent | {kind: max(index, network.status.sent.get(kind, []))})
         for peer in network.peers.values():
             for tag in [tag for tag in peer.inbox if tag[0] == kind]:
                 network.release(peer, tag)
-                if list(tag[1:]) < turn:
+                if list(tag[1:]) < index:
                     del peer.inbox[tag]
