@@ -45,7 +45,7 @@ def test_what_a_learner_sends_and_its_threads_do_not_grow_with_the_job(monkeypat
 
     # One thread does the work of all learners here
     monkeypatch.setattr(network, "HEARTBEAT", 20)
-    monkeypatch.setattr(mesh, "PATIENCE", 600)
+    monkeypatch.setattr(mesh, "HANDSHAKE_TIMEOUT", 600)
     monkeypatch.setattr(Peer, "post", post)
     before = set(threading.enumerate())
     with Networks(learners, silence=6000) as job:

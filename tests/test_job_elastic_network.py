@@ -99,12 +99,12 @@ def test_a_greeting_is_checked_even_after_a_proof(job, data):
 
 def test_idle_callers_are_dropped_and_keep_nobody_out(job, monkeypatch):
     monkeypatch.setattr(mesh, "MAX_UNAUTHENTICATED", 8)
-    monkeypatch.setattr(mesh, "PATIENCE", 2 * HUNG)
+    monkeypatch.setattr(mesh, "HANDSHAKE_TIMEOUT", 2 * HUNG)
     with ExitStack() as stack:
         idle = [stack.enter_context(socket.create_connection(job.door, HUNG)) for _ in range(40)]
         assert all(caller.recv(1) == b"" for caller in idle[:-8])
         job.add_training(1)
-    monkeypatch.setattr(mesh, "PATIENCE", 0.05)
+    monkeypatch.setattr(mesh, "HANDSHAKE_TIMEOUT", 0.05)
     assert answer_to(job.door, PROTOCOL[:3]) == b""
 
 
