@@ -1,6 +1,7 @@
 """The asynchronous exchange of an elastic job: on a simulated network, and with learners as threads."""
 
 import random
+import statistics
 import threading
 from functools import partial
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ from torch.overrides import TorchFunctionMode
 
 from horovod_dpsgd.gossip.codec import CopyCodec
 from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
-from horovod_dpsgd.gossip.pair_coding import PairCoding
+from horovod_dpsgd.gossip.pair_coding import LinkRate, PairCoding
 from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.link import Message
@@ -140,6 +141,17 @@ def test_auto_fits_an_exchange_into_a_step_and_neighbors_make_up_for_distant_par
     assert (first.weights - third.weights).std() < (first.updates - third.updates).std() / 5
     rates = first.network.status.link_kbits
     assert rates[2] == pytest.approx(320, rel=0.3) and rates[1] > 1e5
+
+
+@pytest.mark.parametrize("delay", [lambda chance: chance.expovariate(8), lambda _: 0.12], ids=["jitter", "queue"])
+def test_auto_does_not_shrink_its_messages_because_of_other_delays(delay):
+    link, chance, sizes = LinkRate(), random.Random(0), [10**5]
+    link.note(0, 0.005)
+    for _ in range(200):
+        link.note(0, 0.005 + delay(chance))
+        link.note(2 * sizes[-1], 0.005 + delay(chance) + 2 * sizes[-1] / 1e6)
+        sizes.append(max(1, int(link.message_bytes(0.1))))
+    assert 20_000 < statistics.median(sizes) < 100_000  # the link carries 100,000 bytes in a step
 
 
 def test_status_shows_the_rates_of_links():

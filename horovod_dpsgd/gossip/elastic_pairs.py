@@ -5,7 +5,7 @@ stale. An answer is kept until its receipt arrives, so that an exchange can be f
 
 If two learners send each other whole copies at the same moment, each request is the other's answer. Over a slow link
 they always do, since an answer that is a whole transfer newer than its request would set its sender back by half of
-the training in between. So a learner sends only an invitation, which a partner returns if it is free, or declines.
+the training in between. So a learner sends only an invitation, which a partner accepts if it is free, or declines.
 """
 
 from __future__ import annotations
@@ -32,14 +32,13 @@ from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Topology
 
 PAIR = "pair"  # the tag of the messages
-INVITATION, RECEIPT, REMINDER = "invitation", "receipt", "reminder"
-NO_NUMBER = -1  # of an invitation. A learner has at most one for each partner, and messages keep their order
+INVITATION, ACCEPTANCE, RECEIPT, REMINDER = "invitation", "acceptance", "receipt", "reminder"
 FIELDS: dict[str, dict[str, type]] = {  # that each kind of message must have
     REQUEST: {"number": int, "about": list, "coding": dict, "is_one_way": bool},
-    INVITATION: {"about": list, "coding": dict},
+    INVITATION: {"number": int, "about": list, "coding": dict},
     PROBE: {"sent_at": float},
     ECHO: {"sent_at": float, "held": float, "bytes": int},
-    **{kind: {"number": int} for kind in (ANSWER, RECEIPT, REMINDER)},
+    **{kind: {"number": int} for kind in (ANSWER, ACCEPTANCE, RECEIPT, REMINDER)},
 }
 
 Process = tuple[int | None, int]  # a learner's place and start time, which outlast its links
@@ -250,23 +249,25 @@ class ElasticPairs(PairProtocol[Process]):
     def _request(self, partner: Process, header: Header, base: Tensor | None = None) -> None:
         is_whole = base is None and header["coding"]["kind"] != SHARE
         if is_whole and not self.coding.is_auto and (tier := self._tier(partner)):
-            header = header | {"kind": INVITATION, "number": NO_NUMBER, "is_one_way": False}
+            header = header | {"kind": INVITATION, "number": next(self._numbers), "is_one_way": False}
             self._requests[partner] = Request(header, None, tier, time.monotonic())
             self._send(partner, header)
         else:
             super()._request(partner, header, base)
 
     def _answer_invitation(self, partner: Process, header: Header) -> None:
-        own = self._requests.get(partner)
-        if has_invited := own is not None and own.header["kind"] == INVITATION:
-            del self._requests[partner]
+        has_invited = partner in self._requests and self._requests[partner].header["kind"] == INVITATION
         is_free = has_invited or (not self._is_settling and self._is_free_for(partner))
-        if is_free and self._may_give() and header["about"] == self._about()["about"]:
-            if not has_invited:
-                self._send(partner, header)
+        is_accepted = is_free and self._may_give() and header["about"] == self._about()["about"]
+        self._send(partner, {"kind": ACCEPTANCE if is_accepted else ANSWER, "number": header["number"]})
+        if is_accepted:
             super()._request(partner, self._about() | {"coding": header["coding"]})
-        elif not has_invited:
-            self._send(partner, {"kind": ANSWER, "number": NO_NUMBER})
+
+    def _follow_acceptance(self, partner: Process, number: int) -> None:
+        if partner in self._requests and self._requests[partner].header["number"] == number:
+            invitation = self._requests.pop(partner).header
+            if self._may_give():
+                super()._request(partner, self._about() | {"coding": invitation["coding"]})
 
     def _enqueue(self, peer: Peer, message: Message) -> None:
         """Check a message on the network's thread, and leave its coding to another."""
@@ -290,6 +291,8 @@ class ElasticPairs(PairProtocol[Process]):
             self._send(partner, {"kind": ANSWER, "number": header["number"]}, answer)
         elif header["kind"] == INVITATION:
             self._answer_invitation(partner, header)
+        elif header["kind"] == ACCEPTANCE:
+            self._follow_acceptance(partner, header["number"])
         elif header["kind"] != RECEIPT:
             self._receive(partner, header, payload, arrived_at)
         elif number == header["number"]:

@@ -32,24 +32,37 @@ class LinkRate:
     def __init__(self) -> None:
         self.latency = math.inf
         self._trips: deque[tuple[int, float]] = deque(maxlen=8)
+        self._delays: deque[float] = deque(maxlen=8)  # the round trips of empty probes
 
     def note(self, nbytes: int, seconds: float) -> None:
         """Note a round trip. nbytes: of both directions together."""
         self.latency = min(self.latency, seconds)
         if nbytes:
             self._trips.append((nbytes, seconds))
+        else:
+            self._delays.append(seconds)
 
     @property
     def bytes_per_second(self) -> float | None:
         """The rate that this pair gets, beside the other traffic on its link. None until it is measured."""
-        # The latency is uncertain, so little is learned from a round trip that is hardly longer
-        seconds = sum(max(seconds - self.latency, seconds / 4) for _, seconds in self._trips)
+        seconds = sum(self._transfer_seconds(seconds) for _, seconds in self._trips)
         return sum(nbytes for nbytes, _ in self._trips) / seconds if seconds else None
 
-    def carries(self, seconds: float) -> float:
-        """Return the bytes that it is known to carry in so many seconds, or in its latency if that is longer."""
-        rate = self.bytes_per_second
-        return min(rate * max(seconds, self.latency), GROWTH * max(self._trips)[0]) if rate else 0
+    def _transfer_seconds(self, round_trip: float) -> float:
+        """The latency is uncertain, so little is learned from a round trip that is hardly longer."""
+        return max(round_trip - self.latency, round_trip / 4)
+
+    def message_bytes(self, step: float) -> float:
+        """Return the size of a message whose answer arrives within a step of this many seconds, if latency allows it.
+
+        A delay that does not depend on the size looks like a low rate, which would shrink the messages without end. So
+        they may take as long as an empty probe has lately, and are sized by at least half of the best recent rate.
+        """
+        if not (rate := self.bytes_per_second):
+            return 0
+        best = max(nbytes / self._transfer_seconds(seconds) for nbytes, seconds in self._trips)
+        seconds = max(ONE_WAY * step, min(step, statistics.median(self._delays or [0])), self.latency)
+        return min(max(rate, best / 2) * seconds, GROWTH * max(self._trips)[0])
 
 
 class PairCoding:
@@ -91,7 +104,7 @@ class PairCoding:
         """Return the coding of the next request over this link."""
         tier = self.tier(link)
         codec = self._codecs[tier]
-        nbytes = link.carries(ONE_WAY * self._seconds) if self.is_auto else codec.nbytes
+        nbytes = link.message_bytes(self._seconds) if self.is_auto else codec.nbytes
         for kind, copy in self._copies.items():
             if copy.nbytes <= nbytes if self.is_auto else copy.dtype == codec.dtype:
                 self.nbytes = copy.nbytes

@@ -29,8 +29,6 @@ NOTHING = torch.empty(0, dtype=torch.uint8, device="cpu")
 Header = dict[str, Any]
 Partner = TypeVar("Partner", bound=Hashable)
 
-_numbers = itertools.count()  # of requests. An answer may arrive after the exchange has been rebuilt
-
 
 @dataclass
 class Request:
@@ -50,6 +48,7 @@ class PairProtocol(ABC, Generic[Partner]):
     """
 
     weights: Tensor
+    _numbers = itertools.count()  # of all requests of a process: an answer may arrive after an exchange is rebuilt
 
     def __init__(self, parameters: FlatParameters, coding: PairCoding) -> None:
         self.parameters, self.coding = parameters, coding
@@ -97,7 +96,7 @@ class PairProtocol(ABC, Generic[Partner]):
 
     def _request(self, partner: Partner, header: Header, base: Tensor | None = None) -> None:
         """base: send no weights, and add the whole difference between the partner's and these."""
-        header = header | {"kind": REQUEST, "number": next(_numbers), "is_one_way": base is not None}
+        header = header | {"kind": REQUEST, "number": next(self._numbers), "is_one_way": base is not None}
         message = self._encode(header) if base is None else base
         self._requests[partner] = Request(header, message, self._tier(partner), time.monotonic())
         self._send(partner, header, message.view(torch.uint8) if base is None else NOTHING)
