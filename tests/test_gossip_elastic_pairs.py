@@ -217,6 +217,7 @@ def test_a_learner_answers_while_it_waits_for_its_device():
                 return function(*args, **(kwargs or {}))
 
         ask(4)
+        until(lambda: busy.weights[0] == 4)
         with SlowCopy():
             step(busy)
         together(ElasticPairs.settle, [busy, partner])
