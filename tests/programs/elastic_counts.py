@@ -25,7 +25,7 @@ from horovod_dpsgd.job.elastic.peer import Peer
 STEPS, EVALUATE_EVERY = 5, 4
 folder, epochs, has_deaths = Path(sys.argv[1]), int(sys.argv[2]), "deaths" in sys.argv
 place, size, post = dpsgd.rank(), dpsgd.size(), Peer.post
-chance = random.Random(place)
+chance, mark = random.Random(place), random.Random(os.getpid()).randrange(2**20)  # its mean tells who is in a mean
 
 
 def post_late(peer, message):
@@ -42,7 +42,7 @@ class Tally(torch.nn.Module):
         self.batches = torch.nn.Parameter(torch.zeros(size + 1), requires_grad=False)
 
     def state_dict(self):
-        if self.batches[-1] != os.getpid():
+        if self.batches[-1] != mark:
             self.note("checkpoint")
         return super().state_dict()
 
@@ -53,7 +53,7 @@ class Tally(torch.nn.Module):
 
 Peer.post = post_late
 model, tally = torch.nn.ParameterList([torch.zeros(size)]), Tally()
-tally.batches[-1] = os.getpid()
+tally.batches[-1] = mark
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, asynchronous=True)
 per_step, per_epoch = (ExponentialLR(optimizer, 1.0) for _ in range(2))
 optimizer.register_state(tally, per_step, per_epoch)
@@ -66,7 +66,7 @@ with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(fold
             model[0].grad, step = -torch.eye(size)[place], optimizer.steps_taken
             optimizer.step()
             tally.batches[place] += 1
-            tally.batches[-1] = os.getpid()
+            tally.batches[-1] = mark
             assert has_deaths or (per_step.last_epoch, per_epoch.last_epoch) == (step, epoch)
             per_step.step()
             if place == 0 and tally.batches[0] % 25 == 10 and epoch < epochs - EVALUATE_EVERY:
@@ -77,5 +77,5 @@ with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(fold
                 if optimizer.is_first:
                     tally.note("evaluation")
             if has_deaths and place and len(entered) > 20 and random.Random(epoch).randrange(12) == place:
-                os.kill(os.getpid(), signal.SIGKILL if epoch // EVALUATE_EVERY % 2 else signal.SIGTERM)
+                os.kill(os.getpid(), signal.SIGTERM if epoch // EVALUATE_EVERY % 2 else signal.SIGKILL)
 (folder / f"{place}.json").write_text(json.dumps({"entered": entered, "batches": tally.batches[place].item()}))
