@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from horovod_dpsgd.job.elastic import background
-from horovod_dpsgd.job.elastic.link import LONGEST_HEADER, PREFIX, PROTOCOL, Link, Message
+from horovod_dpsgd.job.elastic.link import MAX_HEADER, PREFIX, PROTOCOL, Link, Message
 from horovod_dpsgd.job.elastic.malformed import Malformed
 from horovod_dpsgd.job.elastic.peer import Stage, Status
 
@@ -69,7 +69,7 @@ def test_a_damaged_message_is_read_as_it_stands_or_breaks_the_link(server, at, b
 @pytest.mark.parametrize(
     "data",
     [
-        PREFIX.pack(PROTOCOL, LONGEST_HEADER + 1, 0),
+        PREFIX.pack(PROTOCOL, MAX_HEADER + 1, 0),
         PREFIX.pack(PROTOCOL, 2, 2**64 - 1) + b"{}",
         PREFIX.pack(PROTOCOL, 2, 2**62) + b"{}",
         PREFIX.pack(PROTOCOL, 50_000, 0) + b"[" * 50_000,
@@ -82,9 +82,9 @@ def test_absurd_sizes_break_the_link(server, data):
 
 
 @quick
-@given(st.integers(0, len(Status._fields) - 1), JSON)
+@given(st.sampled_from(Status._fields), JSON)
 def test_a_status_that_is_accepted_can_be_compared(field, value):
-    fields = json.loads(json.dumps(Status(1, {"mean": [1, 2]}, 0, Stage.TRAINING)))
+    fields = json.loads(json.dumps(Status(1, {"mean": [1, 2]}, 0, Stage.TRAINING).as_json()))
     assert Status.parse(fields).sent == {"mean": [1, 2]}
     fields[field] = value
     try:

@@ -8,6 +8,7 @@ from elastic_jobs import PATIENCE
 from elastic_networks import Networks, in_thread, together, until
 
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic import membership
 from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Stage
@@ -116,6 +117,16 @@ def test_an_end_counts_unless_a_death_leaves_it_in_doubt(place, other_step, othe
         until(lambda: own.training()[1 - place].status.step == other_step)
         other.announce(stage=Stage.FINISHED) if other_end == "finishes" else other.close()
         assert doubt in answer.result(60) if doubt else answer.result(60) is None
+
+
+def test_learners_that_start_together_take_different_places(monkeypatch):
+    """The first answers that they get may list only the learner at the rendezvous, and not each other."""
+    monkeypatch.setattr(membership, "LOOK_AROUND", 0)
+    with Networks(4) as networks:
+        first = Membership(networks.add(place=0))
+        until(lambda: isinstance(first.network.answers.get(first.options.meet[0]), set))
+        members = together(lambda _: Membership(networks.add()), range(3))
+        assert sorted(member.place for member in members) == [1, 2, 3]
 
 
 def test_a_mean_before_the_job_begins_is_the_same_for_later_learners():

@@ -89,7 +89,7 @@ def test_a_greeting_is_checked_even_after_a_proof(job, data):
     async def call():
         with socket.create_connection(job.door) as caller:
             connection = Connection(caller)
-            await Handshake(connection, SECRET, is_caller=True).authenticate()
+            await Handshake(connection, SECRET, is_client=True).authenticate()
             await connection.write(data)
             await connection.read(1)
 
@@ -98,13 +98,13 @@ def test_a_greeting_is_checked_even_after_a_proof(job, data):
 
 
 def test_idle_callers_are_dropped_and_keep_nobody_out(job, monkeypatch):
-    monkeypatch.setattr(mesh, "MOST_STRANGERS", 8)
-    monkeypatch.setattr(mesh, "PATIENCE", 2 * HUNG)
+    monkeypatch.setattr(mesh, "MAX_UNAUTHENTICATED", 8)
+    monkeypatch.setattr(mesh, "HANDSHAKE_TIMEOUT", 2 * HUNG)
     with ExitStack() as stack:
         idle = [stack.enter_context(socket.create_connection(job.door, HUNG)) for _ in range(40)]
         assert all(caller.recv(1) == b"" for caller in idle[:-8])
         job.add_training(1)
-    monkeypatch.setattr(mesh, "PATIENCE", 0.05)
+    monkeypatch.setattr(mesh, "HANDSHAKE_TIMEOUT", 0.05)
     assert answer_to(job.door, PROTOCOL[:3]) == b""
 
 
@@ -123,7 +123,7 @@ def test_a_learner_of_another_job_is_refused_and_both_say_why(job, caplog, monke
     if not other:
         monkeypatch.setattr(horovod_dpsgd, "__version__", "9.9")
     stranger = job.add(**other)
-    until(lambda: "cannot join" in caplog.text and "a caller from 127.0.0.1 is refused" in caplog.text)
+    until(lambda: "cannot join" in caplog.text and "a connection from 127.0.0.1 is refused" in caplog.text)
     assert reason in stranger.answers[job.door] and not stranger.peers and not job[0].peers
 
 
@@ -291,6 +291,7 @@ def test_a_bug_elsewhere_on_the_network_thread_is_raised_too(job, monkeypatch, w
         {"tag": ["question"]},
         {"tag": ["question"], "at": [1, None]},
         {"status": [1, {}], "serial": 9},
+        {"status": {"born": 1}, "serial": 9},
     ],
     ids=str,
 )
@@ -321,7 +322,7 @@ def test_a_malformed_message_ends_only_its_link(job, caplog, header, is_urgent):
 def test_a_malformed_greeting_ends_only_its_connection(job, change):
     async def call():
         with socket.create_connection(job[0].address) as caller:
-            handshake = Handshake(connection := Connection(caller), SECRET, is_caller=True)
+            handshake = Handshake(connection := Connection(caller), SECRET, is_client=True)
             await handshake.authenticate()
             await handshake.send(job[0]._greeting(called=job[0].address) | {"learners": [job.door]} | change)
             await handshake.receive()
@@ -362,7 +363,7 @@ def test_a_forwarder_between_two_hosts_sees_no_weights(settings, is_readable):
 
 async def is_encrypted(address):
     with socket.create_connection(address) as caller:
-        await Handshake(connection := Connection(caller), SECRET, is_caller=True).authenticate(encrypt=True)
+        await Handshake(connection := Connection(caller), SECRET, is_client=True).authenticate(encrypt=True)
         return connection._tls is not None
 
 

@@ -167,6 +167,7 @@ def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, 
         "DPSGD_QUORUM": args.quorum or os.environ.get("DPSGD_QUORUM", ""),
         "DPSGD_SILENCE": args.silence,
         "DPSGD_DONE": done,
+        "DPSGD_EVENTS": args.events or os.environ.get("DPSGD_EVENTS", ""),
         "DPSGD_RANKS_PER_LEARNER": args.ranks_per_learner,
         # A single rank needs no torchrun for its process group. With more, torchrun replaces these six
         "RANK": 0,
@@ -210,6 +211,7 @@ def _arguments() -> argparse.Namespace:
     add("--max-restarts", type=count_from_zero, default=3, metavar="N",
         help="how often in a row a learner is restarted after an error (default: %(default)s)")  # fmt: skip
     add("--grace", type=amount, default=0, metavar="SECONDS", help="time from SIGTERM to SIGKILL (default: no limit)")
+    add("--events", type=Path, metavar="FILE", help="append joins, lost learners and saves to FILE, as JSON lines")
     add("script", type=Path, help="the training script")
     add("arguments", nargs=argparse.REMAINDER, help="the arguments of the script").required = False
     args = p.parse_args()
@@ -222,6 +224,8 @@ def _arguments() -> argparse.Namespace:
         p.error("--listen, --advertise and more --places than --learners are for several hosts, which need --meet")
     if not args.script.exists():
         p.error(f"there is no script {args.script}")
+    if args.events and (args.events.is_dir() or not os.access(args.events.parent, os.W_OK)):
+        p.error(f"--events: {args.events} cannot be written")
     args.done = Path(done).absolute() if (done := os.environ.get("DPSGD_DONE")) else None  # shared with other hosts
     if args.done and not os.access(args.done.parent, os.W_OK):
         p.error(f"DPSGD_DONE: no file can be created in {args.done.parent}")

@@ -22,6 +22,7 @@ TIER_FACTOR = 8  # between the speeds of two tiers
 UNMEASURED = -1  # the tier of a link before its first exchange
 PROBE_BYTES = 2**18  # more than the burst that a rate limiter usually lets through
 GROWTH = 16  # times the largest recent message on a link: the rate of small messages says little about large ones
+ONE_WAY = 0.4  # of a step, for a message: its answer must also arrive in that step, or the next average is skipped
 EXACT, ROUNDED, SHARE = "exact", "rounded", "share"
 
 
@@ -31,31 +32,44 @@ class LinkRate:
     def __init__(self) -> None:
         self.latency = math.inf
         self._trips: deque[tuple[int, float]] = deque(maxlen=8)
+        self._delays: deque[float] = deque(maxlen=8)  # the round trips of empty probes
 
     def note(self, nbytes: int, seconds: float) -> None:
         """Note a round trip. nbytes: of both directions together."""
         self.latency = min(self.latency, seconds)
         if nbytes:
             self._trips.append((nbytes, seconds))
+        else:
+            self._delays.append(seconds)
 
     @property
     def bytes_per_second(self) -> float | None:
         """The rate that this pair gets, beside the other traffic on its link. None until it is measured."""
-        # The latency is uncertain, so little is learned from a round trip that is hardly longer
-        seconds = sum(max(seconds - self.latency, seconds / 4) for _, seconds in self._trips)
+        seconds = sum(self._transfer_seconds(seconds) for _, seconds in self._trips)
         return sum(nbytes for nbytes, _ in self._trips) / seconds if seconds else None
 
-    def carries(self, seconds: float) -> float:
-        """Return the bytes that it is known to carry in so many seconds, or in its latency if that is longer."""
-        rate = self.bytes_per_second
-        return min(rate * max(seconds, self.latency), GROWTH * max(self._trips)[0]) if rate else 0
+    def _transfer_seconds(self, round_trip: float) -> float:
+        """The latency is uncertain, so little is learned from a round trip that is hardly longer."""
+        return max(round_trip - self.latency, round_trip / 4)
+
+    def message_bytes(self, step: float) -> float:
+        """Return the size of a message whose answer arrives within a step of this many seconds, if latency allows it.
+
+        A delay that does not depend on the size looks like a low rate, which would shrink the messages without end. So
+        they may take as long as an empty probe has lately, and are sized by at least half of the best recent rate.
+        """
+        if not (rate := self.bytes_per_second):
+            return 0
+        best = max(nbytes / self._transfer_seconds(seconds) for nbytes, seconds in self._trips)
+        seconds = max(ONE_WAY * step, min(step, statistics.median(self._delays or [0])), self.latency)
+        return min(max(rate, best / 2) * seconds, GROWTH * max(self._trips)[0])
 
 
 class PairCoding:
     """Chooses the codec of each request. The choice travels in its header, from which both partners get the codec.
 
     make_codec: returns a new codec for weights in host memory.
-    is_auto: whether to send what the link carries in a step: exact weights, rounded ones, or a share of that codec's.
+    is_auto: whether an exchange should fit into a step, with exact weights, rounded ones, or a share of that codec's.
     nbytes: of the last request.
     """
 
@@ -90,7 +104,7 @@ class PairCoding:
         """Return the coding of the next request over this link."""
         tier = self.tier(link)
         codec = self._codecs[tier]
-        nbytes = link.carries(self._seconds) if self.is_auto else codec.nbytes
+        nbytes = link.message_bytes(self._seconds) if self.is_auto else codec.nbytes
         for kind, copy in self._copies.items():
             if copy.nbytes <= nbytes if self.is_auto else copy.dtype == codec.dtype:
                 self.nbytes = copy.nbytes

@@ -26,11 +26,11 @@ WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: news of ot
 class AsynchronousRun(ElasticRun):
     def __init__(self, participant: Participant) -> None:
         super().__init__(participant)
-        self._membership.mean_turn = self._mean_turn
+        self._membership.mean_index = self._mean_index
         self._count, self._shares = self._membership.count, Shares(self._membership)
         self._schedules: dict[int, Schedule] = {}  # by the id of the scheduler
         self._began_at = self._saved_for = 0
-        self._lag = self._stale  # after a short partition the counts add up, and the exchanges are finished
+        self._lag = self._stale  # after a short partition the counts add up
 
     def stop_at(self, step: int) -> None:
         self._count.stops.add(step)
@@ -77,10 +77,17 @@ class AsynchronousRun(ElasticRun):
         self._shares.check()
 
     def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
-        """Nobody waits for current weights: they replace this learner's in a later step."""
-        self._go_to(progress)
-        if is_stale or is_new:
-            cast(ElasticPairs, self.algorithm.exchange).renew()
+        """A learner that was cut off keeps its weights, which hold its batches since then, and its exchanges.
+
+        Those of a new or suspended learner would only set the job back. A partner's replace them in a later step.
+        """
+        exchange = cast(ElasticPairs, self.algorithm.exchange)
+        if is_new or (is_stale and self.algorithm.step <= self._network.suspended_at + self._stale):
+            self._go_to(progress)
+            exchange.renew()
+        else:
+            with exchange.continuing():
+                self._go_to(progress)
         return True
 
     def _state(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -91,17 +98,17 @@ class AsynchronousRun(ElasticRun):
         self._count.hear(state["counts"], state["step"])
         self._saved_for = state["saved_for"]
 
-    def _mean_turn(self, _step: int) -> int:
-        """Return the turn of the next means. Learners reach them at different steps, so their meetings are numbered.
+    def _mean_index(self, _step: int) -> int:
+        """Return the index of the next means. Learners reach them at different steps, so they are numbered instead.
 
-        A learner leaves a meeting out if it trains on although it has passed the step at which others wait.
+        A learner skips an index if it trains on although it has passed the step at which others wait.
         """
-        turn, own = 0, self._network.status
+        index, own = 0, self._network.status
         for status in (own, *(peer.status for peer in self._network.training().values())):
             last, calls, *_ = status.sent.get(MEAN, [0, 0])
             is_over = status is own or status.step < self.algorithm.step
-            turn = max(turn, last + (calls > 0 and is_over))
-        return turn
+            index = max(index, last + (calls > 0 and is_over))
+        return index
 
 
 class Shares:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import secrets
 import time
@@ -15,6 +16,7 @@ from typing import Any
 from torch import Tensor
 
 from horovod_dpsgd.job.elastic import background
+from horovod_dpsgd.job.elastic.events import EventLog
 from horovod_dpsgd.job.elastic.link import Link, Message, new_bytes
 from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.job.elastic.mesh import Mesh
@@ -25,7 +27,7 @@ from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
 log = logging.getLogger(__name__)
 
 HEARTBEAT = 0.5  # seconds
-CALLERS = 8  # learners that call at the doors in one heartbeat, on average: in a large job not all need to
+SEARCHERS = 8  # learners that connect to the rendezvous in one heartbeat, on average: in a large job not all need to
 LONG_EMPTY = 60.0  # seconds after which empty places are reported
 
 
@@ -35,26 +37,27 @@ class Network(Mesh):
     has_reunited: whether a link to a learner that trains was made while this one trained.
     has_seen_end: whether the last learner to stop training came to the end of its script.
     was_suspended: whether this process has stood still for so long that others may have dropped it.
+    suspended_at: its step when that last happened.
     handlers: by the first word of a tag, a function that gets such messages instead of the peer's inbox. It runs on the
         network's thread with `changed` held, so it may post an answer but must not wait. It reads the header by
         `malformed.field`, whose exception ends the link. Any other exception is raised in the training thread.
     spare: payloads that were used. Receiving into new memory would cost a page fault for every page.
-    stall_timeout: seconds for which this learner may keep others waiting (0: for ever).
+    stall_timeout: seconds for which this learner may keep others waiting (0: forever).
     """
 
     def __init__(self, options: Options) -> None:
         super().__init__(options)
         self.has_reunited = self.has_seen_end = self.was_suspended = False
-        self._awake_at = time.clock_gettime(time.CLOCK_BOOTTIME)
+        self._awake_at, self.suspended_at = time.clock_gettime(time.CLOCK_BOOTTIME), -math.inf
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
-        self.stall_timeout = 0.0
+        self.stall_timeout, self.events = 0.0, EventLog(options.job)
         self._failure: BaseException | None = None
         self._last_active = time.monotonic()
         self._empty_since = time.monotonic()
         self._late: Callable[[], Iterable[Peer]] = tuple
         self._steps: deque[tuple[float, int]] = deque(maxlen=20)  # the latest, and when the heartbeat saw them
-        self._doors_of_lost: dict[int | None, Address] = {}  # by place, so that they do not pile up
+        self._hosts_of_lost: dict[int | None, Address] = {}  # by place, so that they do not pile up
         background.loop().call_soon_threadsafe(self._start)
 
     def training(self) -> dict[int, Peer]:
@@ -74,7 +77,8 @@ class Network(Mesh):
         with self.changed:
             self._raise_failure()
             before, self._awake_at = self._awake_at, time.clock_gettime(time.CLOCK_BOOTTIME)  # it counts hibernation
-            self.was_suspended |= self._awake_at - before > self.options.silence - 2 * HEARTBEAT
+            if self._awake_at - before > self.options.silence - 2 * HEARTBEAT:
+                self.was_suspended, self.suspended_at = True, self.status.step
 
     def announce(self, **changes: Any) -> None:
         """Change this learner's status, and tell the others at once."""
@@ -83,7 +87,7 @@ class Network(Mesh):
             self._tell(*self.peers.values())
 
     def release(self, peer: Peer, tag: tuple[Any, ...]) -> None:
-        """If `peer` has sent for a turn that this learner has passed without it, end its wait before the heartbeat."""
+        """If `peer` waits at an index that this learner has passed without it, tell it before the next heartbeat."""
         passed = self.status.sent.get(tag[0])
         if passed and list(tag[1:]) <= passed and peer.last_posted.get(tag[0]) != tag:
             self._tell(peer)
@@ -122,6 +126,19 @@ class Network(Mesh):
             yield
         finally:
             self._last_active, self.stall_timeout = time.monotonic(), limit
+
+    def in_worker(self, work: Callable[[], None]) -> None:
+        """Do a handler's slow work on another thread, in the order of these calls, and then notify `changed`."""
+
+        def run() -> None:
+            try:
+                work()
+            except Exception as error:
+                background.loop().call_soon_threadsafe(self._fail, error)
+            with self.changed:
+                self.changed.notify_all()
+
+        background.ordered_jobs().put(run)
 
     def leave(self) -> None:
         """Say that the script has ended. Return when the others have hung up, and so have read all that was sent."""
@@ -172,7 +189,7 @@ class Network(Mesh):
                 self._drop_silent()
                 self._end_if_hung()
                 if self.status.stage != Stage.ENDED:
-                    self._open_door()
+                    self._listen_for_rendezvous()
                     self._look_for_others()
                     self._name_absent()
             await asyncio.sleep(HEARTBEAT)
@@ -197,26 +214,28 @@ class Network(Mesh):
     def _look_for_others(self) -> None:
         there = {self.status.place, *self.training()}
         is_complete = self.status.stage == Stage.TRAINING and len(there) == self.options.places
-        if not is_complete and secrets.randbelow(len(self.peers) + 1) < CALLERS:
-            self._call_all(self._doors | {door for place, door in self._doors_of_lost.items() if place not in there})
+        wants_place = self.status.place is None and bool(self._empty_places())
+        if wants_place or (not is_complete and secrets.randbelow(len(self.peers) + 1) < SEARCHERS):
+            lost = {address for place, address in self._hosts_of_lost.items() if place not in there}
+            self._connect_all(self._rendezvous_addresses | lost)
 
     def _empty_places(self) -> list[int]:
         taken = {self.status.place, *(peer.status.place for peer in self.peers.values())}
         return [place for place in range(self.options.places) if place not in taken]
 
     def _name_absent(self) -> None:
-        """Warn of hosts that have never answered, and of places that stay empty. The lowest place speaks for all."""
+        """Warn of hosts that have never answered, and of places that stay empty. Only the lowest place does."""
         if not (empty := self._empty_places()):
             self._unanswered.clear()
         if not empty or self.status.stage != Stage.TRAINING:
             self._empty_since = time.monotonic()
         elif all(place > (self.status.place or 0) for place in self.training()):
             waited = time.monotonic() - self._empty_since
-            for door in self._unanswered if waited > FIRST_WARNING else ():
+            for address in self._unanswered if waited > FIRST_WARNING else ():
                 self._warn_once(
-                    ("unanswered", door),
-                    f"{door} of --meet has never answered ({self.answers.get(door, 'no answer')}), and places {empty} "
-                    "are empty. If learners run there, they train as a separate job",
+                    ("unanswered", address),
+                    f"{address} of --meet has never answered ({self.answers.get(address, 'no answer')}), and places "
+                    f"{empty} are empty. If learners run there, they train as a separate job",
                 )
             if waited > LONG_EMPTY:
                 message = f"places {empty} stay empty. A DistributedSampler gives their share of the data to nobody"
@@ -239,7 +258,7 @@ class Network(Mesh):
         }
 
     def _end_if_hung(self) -> None:
-        """End this process if its script hangs. Its heartbeats would keep the others waiting for ever."""
+        """End this process if its script hangs. Its heartbeats would keep the others waiting forever."""
         waited = max((peer.status.waited for peer in self.training().values()), default=0.0)
         idle = time.monotonic() - self._last_active
         if self.status.stage == Stage.TRAINING and 0 < self.stall_timeout < min(waited, idle):
@@ -259,12 +278,15 @@ class Network(Mesh):
             error = await self._receive_all(peer, peer.link)
             if error and peer.trains and self.status.stage == Stage.TRAINING:
                 log.warning("learner %d, step %d: %s is lost: %s", self.status.place, self.status.step, peer, error)
+            if error and peer.trains and self.status.stage < Stage.ENDED:
+                lost = {"lost_rank": peer.status.place, "lost_host": peer.status.host, "reason": str(error)}
+                self.events.write("lost", self.status, **lost)
         finally:
             await peer.close()
             with self.changed:
                 self.has_seen_end &= not peer.trains
                 peer.is_lost = True
-                self._doors_of_lost[peer.status.place] = Address(peer.address.host, self._door.port)
+                self._hosts_of_lost[peer.status.place] = Address(peer.address.host, self._rendezvous.port)
                 if self.peers.get(peer.address) is peer:
                     del self.peers[peer.address]
                 self.changed.notify_all()
@@ -302,7 +324,7 @@ class Network(Mesh):
                 self.handlers[tag[0]](peer, message)
             elif tag:
                 if tag[0] in self.status.sent:
-                    field({"turn": list(tag[1:])}, "turn", list[int])
+                    field({"index": list(tag[1:])}, "index", list[int])
                 self.release(peer, tag)
                 peer.inbox[tag] = message
             else:
@@ -312,7 +334,7 @@ class Network(Mesh):
                     return
                 self.has_seen_end |= trained and peer.status.stage == Stage.FINISHED
                 if peer.trains and not trained:
-                    self._tell(peer)  # which turns it need not wait for
+                    self._tell(peer)  # which indices it need not wait for
         background.notify_soon(self.changed)
 
     def _allocate(self, size: int) -> Tensor:
