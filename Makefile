@@ -1,4 +1,4 @@
-# make env|demo|check|test|test-torch|soak|lint|docs|dist|clean [MPI=openmpi|mpich|system] [PYTHON=python3.13]
+# make env|demo|demo-rates|check|test|test-torch|soak|lint|docs|dist|clean [MPI=openmpi|mpich|system] [PYTHON=python3.13]
 
 MPI ?=
 PYTHON ?= python3
@@ -26,12 +26,13 @@ IN_TOOLS = . $(TOOLS)/bin/activate &&
 # The site has the layout of the repository, so that a relative link works in both.
 SITE = *.md CITATION.cff LICENSE benchmarks docs examples horovod_dpsgd hostfiles patches results tests tools
 
-.PHONY: help env demo check test test-torch soak lint docs dist clean
+.PHONY: help env demo demo-rates check test test-torch soak lint docs dist clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make env    build .venv with PyTorch, MPI and Horovod; then: . .venv/bin/activate"
-	@echo "make demo   make env, then compare SSGD and DPSGD over the learning rate"
+	@echo "make demo   make env, then compare DPSGD and DDP with a straggler and a death every 30 s"
+	@echo "make demo-rates   make env, then compare SSGD and DPSGD over the learning rate"
 	@echo "make check  make env, then the linters and the tests that start no learners"
 	@echo "make test   make env, then the linters and all tests"
 	@echo "make test-torch TORCH=2.4.0   the library's tests with this PyTorch (default: the newest), in .venv-torch"
@@ -47,8 +48,14 @@ help:
 env:
 	@$(PYTHON) tools/bootstrap.py $(if $(MPI),--mpi $(MPI)) $(MORE)
 
-# The README's figure with one seed and half the steps. The text is Python's standard library, which needs no download.
+# A part of results/comparison that needs neither emulated hosts nor torchft
 demo: env
+	rm -f runs/demo/runs.jsonl
+	$(IN_VENV) python -m benchmarks.comparison demo --output runs/demo
+	@echo "The figure is runs/demo/comparison.png"
+
+# The figure of results/rescaling with one seed and half the steps. The text is Python's standard library: no download.
+demo-rates: env
 	mkdir -p runs/demo && rm -f runs/demo/losses.jsonl
 	$(IN_VENV) cat "$$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"/*.py > runs/demo/train.txt
 	$(IN_VENV) python -m benchmarks.stacked --recipe benchmarks/nlp/recipes/novels-cpu.yaml --device cpu \

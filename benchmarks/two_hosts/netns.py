@@ -84,6 +84,12 @@ def run_on_host1(
         )
 
 
+def on_host(name: str) -> list[str]:
+    """In a world, return the words that run a command on a host. Unlike ssh they keep the environment and the pid."""
+    holders = dict(line.split()[:2] for line in (Path.home() / "started").read_text().splitlines())
+    return ["nsenter", "--target", holders[name], "--mount", "--uts", "--ipc", "--net", f"--wd={os.getcwd()}", "--"]
+
+
 def sshd() -> str | None:
     """Return the path of the ssh server for the hosts; None if a script replaces ssh."""
     if os.geteuid() != 0 or os.environ.get("TWO_HOSTS_SSH") == "fake":
