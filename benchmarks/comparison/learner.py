@@ -21,7 +21,7 @@ from benchmarks.cv.mnist import Split
 
 BATCH, WARMUP = 128, 10
 CHECKPOINT_EVERY = 5  # steps, so that DDP loses little but the time to restart
-FRAGMENT_EVERY = 5  # steps: DiLoCo averages the first layer and the others in turn
+FRAGMENT_EVERY = 10  # steps: DiLoCo averages the first layer and the others in turn
 
 Steps = Iterator[tuple[int, nn.Module, Optimizer]]  # before each batch: the job's step, and what to call
 
