@@ -50,7 +50,8 @@ def compare(args: argparse.Namespace) -> str:
     elif args.what == "run":
         for seed, situation, method in itertools.product(range(args.seeds), args.situations, args.methods):
             run = plan.planned(situation, method, seed, hosts=True, **plan.SITUATIONS[situation])
-            runs.append(replace(run, seconds=args.seconds or run.seconds))
+            timeout = {"timeout": args.torchft_timeout} if args.torchft_timeout and method in plan.OF_TORCHFT else {}
+            runs.append(replace(run, seconds=args.seconds or run.seconds, settings=run.settings | timeout))
         if args.seconds or "ddp" not in args.methods or "fast-network" not in args.situations:
             runs += map(plan.reference, range(args.seeds))
     results = measure_all(runs, path, args.data_dir, args.jobs) if runs else read(path)
@@ -69,6 +70,7 @@ def main() -> None:
     add("--situations", nargs="+", choices=plan.SITUATIONS, default=list(plan.SITUATIONS), help="default: all")
     add("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")
     add("--seconds", type=count, metavar="N", help="the time limit of each run (default: that of its situation)")
+    add("--torchft-timeout", type=count, metavar="SECONDS", help="of its all-reduce (default: torchft's, 60)")
     add("--jobs", type=count, default=1, metavar="N", help="runs at the same time; two cores carry 5 (default: 1)")
     args = parser.parse_args()
     try:

@@ -158,10 +158,10 @@ def _measure_here(run: Run, data_dir: Path | None, log: Path) -> dict[str, Any]:
     gc.unfreeze()
     model, images = learner.network(run).requires_grad_(False), learner.inputs(held_out.images)
     losses = []
-    for weights in snapshots:
+    for weights in [*snapshots, job.progress.weights[0]]:
         nn.utils.vector_to_parameters(weights, model.parameters())
         losses.append(round(nn.functional.cross_entropy(model(images), held_out.labels).item(), 4))
-    return result | {"losses": losses, "held_out_images": len(images)}
+    return result | {"losses": losses[:-1], "loss_of_learner_0": losses[-1], "held_out_images": len(images)}
 
 
 def _watch(job: Job) -> tuple[dict[str, Any], list[Tensor]]:

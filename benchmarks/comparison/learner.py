@@ -6,6 +6,7 @@ import itertools
 import os
 import time
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -124,11 +125,12 @@ def by_torchft(run: Run, model: nn.Sequential, adamw: Optimizer, index: int) -> 
             super().step()
 
     host = os.environ["COMPARISON_HOST"]
+    limit = {"timeout": timedelta(seconds=run.settings["timeout"])} if "timeout" in run.settings else {}
     store = distributed.TCPStore(host, 0, is_master=True, wait_for_workers=False)
     manager = Float16Manager(
-        torchft.ProcessGroupGloo(), lambda state: _load(model, adamw, state), lambda: _state(model, adamw),
+        torchft.ProcessGroupGloo(**limit), lambda state: _load(model, adamw, state), lambda: _state(model, adamw),
         min_replica_size=1, replica_id=str(index), use_async_quorum=run.method != "diloco", init_sync=False,
-        rank=0, world_size=1, hostname=host, store_addr=host, store_port=store.port,
+        rank=0, world_size=1, hostname=host, store_addr=host, store_port=store.port, **limit,
     )  # fmt: skip
     if run.method == "diloco":
         parts, rate, momentum = [model[:1], model[1:]], run.settings["outer_lr"], run.settings["outer_momentum"]

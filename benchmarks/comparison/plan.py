@@ -17,7 +17,7 @@ class Run:
     method: str
     seed: int
     seconds: int
-    settings: dict[str, float] = field(default_factory=dict)  # a value for each key of `GRIDS[method]`
+    settings: dict[str, float] = field(default_factory=dict)  # the keys of `GRIDS[method]`, and torchft's timeout
     steps: int | None = None
     speeds: tuple[float, ...] = (1, 1, 1, 1)  # of each learner
     batch_seconds: float = 0.2  # at speed 1
@@ -41,7 +41,7 @@ SITUATIONS: dict[str, dict[str, Any]] = {
     "fast-network": {"seconds": 70},
 }  # the longest first, so that parallel jobs end at about the same time
 
-RATES = {"lr": (0.01, 0.02, 0.04)}
+RATES = {"lr": (0.01, 0.014, 0.02, 0.04)}
 GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
     "dpsgd": {**RATES},
     "ddp": {**RATES},
@@ -52,11 +52,11 @@ GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
 TUNING_SEED = 100
 # The best of each grid, as `python -m benchmarks.comparison tune` prints them
 TUNED: dict[str, dict[str, float]] = {
-    "dpsgd": {"lr": 0.02},
+    "dpsgd": {"lr": 0.01},
     "ddp": {"lr": 0.02},
     "powersgd": {"lr": 0.02, "rank": 8},
-    "torchft": {"lr": 0.02},
-    "diloco": {"lr": 0.02, "outer_lr": 0.7, "outer_momentum": 0.5},
+    "torchft": {"lr": 0.01},
+    "diloco": {"lr": 0.01, "outer_lr": 0.7, "outer_momentum": 0.9},
 }
 OF_TORCHFT = ("torchft", "diloco")
 NAMES = {

@@ -19,7 +19,7 @@ ORDER = ("fast-network", "slow-link", "straggler", "all-at-once")
 
 def loss_at_target_step(result: Result) -> float:
     """Return the mean loss within 10 % of `TARGET_STEP`, as a single snapshot is noisy. NaN if the run ended before."""
-    steps = np.linspace(0.9, 1.1, 41) * TARGET_STEP
+    steps = np.arange(TARGET_STEP * 9 // 10, TARGET_STEP * 11 // 10 + 1)
     return float(np.interp(steps, result["job_steps"], result["losses"], right=math.nan).mean())
 
 
