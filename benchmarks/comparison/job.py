@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import importlib
 import inspect
@@ -24,7 +25,7 @@ from torch.distributed import run as torchrun
 
 from benchmarks import mpi
 from benchmarks.comparison import learner
-from benchmarks.comparison.plan import OF_TORCHFT, Run
+from benchmarks.comparison.plan import ELASTIC, OF_TORCHFT, Run
 from benchmarks.comparison.preloaded import ForkServer
 from benchmarks.cv.mnist import Split, find_mnist, load_mnist
 from benchmarks.two_hosts.netns import on_host, run_on_host1
@@ -53,7 +54,7 @@ class Job:
         meet = f"{'host1' if run.hosts else host}:{self._port}"
         script, proxy = [*self._server.proxy, "learner", str(index)], [sys.executable, *self._server.proxy]
         words = [*proxy, "torchrun", str(index), "--max-restarts=100", f"--local-addr={host}"]
-        if run.method in ("dpsgd", "elastic"):
+        if run.method in ELASTIC:
             words = [sys.executable, "-m", "horovod_dpsgd.elastic", "--learners=1", f"--places={size}"]
             words += [f"--min-learners={size}", f"--meet={meet}"]
         elif run.method == "mpirun":  # one launcher starts all
@@ -153,9 +154,9 @@ def _measure_here(run: Run, data_dir: Path | None, log: Path) -> dict[str, Any]:
     inspect.stack()
     training, held_out = load_mnist(find_mnist(data_dir))
     gc.freeze()  # or the garbage collector of each forked process would copy all of PyTorch's objects
+    atexit.register(gc.unfreeze)  # or extension modules would report them as leaked
     with TemporaryDirectory() as folder, open(log, "w") as lines, closing(Job(run, training, folder, lines)) as job:
         result, snapshots = _watch(job)
-    gc.unfreeze()
     model, images = learner.network(run).requires_grad_(False), learner.inputs(held_out.images)
     losses = []
     for weights in [*snapshots, job.progress.weights[0]]:

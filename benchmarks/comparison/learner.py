@@ -17,7 +17,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from torch.optim import Optimizer
 
 import horovod_dpsgd as dpsgd
-from benchmarks.comparison.plan import OF_TORCHFT, Run
+from benchmarks.comparison.plan import ELASTIC, OF_TORCHFT, Run
 from benchmarks.cv.mnist import Split
 
 BATCH, WARMUP = 128, 10
@@ -57,8 +57,10 @@ def learn(run: Run, index: int, data: Split, progress: Progress, folder: Path) -
     else:
         steps = by_ddp(run, model, adamw, folder) if run.method in ("ddp", "powersgd") else by_dpsgd(run, model, adamw)
     for step, module, optimizer in steps:
-        progress.ready[index] = 1
-        while not progress.ready.all():  # the clock starts when all are ready
+        # The clock starts when all are ready. An elastic job has waited for all by itself, and its learners must not
+        # stop here, as another may still need their state.
+        progress.ready[slice(None) if run.method in ELASTIC else index] = 1
+        while not progress.ready.all():
             time.sleep(0.01)
         due = time.monotonic() + run.batch_seconds / run.speeds[index]
         for group in optimizer.param_groups:  # this schedule has no end, so it suits a run of any length

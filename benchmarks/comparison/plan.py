@@ -53,12 +53,12 @@ TUNING_SEED = 100
 # The best of each grid, as `python -m benchmarks.comparison tune` prints them
 TUNED: dict[str, dict[str, float]] = {
     "dpsgd": {"lr": 0.01},
-    "ddp": {"lr": 0.02},
-    "powersgd": {"lr": 0.02, "rank": 8},
-    "torchft": {"lr": 0.01},
-    "diloco": {"lr": 0.01, "outer_lr": 0.7, "outer_momentum": 0.9},
+    "ddp": {"lr": 0.014},
+    "powersgd": {"lr": 0.014, "rank": 8},
+    "torchft": {"lr": 0.014},
+    "diloco": {"lr": 0.014, "outer_lr": 1.0, "outer_momentum": 0.9},
 }
-OF_TORCHFT = ("torchft", "diloco")
+ELASTIC, OF_TORCHFT = ("dpsgd", "elastic"), ("torchft", "diloco")
 NAMES = {
     "dpsgd": "DPSGD",
     "ddp": "DDP with restarts",
