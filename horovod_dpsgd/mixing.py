@@ -81,14 +81,11 @@ REFUSED: dict[tuple[str, str], str] = {
     "partners",
     ("elastic", "hierarchical"): "the topology hierarchical cannot work in an elastic job, whose learners come and go: "
     "use matching",
-    ("elastic", "mesh"): "a sharded model (mesh) cannot work in an elastic job, whose learners come and go: see "
-    "docs/elastic.md",
     ("ranks_per_learner", "mesh"): "with mesh, each replica is a learner already: leave ranks_per_learner out",
     ("ranks_per_learner", "hierarchical"): "topology hierarchical averages the learners of a host, and "
     "ranks_per_learner makes them one learner: use matching",
     ("ranks_per_learner", "asynchronous"): "asynchronous learners of a fixed group have one rank each: leave "
     "ranks_per_learner out",
-    ("ranks_per_learner", "elastic"): "the learners of an elastic job have one rank each: leave ranks_per_learner out",
 }
 
 

@@ -18,7 +18,6 @@ def test_asynchronous_jobs_take_every_compression(compression):
         ({"compression": 8, "outer_lr": 0.7}, "matching", {}, "outer_lr needs the average of all weights"),
         ({"compression": "bfloat16"}, "hierarchical", {}, "no compressed weights"),
         ({}, "hierarchical", {"elastic": True}, "use matching"),
-        ({}, "matching", {"elastic": True, "mesh": True}, "a sharded model"),
         ({}, "matching", {"ranks_per_learner": 2, "mesh": True}, "each replica is a learner"),
         ({}, "hierarchical", {"ranks_per_learner": "host"}, "use matching"),
         ({}, "matching", {"ranks_per_learner": 2, "asynchronous": True}, "one rank each"),

@@ -14,7 +14,9 @@ from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType
 from torch.utils.data import IterableDataset
 
+from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic.learners import connect
+from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.script.warnings import log
 
@@ -23,6 +25,8 @@ PLAIN_SKIP = FunctionType(skip_first_batches.__code__, skip_first_batches.__glob
 
 def isolate(accelerator: Any) -> None:
     """Make an accelerator count the places, but gather nothing. The main process is the learner that `is_first`."""
+    if ranks_per_learner() > 1:
+        raise MachineError("Trainer and accelerate need elastic learners of one rank: omit --ranks-per-learner")
     learners = connect()
 
     def index(_state: object) -> int:
@@ -35,6 +39,8 @@ def isolate(accelerator: Any) -> None:
             # Later learners get the means before the first step from a record: an empty one cannot pass for another
             learners.mean(torch.zeros(int(learners.membership.network.status.stage != Stage.STARTING), device="cpu"))
 
+    # The classes are patched, not these objects: accelerate, Trainer and scripts create new `PartialState()` objects
+    # wherever they need one, and accelerate has no backend whose main process can change. A process has only one job
     PartialState.wait_for_everyone = wait_for_everyone
     skip_first_batches.__code__ = _skip_first_batches.__code__  # scripts and Trainer have imported it by name
     # accelerate divides the data by the index of one class, and finds the main process by that of the other
@@ -69,7 +75,8 @@ class TrainingLoader:
         self._loaded: tuple[int, int] | None = None  # the checkpoint's step, and its batches since the epoch began
 
     @property  # type: ignore[misc]
-    def __class__(self) -> type:  # accelerate and Trainer ask isinstance
+    def __class__(self) -> type:
+        """accelerate and Trainer ask isinstance, of several classes. Its own loaders fake `__class__` for that too."""
         return type(self._loader)
 
     def __getattr__(self, name: str) -> Any:

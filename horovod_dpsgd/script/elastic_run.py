@@ -18,15 +18,18 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.data import DistributedSampler
 
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.decentralized import Decentralized
-from horovod_dpsgd.errors import ModelError
+from horovod_dpsgd.errors import DataError, MachineError, ModelError
 from horovod_dpsgd.job.elastic.learners import connect, refuse
+from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
 from horovod_dpsgd.parameters import checksum
+from horovod_dpsgd.pytorch import samplers
 from horovod_dpsgd.script import mean
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.progress import progress_in
@@ -119,6 +122,7 @@ class ElasticRun(Run):
             log.warning("the script counts its own steps: use optimizer.steps_taken or optimizer.epochs()")
         if self.progress.own_steps == 0:
             self._check_registered()
+            _check_sampler(self.algorithm.learners.size)
         keeps_weights &= super().prepare_step()
         membership.check_place()
         self._standing.check()
@@ -205,7 +209,7 @@ class ElasticRun(Run):
     def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
         """Go to the job's step, with its weights if this learner's are stale. Returns whether it has kept its own."""
         if is_stale:  # optimizers that are not PyTorch's may hold weights in their state
-            is_plain = is_of_pytorch(self.algorithm.optimizer)
+            is_plain = is_of_pytorch(self.script_optimizer)
             state = self._membership.fetch(WEIGHTS, hold=True) if is_plain else self._fetch_whole(hold=True)
             if state and state["step"] >= self.algorithm.step:
                 self._go_to(state) if is_plain else self._take_over(state)
@@ -258,7 +262,7 @@ class ElasticRun(Run):
         self.algorithm.load_own_state(own)
         self.participant.note_new_exchange()
         self.progress.load_state_dict(state["progress"])
-        for group, values in zip(self.algorithm.optimizer.param_groups, state["groups"], strict=True):
+        for group, values in zip(self.script_optimizer.param_groups, state["groups"], strict=True):
             group.update(values)
         self.load_registered(state)
 
@@ -273,6 +277,23 @@ class ElasticRun(Run):
 def _is_ahead(step: int, batches: int, job: dict[str, Any], slack: int) -> bool:
     """A learner that was cut off and ran on alone has more steps than the job, but less training."""
     return bool(step > job["step"] + slack and batches > job["progress"]["batches"])
+
+
+def _check_sampler(places: int) -> None:
+    """Raise DataError if the script divides its training data by the process group, which is only this learner's."""
+    ranks = ranks_per_learner()
+    in_use = samplers.in_use() if places > 1 and (ranks > 1 or torch.distributed.is_initialized()) else []
+    if in_use and all(isinstance(each, DistributedSampler) and each.num_replicas == ranks for each in in_use):
+        raise DataError(
+            "all learners would train on the same data, because torch.distributed knows only the ranks of one learner. "
+            "Write DistributedSampler(dataset, num_replicas=dpsgd.size(), rank=dpsgd.rank())"
+        )
+
+
+def check_ranks(wanted: object) -> None:
+    """Raise MachineError unless the keyword `ranks_per_learner` agrees with the command, which decides."""
+    if wanted not in (None, (ranks := ranks_per_learner()), "host" if ranks > 1 else None):
+        raise MachineError(f"ranks_per_learner is {wanted!r}, but this elastic job has --ranks-per-learner {ranks}")
 
 
 def check_options(algorithm: str | None) -> None:
@@ -290,6 +311,7 @@ def _layout(algorithm: Decentralized) -> dict[str, Any]:
     options |= {"asynchronous": algorithm.asynchronous, "rescale_updates": bool(settings.rescale_updates)}
     model = [(name, tuple(p.shape), p.dtype) for name, p in algorithm.named_weights().items()]
     layout = {"model": zlib.crc32(repr(model).encode()), "topology": f"{topology.name} with seed {topology.seed}"}
+    layout["number of ranks"] = ranks_per_learner()
     for key, value in options.items():
         layout[f"option {key}"] = [float(value(step)) for step in range(4)] if callable(value) else value
     return layout

@@ -22,7 +22,7 @@ from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import connecting, subgroups
-from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.job.elastic.learners import ElasticLearners, connect
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.pytorch import ddp, devices, never_compiled, process_groups, scaler
@@ -34,8 +34,10 @@ from horovod_dpsgd.script.choice import ALGO, choose_algorithm, choose_topology
 from horovod_dpsgd.script.epochs import Epochs
 from horovod_dpsgd.script.participant import Participant, attend
 from horovod_dpsgd.script.run import Run
+from horovod_dpsgd.script.sharded_run import ShardedRun
 from horovod_dpsgd.script.validation import LocalUpdates, check_arguments
 from horovod_dpsgd.script.wrapper import Wrapper
+from horovod_dpsgd.system import processes
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -70,12 +72,13 @@ class DecentralizedOptimizer(Wrapper):
         asynchronous: Train with AD-PSGD, in which no learner waits for a straggler. It needs MPI or an elastic job. Of
             the arguments that change the averaging, it supports only `topology`, `compression` and `local_steps`.
         mesh: For a model that is sharded with `fully_shard`, the mesh across its replicas, such as `mesh["replicate"]`.
+            An elastic job needs none, because each learner holds one replica.
         mixing_delay: Send the weights this many steps before they are averaged. It must be less than `local_steps`.
         rescale_updates: Give Adam and similar optimizers the step size that they have under DDP, so that you can keep
             your learning rate. It has no effect on SGD. `None` is like `False`, but logs a hint if `True` would help.
         ranks_per_learner: The number of ranks that form one learner, or `"host"` for all ranks of a host. They average
             their gradients as under DDP, and together send one model per exchange. `None` is like 1, but logs a hint if
-            `"host"` would help.
+            `"host"` would help. In an elastic job the command's `--ranks-per-learner` decides.
 
     Raises:
         ValueError: If an argument is invalid, the learners' models or topologies differ, the model or optimizer
@@ -102,21 +105,31 @@ class DecentralizedOptimizer(Wrapper):
         rescale_updates: bool | None = None,
         ranks_per_learner: subgroups.RanksPerLearner = None,
     ) -> None:
-        mixing = Mixing.among(locals())
-        name, is_sharded = str(getattr(topology, "name", topology)), mesh is not None
-        refused = partial(refusal, mixing, name, asynchronous, mesh=is_sharded, ranks_per_learner=ranks_per_learner)
+        options = {key: value for key, value in locals().items() if key in KEYWORDS}
+        mixing = Mixing.among(options)
+        if is_elastic := processes.is_elastic():
+            elastic_run.check_ranks(options.pop("ranks_per_learner"))
+            ranks_per_learner = None
+        name, has_mesh = str(getattr(topology, "name", topology)), mesh is not None
+        refused = partial(refusal, mixing, name, asynchronous, mesh=has_mesh, ranks_per_learner=ranks_per_learner)
         if reason := refused():
             raise ValueError(reason)
         if rescale_updates not in (None, True, False):
             raise ValueError(f"rescale_updates must be True or False, not {rescale_updates!r}")
-        job = learners = replace(connecting.connect_any(), stall_timeout=stall_timeout)
-        if is_elastic := isinstance(job, ElasticLearners):
+        is_copy = hasattr(optimizer, "of_whole_tensors")  # of the leader of several ranks: see `elastic_ranks`
+        job = learners = replace(connect() if is_copy else connecting.connect_any(), stall_timeout=stall_timeout)
+        if is_elastic:
             if reason := refused(elastic=True):
                 raise MachineError(reason)
             elastic_run.check_options(os.environ.get(ALGO))
-        check_arguments(optimizer, model, is_sharded)
+        is_sharded = check_arguments(optimizer, model, may_be_sharded=has_mesh or is_elastic)
         super().__init__(optimizer)
         scaler.ask_for_every_step(self)
+        if is_elastic and (is_sharded or has_mesh or not isinstance(job, ElasticLearners)):
+            from horovod_dpsgd.script.elastic_ranks import OptimizerOfRanks  # a subclass of this one
+
+            OptimizerOfRanks.adopt(self, model, options)
+            return
         module = model.module if isinstance(model, DistributedDataParallel) else model
         refresh: Callable[[], None] = _nothing
         if mesh is not None:
@@ -137,10 +150,11 @@ class DecentralizedOptimizer(Wrapper):
         if ranks_per_learner is None and self.algorithm.topology and not refused(ranks_per_learner="host"):
             subgroups.suggest(job.permanent)
         elastic = AsynchronousRun if asynchronous else elastic_run.ElasticRun
-        self._run = (elastic if is_elastic else Run)(self.participant)
+        of_fixed_group = Run if mesh is None else partial(ShardedRun, job=job, model=model)
+        self._run: Run = (elastic if is_elastic else of_fixed_group)(self.participant)
         lifetime.close_at_exit(job.group)
         process_groups.forget_addresses()  # of groups that the script has made since the learners were connected
-        may_send = mesh is not None or learners.size == 1 or isinstance(self.algorithm, SSGD)
+        may_send = has_mesh or is_copy or learners.size == 1 or isinstance(self.algorithm, SSGD)
         self._updates = LocalUpdates(optimizer, is_trusted=may_send or is_of_pytorch(optimizer))
         self.has_overflowed = False  # in the last step, under GradScaler
 
@@ -285,8 +299,6 @@ class DecentralizedOptimizer(Wrapper):
             folder: A folder for this run alone. It is created if needed.
             every: The number of steps between two checkpoints.
         """
-        if self.participant.refresh is not _nothing:
-            raise ValueError("checkpointing() cannot save a sharded model: use torch.distributed.checkpoint")
         return Checkpoint(self._run, Path(folder), every).kept()
 
     def averaged(self, *others: mean.Weights) -> AbstractContextManager[None]:
@@ -352,6 +364,9 @@ class DecentralizedOptimizer(Wrapper):
         if self.participant.is_closed:
             raise RuntimeError("the optimizer is closed")
         return self.algorithm.learners.inside(call)
+
+
+KEYWORDS = list(inspect.signature(DecentralizedOptimizer).parameters)[2:]  # those after the optimizer and the model
 
 
 def _nothing() -> None:

@@ -11,6 +11,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from horovod_dpsgd.job.elastic.state import pack, unpack
@@ -22,20 +23,34 @@ from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
 
 
+def stateful(thing: Any) -> Any:
+    """Return the object that saves and loads the state of a registered one. Raises TypeError if it has no state."""
+    if not (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
+        raise TypeError(f"a {type(thing).__name__} has no state_dict() and load_state_dict() to register it by")
+    return registered.DataState(thing) if isinstance(thing, DataLoader | Dataset | Sampler) else thing
+
+
 class Run:
     """The state of a run beyond the optimizer's, and the hooks that `Participant` calls in every step.
 
+    everyone: the processes that save a checkpoint together.
+    script_optimizer: the one that the script has wrapped. The algorithm's may hold shards or a copy instead.
+    device: where the script's model is, if the algorithm has a copy of it elsewhere.
     registered: the objects given to `register_state`.
+    loads: how often a state was loaded, or taken over from another learner.
     on_step: if set, it is called when a step begins, with the job's step at the last call and now.
     """
 
     def __init__(self, participant: Participant) -> None:
         self.participant, self.algorithm = participant, participant.algorithm
+        self.everyone = self.algorithm.learners
+        self.script_optimizer = getattr(self.algorithm.optimizer, "of_whole_tensors", self.algorithm.optimizer)
         self.progress = participant.agreement.progress
+        self.device: torch.device | None = None
         self.registered: list[Any] = []
         self.on_step: Callable[[int, int], None] | None = None
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
-        self._last_step = 0
+        self._last_step = self.loads = 0
         self._has_jumped = True  # the step is not the successor of the last
         participant.attach(self)
 
@@ -62,10 +77,7 @@ class Run:
     # The state
 
     def register(self, thing: Any) -> None:
-        if not (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
-            raise TypeError(f"a {type(thing).__name__} has no state_dict() and load_state_dict() to register it by")
-        is_data = isinstance(thing, DataLoader | Dataset | Sampler)
-        self.registered.append(registered.DataState(thing) if is_data else thing)
+        self.registered.append(stateful(thing))
         self._claim(self.registered[-1:])
 
     def registered_states(self) -> dict[str, list[Any]]:
@@ -80,8 +92,12 @@ class Run:
 
     def _claim(self, things: list[Any]) -> None:
         for thing, (state, on_gpu) in zip(things, self._unclaimed, strict=False):
-            registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
+            self._load(thing, state, on_gpu)
         del self._unclaimed[: len(things)]
+        self.loads += 1
+
+    def _load(self, thing: Any, state: Any, on_gpu: list[registered.Keys]) -> None:
+        registered.load(thing, state, on_gpu, self.device or self.algorithm.parameters.device)
 
     def optimizer_state(self, known: dict[str, int] | None = None) -> dict[str, Any]:
         self.participant.usage.note_checkpoint()
@@ -92,11 +108,14 @@ class Run:
     def load_optimizer(self, state: dict[str, Any], is_for_all: bool = False) -> None:
         self.participant.refresh()
         self.participant.agreement.load_state_dict(state, is_for_all)
-        self._has_jumped = True
+        self._has_jumped, self.loads = True, self.loads + 1
         if "changes" in (own := state.get(DECENTRALIZED, {})):
             self.participant.timing.load_state(own["changes"])
 
     # For `checkpoint.Checkpoint`
+
+    def prepare_checkpoint(self) -> None:
+        """Called on all processes, before one of them calls `checkpoint`."""
 
     def checkpoint(self) -> dict[str, Any]:
         """Return the state, without NumPy's numbers, which schedulers leave and `weights_only` cannot load."""
@@ -119,7 +138,7 @@ class Run:
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
         """Yield a function like `on_step`, which returns what any learner's signals ask for at this step."""
-        rounds = Rounds(self.algorithm.learners, signals)
+        rounds = Rounds(self.everyone, signals)
         yield lambda _last, step: rounds.asked(step)
         rounds.close()
 

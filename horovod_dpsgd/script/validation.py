@@ -17,10 +17,10 @@ from horovod_dpsgd.script.wrapper import Wrapper
 AVERAGE_GRADIENTS = {"DistributedDataParallel", "FullyShardedDataParallel", "DeepSpeedEngine"}
 
 
-def check_arguments(optimizer: object, model: object, is_sharded: bool = False) -> None:
+def check_arguments(optimizer: object, model: object, may_be_sharded: bool = False) -> bool:
     """Raise TypeError or ValueError unless each learner can train this model with this optimizer.
 
-    is_sharded: whether a learner is several processes, which may work together.
+    may_be_sharded: whether a learner can be several processes that work together. Returns whether the model is sharded.
     """
     if not (hasattr(optimizer, "param_groups") and isinstance(model, nn.Module)):
         given = f"{type(optimizer).__name__} and {type(model).__name__}"
@@ -31,7 +31,8 @@ def check_arguments(optimizer: object, model: object, is_sharded: bool = False) 
         raise ValueError("the model has lazy layers without weights: run a forward pass before you wrap its optimizer")
     others = (module for module in model.modules() if not isinstance(module, DistributedDataParallel))
     classes = {base.__name__ for thing in (*others, *model.parameters()) for base in type(thing).__mro__}
-    if classes & {"FSDPModule", "DTensor"} and not is_sharded:
+    is_sharded = bool(classes & {"FSDPModule", "DTensor"})
+    if is_sharded and not may_be_sharded:
         raise ValueError(
             f"the model is sharded by {'fully_shard' if 'FSDPModule' in classes else 'tensor parallelism'}: give "
             'DecentralizedOptimizer the mesh over its replicas, as mesh=mesh["replicate"] (docs/sharded.md)'
@@ -46,6 +47,7 @@ def check_arguments(optimizer: object, model: object, is_sharded: bool = False) 
         )
     if not is_sharded and _holds_process_group(optimizer):
         _refuse(optimizer)
+    return is_sharded
 
 
 def _holds_process_group(thing: object, depth: int = 2) -> bool:
