@@ -10,9 +10,7 @@ Needs torch and numpy, and MPI only for jobs that mpirun starts; Horovod is neit
 
 from __future__ import annotations
 
-import os
 import sys
-from importlib import import_module
 from typing import TYPE_CHECKING, cast
 
 from horovod_dpsgd import lazily, moved

@@ -1,4 +1,4 @@
-"""The command `horovod-dpsgd`: one name forevery program.
+"""The command `horovod-dpsgd`: one name for every program.
 
     horovod-dpsgd train cv|asr|nlp [options]    train with SSGD, SSGD*, DPSGD or AD-PSGD, on each rank of the launcher
     horovod-dpsgd prepare asr|nlp [options]     prepare recordings or large texts for training

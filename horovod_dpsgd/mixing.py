@@ -20,9 +20,9 @@ class Mixing:
 
     compression: "bfloat16" exchanges weights rounded to bfloat16. With a number N an exchange sends at most 1/N of
         their float32 size (see `gossip.modulo`). With "auto" each pair sends what its link carries in a step.
-    local_steps: average only at every so many steps; nothing is sent in between.
+    local_steps: average only once in this many steps; nothing is sent in between.
     mixing_strength: move only this fraction of the way to the average. A number, or a function of the step.
-    mixing_delay: mix what was published so many steps before, so that an exchange may take longer than a step. It must
+    mixing_delay: average the weights of this many steps ago, so that an exchange may take longer than a step. It must
         be below `local_steps`.
     mix_after_update: average the updated weights. By default the update is applied to the averaged weights.
     outer_lr, outer_momentum: an outer optimizer over the local steps, as in DiLoCo (see `algorithms.outer`). It mixes

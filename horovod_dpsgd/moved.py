@@ -42,6 +42,7 @@ MOVES = {
     ("horovod_dpsgd.headroom", "horovod_dpsgd.headroom"): (
         "limits=search probe=recipes trials=scripts verdict=answer wish=spec"
     ),
+    ("horovod_dpsgd.job.elastic", "horovod_dpsgd.job.elastic"): "standing=lifecycle",
     ("horovod_dpsgd.report", "benchmarks.paper.landscape"): "landscape_figures=drawing landscapes=drawing",
     ("horovod_dpsgd.script", "horovod_dpsgd.script"): (
         "agreement=state_sync callers=dcp_callers changes=participant contents=frozen_weights joining=uneven_inputs "
@@ -50,7 +51,7 @@ MOVES = {
     ),
     ("horovod_dpsgd.script", "horovod_dpsgd.script.checks"): "drift erased_averages lasting=erased_averages",
     ("horovod_dpsgd.training", "horovod_dpsgd.job"): "requests=signals signals",
-    ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency outcome=result",
+    ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency instruments=diagnostics outcome=result",
     ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape",
     ("benchmarks.asr", "benchmarks.asr"): "tables=kaldi_tables",
     ("benchmarks.comm", "benchmarks.comm"): "jobs=measurements tables=report",

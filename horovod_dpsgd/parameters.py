@@ -17,8 +17,8 @@ from itertools import compress
 import torch
 from torch import Tensor, nn
 
-ALIGNMENT = 64  # bytes: a cache line, and enough forevery vector unit
-SMALLEST_SCRATCH = 2**20  # elements: more launches would save no memory to speak of
+ALIGNMENT = 64  # bytes: a cache line, and enough for every vector unit
+MIN_SCRATCH = 2**20  # elements: more launches would save no memory to speak of
 
 # torch.equal compares one number at a time, which takes longer than the mixing of the same weights
 _memcmp = ctypes.CDLL(None).memcmp
@@ -137,7 +137,7 @@ def _dense_strides(p: Tensor) -> tuple[int, ...]:
 
 def scratch_elements(nbytes: int, dtype: torch.dtype) -> int:
     """Return the size of a temporary buffer on a GPU: just over a fifth of the `nbytes` of weights."""
-    return max(SMALLEST_SCRATCH, nbytes // 5 // dtype.itemsize + ALIGNMENT)
+    return max(MIN_SCRATCH, nbytes // 5 // dtype.itemsize + ALIGNMENT)
 
 
 def difference(one: Tensor, other: Tensor) -> Tensor:

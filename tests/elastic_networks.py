@@ -23,7 +23,7 @@ class Networks(list):
     def __init__(self, places, **options):
         self.options = {"meet": [free_address()], "listen": "127.0.0.1", "job": "test", "places": places, "place": None}
         self.options |= {"min_learners": places, "silence": PATIENCE, "done": None, "secret": SECRET} | options
-        self.door = self.options["meet"][0]
+        self.rendezvous = self.options["meet"][0]
 
     def __enter__(self):
         return self
@@ -91,15 +91,15 @@ def two_hosts(**options):
     listen, public, numbers = ("127.0.0.2", "127.0.0.3"), ("127.0.0.4", "127.0.0.5"), set()
     while len(numbers) < 3:
         numbers.add(free_address().port)
-    door, *ports = numbers
+    rendezvous, *ports = numbers
     routes = {
         (outer, number): (inner, number)
         for outer, inner, own in zip(public, listen, ports, strict=True)
-        for number in (door, own)
+        for number in (rendezvous, own)
     }
     forwarder = Forwarder(routes)
     try:
-        with Networks(2, meet=[Address(public[0], door)], **options) as job:
+        with Networks(2, meet=[Address(public[0], rendezvous)], **options) as job:
             for outer, inner, own in zip(public, listen, ports, strict=True):
                 job.add_training(1, listen=inner, advertise=outer, ports=[own])
             yield job, forwarder

@@ -52,7 +52,7 @@ def test_the_others_go_on_wherever_learners_die(job):
     job.start("--learners", 4)
     before = pids(job.until_together(0, 1, 2, 3))
     for orders in [
-        "0.forward", "1.backward", "2.weights", "3.update", "0.mean",  # one of these has the door
+        "0.forward", "1.backward", "2.weights", "3.update", "0.mean",  # one of these has the rendezvous port
         "1.forward 2.forward", "0.forward 1.forward 2.forward",
         "3.request 3.forward",  # its successor dies while it joins
         "any.reply 1.forward",  # who hands the weights over dies in the middle
@@ -110,7 +110,7 @@ def test_deaths_leave_nothing_behind(job, soak):
                 job.until_together(0, 1)
             os.kill(victim, signal.SIGKILL)
             job.until_together(0, 1, 2, gone=[victim])
-        looks = [job.until_together(0, 1, 2)[0] for _ in range(3)]  # a call at the door may be open in one
+        looks = [job.until_together(0, 1, 2)[0] for _ in range(3)]  # one may count a rendezvous connection
         return {key: min(news[key] for news in looks) for key in ("pid", "threads", "files", "memory")}
 
     job.start("--learners", 3, "--silence", 2 if soak else 10)
@@ -118,7 +118,7 @@ def test_deaths_leave_nothing_behind(job, soak):
     before, after = held_after(10 if soak else 2), held_after(200 if soak else 4)
     print(before, after)
     assert after["pid"] == before["pid"]
-    assert after["threads"] <= before["threads"] + 1 and after["files"] <= before["files"] + 1  # it may have the door
+    assert after["threads"] <= before["threads"] + 1 and after["files"] <= before["files"] + 1  # the rendezvous port
     assert after["memory"] < before["memory"] + 6 * 2**20  # 200 states are 29 MB
 
 

@@ -20,7 +20,7 @@ BASE = torch.arange(1.0, 24.0, dtype=torch.float64)
 
 @pytest.fixture(autouse=True)
 def short_segments(monkeypatch):
-    monkeypatch.setattr(means, "SMALLEST_SEGMENT", 12)
+    monkeypatch.setattr(means, "MIN_SEGMENT", 12)
 
 
 def average(network, counts=True, base=BASE):
@@ -82,7 +82,7 @@ def survivors_results(monkeypatch, learners, deaths):
 
 @pytest.mark.parametrize(("last_round", "reached"), list(itertools.product(range(6), [[], [0], [0, 2, 3]])))
 def test_after_a_death_at_any_point_all_have_the_same_right_mean(monkeypatch, last_round, reached):
-    """The rounds are the roll call, two for each of two segments, and the roll call that confirms."""
+    """The rounds are the check-in, two for each of two segments, and the check-in that confirms."""
     first, *others = survivors_results(monkeypatch, 4, {1: (last_round, reached)}).values()
     assert len(others) == 2 and is_right(first) and first.places in ([0, 2, 3], [0, 1, 2, 3])
     assert all(other.places == first.places and torch.equal(other.tensor, first.tensor) for other in others)

@@ -12,7 +12,7 @@ from horovod_dpsgd.job.elastic import membership
 from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Stage
-from horovod_dpsgd.job.elastic.standing import Standing
+from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 
 
 @pytest.mark.parametrize(
@@ -62,12 +62,12 @@ def test_a_jump_is_judged_by_the_other_learners_weights_at_the_same_step(largest
 def test_a_part_without_the_quorum_waits_and_then_fails(caplog):
     with Networks(3, quorum=2) as networks:
         first, second = networks.add_training(2)
-        standing = Standing(first)
-        standing.note_present()
-        assert standing.is_first()
+        lifecycle = Lifecycle(first)
+        lifecycle.note_present()
+        assert lifecycle.is_first()
         second.close()
         until(lambda: not first.peers)
-        answer = in_thread(standing.is_first)
+        answer = in_thread(lifecycle.is_first)
         until(lambda: first.status.waited > 0)
         networks.add().announce(place=2, stage=Stage.READY)
         assert answer.result(60)
@@ -75,29 +75,29 @@ def test_a_part_without_the_quorum_waits_and_then_fails(caplog):
         until(lambda: not first.peers)
         first.stall_timeout = 0.1
         with pytest.raises(SystemExit, match="3"):
-            standing.is_first()
-        assert not standing.is_first() and "quorum of 2" in caplog.text
+            lifecycle.is_first()
+        assert not lifecycle.is_first() and "quorum of 2" in caplog.text
 
 
 def test_a_learner_that_began_alone_stops_when_it_hears_that_the_job_has_ended(tmp_path):
     with Networks(2, done=tmp_path / "done") as networks:
-        standing = Standing(*networks.add_training(1))
-        standing.note_present()
-        assert standing.is_first()
+        lifecycle = Lifecycle(*networks.add_training(1))
+        lifecycle.note_present()
+        assert lifecycle.is_first()
         (tmp_path / "done").touch()
         with pytest.raises(SystemExit, match="0"):
-            standing.is_first()
+            lifecycle.is_first()
 
 
 def test_a_learner_that_wakes_up_alone_is_not_first(caplog):
     with Networks(2, silence=2) as networks:
         sleeper, other = networks.add_training(2)
-        standing = Standing(sleeper)
-        standing.note_present()
+        lifecycle = Lifecycle(sleeper)
+        lifecycle.note_present()
         other.close()
         sleeper.was_suspended = True
         with pytest.raises(SystemExit, match="3"):
-            standing.is_first()
+            lifecycle.is_first()
     assert "it was suspended" in caplog.text
 
 
@@ -108,10 +108,10 @@ def test_a_learner_that_wakes_up_alone_is_not_first(caplog):
 def test_an_end_counts_unless_a_death_leaves_it_in_doubt(place, other_step, other_end, doubt):
     with Networks(2) as networks:
         own, other = networks.add_training(2)[place], networks[1 - place]
-        standing = Standing(own)
-        standing.slack = 20
-        standing.note_present()
-        answer = in_thread(standing._finish)
+        lifecycle = Lifecycle(own)
+        lifecycle.slack = 20
+        lifecycle.note_present()
+        answer = in_thread(lifecycle._finish)
         until(lambda: not other.training())
         other.announce(step=other_step, is_first=place == 1)
         until(lambda: own.training()[1 - place].status.step == other_step)

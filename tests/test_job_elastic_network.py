@@ -31,7 +31,7 @@ from horovod_dpsgd.job.elastic.swap import WEIGHTS, Swap, advance
 
 @pytest.fixture
 def job(monkeypatch):
-    """One learner that trains and has opened the door, and two empty places."""
+    """One learner that trains and has the rendezvous port, and two empty places."""
     monkeypatch.setattr(network, "HEARTBEAT", 0.05)
     with Networks(3).add_training(1) as job:
         until(lambda: job[0].answers)
@@ -41,9 +41,9 @@ def job(monkeypatch):
 def answer_to(address, data):
     """Returns all that a learner says before it hangs up."""
     said = b""
-    with socket.create_connection(address, HUNG) as caller:
-        caller.sendall(data)
-        while more := caller.recv(4096):
+    with socket.create_connection(address, HUNG) as client:
+        client.sendall(data)
+        while more := client.recv(4096):
             said += more
     return said
 
@@ -57,17 +57,17 @@ def answer_to(address, data):
     ],
     ids=["HTTP", "older version", "no proof"],
 )
-def test_a_stranger_gets_at_most_a_nonce(job, data, size):
-    first, second = answer_to(job.door, data), answer_to(job[0].address, data)
+def test_an_unauthenticated_client_gets_at_most_a_nonce(job, data, size):
+    first, second = answer_to(job.rendezvous, data), answer_to(job[0].address, data)
     assert len(first) == len(second) == size and not any(first[len(PROTOCOL) + TOKEN :])
     assert first != second or not size
 
 
 def test_a_proof_is_good_for_one_connection_and_one_role(job):
-    """A listener without the secret returns the proof of a learner that calls it, and then tries it at the door."""
+    """A listener without the secret returns the proof of a learner that calls it, then tries it at the rendezvous."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = Address(*server.getsockname())
-        caller = job.add(meet=[address])
+        client = job.add(meet=[address])
         with server.accept()[0] as call:
             hello = call.recv(len(PROTOCOL) + TOKEN, socket.MSG_WAITALL)
             call.sendall(hello)
@@ -75,9 +75,9 @@ def test_a_proof_is_good_for_one_connection_and_one_role(job):
             proof = size + call.recv(int.from_bytes(size, "big") + TOKEN, socket.MSG_WAITALL)
             call.sendall(proof)
             assert call.recv(1) == b""
-        until(lambda: address in caller.answers)
-        assert "the secrets differ" in caller.answers[address]
-    assert answer_to(job.door, hello + proof)[len(hello) :] == bytes(4 + TOKEN)
+        until(lambda: address in client.answers)
+        assert "the secrets differ" in client.answers[address]
+    assert answer_to(job.rendezvous, hello + proof)[len(hello) :] == bytes(4 + TOKEN)
 
 
 @pytest.mark.parametrize(
@@ -87,8 +87,8 @@ def test_a_proof_is_good_for_one_connection_and_one_role(job):
 )
 def test_a_greeting_is_checked_even_after_a_proof(job, data):
     async def call():
-        with socket.create_connection(job.door) as caller:
-            connection = Connection(caller)
+        with socket.create_connection(job.rendezvous) as client:
+            connection = Connection(client)
             await Handshake(connection, SECRET, is_client=True).authenticate()
             await connection.write(data)
             await connection.read(1)
@@ -101,11 +101,11 @@ def test_idle_callers_are_dropped_and_keep_nobody_out(job, monkeypatch):
     monkeypatch.setattr(mesh, "MAX_UNAUTHENTICATED", 8)
     monkeypatch.setattr(mesh, "HANDSHAKE_TIMEOUT", 2 * HUNG)
     with ExitStack() as stack:
-        idle = [stack.enter_context(socket.create_connection(job.door, HUNG)) for _ in range(40)]
-        assert all(caller.recv(1) == b"" for caller in idle[:-8])
+        idle = [stack.enter_context(socket.create_connection(job.rendezvous, HUNG)) for _ in range(40)]
+        assert all(client.recv(1) == b"" for client in idle[:-8])
         job.add_training(1)
     monkeypatch.setattr(mesh, "HANDSHAKE_TIMEOUT", 0.05)
-    assert answer_to(job.door, PROTOCOL[:3]) == b""
+    assert answer_to(job.rendezvous, PROTOCOL[:3]) == b""
 
 
 @pytest.mark.parametrize(
@@ -122,19 +122,19 @@ def test_idle_callers_are_dropped_and_keep_nobody_out(job, monkeypatch):
 def test_a_learner_of_another_job_is_refused_and_both_say_why(job, caplog, monkeypatch, other, reason):
     if not other:
         monkeypatch.setattr(horovod_dpsgd, "__version__", "9.9")
-    stranger = job.add(**other)
+    outsider = job.add(**other)
     until(lambda: "cannot join" in caplog.text and "a connection from 127.0.0.1 is refused" in caplog.text)
-    assert reason in stranger.answers[job.door] and not stranger.peers and not job[0].peers
+    assert reason in outsider.answers[job.rendezvous] and not outsider.peers and not job[0].peers
 
 
 def test_a_learner_of_an_older_protocol_is_named(job):
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = Address(*server.getsockname())
-        caller = job.add(meet=[address])
+        client = job.add(meet=[address])
         with server.accept()[0] as call:
             call.sendall(PREFIX.pack(b"DPSGD/1\n", 2, 0) + b"{}")
-            until(lambda: address in caller.answers)
-            assert "another version" in caller.answers[address]
+            until(lambda: address in client.answers)
+            assert "another version" in client.answers[address]
 
 
 def test_other_arguments_are_named_once_on_both_sides(job, caplog, monkeypatch):
@@ -146,10 +146,10 @@ def test_other_arguments_are_named_once_on_both_sides(job, caplog, monkeypatch):
 
 
 def test_hosts_that_never_answer_and_places_that_stay_empty_are_named(caplog, monkeypatch):
-    door = free_address()
-    absent = door._replace(host="127.0.0.2")
-    with Networks(3, meet=[door, absent]).add_training(2) as job:
-        until(lambda: absent in job[0].answers and isinstance(job[0].answers.get(door), set))
+    rendezvous = free_address()
+    absent = rendezvous._replace(host="127.0.0.2")
+    with Networks(3, meet=[rendezvous, absent]).add_training(2) as job:
+        until(lambda: absent in job[0].answers and isinstance(job[0].answers.get(rendezvous), set))
         monkeypatch.setattr(network, "FIRST_WARNING", 0)
         monkeypatch.setattr(network, "LONG_EMPTY", 0)
         until(lambda: "places [2] stay empty" in caplog.text)
@@ -273,7 +273,7 @@ def test_a_bug_elsewhere_on_the_network_thread_is_raised_too(job, monkeypatch, w
         monkeypatch.setattr(job[0], where, lambda *_: 1 + "")
         job.add()
         with suppress(MachineError):
-            asyncio.run(status.ask([job.door], SECRET))
+            asyncio.run(status.ask([job.rendezvous], SECRET))
     with pytest.raises(TypeError):
         job[0].wait_for(lambda: False, str, HUNG)
 
@@ -321,10 +321,10 @@ def test_a_malformed_message_ends_only_its_link(job, caplog, header, is_urgent):
 )
 def test_a_malformed_greeting_ends_only_its_connection(job, change):
     async def call():
-        with socket.create_connection(job[0].address) as caller:
-            handshake = Handshake(connection := Connection(caller), SECRET, is_client=True)
+        with socket.create_connection(job[0].address) as client:
+            handshake = Handshake(connection := Connection(client), SECRET, is_client=True)
             await handshake.authenticate()
-            await handshake.send(job[0]._greeting(called=job[0].address) | {"learners": [job.door]} | change)
+            await handshake.send(job[0]._greeting(called=job[0].address) | {"learners": [job.rendezvous]} | change)
             await handshake.receive()
             await connection.read(1)
 
@@ -354,7 +354,7 @@ def test_a_forwarder_between_two_hosts_sees_no_weights(settings, is_readable):
     with two_hosts(**settings) as (job, forwarder):
         first, second = swap_weights(job, weights)
         assert torch.equal(first[1], weights[1]) and torch.equal(second[0], weights[0])
-        assert len(asyncio.run(status.ask([job.door], job[0].options.secret))["learners"]) == 2
+        assert len(asyncio.run(status.ask([job.rendezvous], job[0].options.secret))["learners"]) == 2
         assert is_readable or job[0].training()[1].link._tls.version() == "TLSv1.3"
     assert sum(map(len, forwarder.seen)) > weights.nbytes
     for text in (*(row[1000:1008].numpy().tobytes() for row in weights), b'"serial"', b'"job"', b"empty_places"):
@@ -362,14 +362,14 @@ def test_a_forwarder_between_two_hosts_sees_no_weights(settings, is_readable):
 
 
 async def is_encrypted(address):
-    with socket.create_connection(address) as caller:
-        await Handshake(connection := Connection(caller), SECRET, is_client=True).authenticate(encrypt=True)
+    with socket.create_connection(address) as client:
+        await Handshake(connection := Connection(client), SECRET, is_client=True).authenticate(encrypt=True)
         return connection._tls is not None
 
 
 def test_a_connection_within_a_host_is_not_encrypted_unless_it_is_a_tunnel(job):
-    with closing(Forwarder({(entrance := free_address()): job.door})):
-        assert asyncio.run(is_encrypted(entrance)) and not asyncio.run(is_encrypted(job.door))
+    with closing(Forwarder({(entrance := free_address()): job.rendezvous})):
+        assert asyncio.run(is_encrypted(entrance)) and not asyncio.run(is_encrypted(job.rendezvous))
 
 
 @pytest.mark.parametrize("is_urgent", [False, True])
@@ -422,7 +422,7 @@ def test_changed_terms_do_not_turn_encryption_off():
     with two_hosts() as (job, forwarder):
         forwarder.change = lambda data: data.replace(b'"encrypt": true', b'"encrypt": null')
         with pytest.raises(Refused):
-            asyncio.run(is_encrypted(job.door))
+            asyncio.run(is_encrypted(job.rendezvous))
 
 
 def test_another_certificate_than_the_signed_one_is_refused(monkeypatch):
@@ -430,7 +430,7 @@ def test_another_certificate_than_the_signed_one_is_refused(monkeypatch):
         signed, (other_context, _) = tls.server()[1], tls.server.__wrapped__()
         monkeypatch.setattr(tls, "server", lambda: (other_context, signed))
         with pytest.raises(Refused, match="not the one that it has signed"):
-            asyncio.run(is_encrypted(job.door))
+            asyncio.run(is_encrypted(job.rendezvous))
 
 
 def test_without_cryptography_a_learner_fails_and_does_not_send_clear_text(monkeypatch):
@@ -456,14 +456,15 @@ def test_learners_meet_by_ipv6(monkeypatch):
     monkeypatch.setenv("DPSGD_MEET", meet := f"[::1]:{free_address().port}")
     monkeypatch.setenv("DPSGD_PLACES", "2")
     with Networks(**vars(Options.from_environment())).add_training(2) as job:
-        assert str(job.door) == meet and str(job[1].address).startswith("[::1]:")
+        assert str(job.rendezvous) == meet and str(job[1].address).startswith("[::1]:")
 
 
 def test_learners_use_the_advertised_name_and_the_range_of_ports():
-    door = free_address()
-    with Networks(3, meet=[door], advertise="localhost", ports=range(door.port, door.port + 50)).add_training(2) as job:
+    rendezvous = free_address()
+    ports = range(rendezvous.port, rendezvous.port + 50)
+    with Networks(3, meet=[rendezvous], advertise="localhost", ports=ports).add_training(2) as job:
         (address,) = job[0].peers
-        assert address.host == "localhost" and door.port < address.port < door.port + 50
+        assert address.host == "localhost" and rendezvous.port < address.port < rendezvous.port + 50
         taken = range(address.port, address.port + 1)
         assert "Address already in use" in error_line(MachineError, job.add, ports=taken)
 
@@ -507,7 +508,7 @@ def test_the_secret_is_read_without_its_newline_and_never_shown(tmp_path, job):
 
 def test_status_shows_who_is_waited_for(job, monkeypatch, capsys):
     def learners():
-        assert status.main(["--meet", str(job.door), "--json"]) == 0
+        assert status.main(["--meet", str(job.rendezvous), "--json"]) == 0
         return json.loads(capsys.readouterr().out)["learners"]
 
     monkeypatch.setenv("DPSGD_SECRET", SECRET)
@@ -518,7 +519,7 @@ def test_status_shows_who_is_waited_for(job, monkeypatch, capsys):
     until(lambda: [(each["step"], each["waits_for"]) for each in learners()] == [(0, []), (7, [0])])
     assert learners()[1]["steps_per_second"] > 0
 
-    words = ["-m", "horovod_dpsgd.console", "status", "--meet", str(job.door)]
+    words = ["-m", "horovod_dpsgd.console", "status", "--meet", str(job.rendezvous)]
     done = run([sys.executable, *words], HUNG, 0, env={"PYTHONPROFILEIMPORTTIME": "1"})
     _, first, _, empty, checkpoint = done.stdout.splitlines()
     assert first.split() == ["0", socket.gethostname(), str(job[0].address), "training", "0", "-", "-"]
@@ -528,6 +529,6 @@ def test_status_shows_who_is_waited_for(job, monkeypatch, capsys):
 
 def test_status_needs_the_secret_and_a_job(job, monkeypatch, capsys):
     monkeypatch.delenv("DPSGD_SECRET", raising=False)
-    assert status.main(["--meet", f"127.0.0.2:{job.door.port},{job.door}"]) == 1
+    assert status.main(["--meet", f"127.0.0.2:{job.rendezvous.port},{job.rendezvous}"]) == 1
     said = capsys.readouterr()
     assert not said.out and "Connection refused" in said.err and "the secrets differ" in said.err

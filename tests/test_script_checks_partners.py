@@ -13,13 +13,14 @@ def optimizer():
     return torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1.0)
 
 
-def partner_check(optimizer):
+def partner_check(optimizer, rank=0):
     parameters = SimpleNamespace(parameters=optimizer.param_groups[0]["params"])
-    return PartnerCheck(SimpleNamespace(optimizer=optimizer, parameters=parameters))
+    learners = SimpleNamespace(rank=rank)
+    return PartnerCheck(SimpleNamespace(optimizer=optimizer, parameters=parameters, learners=learners))
 
 
-def compare_rates(optimizer, ours, theirs):
-    comparison = partner_check(optimizer)
+def compare_rates(optimizer, ours, theirs, rank=0):
+    comparison = partner_check(optimizer, rank)
     for mine, other in zip(ours, theirs, strict=True):
         optimizer.param_groups[0]["lr"] = mine
         comparison.note_rate()
@@ -27,6 +28,8 @@ def compare_rates(optimizer, ours, theirs):
 
 
 def test_rates_that_stay_apart_are_named(optimizer, caplog):
+    compare_rates(optimizer, [0.1] * 6, [0.2] * 6, rank=1)  # another rank of learner 0
+    assert not caplog.text
     compare_rates(optimizer, [0.1] * 6, [0.1, 0.2, 0.2, 0.2, 0.2, 0.2])
     assert "the learning rate is 0.1 on learner 0 and 0.2 on learner 1" in caplog.text
 

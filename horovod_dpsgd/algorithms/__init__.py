@@ -37,7 +37,7 @@ ALGORITHMS = {
 
 
 def taking(key: str) -> str:
-    """Return the algorithms that accept a recipe key, in words: "dpsgd and adpsgd"."""
+    """Return the algorithms that accept a recipe key, as text: "dpsgd and adpsgd"."""
     return " and ".join(name for name, entry in ALGORITHMS.items() if key in entry.takes)
 
 

@@ -67,7 +67,7 @@ class Adaptable(Algorithm):
         self.step = step
 
     def _close_exchange(self) -> None:
-        """Give up what depends on `parameters`. Collective."""
+        """Release what depends on `parameters`. Collective."""
 
     def _open_exchange(self) -> None:
         """Make what depends on `parameters`. Collective."""

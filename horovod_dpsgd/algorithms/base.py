@@ -196,7 +196,7 @@ class Algorithm(ABC):
             torch.nn.utils.clip_grad_norm_(self.parameters.parameters, self.settings.clip_norm)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return a copy, in main memory, of all that this learner needs to resume exactly, except its data position.
+        """Return a copy, in host memory, of all that this learner needs to resume exactly, except its data position.
 
         Call it between steps, after `settle`.
         """
@@ -232,7 +232,7 @@ def _check_same_model(model: dict[str, Any], saved: dict[str, Any]) -> None:
 
 
 def copy_state(state: Any) -> Any:
-    """Return a copy of the state in main memory. (deepcopy would copy the whole buffer behind a view.)"""
+    """Return a copy of the state in host memory. (deepcopy would copy the whole buffer behind a view.)"""
     return map_state(lambda leaf: leaf.detach().to("cpu", copy=True) if isinstance(leaf, torch.Tensor) else leaf, state)
 
 

@@ -96,7 +96,7 @@ class DPSGD(Decentralized):
             self.exchange.publish()
 
     def postpone_average(self, update: bool) -> None:
-        """Finish an `end_step` whose wait for the partners was given up. The next one takes this step's average."""
+        """Finish an `end_step` whose wait for the partners was aborted. The next one takes this step's average."""
         self.exchange.postpone()
         self._update(update and not self.settings.mix_after_update)
 

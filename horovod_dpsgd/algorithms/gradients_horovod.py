@@ -56,7 +56,7 @@ class ByHorovod(Gradients):
         """All-reduce zeros for each parameter that got no gradient on this learner in this step.
 
         Another learner may have a gradient for it, and then reduces the whole bucket. Horovod would reduce the rest of
-        this learner's bucket tensor by tensor, and both learners would wait for ever.
+        this learner's bucket tensor by tensor, and both learners would wait forever.
         """
         for p in self.optimizer._requires_update:  # empty if there is only one learner
             for _ in range(self.optimizer._allreduce_delay[p]):  # backward passes that gave no gradient

@@ -1,10 +1,10 @@
 """Average gradients among the ranks of one learner, so that they are equal when `backward()` returns, as under DDP.
 
-Clipping and GradScaler then decide alike on all ranks. The script's DistributedDataParallel (DDP) does the averaging if
+Clipping and GradScaler then decide the same on all ranks. The script's DistributedDataParallel (DDP) averages them if
 there is one, overlapped with the backward pass. Whatever it leaves out is averaged when that pass ends.
 
-Ranks may be at different points: one has run out of batches, or has skipped a step. So each of their collective
-operations begins with a *roll call*, a tiny all-reduce that tells where they are. Those that are ahead repeat it.
+Ranks may be in different phases: one has run out of batches, or has skipped a step. So each of their collective
+operations begins with a tiny all-reduce of their `Status`. Ranks that are ahead repeat it until the others catch up.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ from horovod_dpsgd.pytorch import backward, ddp, hooks
 Optimizer = torch.optim.Optimizer
 
 
-class Point(IntEnum):
-    """Where a rank is, in the order of a step."""
+class Phase(IntEnum):
+    """The phases of a training step, in order."""
 
     FORWARD, BACKWARD, STEP, UPDATE, JOIN = range(5)
 
 
-class Roll(NamedTuple):
-    """The answers to a roll call. Each field is the largest number that any rank has given."""
+class Status(NamedTuple):
+    """A rank's status, or the maximum of each field over all ranks. Negated fields give the minimum."""
 
-    minus_point: float
-    point: float
-    optimizer: float  # the index of the one that steps
+    minus_phase: float
+    phase: float
+    optimizer: float  # the index of the optimizer that steps, or -1
     is_stepping: float
     has_joined: float
-    wants_mean: float
-    declines_update: float
+    needs_average: float
+    skips_update: float
     rank_with_batch: float  # -1 if there is none
     minus_lr: float
     lr: float
@@ -64,12 +64,12 @@ class LearnerGradients:
         self._ddp: dict[ddp.InSubgroup, set[int]] = {}  # with the ids of the parameters in its buckets
         self._hooks: dict[Tensor, RemovableHandle] = {}
         self._fresh: set[int] = set()  # ids of the parameters that this backward pass has given gradients
-        self._equal: set[int] = set()  # of those whose gradients are means
-        self._spent: set[int] = set()  # and of those whose gradients a step has used
+        self._averaged: set[int] = set()  # of those whose gradients are averaged
+        self._consumed: set[int] = set()  # and of those whose gradients a step has used
         self._pass, self._loss = -1, 0.0
 
     def add(self, optimizer: Optimizer, model: nn.Module) -> None:
-        """Average their gradients in `meet`. All ranks must add the same ones, in the same order."""
+        """Average their gradients in `synchronize`. All ranks must add the same ones, in the same order."""
         self._models[optimizer] = model
 
     def remove(self, optimizer: Optimizer) -> None:
@@ -79,7 +79,7 @@ class LearnerGradients:
         self._ddp = {model: ids for model, ids in self._ddp.items() if ids & set(map(id, self._hooks))}
 
     def watch(self, models: Sequence[DistributedDataParallel] = ()) -> None:
-        """Average in every backward pass, and not only in `meet`. models: those under DDP, which do it themselves."""
+        """Average in every backward pass, not only in `synchronize`. models: those under DDP, which does it itself."""
         for p in self._parameters():
             if p.requires_grad and p not in self._hooks:
                 self._hooks[p] = hooks.after_gradient(p, partial(self._note_gradient, id(p)))
@@ -105,19 +105,19 @@ class LearnerGradients:
             self._has_joined = False
 
     def _parameters(self) -> list[Tensor]:
-        """Return all, in a common order. Also those that no optimizer holds count when gradients are clipped."""
-        own = {key for model in self._models.values() for key in ddp.ignored(model)}
+        """Return all parameters, in the same order on all ranks. Clipping also counts those without an optimizer."""
+        ignored = {key for model in self._models.values() for key in ddp.ignored(model)}
         everything = (p for it, model in self._models.items() for p in (*model.parameters(), *_held_by(it)))
-        return [p for p in dict.fromkeys(everything) if id(p) not in own]
+        return [p for p in dict.fromkeys(everything) if id(p) not in ignored]
 
-    # Passes
+    # Forward and backward passes
 
     def _are_all_in_forward(self) -> bool:
-        return not self._is_paused and self.meet(Point.FORWARD).point == Point.FORWARD
+        return not self._is_paused and self.synchronize(Phase.FORWARD).phase == Phase.FORWARD
 
     def _note_gradient(self, key: int, _gradient: Tensor) -> None:
-        self._equal.discard(key)
-        self._spent.discard(key)
+        self._averaged.discard(key)
+        self._consumed.discard(key)
         if not self._is_paused:
             self._fresh.add(key)
             if self._pass != (current := backward.current_pass()):
@@ -128,78 +128,79 @@ class LearnerGradients:
         fresh, self._fresh = self._fresh, set()
         used = [model for model, ids in self._ddp.items() if ids & fresh]
         for model in (model for model in used if model.is_reducing):
-            self._equal |= self._ddp[model]
+            self._averaged |= self._ddp[model]
             model.is_reducing = backward.is_nested()
         is_due = fresh and not any(model.is_accumulating for model in used)  # a nested pass may have left nothing
-        if is_due and (own := self._own(self._parameters()) - self._spent):
-            self._call(Point.BACKWARD, own)
+        if is_due and (local := self._unaveraged(self._parameters()) - self._consumed):
+            self._sync(Phase.BACKWARD, local)
 
-    def _own(self, parameters: Iterable[Tensor]) -> set[int]:
-        """Return the ids of those parameters whose gradients are still this rank's own."""
-        ids = {id(p) for p in parameters if p.grad is not None} - self._equal
+    def _unaveraged(self, parameters: Iterable[Tensor]) -> set[int]:
+        """Return the ids of those parameters whose gradients have not been averaged yet."""
+        ids = {id(p) for p in parameters if p.grad is not None} - self._averaged
         return set() if self._has_joined or not ids else ids & set(map(id, self._parameters()))
 
-    # Roll calls
+    # Synchronization
 
-    def meet(self, point: Point, optimizer: Optimizer | None = None, update: bool = True) -> Roll:
-        """Return when no rank is at an earlier point. The gradients of `optimizer` are means then. Collective.
+    def synchronize(self, phase: Phase, optimizer: Optimizer | None = None, update: bool = True) -> Status:
+        """Return when no rank is in an earlier phase, and the gradients of `optimizer` are averaged. Collective.
 
-        At `Point.JOIN` it returns as soon as other ranks begin a step, or all have joined.
-        update: False if this rank wants to leave the update out.
+        In `Phase.JOIN` it returns as soon as other ranks begin a step, or all have joined.
+        update: False if this rank wants to skip the update.
         """
-        roll = self._call(point, self._own(_held_by(optimizer)) if optimizer else set(), optimizer, update)
-        if optimizer and point is Point.UPDATE:
+        local = self._unaveraged(_held_by(optimizer)) if optimizer else set()
+        status = self._sync(phase, local, optimizer, update)
+        if optimizer and phase is Phase.UPDATE:
             held = {id(p) for p in _held_by(optimizer)}
-            self._equal -= held  # a script may set the next ones without a backward pass
-            self._spent |= held & set(map(id, self._hooks))
+            self._averaged -= held  # a script may set the next ones without a backward pass
+            self._consumed |= held & set(map(id, self._hooks))
             for model in self._ddp:
                 model.end_step()
-        return roll
+        return status
 
     def mean_loss(self, optimizer: Optimizer, loss: float) -> float:
         """After a closure: average its gradients, and return the mean of its loss, for a line search. Collective."""
         self._loss = loss
-        self._call(Point.BACKWARD, self._own(_held_by(optimizer)))
+        self._sync(Phase.BACKWARD, self._unaveraged(_held_by(optimizer)))
         return self._loss
 
-    def stepping(self, roll: Roll) -> Optimizer | None:
+    def optimizer_of(self, status: Status) -> Optimizer | None:
         """Return the optimizer whose step the ranks take, or None."""
-        return None if roll.optimizer < 0 else list(self._models)[int(roll.optimizer)]
+        return None if status.optimizer < 0 else list(self._models)[int(status.optimizer)]
 
-    def _call(self, point: Point, own: set[int], optimizer: Optimizer | None = None, update: bool = True) -> Roll:
+    def _sync(self, phase: Phase, local: set[int], optimizer: Optimizer | None = None, update: bool = True) -> Status:
         index, has_batch = list(self._models).index(optimizer) if optimizer else -1, not self._has_joined
-        lr = float(optimizer.param_groups[0].get("lr") or 0) if optimizer and point is Point.UPDATE else 0
-        answer = Roll(
-            -point, point, index, is_stepping=has_batch and point >= Point.STEP, has_joined=self._has_joined,
-            wants_mean=bool(own) or point is Point.BACKWARD, declines_update=has_batch and not update,
+        lr = float(optimizer.param_groups[0].get("lr") or 0) if optimizer and phase is Phase.UPDATE else 0
+        own = Status(
+            -phase, phase, index, is_stepping=has_batch and phase >= Phase.STEP, has_joined=self._has_joined,
+            needs_average=bool(local) or phase is Phase.BACKWARD, skips_update=has_batch and not update,
             rank_with_batch=self.ranks.rank if has_batch else -1, minus_lr=-lr, lr=lr,
         )  # fmt: skip
         while True:
-            numbers = torch.tensor(answer, dtype=torch.float64, device="cpu")
+            numbers = torch.tensor(own, dtype=torch.float64, device="cpu")
             self.wait(self.ranks.group.all_reduce(numbers, largest=True))
-            roll = Roll(*numbers.tolist())
-            earliest = -roll.minus_point
-            if earliest == Point.BACKWARD and roll.is_stepping:
+            status = Status(*numbers.tolist())
+            earliest = -status.minus_phase
+            if earliest == Phase.BACKWARD and status.is_stepping:
                 raise CallError(
                     "some ranks of a learner call step(), and others backward(). As under DDP, they must run the same "
                     "number of backward passes in a step, and skip steps together"
                 )
-            if roll.wants_mean and earliest != Point.FORWARD:
-                self._average(own)
-            if earliest >= (Point.STEP if point is Point.JOIN else point):
-                return roll
+            if status.needs_average and earliest != Phase.FORWARD:
+                self._average(local)
+            if earliest >= (Phase.STEP if phase is Phase.JOIN else phase):
+                return status
 
-    def _average(self, own: set[int]) -> None:
+    def _average(self, local: set[int]) -> None:
         parameters = self._parameters()
-        numbers = [*((0, 0) if self._has_joined else (1, self._loss)), *(id(p) in own for p in parameters)]
+        numbers = [*((0, 0) if self._has_joined else (1, self._loss)), *(id(p) in local for p in parameters)]
         sums = torch.tensor(numbers, dtype=torch.float64, device="cpu")
         self.wait(self.ranks.group.all_reduce(sums))
-        with_batches, loss, *are_wanted = sums.tolist()
+        with_batches, loss, *is_needed = sums.tolist()
         self._loss = loss / with_batches
-        chosen = list(compress(parameters, are_wanted))
+        chosen = list(compress(parameters, is_needed))
         if chosen:
             average_gradients(chosen, not self._has_joined, int(with_batches), self.group, self.wait)
-        self._equal |= set(map(id, chosen))
+        self._averaged |= set(map(id, chosen))
         for p in chosen if self._has_joined else ():
             p.grad = None  # or the script's next backward pass might add to them
         if self._hooks and not all(p in self._hooks for p in chosen):

@@ -14,10 +14,10 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import SMALLEST_SCRATCH, running_statistics
+from horovod_dpsgd.parameters import MIN_SCRATCH, running_statistics
 from horovod_dpsgd.pytorch.tensors import is_wrapper
 
-WORDS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+INTEGER_DTYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Followers:
@@ -61,12 +61,12 @@ def fingerprint(tensor: Tensor) -> int:
 
 def fingerprints(tensors: Iterable[Tensor]) -> Tensor:
     """Return the `fingerprint` of each tensor, on their device: the host does not wait for them."""
-    words = (t.detach().contiguous().view(-1).view(WORDS[t.itemsize]) for t in tensors)
+    words = (t.detach().contiguous().view(-1).view(INTEGER_DTYPES[t.itemsize]) for t in tensors)
     return torch.stack([_wrapping_sum(part).long() for part in words])
 
 
 def _wrapping_sum(words: Tensor) -> Tensor:
     """Sum in at least 32 bits. A GPU makes a widened copy of narrower words, so many of them are summed in parts."""
-    if words.itemsize < 4 and len(words) > SMALLEST_SCRATCH:
+    if words.itemsize < 4 and len(words) > MIN_SCRATCH:
         words = torch.stack([part.sum(dtype=torch.int32) for part in words.chunk(16)])
     return words.sum(dtype=torch.promote_types(words.dtype, torch.int32))

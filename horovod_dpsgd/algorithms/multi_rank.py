@@ -1,4 +1,4 @@
-"""DPSGD for learners of k ranks each (`ranks_per_learner`): eq. 2, with a batch that is those of the k ranks together.
+"""DPSGD for learners of k ranks each (`ranks_per_learner`): eq. 2, where a learner's batch is the union of its ranks'.
 
     g_j = the mean of the gradients of learner j's ranks          an all-reduce inside the learner
     w_j = sum_l T_t[j,l] w_l                                      each rank mixes 1/k of it, then all gather the rest
@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from horovod_dpsgd import gossip
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Point
+from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.gossip.share import Share
@@ -34,7 +34,7 @@ _gradients: dict[object, LearnerGradients] = {}  # all optimizers of a learner s
 
 
 class Counterparts(Topology):
-    """A topology of learners, as one of their ranks: each rank's partners are at its place in the other learners."""
+    """A topology of learners, expanded to their ranks: a rank's partners have the same local rank in other learners."""
 
     def __init__(self, inner: Topology, members: list[list[int]]) -> None:
         if inner.size != len(members):
@@ -42,7 +42,7 @@ class Counterparts(Topology):
         super().__init__(len(members) * len(members[0]), inner.seed)
         self.name, self.local_steps = f"{inner.name} of {len(members[0])} ranks each", inner.local_steps
         self.inner, self._members = inner, members
-        self.places = {rank: (j, place) for j, ranks in enumerate(members) for place, rank in enumerate(ranks)}
+        self.coordinates = {rank: (j, k) for j, ranks in enumerate(members) for k, rank in enumerate(ranks)}
 
     @property
     def period(self) -> int:
@@ -52,14 +52,14 @@ class Counterparts(Topology):
         return self.inner.exchange(step)
 
     def row(self, step: int, rank: int) -> dict[int, float]:
-        learner, place = self.places[rank]
-        return {self._members[other][place]: share for other, share in self.inner.row(step, learner).items()}
+        learner, local_rank = self.coordinates[rank]
+        return {self._members[other][local_rank]: share for other, share in self.inner.row(step, learner).items()}
 
     def partner(self, step: int, rank: int) -> int | None:
         """All ranks of a learner draw the same partner, or `rescale_updates` would give them different factors."""
-        learner, place = self.places[rank]
+        learner, local_rank = self.coordinates[rank]
         other = self.inner.partner(step, learner)
-        return None if other is None else self._members[other][place]
+        return None if other is None else self._members[other][local_rank]
 
 
 class MultiRankDPSGD(DPSGD):
@@ -80,14 +80,14 @@ class MultiRankDPSGD(DPSGD):
     ) -> None:
         assert settings.topology is not None
         topology = Counterparts(settings.topology, members)
-        learner, self._place = topology.places[learners.rank]
-        counterparts = subgroups.among(learners, [ranks[self._place] for ranks in members])
+        learner, self._local_rank = topology.coordinates[learners.rank]
+        counterparts = subgroups.among(learners, [ranks[self._local_rank] for ranks in members])
         self._counterparts = replace(counterparts, while_waiting=learners.while_waiting)
-        self._count = len(members[0])
+        self._local_size = len(members[0])
         self.updated_by: int | None = None
         super().__init__(optimizer, model, learners, replace(settings, topology=topology, ahead=False))
         device = self.parameters.device
-        if (key := (learners.group, distributed.group.WORLD, self._count, device)) not in _gradients:
+        if (key := (learners.group, distributed.group.WORLD, self._local_size, device)) not in _gradients:
             for_ddp = _process_group(learners, members)
             _gradients[key] = LearnerGradients(subgroups.among(learners, members[learner]), device, for_ddp)
         self.gradients = _gradients[key]
@@ -103,7 +103,7 @@ class MultiRankDPSGD(DPSGD):
         self.gradients.watch(models)
 
     def make_exchange(self) -> gossip.Exchange:
-        self._share = share = Share(self.parameters, self._place, self._count)
+        self._share = share = Share(self.parameters, self._local_rank, self._local_size)
         settings, topology = self.settings, self.topology.inner
         codec: ModuloCodec | bool = bool(settings.compressed)
         if ratio := settings.compression_ratio:
@@ -135,13 +135,13 @@ class MultiRankDPSGD(DPSGD):
         return super().closure(mean)
 
     def end_step(self, update: bool = True) -> None:
-        """A learner leaves its update out if one of its ranks does, unless that rank has no batches left."""
-        roll = self.gradients.meet(Point.UPDATE, self.optimizer, update)
+        """A learner skips its update if one of its ranks does, unless that rank has no batches left."""
+        status = self.gradients.synchronize(Phase.UPDATE, self.optimizer, update)
         # Ranks that have had fewer batches may have stepped their schedulers less often
-        is_uneven = roll.rank_with_batch >= 0 and (roll.has_joined or roll.lr != -roll.minus_lr)
-        self._root = int(roll.rank_with_batch) if is_uneven else None
-        super().end_step(update and not roll.declines_update)
-        if update and roll.declines_update:
+        is_uneven = status.rank_with_batch >= 0 and (status.has_joined or status.lr != -status.minus_lr)
+        self._root = int(status.rank_with_batch) if is_uneven else None
+        super().end_step(update and not status.skips_update)
+        if update and status.skips_update:
             self.masters.write_back(updated=False)
 
     def _mix(self) -> None:
@@ -151,16 +151,16 @@ class MultiRankDPSGD(DPSGD):
         with self._counterparts.inside("step()"):
             super()._mix()
         if has_partners:
-            self._take(dict(enumerate(self._share.rows)))
+            self._broadcast_weights(dict(enumerate(self._share.rows)))
 
     def _update(self, update: bool) -> None:
         super()._update(update)
         if self._root is not None:
-            self._take({self._root: self.parameters.gather(out=self._share.flat)})
+            self._broadcast_weights({self._root: self.parameters.gather(out=self._share.flat)})
             self.rescaler.load_state_dict(self.gradients.ranks.broadcast(self.rescaler.state_dict(), self._root))
             self.updated_by = self._root
 
-    def _take(self, parts: dict[int, torch.Tensor]) -> None:
+    def _broadcast_weights(self, parts: dict[int, torch.Tensor]) -> None:
         """Let each of these ranks broadcast its part of the flat copy, then set the weights to that copy."""
         group = self.gradients.group
         staged = {root: part.to(group.device) for root, part in parts.items()}  # without NCCL: in host memory
@@ -195,6 +195,6 @@ class MultiRankDPSGD(DPSGD):
 
 def _process_group(learners: Learners, members: list[list[int]]) -> Any:
     """Return this learner's subgroup of PyTorch's default group; None unless that has the job's ranks. Collective."""
-    place = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else None
-    has_default = all(learners.gather(place == (learners.rank, learners.size)))
+    default = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else None
+    has_default = all(learners.gather(default == (learners.rank, learners.size)))
     return distributed.new_subgroups_by_enumeration(members)[0] if has_default else None

@@ -44,7 +44,7 @@ class Sample:
         return torch.cat(self.views()).nan_to_num_(torch.nan, 0.0, 0.0)
 
     def norms(self, numbers: Tensor) -> Tensor:
-        """Return the norm of each tensor's part of `numbers` [..., sum(sizes)], which must be in main memory."""
+        """Return the norm of each tensor's part of `numbers` [..., sum(sizes)], which must be in host memory."""
         owners = torch.arange(len(self.sizes), device="cpu").repeat_interleave(torch.tensor(self.sizes, device="cpu"))
         squares = numbers.new_zeros((*numbers.shape[:-1], len(self.sizes)), dtype=torch.float64)
         return squares.index_add_(-1, owners, numbers.double().square()).sqrt()

@@ -81,25 +81,25 @@ def _prepare_learner() -> None:
 
 
 def main() -> int:
-    args, heard = _arguments(), []
+    args, received = _arguments(), []
     for number in (*STOPPING, signal.SIGUSR1):
-        signal.signal(number, lambda number, _frame: heard.append(signal.Signals(number)))
+        signal.signal(number, lambda number, _frame: received.append(signal.Signals(number)))
     with tempfile.TemporaryDirectory(prefix="dpsgd-elastic-") as folder:
         done, ranks = args.done or Path(folder) / "done", args.ranks_per_learner
         torchrun = ["-m", "horovod_dpsgd.pytorch.torchrun", str(ranks)] if ranks > 1 else []
         command = [sys.executable, *torchrun, str(args.script), *args.arguments]
         slots = [Slot(command, _environment(args, index, done), Path(folder)) for index in range(args.learners)]
-        return supervise(slots, done, heard, args)
+        return supervise(slots, done, received, args)
 
 
-def supervise(slots: list[Slot], done: Path, heard: list[signal.Signals], args: argparse.Namespace) -> int:
-    """Replace learners until the job has ended, or all are given up. heard: signals. Returns the exit status."""
+def supervise(slots: list[Slot], done: Path, received: list[signal.Signals], args: argparse.Namespace) -> int:
+    """Replace learners until the job has ended, or none is left. received: signals. Returns the exit status."""
     running, failure, has_finished = list(slots), 0, False
     needed = max(args.min_learners or args.learners, args.quorum or 1) if args.places == args.learners else 0
     while running:
         time.sleep(0.05)
-        while heard:
-            if (number := heard.pop(0)) in STOPPING:
+        while received:
+            if (number := received.pop(0)) in STOPPING:
                 _stop(running, STOPPING[number], args.grace)
                 return 128 + number
             for slot in running:

@@ -42,7 +42,7 @@ class Codec(ABC):
         return self.numel * self.dtype.itemsize
 
     def observe(self, exchange: int, updates_before: int, weights: list[Tensor]) -> None:
-        """Look at the weights so many updates before they are encoded for `exchange`."""
+        """Look at the weights this many updates before they are encoded for `exchange`."""
         return None
 
     @abstractmethod

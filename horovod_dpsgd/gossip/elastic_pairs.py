@@ -226,7 +226,7 @@ class ElasticPairs(PairProtocol[Process]):
         self._ask_for_weights()
 
     def _ask_for_weights(self) -> None:
-        """Go on with `renew`. The oldest learner of this host is asked first. If all decline, the weights stay."""
+        """Continue with `renew`. The oldest learner of this host is asked first. If all decline, the weights stay."""
         if self._outdated is None or any(request.message is self._outdated for request in self._awaited().values()):
             return
         own, training = self._network.status, self._network.training().values()

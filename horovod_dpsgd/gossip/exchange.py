@@ -47,7 +47,7 @@ class Exchange(ABC):
 
     compressed: the codec that makes the messages. True stands for copies in bfloat16, and False for exact ones.
     ahead: nothing changes the weights between `publish` and `mix`, as in the training loop.
-    delay: the steps between publishing and mixing. Exchanges must be more than so many steps apart.
+    delay: the steps between publishing and mixing. Exchanges must be more than this many steps apart.
     is_unchanged: whether the weights are known to be the published ones, which spares `mix` a comparison.
     exposed_seconds: exposed communication of the last step: time spent copying, waiting and mixing.
     """
@@ -71,7 +71,7 @@ class Exchange(ABC):
         self.ahead = ahead and not delay
         self.delay = delay
         self._blocks = Blocks(parameters)
-        self._on_device: Tensor | None = None  # the message on the GPU, if it is published in main memory
+        self._on_device: Tensor | None = None  # the message on the GPU, if it is published in host memory
         self._staging = Staging(parameters.device)
         self._allocate()
         self._gpu = None if parameters.device.type == "cpu" else GPUMixer(parameters, self.codec.dtype)
@@ -119,7 +119,7 @@ class Exchange(ABC):
         """Return whether the weights were published for this step, and have been changed since by more than rounding.
 
         This exchange then leaves them as they are. A learning-rate finder restores weights, and so does training that
-        goes back after a loss that is not finite. The average would bring back a part of what was given up.
+        goes back after a loss that is not finite. The average would bring back a part of what was discarded.
         """
         if self._copied_at != self.step or not self.codec.is_whole:  # a share of them is too little to compare
             return False

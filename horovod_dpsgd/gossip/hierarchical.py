@@ -27,7 +27,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import Hierarchical
 
 PUBLISHED, MIXED = 0, 1  # the counters: the number of steps with published weights, and with a mixed segment
-SEGMENT_UNIT = 64  # elements; segments then consist of whole cache lines forevery dtype
+SEGMENT_UNIT = 64  # elements; segments then consist of whole cache lines for every dtype
 WEIGHTS, MEAN = 0, 1  # the areas: the published weights; this learner's segment of the mean, which is mixed in place
 
 

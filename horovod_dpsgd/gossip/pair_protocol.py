@@ -89,7 +89,7 @@ class PairProtocol(ABC, Generic[Partner]):
         self._request(partner, header | {"coding": self.coding.choose(self._links[partner])})
 
     def _probe(self, partner: Partner, size: int) -> None:
-        """Time a message of so many bytes. An empty one measures the latency."""
+        """Time a message of this many bytes. An empty one measures the latency."""
         self._probes[partner] += 1
         payload = torch.zeros(size, dtype=torch.uint8, device="cpu")
         self._send(partner, {"kind": PROBE, "sent_at": time.monotonic()}, payload)

@@ -10,26 +10,26 @@ from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
 
 
 class Share:
-    """A flat copy of the weights, cut into `count` equal rows, of which this rank exchanges the one at `place`.
+    """A flat copy of the weights, cut into `count` equal rows, of which this rank exchanges the one at `local_rank`.
 
     parameters: the pieces of the model's parameters that lie in this row. They are views of it, for an exchange to mix.
     origins: for each piece, the parameter that it is a part of.
     """
 
-    def __init__(self, whole: FlatParameters, place: int, count: int) -> None:
+    def __init__(self, whole: FlatParameters, local_rank: int, count: int) -> None:
         line = ALIGNMENT // whole.dtype.itemsize
         length = -(-whole.numel // (count * line)) * line
         self._whole, self.flat = whole, torch.zeros(count * length, dtype=whole.dtype, device=whole.device)
-        self.name, self.rows = f"share {place} of {count}", self.flat.split(length)
+        self.name, self.rows = f"share {local_rank} of {count}", self.flat.split(length)
         self._cuts: list[tuple[int, slice]] = []  # the index of a parameter, and its elements in the order of memory
         pieces = []
         for index, (p, offset) in enumerate(zip(whole.parameters, whole.offsets, strict=True)):
-            start, stop = max(offset, place * length), min(offset + p.numel(), (place + 1) * length)
+            start, stop = max(offset, local_rank * length), min(offset + p.numel(), (local_rank + 1) * length)
             if start < stop:
                 self._cuts.append((index, slice(start - offset, stop - offset)))
                 pieces.append(self.flat[start:stop])
         # A tiny model may leave nothing but padding for this rank
-        self.parameters = FlatParameters(nn.Module(), pieces or [self.rows[place]])
+        self.parameters = FlatParameters(nn.Module(), pieces or [self.rows[local_rank]])
         self.origins = [whole.parameters[index] for index, _ in self._cuts] or whole.parameters[:1]
 
     def read(self) -> None:

@@ -32,7 +32,7 @@ def isolate(accelerator: Any) -> None:
     def index(_state: object) -> int:
         if learners.membership.network.status.stage == Stage.STARTING:
             return learners.rank
-        return 0 if learners.membership.standing.is_first() else learners.rank or learners.size
+        return 0 if learners.membership.lifecycle.is_first() else learners.rank or learners.size
 
     def wait_for_everyone(_state: object) -> None:
         if not accelerator.mean.is_pinned:  # else only the learner that writes a checkpoint makes this call
@@ -50,7 +50,7 @@ def isolate(accelerator: Any) -> None:
     for state in (PartialState, AcceleratorState):
         state._shared_state.update(shared, distributed_type=DistributedType.NO)
     accelerator.dataloader_config.dispatch_batches = False
-    accelerator.dataloader_config.use_seedable_sampler = True  # all shuffle alike without a message
+    accelerator.dataloader_config.use_seedable_sampler = True  # the same order on all learners
 
 
 def _skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:
@@ -92,15 +92,15 @@ class TrainingLoader:
 
     def position(self, step: int) -> int:
         """Return how many steps into its epochs the job is: `step`, unless the number of places has changed."""
-        return int(self._agreement.progress.position(step, self.steps, len(self._loader)))
+        return int(self._state_sync.progress.position(step, self.steps, len(self._loader)))
 
     @property
-    def _agreement(self) -> Any:
-        return self._accelerator.mean.optimizers[0].participant.agreement
+    def _state_sync(self) -> Any:
+        return self._accelerator.mean.optimizers[0].participant.state_sync
 
     def resume(self) -> None:
         """Call it after `load_state`. The script's next pass is that of the checkpoint's epoch."""
-        step, progress = self._agreement.step, self._agreement.progress
+        step, progress = self._state_sync.step, self._state_sync.progress
         into_epoch = (step + progress.offset) % (progress.epoch_steps or self.steps)
         self._loaded = step, into_epoch * self._accelerator.steps_accumulated
         self.passes = self.position(step) // self.steps

@@ -112,7 +112,7 @@ class _JobFlow(DefaultFlowCallback):
             scheduler.step()
 
     def _follow_job(self, args: TrainingArguments, state: TrainerState) -> None:
-        """After a resume with another number of places the step goes on, but is `_offset` behind the epochs."""
+        """After a resume with another number of places the step continues, but is `_offset` behind the epochs."""
         state.global_step = step = self._optimizer.steps_taken
         loader = self._trainer.accelerator.training_loader
         self._offset = 0 if loader is None else loader.position(step) - step

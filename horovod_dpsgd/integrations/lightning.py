@@ -78,7 +78,7 @@ class Environment(LightningEnvironment):
         return learners.node_of[learners.rank]
 
     def teardown(self) -> None:
-        """Keep the launcher's variables, which LightningEnvironment removes: the script may go on training."""
+        """Keep the launcher's variables, which LightningEnvironment removes: the script may continue training."""
 
 
 class DecentralizedStrategy(DDPStrategy):
@@ -133,7 +133,7 @@ class DecentralizedStrategy(DDPStrategy):
         self._begin()
 
     def _begin(self) -> None:
-        """Begin DPSGD, unless it goes on already: a Tuner trains several times with the same optimizers. Collective."""
+        """Begin DPSGD, unless it is running: a Tuner trains several times with the same optimizers. Collective."""
         if self.mean.optimizers:
             return
         assert self.lightning_module is not None  # it has created its optimizers

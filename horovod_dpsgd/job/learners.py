@@ -127,7 +127,7 @@ class Learners(Placement):
         call = self.whereabouts.call_or(what)
         checksum = zlib.crc32(f"{SAME_CALL.get(call, call)}: {what}".encode())
         numbers = torch.tensor([checksum, -checksum, number], device="cpu")
-        self.whereabouts.meetings += 1
+        self.whereabouts.collectives += 1
         done = self.group.all_reduce(numbers, largest=True)
 
         def have_come() -> bool:
@@ -176,7 +176,7 @@ class Learners(Placement):
             return self.sum(tensor.to(wide)).div_(self.size).to(tensor.dtype)
 
     def flat_mean(self, tensors: Sequence[torch.Tensor], dtype: torch.dtype) -> torch.Tensor:
-        """Return the mean over learners of all elements of `tensors`, as one vector in main memory. dtype: of sums."""
+        """Return the mean over learners of all elements of `tensors`, as one vector in host memory. dtype: of sums."""
         return self.mean(torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors]))
 
     def mean_of(self, number: float) -> float:

@@ -75,7 +75,7 @@ class Requests:
             log.warning("signals will not save a checkpoint: Python handles them only in the main thread")
             yield
             return
-        self._outside = {number: signal.signal(number, self._hear) for number in SIGNALS}
+        self._outside = {number: signal.signal(number, self._handle) for number in SIGNALS}
         ended = threading.Event()
         # This thread does not block the signals. When it gets one, Python calls the handler in the main thread
         threading.Thread(target=ended.wait, name="gets signals", daemon=True).start()
@@ -100,12 +100,12 @@ class Requests:
             return max(request, Asked.SAVE)
         return request
 
-    def _hear(self, number: int, _frame: FrameType | None) -> None:
-        heard = signal.Signals(number)
-        self._asked = max(self._asked, SIGNALS[heard])
-        if SIGNALS[heard] is Asked.END:
-            self.by_signal = self.by_signal or heard.name
-            signal.signal(heard, self._outside[heard])
+    def _handle(self, number: int, _frame: FrameType | None) -> None:
+        received = signal.Signals(number)
+        self._asked = max(self._asked, SIGNALS[received])
+        if SIGNALS[received] is Asked.END:
+            self.by_signal = self.by_signal or received.name
+            signal.signal(received, self._outside[received])
 
 
 class DeferredSignals(Requests):
@@ -119,34 +119,34 @@ class DeferredSignals(Requests):
 
     def __init__(self) -> None:
         super().__init__()
-        self.heard: set[signal.Signals] = set()
+        self.received: set[signal.Signals] = set()
         self.wants_save = False
         self.handler_exit: SystemExit | None = None
         os.register_at_fork(after_in_child=self._after_fork)
 
     def _after_fork(self) -> None:
-        if signal.getsignal(signal.SIGTERM) == self._hear:
+        if signal.getsignal(signal.SIGTERM) == self._handle:
             for number, handler in self._outside.items():
                 signal.signal(number, handler)
             signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
             threading.Thread(target=_spare_loader_worker, args=[os.getppid()], daemon=True).start()
 
-    def _hear(self, number: int, _frame: FrameType | None) -> None:
-        heard = signal.Signals(number)
-        if heard is signal.SIGINT and heard in self.heard:
-            self._act(heard)
+    def _handle(self, number: int, _frame: FrameType | None) -> None:
+        received = signal.Signals(number)
+        if received is signal.SIGINT and received in self.received:
+            self._act(received)
         else:
-            self._asked = max(self._asked, SIGNALS[heard])
-            self.heard.add(heard)
+            self._asked = max(self._asked, SIGNALS[received])
+            self.received.add(received)
             self.wants_save = True
 
     def deliver(self, must_end: bool = False) -> None:
         """Call it after a save. must_end: whether another learner of a fixed group was told to end."""
         self.wants_save, self._asked = False, Asked.NOTHING
-        heard, self.heard = self.heard, set()
-        if must_end and heard <= {signal.SIGUSR1}:
-            heard.add(signal.SIGTERM)
-        for number in heard:
+        received, self.received = self.received, set()
+        if must_end and received <= {signal.SIGUSR1}:
+            received.add(signal.SIGTERM)
+        for number in received:
             self._act(number)
 
     def _act(self, number: signal.Signals) -> None:
@@ -168,12 +168,12 @@ class DeferredSignals(Requests):
 def _spare_loader_worker(learner: int) -> None:
     """torchrun, Slurm and Ctrl-C also signal a DataLoader's workers, whose death would end the learner unsaved."""
     while True:
-        heard = signal.sigwaitinfo(ENDING)
+        received = signal.sigwaitinfo(ENDING)
         if torch.utils.data.get_worker_info() is None:  # any other child gets the signal after all
             signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING)
-            signal.raise_signal(heard.si_signo)
+            signal.raise_signal(received.si_signo)
             signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
-        elif heard.si_pid == learner:  # its loader ends it. Without a learner it ends by itself
+        elif received.si_pid == learner:  # its loader ends it. Without a learner it ends by itself
             os._exit(0)
 
 

@@ -1,7 +1,7 @@
 """Divide a job's ranks among learners of several ranks each.
 
-The ranks at the same place in their learners are *counterparts*. They exchange their part of the model among
-themselves: a shard under `fully_shard`, or a share of the weights with `ranks_per_learner`.
+The ranks with the same local rank in their learners are *counterparts*. They exchange their part of the model
+among themselves: a shard under `fully_shard`, or a share of the weights with `ranks_per_learner`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def among(job: Learners, ranks: Sequence[int]) -> Learners:
 def members(node_of: Sequence[int], ranks_per_learner: RanksPerLearner) -> list[list[int]]:
     """Return the ranks of each learner. Raises ValueError if they cannot be divided equally.
 
-    A learner's ranks are on as few hosts as possible, also if the launcher has dealt them out to the hosts in turn.
+    A learner's ranks are on as few hosts as possible, also if the launcher has assigned them to hosts round-robin.
     """
     size, counts = ranks_per_learner or 1, list(Counter(node_of).values())
     if size == "host":

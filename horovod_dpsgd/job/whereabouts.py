@@ -23,7 +23,7 @@ class Wait(NamedTuple):
     """The call in which a learner waits, and how many collective calls and steps it has begun."""
 
     call: str
-    meetings: int
+    collectives: int
     steps: int
 
 
@@ -31,13 +31,13 @@ class Whereabouts:
     """The calls in which learners wait, as far as this one knows.
 
     mailbox: of this learner, used only for this. hosts: of all learners, by rank.
-    meetings, steps: the collective calls, and the steps of a script's optimizers, that this learner has begun.
+    collectives, steps: the collective calls, and the steps of a script's optimizers, that this learner has begun.
     of_job: the whereabouts of all processes, where these learners are only some of them.
     """
 
     def __init__(self, mailbox: Mailbox, rank: int, hosts: Sequence[str]) -> None:
         self.rank = rank
-        self.meetings = self.steps = 0
+        self.collectives = self.steps = 0
         self.of_job = self
         self._mailbox = mailbox
         self._sending = threading.Lock()
@@ -76,7 +76,7 @@ class Whereabouts:
     def gone_past(self) -> dict[int, str]:
         """In a collective call: return the calls of the learners that have left it out, and have taken more steps."""
         waits = self._waiting.items()
-        return {rank: wait.call for rank, wait in waits if wait.meetings < self.meetings and wait.steps > self.steps}
+        return {rank: w.call for rank, w in waits if w.collectives < self.collectives and w.steps > self.steps}
 
     def wait_for(self, done: Callable[[], bool], describe: Callable[[], str], stall_timeout: float) -> None:
         """Wait like `waiting.wait_until`. Messages also say which call each learner is in; only one learner warns."""
@@ -96,7 +96,7 @@ class Whereabouts:
                 for whereabouts in {self, job}:
                     whereabouts._listen()
             elif time.perf_counter() >= tell_at:
-                self._tell(Wait(self._call, self.meetings, self.steps))
+                self._tell(Wait(self._call, self.collectives, self.steps))
                 told = True
             return False
 

@@ -10,7 +10,7 @@ from horovod_dpsgd.gossip.counter import SharedCounter
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import ROUND_SECONDS, Asked, Pace, Requests
 
-LOCKED = 2**40  # is added to the step. After each save the counter's zero moves up by twice as much
+LOCKED = 2**40  # is added to the step. After each save the counter's offset grows by twice as much
 
 
 class Reservations:
@@ -19,7 +19,7 @@ class Reservations:
     def __init__(self, learners: Learners, requests: Requests) -> None:
         self._learners, self._requests, self._counter = learners, requests, SharedCounter(learners)
         self._pace, self._request = Pace(ROUND_SECONDS), Asked.NOTHING
-        self._zero = self._step = self._reserved = self._save_at = 0
+        self._offset = self._step = self._reserved = self._save_at = 0
 
     def asked(self, _step: int) -> Asked:
         """Call it at every step. It counts the calls, since the step itself goes back if the script loads a state."""
@@ -30,19 +30,19 @@ class Reservations:
         if self._step != self._save_at:
             return Asked.NOTHING
         request, self._request = self._request, Asked.NOTHING
-        self._zero, self._reserved, self._save_at = self._zero + 2 * LOCKED, 0, 0
+        self._offset, self._reserved, self._save_at = self._offset + 2 * LOCKED, 0, 0
         return Asked(max(self._learners.gather(request, "the checkpoint that a signal has asked for")))
 
     def _reserve(self) -> None:
         def raise_to(value: int) -> int:
-            return self._counter.raise_to(self._zero + value) - self._zero
+            return self._counter.raise_to(self._offset + value) - self._offset
 
         self._pace.adapt(self._pace.microseconds(self._pace.steps))
         self._reserved = self._step + self._pace.steps
         value = raise_to(LOCKED if self._request else self._reserved)
-        if self._request and value < LOCKED:  # this learner has locked it, and names the step
+        if self._request and value < LOCKED:  # this learner has locked it, and chooses the step
             raise_to(value := LOCKED + max(value, self._step))
-        while value == LOCKED:  # another learner is about to name it
+        while value == LOCKED:  # another learner is about to choose it
             value = raise_to(0)
         self._save_at = max(0, value - LOCKED)
 

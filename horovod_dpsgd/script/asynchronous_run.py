@@ -15,7 +15,7 @@ from horovod_dpsgd.job.elastic.swap import MEAN
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
 from horovod_dpsgd.script.elastic_run import NOTICE, ElasticRun
 from horovod_dpsgd.script.participant import Participant
-from horovod_dpsgd.script.schedules import Schedule, schedulers_among
+from horovod_dpsgd.script.schedules import SchedulerCorrection, schedulers_among
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ class AsynchronousRun(ElasticRun):
         super().__init__(participant)
         self._membership.mean_index = self._mean_index
         self._count, self._shares = self._membership.count, Shares(self._membership)
-        self._schedules: dict[int, Schedule] = {}  # by the id of the scheduler
+        self._schedules: dict[int, SchedulerCorrection] = {}  # by the id of the scheduler
         self._began_at = self._saved_for = 0
         self._lag = self._stale  # after a short partition the counts add up
 
@@ -73,7 +73,8 @@ class AsynchronousRun(ElasticRun):
         super().end_step()
         self.progress.began_at = self._began_at
         for each in schedulers_among(self.registered):
-            self._schedules.setdefault(id(each), Schedule(each)).note_step(self.algorithm.step - self._began_at)
+            correction = self._schedules.setdefault(id(each), SchedulerCorrection(each))
+            correction.note_step(self.algorithm.step - self._began_at)
         self._shares.check()
 
     def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:

@@ -55,8 +55,8 @@ class ElasticRun(Run):
         self._membership = connect().membership
         self._network = self._membership.network
         self._network.stall_timeout = self.algorithm.learners.stall_timeout
-        self._standing, self._health = self._membership.standing, self._membership.health
-        self._standing.slack = self._stale = STALE * self.algorithm.topology.local_steps
+        self._lifecycle, self._health = self._membership.lifecycle, self._membership.health
+        self._lifecycle.slack = self._stale = STALE * self.algorithm.topology.local_steps
         self._lag = self.algorithm.topology.local_steps  # steps behind the job that a learner makes up by itself
         self._layout = _layout(self.algorithm)
         self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
@@ -69,7 +69,7 @@ class ElasticRun(Run):
     @property
     def is_first(self) -> bool:
         self._enter()
-        return self._standing.is_first()
+        return self._lifecycle.is_first()
 
     @contextmanager
     def averaged(self, *others: mean.Weights) -> Iterator[None]:
@@ -93,7 +93,7 @@ class ElasticRun(Run):
             super().load_optimizer(state)
             self._start_from_own()
             self._membership.resume_job(self.algorithm.step)
-            self._standing.note_present()
+            self._lifecycle.note_present()
         else:
             super().load_optimizer(state | {DECENTRALIZED: saved | job})
 
@@ -126,7 +126,7 @@ class ElasticRun(Run):
             _check_sampler(self.algorithm.learners.size)
         keeps_weights &= super().prepare_step()
         membership.check_place()
-        self._standing.check()
+        self._lifecycle.check()
         if not (self._network.status.is_healthy or any(p.status.is_healthy for p in self._network.training().values())):
             self._health.accept(*self._tensors())  # there is no better state
         elif (needs_state := self._needs_state()) or self._is_behind():
@@ -141,7 +141,7 @@ class ElasticRun(Run):
     def end_step(self) -> None:
         super().end_step()
         self._network.note(step=self.algorithm.step)
-        self._standing.note_present()
+        self._lifecycle.note_present()
 
     # Joining
 
@@ -150,7 +150,7 @@ class ElasticRun(Run):
         if self._network.status.stage != Stage.STARTING:
             return False
         membership, step = self._membership, super().step
-        state = membership.first_state(step, WHOLE, known=self.participant.agreement.contents.frozen())
+        state = membership.first_state(step, WHOLE, known=self.participant.state_sync.saved_weights.frozen())
         keeps_own = state is None or _is_ahead(step, self.progress.batches, state, self._stale)
         if keeps_own:
             self._check_layout(state)
@@ -166,7 +166,7 @@ class ElasticRun(Run):
         else:
             self._weights_taken = checksum(self.algorithm.parameters.parameters)
             self._network.announce(stage=Stage.JOINING, step=self.algorithm.step)
-        self._standing.note_present()
+        self._lifecycle.note_present()
         return not keeps_own
 
     def _start_from_own(self) -> None:
@@ -205,7 +205,7 @@ class ElasticRun(Run):
         return keeps_weights
 
     def _fetch_whole(self, hold: bool = False) -> Any:
-        return self._membership.fetch(WHOLE, known=self.participant.agreement.contents.frozen(), hold=hold)
+        return self._membership.fetch(WHOLE, known=self.participant.state_sync.saved_weights.frozen(), hold=hold)
 
     def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
         """Go to the job's step, with its weights if this learner's are stale. Returns whether it has kept its own."""

@@ -101,7 +101,7 @@ class Epochs:
 
 
 def _next_after(count: int, batches: Iterator[Any], seconds: float) -> Any:
-    """Discard `count` batches, or as many as can be read in so many seconds, and return the next."""
+    """Discard `count` batches, or as many as can be read in this many seconds, and return the next."""
     deadline = time.monotonic() + seconds
     while count > 0 and time.monotonic() < deadline:
         next(batches)

@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
-from horovod_dpsgd.algorithms.moving import WORDS, fingerprint
+from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, fingerprint
 from horovod_dpsgd.pytorch.state import own_names
 from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
 from horovod_dpsgd.script.warnings import listed, log
@@ -98,4 +98,4 @@ class SavedWeights:
 
 def is_plain(t: Tensor) -> bool:
     """Return whether a tensor has a `fingerprint`."""
-    return type(t.data) is Tensor and not t.is_sparse and t.itemsize in WORDS
+    return type(t.data) is Tensor and not t.is_sparse and t.itemsize in INTEGER_DTYPES

@@ -1,7 +1,7 @@
 """Notice weights that a script loads in the middle of a round of local steps.
 
 An outer optimizer would take the jump for progress, and a delayed exchange would add a difference between weights that
-were given up. Small changes in every step, such as clipping, are part of training and do not count.
+were discarded. Small changes in every step, such as clipping, are part of training and do not count.
 """
 
 from __future__ import annotations

@@ -126,9 +126,9 @@ class DecentralizedOptimizer(Wrapper):
         super().__init__(optimizer)
         scaler.ask_for_every_step(self)
         if is_elastic and (is_sharded or has_mesh or not isinstance(job, ElasticLearners)):
-            from horovod_dpsgd.script.elastic_ranks import OptimizerOfRanks  # a subclass of this one
+            from horovod_dpsgd.script.elastic_optimizer import MultiRankOptimizer  # a subclass of this one
 
-            OptimizerOfRanks.adopt(self, model, options)
+            MultiRankOptimizer.adopt(self, model, options)
             return
         module = model.module if isinstance(model, DistributedDataParallel) else model
         refresh: Callable[[], None] = _nothing

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Point
+from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
 from horovod_dpsgd.algorithms.multi_rank import MultiRankDPSGD
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job.groups import Group
@@ -29,7 +29,7 @@ from horovod_dpsgd.script.model_hooks import ModelUsage
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.publishing import PublishTiming
 from horovod_dpsgd.script.skipped_steps import AloneInStep, SkipDetector
-from horovod_dpsgd.script.state_sync import Agreement, broadcast_state, catch_up
+from horovod_dpsgd.script.state_sync import StateSync, broadcast_state, catch_up
 from horovod_dpsgd.script.uneven_inputs import Joining
 from horovod_dpsgd.system import interrupts
 
@@ -61,8 +61,8 @@ class Participant:
         self.usage = ModelUsage(algorithm, model, self._before_training_pass)
         self.timing = PublishTiming(algorithm)
         self.skips = SkipDetector(algorithm)
-        is_in_training = any(other.agreement.weights_may_differ for other in self.of_model())
-        self.agreement: Agreement = Agreement(algorithm, is_in_training)
+        is_in_training = any(other.state_sync.weights_may_differ for other in self.of_model())
+        self.state_sync: StateSync = StateSync(algorithm, is_in_training)
         self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
         self.callers = StateDictCallers(algorithm.learners)
         is_first = not self.of_model()
@@ -96,13 +96,13 @@ class Participant:
 
     def publish_if_safe(self) -> None:
         """Publish at the script's request. One that asks before it changes its weights would lose every average."""
-        is_ready = self.agreement.is_reached and not (self.is_closed or self.shares_parameters)
+        is_ready = self.state_sync.is_reached and not (self.is_closed or self.shares_parameters)
         if is_ready and not (self.timing.has_changed_lately() or self.skips.is_ahead()):
             self.publish()
 
     def _publish_early(self) -> None:
         may_publish = not (self.is_published or self.shares_parameters) and self.timing.may_publish()
-        is_ready = may_publish and self.agreement.is_reached and not self.algorithm.has_new_parameters()
+        is_ready = may_publish and self.state_sync.is_reached and not self.algorithm.has_new_parameters()
         if is_ready and not self.skips.is_ahead():
             with self.algorithm.learners.inside("step()"):
                 self.publish()
@@ -119,7 +119,7 @@ class Participant:
         """Bring the exchange up to date. Collective. Returns False if the gradients are those of replaced weights."""
         self.refresh()
         if self.gradients:  # ranks without batches hear of the step, and take part in what follows
-            self.gradients.meet(Point.STEP, self.algorithm.optimizer)
+            self.gradients.synchronize(Phase.STEP, self.algorithm.optimizer)
         has_changed = self.timing.observe()  # before the weights may be replaced
         keeps_weights = self.follow_parameters()
         self._follow_weights(has_changed)
@@ -136,9 +136,9 @@ class Participant:
 
         All optimizers of the model do it at once, because a learner without batches does not know whose step is next.
         """
-        if self.agreement.is_reached:
+        if self.state_sync.is_reached:
             return True
-        keeps_weights = all([other._agree_alone() for other in self.of_model() if not other.agreement.is_reached])
+        keeps_weights = all([other._agree_alone() for other in self.of_model() if not other.state_sync.is_reached])
         if not keeps_weights and isinstance(self.algorithm, Decentralized):
             self.algorithm.model.zero_grad()  # the other optimizers must not use these gradients either
         return keeps_weights
@@ -147,14 +147,14 @@ class Participant:
         # The first call may be in an evaluation under inference mode. Tensors made there cannot be trained
         with torch.inference_mode(False):
             keeps_weights = self._take_new_parameters()  # a loaded state may concern them, too
-            keeps_weights = self.agreement.reach() and keeps_weights
+            keeps_weights = self.state_sync.reach() and keeps_weights
             if self.algorithm.masters.of:  # a loaded state may have replaced the copies
                 self.algorithm.take_new_parameters()
         self.note_new_exchange()
         self.timing.begin_trial()
         self._joined_at = self.algorithm.step
         for other in self.of_model():
-            other.agreement.weights_may_differ = True
+            other.state_sync.weights_may_differ = True
         return keeps_weights
 
     def _take_new_parameters(self) -> bool:
@@ -200,13 +200,13 @@ class Participant:
                 behind = [pair for pair in zip(together, most, strict=True) if pair[0].algorithm.step < pair[1]]
                 due = min(behind, key=lambda pair: pair[0]._share_of(pair[1]))[0]
                 # A learner's ranks may hear of the steps of several optimizers in different orders
-                (self._stepping(Point.STEP, due.algorithm.optimizer) or due)._step_in_join(together)
+                (self._stepping(Phase.STEP, due.algorithm.optimizer) or due)._step_in_join(together)
         for other in together:
             other._joined_at = other.algorithm.step
 
     def _follow_own_ranks(self, gradients: LearnerGradients, together: list[Participant]) -> None:
         """Take the steps of this learner's other ranks until all have joined, and then their optimizer state."""
-        while due := self._stepping(Point.JOIN):
+        while due := self._stepping(Phase.JOIN):
             due.agree()
             due._step_in_join(together)
         for algorithm in (cast(MultiRankDPSGD, other.algorithm) for other in together if other.gradients):
@@ -214,9 +214,9 @@ class Participant:
                 broadcast_state(algorithm, algorithm.updated_by, among=gradients.ranks)
                 algorithm.updated_by = None
 
-    def _stepping(self, point: Point, proposed: torch.optim.Optimizer | None = None) -> Participant | None:
+    def _stepping(self, phase: Phase, proposed: torch.optim.Optimizer | None = None) -> Participant | None:
         """Return the participant whose step the ranks of this learner take next, if it has several."""
-        optimizer = self.gradients and self.gradients.stepping(self.gradients.meet(point, proposed))
+        optimizer = self.gradients and self.gradients.optimizer_of(self.gradients.synchronize(phase, proposed))
         return next((other for other in open_in[self.job] if other.algorithm.optimizer is optimizer), None)
 
     def _share_of(self, goal: int) -> tuple[float, int]:
@@ -230,7 +230,7 @@ class Participant:
             self._take_new_parameters()
         self._follow_weights(self.timing.observe())
         for other in together:  # another learner may wait for them in another order
-            if other.agreement.is_reached and not other.shares_parameters:
+            if other.state_sync.is_reached and not other.shares_parameters:
                 other.publish()
         self.average_only()
 

@@ -56,7 +56,7 @@ class PassCounter:
 
     def collectives(self) -> int:
         """Return the number of collective calls so far, of this library and of `torch.distributed`."""
-        return self._whereabouts.meetings + process_groups.collectives_of_all_ranks()
+        return self._whereabouts.collectives + process_groups.collectives_of_all_ranks()
 
     def position(self) -> Position:
         return Position(self.collectives(), self._ddp_passes, self._rejections)

@@ -46,7 +46,7 @@ class Run:
         self.participant, self.algorithm = participant, participant.algorithm
         self.everyone = self.algorithm.learners
         self.script_optimizer = getattr(self.algorithm.optimizer, "of_whole_tensors", self.algorithm.optimizer)
-        self.progress = participant.agreement.progress
+        self.progress = participant.state_sync.progress
         self.device: torch.device | None = None
         self.registered: list[Any] = []
         self.on_step: Callable[[int, int], None] | None = None
@@ -57,7 +57,7 @@ class Run:
 
     @property
     def step(self) -> int:
-        return self.participant.agreement.step
+        return self.participant.state_sync.step
 
     @property
     def is_first(self) -> bool:
@@ -102,13 +102,13 @@ class Run:
 
     def optimizer_state(self, known: dict[str, int] | None = None) -> dict[str, Any]:
         self.participant.usage.note_checkpoint()
-        state = self.participant.agreement.state_dict(known)
+        state = self.participant.state_sync.state_dict(known)
         state[DECENTRALIZED]["changes"] = self.participant.timing.state()
         return state
 
     def load_optimizer(self, state: dict[str, Any], is_for_all: bool = False) -> None:
         self.participant.refresh()
-        self.participant.agreement.load_state_dict(state, is_for_all)
+        self.participant.state_sync.load_state_dict(state, is_for_all)
         self._has_jumped, self.loads = True, self.loads + 1
         if "changes" in (own := state.get(DECENTRALIZED, {})):
             self.participant.timing.load_state(own["changes"])

@@ -9,7 +9,7 @@ from typing import Any
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 
-class Schedule:
+class SchedulerCorrection:
     """Corrects a scheduler that the script steps after each of its own steps or epochs, and leaves any other alone."""
 
     def __init__(self, scheduler: LRScheduler) -> None:

@@ -92,7 +92,7 @@ class Loaded(NamedTuple):
     progress: dict[str, int] | None = None
 
 
-class Agreement:
+class StateSync:
     """The state dict of a `DecentralizedOptimizer`, and the agreement on the initial state.
 
     weights_may_differ: whether the training of the model has begun, maybe by another optimizer.
@@ -102,7 +102,7 @@ class Agreement:
         self.algorithm = algorithm
         self.weights_may_differ = weights_may_differ
         self.is_reached = False
-        self.contents = SavedWeights(algorithm)
+        self.saved_weights = SavedWeights(algorithm)
         learners, topology = algorithm.learners, algorithm.topology
         mixing = f"{topology.name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
         self.progress = Progress(learners.size)
@@ -120,7 +120,7 @@ class Agreement:
         known: the part of a large frozen base to leave out (see `SavedWeights.save`). By default all of it.
         """
         algorithm = self.algorithm
-        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self.contents.save(known)
+        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self.saved_weights.save(known)
         state |= {"beside": self._beside_the_model(), "progress": self.progress.state_dict()}
         plain = algorithm.optimizer.state_dict()
         state["fingerprint"] = _fingerprint(plain)
@@ -149,13 +149,13 @@ class Agreement:
                 "the optimizer's state has changed since state_dict() made it. torch.distributed.checkpoint mixes the "
                 "states of learners, unless it is given the result of its own get_state_dict()"
             )
-        weights = self.contents.completed(own_state) if own_state else {}
-        if own_state and self.contents.has_dtypes_of(weights):
+        weights = self.saved_weights.completed(own_state) if own_state else {}
+        if own_state and self.saved_weights.has_dtypes_of(weights):
             load_unrounded(self.algorithm.optimizer, plain)
         else:
             self.algorithm.optimizer.load_state_dict(plain)
         if own_state.get("saved_by") == self._loaded.name:
-            self.contents.restore(weights)
+            self.saved_weights.restore(weights)
             for p, saved in zip(self._beside_the_model(), own_state.get("beside", ()), strict=False):
                 p.copy_(saved)
         if own_state:
@@ -167,7 +167,7 @@ class Agreement:
     def reach(self) -> bool:
         """Bring all learners to a common initial state, as `_reach` describes. Collective."""
         keeps_weights = self._reach()
-        self.contents.begin()
+        self.saved_weights.begin()
         return keeps_weights
 
     def _reach(self) -> bool:
@@ -233,7 +233,7 @@ class Placeholder(NamedTuple):
 
 
 def from_root(state: Any, learners: Learners, root: int = 0) -> Any:
-    """Return a copy of the `state` of learner `root`, in main memory. Its tensors travel one by one. Collective."""
+    """Return a copy of the `state` of learner `root`, in host memory. Its tensors travel one by one. Collective."""
     tensors: deque[Tensor] = deque()
 
     def take_out(leaf: Any) -> Any:
@@ -255,7 +255,7 @@ def from_root(state: Any, learners: Learners, root: int = 0) -> Any:
 
 
 def state_of(root: int, algorithm: Adaptable, among: Learners | None = None) -> dict[str, Any]:
-    """Return a copy of the optimizer's state dict on learner `root`, in main memory. Collective.
+    """Return a copy of the optimizer's state dict on learner `root`, in host memory. Collective.
 
     The state of parameters that DistributedDataParallel ignores is this learner's own.
     """

@@ -31,7 +31,7 @@ class Joining:
         self._next_read = 0.0
         self._has_joined = False
         self._joined: dict[int, list[int]] = {}  # the learners that have joined, and the steps that each knows of
-        self._heard: dict[int, list[int]] = {}  # the steps that others have begun, by rank
+        self._announced: dict[int, list[int]] = {}  # the steps that others have begun, by rank
         self._early: list[tuple[int, tuple[bool, list[int]]]] = []  # messages of learners that have joined again
 
     def attend(self, is_waiting: bool = True) -> None:
@@ -53,9 +53,9 @@ class Joining:
             self._mailbox.send((True, self._begun()), rank)
 
         def most() -> list[int]:
-            return [max(steps) for steps in zip(own, *self._heard.values(), strict=True)]
+            return [max(steps) for steps in zip(own, *self._announced.values(), strict=True)]
 
-        def has_news() -> bool:
+        def is_ready() -> bool:
             self._read()
             if most() != own or self._joined.keys() == others:
                 return True
@@ -65,11 +65,11 @@ class Joining:
 
         while True:
             own = self._begun()
-            self.learners.wait_for(has_news, lambda: f"learner {self.learners.rank} has no batches left")
+            self.learners.wait_for(is_ready, lambda: f"learner {self.learners.rank} has no batches left")
             if most() == own:
                 break
             yield most()
-        self._has_joined, self._joined, self._heard = False, {}, {}
+        self._has_joined, self._joined, self._announced = False, {}, {}
 
     def refuse(self, reason: str) -> NoReturn:
         """Raise ValueError here, and on the others as soon as they read this mailbox."""
@@ -91,6 +91,6 @@ class Joining:
             if rank in self._joined:
                 self._early.append(message)
                 continue
-            self._heard[rank] = steps
+            self._announced[rank] = steps
             if has_joined:
                 self._joined[rank] = steps

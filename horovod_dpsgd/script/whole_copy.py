@@ -24,13 +24,13 @@ from horovod_dpsgd.script.frozen_weights import is_plain
 class WholeCopy:
     """The copy of some modules and tensors, which may be sharded. Creating one is collective among the ranks.
 
-    copies: for each of them a plain tensor, or a module with the same state dict and no forward pass.
+    copies: for each of these, a plain tensor, or a module with the same state dict and no forward pass.
     of: the whole tensors, by the ids of the script's.
     Raises ModelError if the ranks' models differ, or hold tensors that cannot be copied.
     """
 
-    def __init__(self, things: Sequence[nn.Module | Tensor], ranks: Ranks) -> None:
-        self._things, self._is_leader = things, ranks.is_leader
+    def __init__(self, objects: Sequence[nn.Module | Tensor], ranks: Ranks) -> None:
+        self._objects, self._is_leader = objects, ranks.is_leader
         tensors = self.tensors()
         if any(map(ddp.ignored, self._modules())) or not all(is_plain(local(t)) for t in tensors):
             raise ModelError("an elastic learner's ranks cannot share quantized, sparse or DDP-ignored tensors")
@@ -48,13 +48,13 @@ class WholeCopy:
             for whole in [memory[start : start + size].view(t.dtype).view(t.shape)]
         ]
         self.of = dict(zip(map(id, tensors), self._wholes, strict=True))
-        self.copies: list[Any] = [self._copy(thing) for thing in things]
+        self.copies: list[Any] = [self._copy(obj) for obj in objects]
         self._frozen = {k: None for k, t in enumerate(tensors) if isinstance(t, nn.Parameter)}  # with fingerprints
         self.write()
         ranks.barrier()
 
     def _modules(self) -> list[nn.Module]:
-        return [module for thing in self._things if isinstance(thing, nn.Module) for module in thing.modules()]
+        return [module for obj in self._objects if isinstance(obj, nn.Module) for module in obj.modules()]
 
     def tensors(self) -> list[Tensor]:
         """Return the script's tensors as they are now. Forward passes replace buffers, and leave shards gathered."""
@@ -63,16 +63,16 @@ class WholeCopy:
             if is_fully_sharded(module):
                 module.reshard()  # type: ignore[operator]
             found += [*module.parameters(recurse=False), *_saved_buffers(module).values()]
-        return list({id(t): t for t in (*found, *(t for t in self._things if isinstance(t, Tensor)))}.values())
+        return list({id(t): t for t in (*found, *(t for t in self._objects if isinstance(t, Tensor)))}.values())
 
-    def _copy(self, thing: Any) -> Any:
-        if isinstance(thing, Tensor):
-            return self.of[id(thing)]
-        thing = getattr(thing, "_checkpoint_wrapped_module", thing)  # state dicts leave this wrapper out
-        copy = type(type(thing).__name__, (nn.Module,), {})()
-        copy._parameters.update({name: self._copy(p) for name, p in thing._parameters.items() if p is not None})
-        copy._buffers.update({name: self._copy(b) for name, b in _saved_buffers(thing).items()})
-        copy._modules.update({name: self._copy(child) for name, child in thing._modules.items() if child is not None})
+    def _copy(self, obj: Any) -> Any:
+        if isinstance(obj, Tensor):
+            return self.of[id(obj)]
+        obj = getattr(obj, "_checkpoint_wrapped_module", obj)  # state dicts leave this wrapper out
+        copy = type(type(obj).__name__, (nn.Module,), {})()
+        copy._parameters.update({name: self._copy(p) for name, p in obj._parameters.items() if p is not None})
+        copy._buffers.update({name: self._copy(b) for name, b in _saved_buffers(obj).items()})
+        copy._modules.update({name: self._copy(child) for name, child in obj._modules.items() if child is not None})
         return copy
 
     @torch.no_grad()
@@ -80,10 +80,10 @@ class WholeCopy:
         """Write this rank's shards to the copy. The leader also writes what is not sharded."""
         tensors = self.tensors()
         for k in [k for k in self._frozen if tensors[k].requires_grad]:
-            del self._frozen[k]  # for good, because a parameter that was trained once stays in the exchange
-        marks = fingerprints(local(tensors[k]) for k in self._frozen).tolist() if self._frozen else []
-        unchanged = {k for (k, before), now in zip(self._frozen.items(), marks, strict=True) if before == now}
-        self._frozen = dict(zip(self._frozen, marks, strict=True))
+            del self._frozen[k]  # permanently, because a parameter that was trained once stays in the exchange
+        checksums = fingerprints(local(tensors[k]) for k in self._frozen).tolist() if self._frozen else []
+        unchanged = {k for (k, before), now in zip(self._frozen.items(), checksums, strict=True) if before == now}
+        self._frozen = dict(zip(self._frozen, checksums, strict=True))
         for k, (t, whole) in enumerate(zip(tensors, self._wholes, strict=True)):
             if isinstance(whole, nn.Parameter):
                 whole.requires_grad_(t.requires_grad)
@@ -121,7 +121,7 @@ def local(t: Any) -> Tensor:
 def part_of(whole: Tensor, like: Any) -> Tensor:
     """Return the view of `whole` that this rank would hold if it were sharded as `like` is."""
     placements = enumerate(like.placements if is_sharded(like) else ())
-    # Where tensor parallelism and FSDP2 cut the same dimension, the latter cuts last. Its placement says so
+    # Where tensor parallelism and FSDP2 cut the same dimension, the latter cuts last. Its placement shows that
     for axis, placement in sorted(placements, key=lambda pair: hasattr(pair[1], "split_factor")):
         if hasattr(placement, "dim"):
             mesh, length = like.device_mesh, whole.size(placement.dim)

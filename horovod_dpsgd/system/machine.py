@@ -18,7 +18,7 @@ def cores_in(description: str) -> int:
 
 
 def _cpu() -> str:
-    """Return the CPU's model name. /proc/cpuinfo does not have it forevery kind of CPU."""
+    """Return the CPU's model name. /proc/cpuinfo does not have it for every kind of CPU."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:

@@ -23,12 +23,12 @@ from horovod_dpsgd.gossip.counter import SharedCounter
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
-from horovod_dpsgd.training import checkpoint, instruments
+from horovod_dpsgd.training import checkpoint, diagnostics
 from horovod_dpsgd.training.delays import Stopwatch, delay
 from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.evaluation import Heldout, evaluate_averaged, evaluate_own, own_are_averaged
 from horovod_dpsgd.training.from_recipe import make_algorithm, make_schedule
-from horovod_dpsgd.training.measured import Measured
+from horovod_dpsgd.training.measured import StepRecord
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.result import result_of, staleness
 from horovod_dpsgd.training.run_log import RunLog, SilentRunLog, git_revision
@@ -82,7 +82,7 @@ class Trainer:
         self.log: SilentRunLog = (
             RunLog(folder, recipe, self.step, self.total_steps) if learners.rank == 0 else SilentRunLog()
         )
-        self.measured = Measured()
+        self.measured = StepRecord()
         self._logged = self.step  # up to which the mean losses are logged
         self._computing = Stopwatch(recipe.device) if recipe.jitter or recipe.slow_learner else None
 
@@ -188,7 +188,7 @@ class Trainer:
         if self.recipe.diagnostics and step % self.recipe.diagnostics_every == 0:
             measuring = time.perf_counter()
             with self.log.aside("measuring noise and learning rate"):
-                dynamics = instruments.measure(self.algorithm, self.recipe, self.task, self._loss, step, batch, lr)
+                dynamics = diagnostics.measure(self.algorithm, self.recipe, self.task, self._loss, step, batch, lr)
             self.log.metrics(step + 1, dynamics)
             start += time.perf_counter() - measuring  # it is no part of the step
         if self._computing:
@@ -265,7 +265,7 @@ class Trainer:
         sums, times = self.measured.take_losses(self._logged, self.step)
         with self.measured.waiting():  # a learner that ran ahead waits here, and not in a step
             losses = self.learners.mean(sums).tolist()  # a step has as many parts as there are learners
-        losses = self.learners.broadcast(losses)  # MPI need not give all the same bits, and all must decide alike
+        losses = self.learners.broadcast(losses)  # MPI need not give all the same bits, and all must agree
         self.divergence.see(self._logged, losses)
         metrics = {
             "epoch": self.step / self.recipe.steps_per_epoch(self.task.samples),

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 
-class Measured:
+class StepRecord:
     """One learner's steps since the run was started or resumed.
 
     step_seconds, exposed_seconds: of each step, how long it took, and how much of that was communication that was not

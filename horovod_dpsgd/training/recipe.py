@@ -102,7 +102,7 @@ class Recipe(BaseModel):
     compile: bool = False  # the network, by torch.compile
     slow_learner: str | None = Field(None, pattern=r"^\d+:[1-9]\d*(\.\d+)?$")  # RANK:FACTOR
     jitter: float = Field(0.0, ge=0)  # every step's random delay: its mean, in times that the step computes
-    stall_timeout: float = Field(300.0, ge=0)  # seconds; 0: wait for ever
+    stall_timeout: float = Field(300.0, ge=0)  # seconds; 0: wait forever
 
     # What is written, in steps; 0: never (evaluation always comes at the end)
     log_every: int = Field(50, gt=0)
@@ -111,7 +111,7 @@ class Recipe(BaseModel):
     checkpoint_every: int = Field(1000, ge=0)
     checkpoint_at_end: bool = True  # unless it has diverged; false for runs of which only the result is wanted
     checkpoint_minutes: float = Field(0.0, ge=0, le=1e6)  # one also when there was none for so long; 0: not for that
-    keep: int = Field(3, ge=0)  # so many checkpoints, the newest; 0: all
+    keep: int = Field(3, ge=0)  # the number of newest checkpoints; 0: all
     diagnostics: bool = False
     diagnostics_every: int = Field(10, gt=0)
     diagnostics_samples: int | None = Field(None, gt=0)  # of the training set, drawn anew each time; null: all
@@ -238,7 +238,7 @@ class Recipe(BaseModel):
             raise RecipeError(f"slow_learner {self.slow_learner}: the ranks are 0 to {size - 1}")
 
     def samples_at_once(self, size: int) -> int:
-        """Return how many samples a learner computes gradients of at once: so many fit into memory."""
+        """Return how many samples a learner computes gradients of at once: as many as fit into memory."""
         return max(1, self.batch_size // size // self.accumulate)
 
     @property
@@ -266,7 +266,7 @@ class Recipe(BaseModel):
         return recipe_yaml.dump(self.model_dump(mode="json"))
 
 
-WORDS = {name for name, field in Recipe.model_fields.items() if field.annotation in (str, str | None, Path | None)}
+TEXT_KEYS = {name for name, field in Recipe.model_fields.items() if field.annotation in (str, str | None, Path | None)}
 # keys whose values are text even if they look like numbers: a folder may be named 2024
 NUMBERS = {
     name for name, field in Recipe.model_fields.items() if field.annotation in (int, float, int | None, float | None)

@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.training import recipe_yaml
-from horovod_dpsgd.training.recipe import ELSEWHERE, LENGTHS, WORDS, Recipe
+from horovod_dpsgd.training.recipe import ELSEWHERE, LENGTHS, TEXT_KEYS, Recipe
 
 RATES = {"lr", "lr_scale"}
 WARMUPS = {"warmup", "warmup_epochs"}
@@ -43,7 +43,7 @@ def load(
         text = text_files.read(path)
     except DataError as error:
         raise RecipeError(error) from error
-    keys, lines = recipe_yaml.parse(text, str(path), WORDS)
+    keys, lines = recipe_yaml.parse(text, str(path), TEXT_KEYS)
     if not isinstance(keys, dict):
         raise RecipeError(f"{path} must hold keys and values")
     synthetic_lr = keys.pop("synthetic_lr", None)
@@ -148,7 +148,7 @@ def parse_settings(settings: list[str]) -> dict[str, Any]:
         key = key.strip()
         outer, dot, inner = key.partition(".")
         parsed, _ = recipe_yaml.parse(value, f"--set {setting}")
-        if key in WORDS and isinstance(parsed, int | float):
+        if key in TEXT_KEYS and isinstance(parsed, int | float):
             parsed = value.strip()
         if not dot:
             overrides[key] = _merged(overrides.get(key), parsed)

@@ -10,7 +10,7 @@ from horovod_dpsgd.algorithms.averaging import consensus_distance
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.evaluation import Heldout
-from horovod_dpsgd.training.measured import Measured, mean, median
+from horovod_dpsgd.training.measured import StepRecord, mean, median
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.run_log import versions
 from horovod_dpsgd.training.task import Task
@@ -22,7 +22,7 @@ def result_of(
     recipe: Recipe,
     task: Task,
     algorithm: Algorithm,
-    measured: Measured,
+    measured: StepRecord,
     divergence: DivergenceWatch,
     steps: int,
     heldout: Heldout,

@@ -87,6 +87,6 @@ assert list(newcomer.state_dict()["decentralized"]["model"]) == ["0", "1"]
 # Of the base it is sent only what it lacks
 (_, donor), (own, newcomer) = with_frozen_base(), with_frozen_base()
 own[2].zero_()
-sent = donor._run.optimizer_state(known=newcomer.participant.agreement.contents.frozen())
+sent = donor._run.optimizer_state(known=newcomer.participant.state_sync.saved_weights.frozen())
 newcomer.load_state_dict(sent)
 assert list(sent["decentralized"]["model"]) == ["0", "2"] and own[1].all() and own[2].all()

@@ -1,6 +1,6 @@
 """`python -m simulated_gpu.kernels SCRIPT ...` runs a script in which operators on simulated GPUs give real results.
 
-A simulated GPU's memory is main memory, so the CPU's operator can compute in it. Each operator first waits for what is
+A simulated GPU's memory is host memory, so the CPU's operator can compute in it. Each operator first waits for what is
 queued on the current stream, as its kernel would. Other streams, such as NCCL's, run on meanwhile.
 """
 

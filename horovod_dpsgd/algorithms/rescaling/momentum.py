@@ -23,7 +23,7 @@ STEPS, SKIPPED = 40, 8  # of a trial, and those at its start that do not count
 N = 4  # learners
 NOISES = (0.5, 2.0, 8.0)  # of one learner, relative to the signal
 TOLERANCE = 0.13
-FEWEST = 256  # elements of a tensor whose trial is precise enough to reject all forms
+MIN_ELEMENTS = 256  # elements of a tensor whose trial is precise enough to reject all forms
 
 Momentum = tuple[float, float]  # (b, c): what is normalized is b m + (1 - b) g, and then m <- c m + (1 - c) g
 
@@ -75,7 +75,7 @@ def _fitted(optimizer: torch.optim.Optimizer, groups: Sequence[Group]) -> list[F
             rescaled = _factors(momentum_of(form, group)) * alone[:, :, i]
             errors[form] = float((rescaled[:, SKIPPED:].sum(1) / together[:, SKIPPED:, i].sum(1) - 1).abs().max())
         best = Form.GRADIENT if errors[Form.GRADIENT] <= TOLERANCE else min(errors, key=errors.__getitem__)
-        forms[i] = best if errors[best] <= TOLERANCE or run.weights[i].numel() < FEWEST else None
+        forms[i] = best if errors[best] <= TOLERANCE or run.weights[i].numel() < MIN_ELEMENTS else None
     return [forms[i] for i in run.stand_ins]
 
 

@@ -185,7 +185,7 @@ class Rescaler:
         ]
 
     def state_dict(self) -> dict[str, Any]:
-        """Return a copy of the state in main memory, under one key; nothing before the first rescaled update."""
+        """Return a copy of the state in host memory, under one key; nothing before the first rescaled update."""
         state = {"updates": self._updates, "factors": self.factors, "signal": self._signal.state_dict()}
         state |= {"has_news": self._has_news, "rows": self._rows.state_dict()}
         return {"rescaling": copy_state(state)} if self._updates else {}

@@ -30,7 +30,7 @@ from horovod_dpsgd.algorithms.rescaling.momentum import Momentum
 
 SAMPLES = 1024  # elements of each tensor
 SMOOTHING = 0.2  # the weight of the newest inner product in p
-WINDOW, PROJECTIONS = 10, 16  # a sketch has so many steps, and so many random projections of each step's sample
+WINDOW, PROJECTIONS = 10, 16  # a sketch has this many steps, and this many random projections of each step's sample
 SIGNIFICANT = 2.5  # standard errors by which a partner's estimate must be larger
 SKETCH_DECAY = 0.9  # from one comparison with a partner to the next
 

@@ -61,13 +61,13 @@ def trial(optimizer: torch.optim.Optimizer, decay: float = 0, least_decay: float
             wide = [axis for axis, size in enumerate(p.shape) if size >= NARROW][:2]
             side = round(ELEMENTS ** (1 / max(1, len(wide))))
             shape = [side if axis in wide else min(size, NARROW - 1) for axis, size in enumerate(p.shape)]
-            alike = kinds.setdefault(f"{shape} {getattr(run.optimizer, 'state', {}).get(p)}", [])
-            if len(alike) < 2:
+            similar = kinds.setdefault(f"{shape} {getattr(run.optimizer, 'state', {}).get(p)}", [])
+            if len(similar) < 2:
                 p.data = run.draw(p.new_empty(shape), 0.05)
-                alike.append(len(run.weights))
+                similar.append(len(run.weights))
                 run.weights.append(p)
                 kept.append(position)
-            run.stand_ins.append(alike[0])
+            run.stand_ins.append(similar[0])
         group |= {key: [group[key][i] for i in kept] for key in TENSORS if key in group}
         group["lr"] = torch.full_like(group["lr"], LR) if isinstance(group["lr"], Tensor) else LR
         if "weight_decay" in group:

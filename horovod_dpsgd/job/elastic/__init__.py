@@ -16,7 +16,7 @@ swap         send a tensor to some learners, and get theirs unless they die
 mean         the mean of all that train, also if some die in it
 state        a state dict as a message
 health       notice weights that have gone bad
-standing     who writes the result; the quorum; the end of the job
+lifecycle    who writes the result; the quorum; the end of the job
 membership   take a place; begin a job, or take over the state of one that runs
 learners     the interface of a fixed group
 ranks        a learner of several processes, of which one is the member of the job

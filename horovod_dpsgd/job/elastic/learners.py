@@ -69,7 +69,7 @@ class ElasticLearners(Learners):
         result = mean(membership.network, flatten, counts=status.is_healthy)
         if not result.places:  # nobody is healthy, so there is nobody to protect
             result = mean(membership.network, flatten)
-        membership.standing.note_present(result.places)
+        membership.lifecycle.note_present(result.places)
         return result.tensor
 
     def _meet(self, what: str, number: int = 0) -> NoReturn:
@@ -102,8 +102,8 @@ def connect() -> ElasticLearners:
             options.meet[0],
         )
     membership = Membership(Network(options))
-    membership.standing.watch_exit()
-    processes.at_orderly_exit(membership.standing.leave)
+    membership.lifecycle.watch_exit()
+    processes.at_orderly_exit(membership.lifecycle.leave)
     group, nodes = Alone(), tuple(range(options.places))  # no two learners share memory
     whereabouts = Whereabouts(group.mailbox(), 0, [group.host])
     hosts = tuple(group.host if place == membership.place else "unknown" for place in nodes)

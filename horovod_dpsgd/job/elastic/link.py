@@ -39,7 +39,7 @@ class Link(Connection):
             await self.write(message.payload.numpy().data)
 
     async def receive(self, allocate: Callable[[int], Tensor] = new_bytes) -> Message:
-        """Return the next message. allocate: returns memory for a payload of so many bytes."""
+        """Return the next message. allocate: returns memory for a payload of this many bytes."""
         protocol, header_size, size = PREFIX.unpack(await self.read(PREFIX.size))
         if protocol != PROTOCOL or header_size > MAX_HEADER:
             raise Malformed("a message is malformed")

@@ -1,11 +1,11 @@
 """The mean of a tensor over the learners that train, for which each sends it less than twice, however many they are.
 
-An attempt begins with a roll call. Each learner that has answered then averages one piece of everybody's tensor, and
+An attempt begins with a check-in. Each learner that has answered then averages one piece of everybody's tensor, and
 sends that mean to all (reduce-scatter and all-gather). Learners need not have heard the same answers, so every piece
-carries a checksum of its sender's roll call, and a piece that is missing or has another checksum fails the attempt. A
+carries a checksum of its sender's check-in, and a piece that is missing or has another checksum fails the attempt. A
 finished attempt is therefore the mean of the same learners in all its elements, with the same bits on all of them.
 
-The next roll call says who has finished. If one has not, all repeat the attempt with the learners that are left.
+The next check-in says who has finished. If one has not, all repeat the attempt with the learners that are left.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 ATTEMPTS = 4
 # The tensor is averaged in this many segments, one after the other, so that the pieces in transit need little memory
-SEGMENTS, SMALLEST_SEGMENT = 8, 2**18  # elements
+SEGMENTS, MIN_SEGMENT = 8, 2**18  # elements
 
 
 class Mean(NamedTuple):
@@ -48,7 +48,7 @@ def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True) -
     expected = set(network.training())
     is_finished = False
     for attempt in range(ATTEMPTS + 1):
-        if call.roll_call(attempt, is_finished):
+        if call.check_in(attempt, is_finished):
             break
         if attempt:
             call.tensor = flatten()
@@ -60,13 +60,13 @@ def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True) -
 
 
 def meet(network: Network) -> None:
-    """Wait for the learners that would take part in a mean now. It counts as one, but has only the roll call."""
+    """Wait for the learners that would take part in a mean now. It counts as one, but has only the check-in."""
     step, calls, *_ = network.status.sent.get(MEAN, [-1, 0])
-    _Call(network, [step, calls + 1], torch.empty(0, device="cpu"), counts=False).roll_call(0, is_finished=False)
+    _Call(network, [step, calls + 1], torch.empty(0, device="cpu"), counts=False).check_in(0, is_finished=False)
 
 
 class _Call:
-    """One learner's part in one mean. members: what each learner has said in the roll call, by place."""
+    """One learner's part in one mean. members: what each learner has said in the check-in, by place."""
 
     def __init__(self, network: Network, index: list[int], tensor: Tensor, counts: bool) -> None:
         assert network.status.place is not None
@@ -78,7 +78,7 @@ class _Call:
     def counted(self) -> list[int]:
         return [place for place, member in self.members.items() if member["counts"]]
 
-    def roll_call(self, attempt: int, is_finished: bool) -> bool:
+    def check_in(self, attempt: int, is_finished: bool) -> bool:
         """Return whether all have finished the previous attempt. If not, note the members of this one."""
         places = self.members if is_finished else range(self._network.options.places)
         message = Message({"member": self._own, "is_finished": is_finished})
@@ -105,7 +105,7 @@ class _Call:
                 return None
             return {place: message.payload.view(self.tensor.dtype) for place, message in came.items()}
 
-        segments = self.tensor.split(max(SMALLEST_SEGMENT, len(self.tensor) // SEGMENTS + 1)) if counted else ()
+        segments = self.tensor.split(max(MIN_SEGMENT, len(self.tensor) // SEGMENTS + 1)) if counted else ()
         for number, segment in enumerate(segments):
             pieces = dict(zip(self.members, segment.tensor_split(len(self.members)), strict=True))
             own = pieces[self.place]
@@ -122,7 +122,7 @@ class _Call:
     def by_pairs(self, attempt: int) -> bool:
         """Swap whole tensors with one member after the other, and average those that come.
 
-        This is for learners that cannot agree on a roll call, as when two of them cannot reach each other.
+        This is for learners that cannot agree on a check-in, as when two of them cannot reach each other.
         """
         places, counted = self._network.options.places, self.counted
         total, members = torch.zeros_like(self.tensor, dtype=torch.promote_types(self.tensor.dtype, torch.float32)), {}
@@ -142,6 +142,6 @@ class _Call:
 
 def _average_into(result: Tensor, pieces: list[Tensor]) -> None:
     """Sum in float64, in blocks that need little memory. `result` may be one of the pieces."""
-    size = SMALLEST_SEGMENT // len(pieces) + 1
+    size = MIN_SEGMENT // len(pieces) + 1
     for block, *blocks in zip(*(tensor.split(size) for tensor in (result, *pieces)), strict=True):
         block.copy_(torch.stack(blocks).mean(0, dtype=torch.float64))

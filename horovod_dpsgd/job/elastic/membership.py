@@ -21,7 +21,7 @@ from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
-from horovod_dpsgd.job.elastic.standing import LeftOver, Standing
+from horovod_dpsgd.job.elastic.lifecycle import LeftOver, Lifecycle
 from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.elastic.swap import MEAN, WEIGHTS, advance
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
@@ -43,13 +43,13 @@ class Membership:
     def __init__(self, network: Network) -> None:
         self.network, self.options = network, network.options
         self._started = time.monotonic()
-        self.standing, self.health, self.count = Standing(network), Health(network), BatchCount(network)
+        self.lifecycle, self.health, self.count = Lifecycle(network), Health(network), BatchCount(network)
         self.mean_index: Callable[[int], int] = lambda step: step
         self.place = self._take_place()
 
     @property
     def is_first(self) -> bool:
-        """For messages. What writes a result asks `standing`."""
+        """For messages. What writes a result asks `lifecycle`."""
         return self.network.status.is_first
 
     def _note_joined(self) -> None:
@@ -257,7 +257,7 @@ class Membership:
     def _ask(self, peer: Peer, part: str, details: dict[str, Any]) -> Message | None:
         tag = (*REPLY, part)
         with self.network.changed:
-            peer.inbox.pop(tag, None)  # the late reply to a request that was given up
+            peer.inbox.pop(tag, None)  # the late reply to a request that was aborted
             peer.post(Message({"tag": REQUEST, "part": part} | details))
             self.network.wait_for(lambda: tag in peer.inbox or not peer.trains, lambda: f"no state yet from {peer}")
             return peer.inbox.pop(tag, None)
@@ -293,7 +293,7 @@ class Membership:
 
     def _exit_if_ended(self) -> None:
         has_ended = self.network.has_seen_end or any(other.stage == Stage.FINISHED for other in self._others())
-        if not self.network.training() and (has_ended or self.standing.is_done()):
+        if not self.network.training() and (has_ended or self.lifecycle.is_done()):
             self._note_joined()
             log.warning("the job has ended before the learner at %s could join it", self.network.address)
             raise LeftOver(0)

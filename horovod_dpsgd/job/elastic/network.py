@@ -164,7 +164,7 @@ class Network(Mesh):
         self._services += [background.start(work, self._fail) for work in (self._accept(self._listener), self._beat())]
 
     def _fail(self, error: BaseException) -> None:
-        """Keep the exception for the training thread, and break all links: the others go on as after a death."""
+        """Keep the exception for the training thread, and break all links: the others continue as after a death."""
         with self.changed:
             if not self._failure:
                 log.error("learner %s fails on the network's thread", self.status.place, exc_info=error)

@@ -44,7 +44,7 @@ class Options:
     meet: where new learners find the others. listen: the only IP address at which this learner listens.
     job: a name. Learners of another name, or of another number of places, are not let in.
     places: how many learners there can be. place: this one's; None for the lowest that is free.
-    min_learners: how many it takes to begin a job. One is enough to go on with it.
+    min_learners: how many it takes to begin a job. One is enough to continue it.
     quorum: with fewer learners than this a part of the job waits, and then fails.
     silence: seconds without a byte from a learner, after which it counts as dead.
     done: a file that exists once the job has ended, so that a latecomer does not begin it again.

@@ -38,7 +38,7 @@ class Status(NamedTuple):
     batches: in an asynchronous job, how many were trained at each place (see `count`).
     link_kbits: in such a job, the kbit/s that its exchanges get with each place; 0 if that is not known.
     compute: the median seconds of its steps, without waiting.
-    is_first, is_healthy: see `standing` and `health`. record: the file in which the command notes its exit status.
+    is_first, is_healthy: see `lifecycle` and `health`. record: the file in which the command notes its exit status.
     resumed: the step of its checkpoint, if that was ahead of the job. save_at: the step at which it asks for one.
     means: the results of the means before the job began. offer: its numbers for the next of them.
     """

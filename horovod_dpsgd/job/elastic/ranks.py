@@ -1,6 +1,6 @@
-"""The ranks of one learner. Its rank 0, the leader, is the member of the job. The others follow its orders.
+"""The ranks of one learner. Its rank 0, the leader, is the member of the job. The followers run its commands.
 
-Only the leader hears of other learners, so the ranks cannot disagree on what has happened in the job.
+Only the leader communicates with other learners, so the ranks cannot disagree on the state of the job.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from torch import Tensor
 
 from horovod_dpsgd.job.elastic import learners as elastic
 from horovod_dpsgd.job.elastic.options import ranks_per_learner
-from horovod_dpsgd.job.elastic.standing import LeftOver
+from horovod_dpsgd.job.elastic.lifecycle import LeftOver
 from horovod_dpsgd.job.groups import Done, Group, torch_distributed
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.groups.group import packed
@@ -31,11 +31,11 @@ log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
-RETURN, EXIT = "return", "exit"  # the orders that end a call
+RETURN, EXIT = "return", "exit"  # the commands that end a call
 
 
 class Ranks:
-    """The ranks of this learner. All methods are collective among them, except `order`.
+    """The ranks of this learner. All methods are collective among them, except `send_command`.
 
     stall_timeout: seconds for which the leader waits for another rank. The others wait for the leader without a limit,
         because it may be waiting for other learners.
@@ -50,14 +50,14 @@ class Ranks:
         timeout, warn = (self.stall_timeout, log.warning) if self.is_leader else (0, log.debug)
         wait_until(done, lambda: line, timeout, warn=warn)
 
-    def gather(self, thing: Any = None) -> list[Any]:
-        """Return every rank's `thing`, a small picklable object."""
-        return self.group.gather(packed(thing), self.wait)
+    def gather(self, obj: Any = None) -> list[Any]:
+        """Return every rank's `obj`, which must be small and picklable."""
+        return self.group.gather(packed(obj), self.wait)
 
     def barrier(self) -> None:
         self.wait(self.group.all_reduce(torch.zeros(1, device="cpu")))
 
-    def enter(self, call: str, report: Any = None) -> list[Any]:
+    def begin_call(self, call: str, report: Any = None) -> list[Any]:
         """Begin a call of the script, and return every rank's `report`. Raises CallError if their calls differ."""
         self._call = call
         calls, reports = zip(*self.gather((call, report)), strict=True)
@@ -66,15 +66,15 @@ class Ranks:
             raise CallError(f"all ranks of a learner must make the same calls, in the same order: {where}")
         return list(reports)
 
-    def lead(self, work: Callable[[], Result], follower: object = None) -> Result:
-        """Call `work` on the leader, and return its result on all ranks. Meanwhile `follower` gets the orders."""
+    def run_on_leader(self, work: Callable[[], Result], follower: object = None) -> Result:
+        """Call `work` on the leader, and return its result on all ranks. `follower` runs the leader's commands."""
         if self.is_leader:
             try:
                 result = work()
             except LeftOver as end:  # its status may be 0, after which torchrun would not end the other ranks
-                self.order(EXIT, end.code)
+                self.send_command(EXIT, end.code)
                 raise
-            self.order(RETURN, result)
+            self.send_command(RETURN, result)
             return result
         while True:
             name, *arguments = self.gather()[0]
@@ -84,8 +84,8 @@ class Ranks:
                 raise LeftOver(*arguments)
             getattr(follower, name)(*arguments)
 
-    def order(self, name: str, *arguments: Any) -> None:
-        """On the leader, inside `lead`: let the other ranks call the method `name` of their `follower`."""
+    def send_command(self, name: str, *arguments: Any) -> None:
+        """On the leader, inside `run_on_leader`: let the other ranks call their `follower`'s method `name`."""
         self.gather((name, *arguments))
 
     @contextmanager
@@ -119,10 +119,10 @@ class ElasticRanks(Learners):
     def mean(self, tensor: Tensor) -> Tensor:
         """Return the mean over all ranks of the learners that train, and make the same call after the same step."""
         ranks, dtype = self.ranks, tensor.dtype if tensor.is_floating_point() else torch.float64
-        ranks.enter(f"mean() of {tensor.numel()} numbers")
+        ranks.begin_call(f"mean() of {tensor.numel()} numbers")
         total = tensor.detach().to("cpu", torch.float64, copy=True).contiguous()
         ranks.wait(ranks.group.all_reduce(total))
-        return ranks.lead(lambda: elastic.connect().mean(total.div(ranks.size).to(dtype))).to(tensor.device)
+        return ranks.run_on_leader(lambda: elastic.connect().mean(total.div(ranks.size).to(dtype))).to(tensor.device)
 
     def _meet(self, what: str, number: int = 0) -> NoReturn:
         elastic.refuse(what, "there are mean(), mean_of() and optimizer.averaged()")
@@ -138,7 +138,7 @@ def connect() -> ElasticRanks:
     if ranks_per_learner() > 1:
         processes.end_with_parent()  # torchrun cannot end its workers if it is killed
     ranks = Ranks(torch_distributed.everyone() if ranks_per_learner() > 1 else Alone())
-    place, places = ranks.lead(lambda: (elastic.connect().rank, elastic.connect().size))
+    place, places = ranks.run_on_leader(lambda: (elastic.connect().rank, elastic.connect().size))
     nodes, alone = tuple(rank // ranks.size for rank in range(places * ranks.size)), Alone()
     hosts = tuple(alone.host if node == place else "unknown" for node in nodes)
     whereabouts = Whereabouts(alone.mailbox(), 0, [alone.host])

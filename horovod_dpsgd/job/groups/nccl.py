@@ -76,7 +76,7 @@ def takes_nccl(group: Group, device: torch.device) -> bool:
 
 
 def duplicate_for(group: Group, device: torch.device) -> Group:
-    """Return a duplicate of a group that takes tensors on `device`, or else one for main memory. Collective."""
+    """Return a duplicate of a group that takes tensors on `device`, or else one for host memory. Collective."""
     return NcclGroup.of(cast(TorchGroup, group), device) if takes_nccl(group, device) else group.duplicate()
 
 

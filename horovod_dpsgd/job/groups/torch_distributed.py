@@ -36,7 +36,7 @@ ARRIVAL_SECONDS = 1800.0  # the time for all learners to arrive; PyTorch's own l
 LOOK_EVERY = 0.01  # seconds between looks into the store, which other learners ask too
 ENDING_SECONDS = 5.0  # in which a launcher ends all learners when one has failed
 KEPT = 4  # announcements of each learner
-ANNOUNCED = 2**32  # what an announcement adds to the count of messages, so that one look tells of both kinds
+ANNOUNCED = 2**32  # what an announcement adds to the count of messages, so that one read shows both kinds
 ENDED = "ended"  # the store's key for who has ended last, and why
 
 

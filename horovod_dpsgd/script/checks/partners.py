@@ -53,6 +53,8 @@ class PartnerCheck(StepObserver):
 
     def weights(self, weights: Tensor, partner: int, partner_weights: Tensor) -> None:
         """Warn if weights are still equal after an update: then the learners train on the same batches."""
+        if self._algorithm.learners.rank != 0:  # with `ranks_per_learner`, all ranks of learner 0 get here
+            return
         if self._weights_checked or self._optimizer.param_groups[0].get("lr") == 0:  # a warm-up may begin with 0
             return
         if not all(map(torch.equal, weights.chunk(8), partner_weights.chunk(8))):  # a GPU needs a byte for each number
@@ -78,7 +80,7 @@ class PartnerCheck(StepObserver):
         learner 0's next rate is known too.
         """
         last_rates, self._last_rates = self._last_rates, (self.rate, partner_rate, partner)
-        if last_rates is None:
+        if last_rates is None or self._algorithm.learners.rank != 0:
             return
         rate, partner_rate, partner = last_rates
         self._steps_apart = self._steps_apart + 1 if partner_rate not in (rate, self.rate) else 0
@@ -113,7 +115,7 @@ class ReportedPartnerCheck(PartnerCheck):
         self._reports = deque[tuple[int, dict[str, Any]]](maxlen=KEPT)  # that are still to be compared, with senders
         self._apart: dict[int, int] = {}  # by learner, its successive reports with another learning rate
         if self._network:
-            self._network.handlers[REPORT] = self._take
+            self._network.handlers[REPORT] = self._receive
 
     def begin_step(self) -> None:
         step, rank, self._steps = self._algorithm.step, self._learners.rank, self._steps + 1
@@ -138,7 +140,7 @@ class ReportedPartnerCheck(PartnerCheck):
             self._mailbox.send(report, first)
             self._in_flight += 1
 
-    def _take(self, peer: Peer, message: Message) -> None:
+    def _receive(self, peer: Peer, message: Message) -> None:
         kinds = {"step": int, "rate": float, "checksums": list[int]}
         self._reports.append((peer.status.place or 0, {key: field(message.header, key, kinds[key]) for key in kinds}))
 

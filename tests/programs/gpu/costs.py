@@ -74,7 +74,7 @@ CASES = {
     "compression=64": {"compression": 64},
 }
 torch.cuda.set_device(dpsgd.local_rank())
-# The first steps copy gigabytes to main memory to make and check an equal start. They are not measured
+# The first steps copy gigabytes to host memory to make and check an equal start. They are not measured
 mock.patch.object(Learners, "broadcast_").start()
 mock.patch("horovod_dpsgd.script.state_sync.checksum", return_value=0).start()
 # cuFFT does not run on the stand-in. A copy has the same result's memory, and one launch

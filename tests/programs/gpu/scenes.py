@@ -20,7 +20,7 @@ IS_ELASTIC = "DPSGD_MEET" in os.environ
 RANK, SIZE = (dpsgd.rank(), dpsgd.size()) if IS_ELASTIC else (int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
 FOLDER = Path(os.environ["SIMULATED_FOLDER"])
 RATE, STEPS = 0.125, 4
-parameters.SMALLEST_SCRATCH = 16  # so that small models have several blocks
+parameters.MIN_SCRATCH = 16  # so that small models have several blocks
 
 
 class Product(nn.Module):

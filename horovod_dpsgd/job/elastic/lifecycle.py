@@ -33,7 +33,7 @@ class LeftOver(SystemExit):
     """Ends a learner for which the job has no more use."""
 
 
-class Standing:
+class Lifecycle:
     """slack: the steps that a learner may take beyond another's end, as in a script that stops by the clock."""
 
     def __init__(self, network: Network) -> None:
@@ -99,17 +99,17 @@ class Standing:
             network.was_suspended = False
             self._check_after_suspension()
         if not self._known and self.is_done():  # it has come after the others had left, but before they had exited
-            self._give_up("the job has ended without it", 0)
+            self._abort("the job has ended without it", 0)
         for peer in self._finished():
             if step > peer.status.step + self.slack and self._has_ended_well(peer):
-                self._give_up(
+                self._abort(
                     f"learner {peer.status.place} ended with status 0 at step {peer.status.step}, but this one trains "
                     "on. A script that leaves early must exit with another status. For early stopping, give its "
                     "counters to register_state(), so that new learners stop with the others"
                 )
         if quorum > 1 and not self._finished():
             reason = f"it is cut off with fewer learners than the quorum of {quorum}"
-            self._wait_or_give_up(lambda: self._count_linked() >= quorum, reason, network.stall_timeout)
+            self._wait_or_abort(lambda: self._count_linked() >= quorum, reason, network.stall_timeout)
 
     def _count_linked(self) -> int:
         """Newcomers count too: they get their state in this learner's next step."""
@@ -121,14 +121,14 @@ class Standing:
         time.sleep(2 * HEARTBEAT)  # until the links that others have closed are noticed
         if any(peer.is_lost for peer in self._known.values()) and not self._finished():
             reason = "it was suspended, and the others are gone: the job may have ended"
-            self._wait_or_give_up(lambda: self._network.peers, reason, self._options.silence)
+            self._wait_or_abort(lambda: self._network.peers, reason, self._options.silence)
 
-    def _wait_or_give_up(self, done: Callable[[], object], reason: str, timeout: float) -> None:
+    def _wait_or_abort(self, done: Callable[[], object], reason: str, timeout: float) -> None:
         with suppress(StallError):
             describe = f"learner {self._network.status.place} waits: {reason}"
             self._network.wait_for(lambda: done() or self.is_done(), lambda: describe, timeout)
         if not done():
-            self._give_up(*(("the job has ended without it", 0) if self.is_done() else (reason, CUT_OFF)))
+            self._abort(*(("the job has ended without it", 0) if self.is_done() else (reason, CUT_OFF)))
 
     def is_done(self) -> bool:
         """Return whether the supervisor says that the job has ended."""
@@ -147,7 +147,7 @@ class Standing:
         self._known = {place: other for place, other in self._known.items() if other is not peer}
         return False
 
-    def _give_up(self, reason: str, status: int = BAD_INPUT) -> NoReturn:
+    def _abort(self, reason: str, status: int = BAD_INPUT) -> NoReturn:
         """Exit with a status after which the command starts no replacement."""
         self._is_out = True
         log.error("learner %d stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
