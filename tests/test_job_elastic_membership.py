@@ -10,9 +10,9 @@ from elastic_networks import Networks, in_thread, together, until
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import membership
 from horovod_dpsgd.job.elastic.health import Health
+from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Stage
-from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 
 
 @pytest.mark.parametrize(

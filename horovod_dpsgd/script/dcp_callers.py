@@ -27,16 +27,16 @@ class StateDictCallers:
         learners = self._learners
         callers: set[int] = set()
 
-        def callers() -> int:
+        def count() -> int:
             callers.update(rank for rank, at in iter(self._mailbox.receive, None) if at not in self._alone_at)
             return len(callers)
 
         if step in self._alone_at:
             return False
         end = time.perf_counter() + (CALLER_TIMEOUT / 10 if self._alone_at else CALLER_TIMEOUT)
-        learners.patient().wait_for(lambda: callers() > 0 or time.perf_counter() > end, lambda: "no other rank calls it")
+        learners.patient().wait_for(lambda: count() > 0 or time.perf_counter() > end, lambda: "no other rank calls it")
         if callers:
-            learners.wait_for(lambda: callers() == learners.size - 1, lambda: "only some ranks call get_state_dict()")
+            learners.wait_for(lambda: count() == learners.size - 1, lambda: "only some ranks call get_state_dict()")
         else:
             self._alone_at.add(step)
         for rank in range(1, learners.size):

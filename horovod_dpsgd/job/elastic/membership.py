@@ -18,10 +18,10 @@ from typing import Any
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.health import Health
+from horovod_dpsgd.job.elastic.lifecycle import LeftOver, Lifecycle
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
-from horovod_dpsgd.job.elastic.lifecycle import LeftOver, Lifecycle
 from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.elastic.swap import MEAN, WEIGHTS, advance
 from horovod_dpsgd.job.learners import STALL_TIMEOUT

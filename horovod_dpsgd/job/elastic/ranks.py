@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.job.elastic import learners as elastic
-from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.lifecycle import LeftOver
+from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.groups import Done, Group, torch_distributed
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.groups.group import packed
