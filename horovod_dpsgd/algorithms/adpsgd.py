@@ -60,7 +60,7 @@ class ADPSGD(Decentralized):
         if isinstance(self.learners, ElasticLearners):
             restrict(self.topology, {rank, *self.learners.membership.network.training()})
         partner = self.topology.partner(step, rank)
-        round_ = step // self.topology.period  # every pair meets at most once in a round
+        round_ = step // self.topology.period  # every pair averages at most once in a round
         self.exchange.begin(partner if partner is not None and initiates(rank, partner, round_) else None)
 
     def end_step(self, update: bool = True) -> None:

@@ -53,7 +53,7 @@ class Decentralized(Adaptable):
         self.rescaler: Rescaler = make_rescaler(
             whole, model, self._averaged_learners, is_enabled, step, learners.rank == 0
         )
-        # Asynchronous learners have no steps in common, and a delay is there so that nobody waits for a recent message
+        # Asynchronous learners have no steps in common, and with a delay nobody must wait for a recent message
         is_in_step = not (self.asynchronous or settings.mixing_delay)
         compares = is_in_step and self.rescaler.is_active and self._places() > self._steps_per_average()
         all_compare = all(learners.permanent.gather(compares))

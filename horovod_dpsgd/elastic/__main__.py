@@ -182,7 +182,7 @@ def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, 
 
 
 def free_address() -> options.Address:
-    """Return an address for learners of this host to meet at. Raises MachineError if there is none."""
+    """Return a rendezvous address for the learners of this host. Raises MachineError if there is none."""
     for port in random.sample(PORTS, 100):
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):  # else it is in use
             return options.Address("127.0.0.1", port)

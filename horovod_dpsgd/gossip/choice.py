@@ -44,7 +44,7 @@ def create(
     kind = _kind(learners, parameters, topology, compressed)
     try:
         return kind(learners, parameters, topology, compressed, ahead, delay)
-    except NoSharedMemory:  # the next one can do without, and says so
+    except NoSharedMemory:  # the next one can do without, and logs that
         return HostMemoryExchange(learners, parameters, topology, compressed, ahead, delay)
 
 

@@ -1,4 +1,4 @@
-"""The exchange of an elastic job: mix with those partners that are there.
+"""The exchange of an elastic job: mix with the partners that are connected.
 
 Each learner draws its partners among those that it sees training. After a death or a join learners may disagree on
 that for a step. If nothing comes from place k, T[j,k] is added to T[j,j], so mixing still keeps the mean of a pair.

@@ -84,7 +84,7 @@ class ModuloCodec(Codec):
         self._chunks = Chunks(parameters, groups, length, stride)
         self._resize(budget)
         self._first, self._advance = 0, self._count  # in chunks: where the first share begins, and how far the next
-        # Otherwise a chunk could always meet the same partner of a periodic topology
+        # Otherwise a chunk could always go to the same partner of a periodic topology
         self._exchanges_per_share = graph.period
         signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SIGN_PATTERNS, length))
         self._signs = torch.from_numpy(signs).to(device)
@@ -191,7 +191,7 @@ def _compare(own: Message, other: Message) -> tuple[Tensor, Tensor]:
     steps.masked_fill_(steps == levels / -2, 0)  # half the way round has no sign
 
     distance = (variance - ROUNDING_VARIANCE).clamp_(min=0).sqrt_() * _grid(coarser)
-    # Codes that have wrapped around only give a lower bound. The probe tells the magnitude, as after a load. Twice
+    # Codes that have wrapped around only give a lower bound. The probe gives the magnitude, as after a load. Twice
     # that keeps up with a distance that is still growing, as in a warm-up
     has_wrapped = wrapping > 0.8 * UNIFORM
     distance = torch.where(has_wrapped, 2 * torch.maximum(distance, probe), torch.maximum(distance, probe / 4))

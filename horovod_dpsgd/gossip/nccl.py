@@ -32,7 +32,7 @@ class NcclExchange(PartnerExchange):
         self._gpus = NcclGroup.of(cast(TorchGroup, self.learners.group), self.parameters.device, len(peers))
         self._sent = torch.zeros(self.codec.numel, dtype=self.codec.dtype, device=self._gpus.device)
         self._inboxes: list[Tensor] = []
-        # NCCL connects two GPUs at their first message, and blocks the host until both are there. PyTorch wants all
+        # NCCL connects two GPUs at their first message, and blocks the host until both are ready. PyTorch wants all
         # ranks in the first call of a group
         number = torch.zeros(1, device=self._gpus.device)
         self._swapped = self._gpus.all_reduce(number)

@@ -113,7 +113,7 @@ class PairCoding:
         share = self._share(coding)
         self.nbytes = share.nbytes
         self._requests[tier] += 1
-        if self._requests[tier] % self._topology.graph.period == 0:  # or a share could always meet the same partner
+        if self._requests[tier] % self._topology.graph.period == 0:  # or a share could always go to the same partner
             self._positions[tier] = share.end
         return coding
 

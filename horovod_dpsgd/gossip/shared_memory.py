@@ -135,7 +135,7 @@ def allocate(learners: Learners, nbytes: int) -> tuple[Memory, str]:
     problem = lack_of_space(learners, nbytes)
     if not learners.group.uses_mpi:
         memory, problem = _by_files(learners, nbytes, problem)
-    elif not problem:  # else Open MPI 5.0.11 fails on one learner and leaves the others in the call; MPICH says nothing
+    elif not problem:  # else Open MPI 5.0.11 fails on one learner and leaves the others in the call; MPICH is silent
         memory = MPIMemory(learners, nbytes)
     problems = learners.gather(problem and f"the learners on {learners.hosts[learners.rank]} {problem}")
     if memory and any(problems[rank] for rank in learners.local_ranks):

@@ -108,7 +108,7 @@ class TrainingLoader:
             log.warning("the number of places has changed: start the loop at epoch %d, not by the step", self.passes)
 
     def without_first(self, count: int) -> Any:
-        """Stands for `skip_first_batches`. After a resume this loader skips by itself, to where the job is now."""
+        """Replaces `skip_first_batches`. After a resume this loader skips by itself, to where the job is now."""
         if self.passes is None:
             return self
         if self._loaded is None:

@@ -142,7 +142,7 @@ class Learners(Placement):
         return int(number)
 
     def _calls(self, call: str, what: str) -> str:
-        """Say which calls learners are in, if these differ. All get here, so that they can tell each other."""
+        """Report which calls learners are in, if these differ. All get here, so that they can tell each other."""
         everyone = self.group.gather(packed((call, what)), lambda done: self.wait_until(done, what))
         calls = [call for call, _ in everyone]
         places = calls if len(set(calls)) > 1 else [f"{call}, for {what}" for call, what in everyone]

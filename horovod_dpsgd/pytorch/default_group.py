@@ -22,7 +22,7 @@ from horovod_dpsgd.pytorch import private
 
 C10D = "torch.distributed.distributed_c10d"
 DECORATOR = ("torch.distributed.c10d_logger", "wrapper")  # around most of its functions
-# These hear of a group only once it is made. They would wait for all ranks where one rank evaluates or saves
+# These learn of a group only once it exists. They would wait for all ranks where one rank evaluates or saves
 UNTOLD = ("torchmetrics.", "torch.", "horovod_dpsgd.")
 TOLD = ("torch.nn.",)  # SyncBatchNorm
 

@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_leaves
 
 from horovod_dpsgd.pytorch import private
 
-# Time limits are this library's own: a connection on which gloo has once given up is lost for good
+# Time limits are this library's own: a connection on which gloo has once timed out is lost permanently
 TIMEOUT = timedelta(days=14)
 
 

@@ -20,7 +20,7 @@ from horovod_dpsgd.script.schedules import SchedulerCorrection, schedulers_among
 log = logging.getLogger(__name__)
 
 FEW = 1 / 3  # of an equal share of the batches
-WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: news of others' batches may take a heartbeat
+WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: others' batch counts may take a heartbeat
 
 
 class AsynchronousRun(ElasticRun):
@@ -41,7 +41,7 @@ class AsynchronousRun(ElasticRun):
 
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
-        """A learner that has got a signal names a step. One that hears of it beyond that step saves at once."""
+        """A learner that gets a signal announces a step. One that is already beyond that step saves at once."""
 
         def asked(_last: int, step: int) -> Asked:
             named = [self._network.status.save_at, *(peer.status.save_at for peer in self._network.training().values())]

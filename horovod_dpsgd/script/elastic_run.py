@@ -103,7 +103,7 @@ class ElasticRun(Run):
 
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
-        """A learner that has got a signal names a step. One that hears of it too late is left out of that mean."""
+        """A learner that gets a signal announces a step. One that learns of it too late is left out of that mean."""
 
         def asked(last: int, step: int) -> Asked:
             named = [self._network.status.save_at, *(peer.status.save_at for peer in self._network.training().values())]

@@ -35,7 +35,7 @@ class WeightLoadDetector(StepObserver):
         self._left = self._sample.read()
 
     def begin_step(self) -> None:
-        """Tell the algorithm of loaded weights, if this step ends a round."""
+        """Notify the algorithm of loaded weights, if this step ends a round."""
         algorithm, sample = self._algorithm, self._sample
         if self._left is not None:
             self._pairs.append(torch.stack([self._left, sample.read()]))

@@ -97,7 +97,7 @@ class ModelUsage:
             self.warn("saved")
 
     def warn(self, done: str) -> None:
-        """Say once that the model is "saved" or "evaluated" while learners differ, unless it holds their mean."""
+        """Warn once that the model is "saved" or "evaluated" while learners differ, unless it holds their mean."""
         if self.may_warn and self.steps and self._handles:
             self.may_warn = False
             log.warning(

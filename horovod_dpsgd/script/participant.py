@@ -118,7 +118,7 @@ class Participant:
     def follow(self) -> bool:
         """Bring the exchange up to date. Collective. Returns False if the gradients are those of replaced weights."""
         self.refresh()
-        if self.gradients:  # ranks without batches hear of the step, and take part in what follows
+        if self.gradients:  # ranks without batches learn of the step, and take part in what follows
             self.gradients.synchronize(Phase.STEP, self.algorithm.optimizer)
         has_changed = self.timing.observe()  # before the weights may be replaced
         keeps_weights = self.follow_parameters()
@@ -128,7 +128,7 @@ class Participant:
     def follow_parameters(self) -> bool:
         """Do the part of `follow` that may give this learner other weights."""
         keeps_weights = run.prepare_step() if (run := self.run()) else self.agree()
-        self.is_stepping = True  # learners without batches hear of it, and take part in what follows
+        self.is_stepping = True  # learners without batches learn of it, and take part in what follows
         return self._take_new_parameters() and keeps_weights
 
     def agree(self) -> bool:
@@ -199,7 +199,7 @@ class Participant:
             for most in self.joining.join():
                 behind = [pair for pair in zip(together, most, strict=True) if pair[0].algorithm.step < pair[1]]
                 due = min(behind, key=lambda pair: pair[0]._share_of(pair[1]))[0]
-                # A learner's ranks may hear of the steps of several optimizers in different orders
+                # A learner's ranks may learn of the steps of several optimizers in different orders
                 (self._stepping(Phase.STEP, due.algorithm.optimizer) or due)._step_in_join(together)
         for other in together:
             other._joined_at = other.algorithm.step
@@ -280,7 +280,7 @@ class Participant:
     # A step
 
     def begin_step(self) -> None:
-        """Tell learners without batches of this step, and publish the weights if that is still to be done."""
+        """Announce this step to learners without batches, and publish the weights if that is still to be done."""
         self.is_stepping = True
         if isinstance(self.algorithm, DPSGD):
             self.algorithm.learners.whereabouts.steps += 1

@@ -28,7 +28,7 @@ class Progress:
         self.began_at: int | None = None
 
     def count_ranks(self, size: int) -> None:
-        """Before a state is loaded: say among how many processes the data is divided, if a learner has several."""
+        """Before a state is loaded: set among how many processes the data is divided, if a learner has several."""
         self._learners = self.size = size
 
     def state_dict(self) -> dict[str, int]:

@@ -95,7 +95,7 @@ class PublishTiming:
         if self.has_changed_lately() and self._mailbox is None:
             self.is_late = True
         elif self.has_changed_lately() and self._mailbox and self._late_from is None:
-            self._late_from = (step // NOTICE + 2) * NOTICE  # far enough ahead for all learners to hear of it
+            self._late_from = (step // NOTICE + 2) * NOTICE  # far enough ahead for all learners to learn of it
             for rank in set(range(learners.size)) - {learners.rank}:
                 self._mailbox.send(self._late_from, rank)
         self.changed_at = step

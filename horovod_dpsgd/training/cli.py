@@ -128,7 +128,7 @@ def _is_for_the_user(record: logging.LogRecord) -> bool:
 
 
 def _announce(trainer: Trainer, manifest: checkpoint.Manifest | None, resume: str | None) -> None:
-    """Say what is about to be trained, and from where."""
+    """Print what is about to be trained, and from where."""
     recipe, task, learners = trainer.recipe, trainer.task, trainer.learners
     weights = sum(p.numel() for p in trainer.model.parameters())
     trained = sum(p.numel() for p in trainer.model.parameters() if p.requires_grad)

@@ -141,7 +141,7 @@ class Trainer:
         while not self._ended:
             start = time.perf_counter()
             part, batch = next(batches, (Part(self.total_steps, 0), None))
-            while part.step >= sync_at and not self._ended:  # the others are there, or on their way
+            while part.step >= sync_at and not self._ended:  # the others have reached it, or soon will
                 with self.measured.waiting():
                     message = self._requests.take(), pace.microseconds(sync_at - self.step)
                     request, slowest = map(max, zip(*learners.gather(message), strict=True))

@@ -12,7 +12,7 @@ from horovod_dpsgd.job.elastic.peer import Peer, Stage
 class BatchCount:
     """Keeps `Status.batches`: the step from which the job began or resumed, then the batches of each place since.
 
-    Only a place's learner raises its count. So whoever knows the highest is right, in any order of news, and the
+    Only a place's learner raises its count. So whoever knows the highest is right, in any order of messages, and the
     batches of a dead learner stay counted. Counts from an earlier origin are void.
 
     stops: the steps at which the script may take a mean. No learner jumps over one while others could be waiting there.
@@ -41,7 +41,7 @@ class BatchCount:
         with network.changed:
             if batches and self.origin <= batches[0] <= step:
                 own = network.status.batches if batches[0] == self.origin else ()
-                # Not by `note`, which takes it for a sign that the script does not hang
+                # Not with `note`, which would signal that the script does not hang
                 network.status = network.status._replace(batches=[*map(max, zip_longest(own, batches, fillvalue=0))])
 
     def furthest(self) -> int:
@@ -53,7 +53,7 @@ class BatchCount:
         network = self._network
         with network.changed:
             before, self._peers = self._peers, tuple(network.peers.values())
-            for peer in before + self._peers:  # one that has ended since has news, too
+            for peer in before + self._peers:  # one that has ended since has a count, too
                 self.hear(peer.status.batches, step)
             counts = self.by_place
             counts[network.status.place or 0] += 1

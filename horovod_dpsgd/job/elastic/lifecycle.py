@@ -131,7 +131,7 @@ class Lifecycle:
             self._abort(*(("the job has ended without it", 0) if self.is_done() else (reason, CUT_OFF)))
 
     def is_done(self) -> bool:
-        """Return whether the supervisor says that the job has ended."""
+        """Return whether the supervisor reports that the job has ended."""
         return self._options.done is not None and self._options.done.exists()
 
     def _has_ended_well(self, peer: Peer) -> bool:
@@ -156,7 +156,7 @@ class Lifecycle:
     # The end
 
     def leave(self) -> None:
-        """At exit: tell the others of the end, and fail if a death leaves it in doubt."""
+        """At exit: announce the end to the others, and fail if a death leaves it in doubt."""
         network, own = self._network, self._network.status
         was_stopped = own.record and Path(own.record).read_text()  # by a signal to the command
         if self._is_failing or self._is_out or was_stopped:

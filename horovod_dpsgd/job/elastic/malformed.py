@@ -24,7 +24,7 @@ def decoding(what: str) -> Iterator[None]:
 
 
 def field(header: Any, name: str, kind: Any) -> Any:
-    """Return `header[name]`. Raises Malformed unless it is there and has the type `kind`, such as `list[int]`."""
+    """Return `header[name]`. Raises Malformed unless it exists and has the type `kind`, such as `list[int]`."""
     if not (isinstance(header, dict) and name in header and _has_type(header[name], kind)):
         raise Malformed(f"a message has no valid {name!r}")
     return header[name]

@@ -66,7 +66,7 @@ def meet(network: Network) -> None:
 
 
 class _Call:
-    """One learner's part in one mean. members: what each learner has said in the check-in, by place."""
+    """One learner's part in one mean. members: what each learner has reported in the check-in, by place."""
 
     def __init__(self, network: Network, index: list[int], tensor: Tensor, counts: bool) -> None:
         assert network.status.place is not None

@@ -53,7 +53,7 @@ class Membership:
         return self.network.status.is_first
 
     def _note_joined(self) -> None:
-        """Tell the command that the script has come to the job, by a file in which it then notes the exit status."""
+        """Tell the command that the script has joined the job, with a file in which it then notes the exit status."""
         if record := os.environ.get("DPSGD_RECORD"):
             Path(record).touch()
             self.network.note(record=record)

@@ -67,7 +67,7 @@ class Network(Mesh):
             return {peer.status.place: peer for peer in peers if peer.trains and peer.status.place is not None}
 
     def note(self, **changes: Any) -> None:
-        """Change this learner's status. Others hear of it with the next heartbeat."""
+        """Change this learner's status. Others receive it with the next heartbeat."""
         with self.changed:
             self._raise_failure()
             self.status = self.status._replace(**changes)
@@ -141,7 +141,7 @@ class Network(Mesh):
         background.ordered_jobs().put(run)
 
     def leave(self) -> None:
-        """Say that the script has ended. Return when the others have hung up, and so have read all that was sent."""
+        """Announce the script's end. Return when the others have disconnected, and so have read all messages."""
         self.announce(stage=Stage.ENDED)
         self.wait_for(lambda: not self.peers, lambda: f"learner {self.status.place} sends its last messages")
         self.close()

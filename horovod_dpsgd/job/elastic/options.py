@@ -1,4 +1,4 @@
-"""What a learner of an elastic job is told by its environment. The command sets it, or any other supervisor."""
+"""An elastic learner's options, from environment variables that the command or another supervisor sets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Another learner, for as long as the link to it lasts: what it says of itself, and the messages to and from it.
+"""Another learner, for as long as the link to it lasts: its status, and the messages to and from it.
 
 A link has two connections. The main one keeps the order of its messages. The other is for urgent messages: on the main
 one they would wait behind weights, also in the buffers of the kernel and of tunnels, where nothing can overtake.
@@ -28,7 +28,7 @@ class Stage(IntEnum):
 
 
 class Status(NamedTuple):
-    """What a learner says of itself, in every heartbeat.
+    """What a learner reports about itself, in every heartbeat.
 
     born: when it started. Of two learners that want one place the older has it.
     sent: for each kind of swap, the last index for which it has sent all that it ever will (see `swap`).
@@ -158,7 +158,7 @@ class Peer:
             outbox.post(Message({"status": status.as_json(), "serial": self._told}))
 
     def hear(self, header: Any, is_urgent: bool) -> None:
-        """Take in what the other side's `tell` has sent.
+        """Apply what the other side's `tell` has sent.
 
         `sent` and `stage` say that no tensor follows, so only the main connection changes them. The other fields are
         the newest from either connection, but never of another stage, in which they mean something else.

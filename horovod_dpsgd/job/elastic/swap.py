@@ -1,4 +1,4 @@
-"""Send a tensor to some learners, and get theirs. Learners need not agree on who is there.
+"""Send a tensor to some learners, and get theirs. Learners need not agree on who is connected.
 
 Each swap has an index, which only grows among those of its kind: for weights it is the step. A learner waits until the
 partner's tensor has arrived, or the partner is lost, or reports that it is past this index. A link keeps the order of

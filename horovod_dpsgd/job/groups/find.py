@@ -62,7 +62,7 @@ def _launched_by_mpi() -> Group | None:
 
 
 def _has_meeting_point() -> bool:
-    """Return whether torch.distributed can connect the learners. For those of Slurm, say where they meet."""
+    """Return whether torch.distributed can connect the learners. Under Slurm, set the rendezvous address."""
     if not processes.size_by_pytorch() and int(os.environ.get("SLURM_STEP_NUM_TASKS", 1)) > 1:
         os.environ |= meeting_point_of_slurm(os.environ)
     return processes.size_by_pytorch() > 0

@@ -99,7 +99,7 @@ class StoreMailbox(Mailbox):
 
 
 class TorchGroup(Group):
-    """Learners that meet in a store, under keys that nobody has used before. Making one is collective.
+    """Learners that rendezvous in a store, under keys that nobody has used before. Making one is collective.
 
     messages: gloo's connections, or NCCL's. notices: the part of the store that all groups of the job share.
     numbers: for the names of mailboxes and groups, and for tags. All members must take them in the same order.
@@ -251,7 +251,7 @@ def everyone() -> TorchGroup:
 
 
 def _meet(store: distributed.Store, rank: int, size: int) -> distributed.Store:
-    """Wait for all learners, as gloo says nothing while it waits. Returns a part of the store that is unused.
+    """Wait for all learners, as gloo logs nothing while it waits. Returns a part of the store that is unused.
 
     torchrun's store keeps the keys of workers that it has restarted, and its count of restarts can differ between
     hosts. So each learner asks under a random name, and learner 0 answers with its own, which becomes the prefix.
