@@ -15,12 +15,12 @@ from horovod_dpsgd.job.elastic.swap import MEAN
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
 from horovod_dpsgd.script.elastic_run import NOTICE, ElasticRun
 from horovod_dpsgd.script.participant import Participant
-from horovod_dpsgd.script.schedules import Schedule, schedulers_among
+from horovod_dpsgd.script.schedules import SchedulerCorrection, schedulers_among
 
 log = logging.getLogger(__name__)
 
 FEW = 1 / 3  # of an equal share of the batches
-WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: news of others' batches may take a heartbeat
+WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: others' batch counts may take a heartbeat
 
 
 class AsynchronousRun(ElasticRun):
@@ -28,7 +28,7 @@ class AsynchronousRun(ElasticRun):
         super().__init__(participant)
         self._membership.mean_index = self._mean_index
         self._count, self._shares = self._membership.count, Shares(self._membership)
-        self._schedules: dict[int, Schedule] = {}  # by the id of the scheduler
+        self._schedules: dict[int, SchedulerCorrection] = {}  # by the id of the scheduler
         self._began_at = self._saved_for = 0
         self._lag = self._stale  # after a short partition the counts add up
 
@@ -41,7 +41,7 @@ class AsynchronousRun(ElasticRun):
 
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
-        """A learner that has got a signal names a step. One that hears of it beyond that step saves at once."""
+        """A learner that gets a signal announces a step. One that is already beyond that step saves at once."""
 
         def asked(_last: int, step: int) -> Asked:
             named = [self._network.status.save_at, *(peer.status.save_at for peer in self._network.training().values())]
@@ -73,7 +73,8 @@ class AsynchronousRun(ElasticRun):
         super().end_step()
         self.progress.began_at = self._began_at
         for each in schedulers_among(self.registered):
-            self._schedules.setdefault(id(each), Schedule(each)).note_step(self.algorithm.step - self._began_at)
+            correction = self._schedules.setdefault(id(each), SchedulerCorrection(each))
+            correction.note_step(self.algorithm.step - self._began_at)
         self._shares.check()
 
     def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:

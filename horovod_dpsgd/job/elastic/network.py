@@ -67,7 +67,7 @@ class Network(Mesh):
             return {peer.status.place: peer for peer in peers if peer.trains and peer.status.place is not None}
 
     def note(self, **changes: Any) -> None:
-        """Change this learner's status. Others hear of it with the next heartbeat."""
+        """Change this learner's status. Others receive it with the next heartbeat."""
         with self.changed:
             self._raise_failure()
             self.status = self.status._replace(**changes)
@@ -141,7 +141,7 @@ class Network(Mesh):
         background.ordered_jobs().put(run)
 
     def leave(self) -> None:
-        """Say that the script has ended. Return when the others have hung up, and so have read all that was sent."""
+        """Announce the script's end. Return when the others have disconnected, and so have read all messages."""
         self.announce(stage=Stage.ENDED)
         self.wait_for(lambda: not self.peers, lambda: f"learner {self.status.place} sends its last messages")
         self.close()
@@ -164,7 +164,7 @@ class Network(Mesh):
         self._services += [background.start(work, self._fail) for work in (self._accept(self._listener), self._beat())]
 
     def _fail(self, error: BaseException) -> None:
-        """Keep the exception for the training thread, and break all links: the others go on as after a death."""
+        """Keep the exception for the training thread, and break all links: the others continue as after a death."""
         with self.changed:
             if not self._failure:
                 log.error("learner %s fails on the network's thread", self.status.place, exc_info=error)
