@@ -5,7 +5,7 @@ A part is a folder with these files (names can be chosen, and may be paths to ot
     utt2spk             UTTERANCE SPEAKER
     feats.scp ...       any number of feature streams, [T, D] for each utterance
     cmvn.scp ...        per speaker (or utterance), Kaldi's CMVN statistics: sums, and sums of squares
-    ivectors.scp        per utterance or speaker: one vector; or per utterance a matrix, a row forevery 10 frames
+    ivectors.scp        per utterance or speaker: one vector; or per utterance a matrix, a row for every 10 frames
     pdf.ark             per utterance T pdf-ids: ali-to-pdf final.mdl ark:"gunzip -c ali.*.gz|" ark:pdf.ark
 """
 
@@ -272,7 +272,7 @@ class KaldiPart:
         raise UnusableUtterance(otherwise)
 
     def _to_frames(self, vectors: np.ndarray, length: int) -> np.ndarray:
-        """Repeat an i-vector [D], or one for each period [T / period, D], forevery frame: returns [T, D]."""
+        """Repeat an i-vector [D], or one for each period [T / period, D], for every frame: returns [T, D]."""
         if vectors.ndim == 1:
             return np.broadcast_to(vectors, (length, len(vectors)))
         if len(vectors) != -(-length // self.ivector_period):

@@ -35,6 +35,6 @@ class AcousticModel(nn.Module):
         self.output = nn.Linear(bottleneck or cells, states)
 
     def forward(self, frames: Tensor) -> Tensor:
-        """Return logits [B, T, states] for frames [B, T, input]. The LSTM's state is reset forevery sequence."""
+        """Return logits [B, T, states] for frames [B, T, input]. The LSTM's state is reset for every sequence."""
         hidden, _ = self.lstm(frames)
         return self.output(self.bottleneck(hidden))

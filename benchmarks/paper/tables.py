@@ -21,7 +21,7 @@ class Measure:
     """The result of a run, as tables and figures show it."""
 
     name: str
-    of: Callable[[Run], float]  # a number forevery run, also for one without a finite loss
+    of: Callable[[Run], float]  # a number for every run, also for one without a finite loss
     heading: str  # of a table
     more_is_better: bool
     learnt: Callable[[Run], float]  # how far the run has come from guessing

@@ -99,7 +99,7 @@ def ends_of_steps(
 ) -> Iterator[np.ndarray]:
     """Yield the times [n] at which the learners end step 0, 1, 2, ... of DPSGD. All start at time 0.
 
-    computing: forevery step the learners' computation times [n], in units of `times.compute`.
+    computing: for every step the learners' computation times [n], in units of `times.compute`.
     """
     # Where sums are sent, groups of learners are matched: nodes, or one group of all. (`complete` is modeled for less
     # than a million weights, or between nodes. Larger models on one node wait as `hierarchical` does.)

@@ -39,7 +39,7 @@ class Prediction:
 
 
 def predict(cluster: Cluster, question: Question, ways: Sequence[Way] = WAYS) -> list[Prediction]:
-    """Return a prediction forevery way and number of learners, in this order."""
+    """Return a prediction for every way and number of learners, in this order."""
     predictions = []
     alone = question.compute * (1 + question.jitter)
     for way in ways:

@@ -58,7 +58,7 @@ NAMES = (*MODELS, *imagenet.PAPER)
 
 
 class CommonOptions(lora.Tuning):
-    """What `make` takes forevery model."""
+    """What `make` takes for every model."""
 
     classes: PositiveInt
     width: float = Field(gt=0)
