@@ -78,7 +78,7 @@ test-torch:
 	$(IN_VENV) pip install -q --no-compile 'torch$(if $(TORCH),==$(TORCH))'
 	$(IN_VENV) pip freeze | grep '^torch==' > .venv-torch/kept.txt
 	$(IN_VENV) pip install -q -c .venv-torch/kept.txt '.[openmpi]' pytest pytest-xdist hypothesis psutil safetensors setuptools wheel
-	$(PYTEST) $(LIBRARY_TESTS) -k 'not training_programs and not power_sgd_learns'
+	$(PYTEST) $(LIBRARY_TESTS) -k 'not training_programs and not compressed_gradients_learns'
 
 soak: env
 	$(IN_VENV) python -m pytest --soak
