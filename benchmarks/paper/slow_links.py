@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.ticker import LogLocator, NullLocator
 
 from benchmarks.paper import cv, nlp
 from benchmarks.paper.cells import SSGD, Cell, Method, Net, dpsgd, file_name, settings
@@ -157,6 +158,7 @@ def _figure(rows: Sequence[Row], panels: Mapping[str, tuple[Mapping[str, Point],
                 x = [statistics.median(cost(points[method.label], runs[0].result["steps"])) for runs in own]
                 _draw(axes, method, marker, x, [[run.heldout_loss for run in runs] for runs in own])
         axes.set(xlabel=label, ylabel="final held-out loss", xscale="log")
+        axes.xaxis.set(major_locator=LogLocator(subs=(1, 2, 5)), major_formatter="{x:g}", minor_locator=NullLocator())
     figures.legend_above(figure, grid, "Median and range of the seeds, DDP's in gray. Lines lead to the longer runs")
     return figure
 
