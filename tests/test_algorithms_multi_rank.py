@@ -4,7 +4,6 @@ import pytest
 from conftest import PROGRAMS
 
 from horovod_dpsgd.job import subgroups
-from horovod_dpsgd.training.recipe import Recipe
 
 PROGRAM = PROGRAMS / "several_ranks.py"
 
@@ -50,5 +49,8 @@ def test_unequal_hosts_are_refused():
 
 @pytest.mark.parametrize("keys", [{"algo": "ssgd"}, {"diagnostics": True}, {"ranks_per_learner": True}])
 def test_recipes_refuse_what_cannot_have_several_ranks(keys):
+    pytest.importorskip("pydantic")
+    from horovod_dpsgd.training.recipe import Recipe
+
     with pytest.raises(ValueError, match="ranks_per_learner"):
         Recipe(task="t", model="m", lr=0.1, batch_size=8, max_steps=1, **{"ranks_per_learner": "host"} | keys)

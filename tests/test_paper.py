@@ -51,6 +51,10 @@ def test_every_command_is_one_that_the_script_takes(name, scale, monkeypatch):
         elif job.script == "benchmarks/model_costs.py":
             given = model_costs.parser().parse_args(job.argv(PLACE))
             assert (given.output, given.scale) == (Path("runs/costs"), scale)
+        elif job.script == "benchmarks/paper/link_costs.py":
+            area, methods = job.arguments
+            for _label, _start, _block, argv in json.loads(methods):
+                cli.recipe_of(argv, REPOSITORY / "benchmarks" / area / "recipes").check_learners(job.learners)
         else:
             check_training(job)
 

@@ -7,11 +7,12 @@ import torch
 from torch import nn
 
 from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.gossip import PartnerExchange
 from horovod_dpsgd.script.checks import RuntimeChecks
 
 
 def after_two_steps(model, exchanged, is_first=True, job_rank=0):
-    algorithm = Mock(Decentralized, model=model, step=1, topology=None, optimizer=None)
+    algorithm = Mock(Decentralized, model=model, step=1, topology=None, optimizer=None, exchange=Mock(PartnerExchange))
     algorithm.learners = Mock(size=2, rank=0, group=Mock(size=2, rank=0))
     observers = RuntimeChecks(algorithm, lambda: exchanged, Mock(), is_first, job_rank).observers
     for observer in 2 * observers:

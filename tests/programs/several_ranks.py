@@ -4,6 +4,7 @@ import copy
 import sys
 import tempfile
 from contextlib import nullcontext
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -18,8 +19,6 @@ from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import learner_gradients
 from horovod_dpsgd.integrations.process_group import imitate_torchrun
 from horovod_dpsgd.lamb import LAMB
-from horovod_dpsgd.training.from_recipe import make_algorithm
-from horovod_dpsgd.training.recipe import Recipe
 
 torch.set_default_dtype(torch.float64)
 imitate_torchrun()  # a default process group, also under mpirun
@@ -365,6 +364,11 @@ def errors():
 
 def recipe():
     """The algorithm of a recipe, in the training loop's steps and resumed on the way."""
+    if not find_spec("pydantic"):  # only the library is installed
+        return
+    from horovod_dpsgd.training.from_recipe import make_algorithm
+    from horovod_dpsgd.training.recipe import Recipe
+
     keys = {"task": "t", "model": "m", "lr": 0.05, "batch_size": 12, "max_steps": STEPS, "optimizer": "lamb"}
     keys |= {"weight_decay": 0.1, "exempt_vectors": False, "clip_norm": 0.1, "betas": (0.9, 0.999)}
     state = None
