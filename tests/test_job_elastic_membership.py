@@ -1,6 +1,9 @@
 """Health, the quorum and early means, with learners as threads. Whole jobs are in test_elastic_result.py."""
 
+import asyncio
 import math
+import threading
+from concurrent.futures import TimeoutError
 
 import pytest
 import torch
@@ -8,7 +11,7 @@ from elastic_jobs import PATIENCE
 from elastic_networks import Networks, in_thread, together, until
 
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.job.elastic import membership
+from horovod_dpsgd.job.elastic import membership, mesh
 from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 from horovod_dpsgd.job.elastic.membership import Membership
@@ -127,6 +130,28 @@ def test_learners_that_start_together_take_different_places(monkeypatch):
         until(lambda: isinstance(first.network.answers.get(first.options.meet[0]), set))
         members = together(lambda _: Membership(networks.add()), range(3))
         assert sorted(member.place for member in members) == [1, 2, 3]
+
+
+def test_a_learner_that_the_job_finds_first_waits_for_all_links_before_it_takes_a_place(monkeypatch):
+    """Its links to learner 0, and to the rendezvous there, are slow. Learner 1 has told it of that learner."""
+    with Networks(3).add_training(2) as job:
+        slow, is_open, connect = {job[0].address, *job[0].options.meet}, threading.Event(), mesh.connect
+
+        async def slow_connect(address, silence, source):
+            while not is_open.is_set() and (source == "127.0.0.2" and address in slow):
+                await asyncio.sleep(0.01)
+            return await connect(address, silence, source)
+
+        monkeypatch.setattr(mesh, "connect", slow_connect)
+        monkeypatch.setattr(job[0], "_connect_all", lambda _: None)
+        job[1]._rendezvous_addresses.add(job[1].options.meet[0]._replace(host="127.0.0.2"))
+        new = job.add(listen="127.0.0.2")
+        until(lambda: new.training() and any(isinstance(answer, set) for answer in new.answers.values()))
+        member = in_thread(Membership, new)
+        with pytest.raises(TimeoutError):
+            member.result(0.3)
+        is_open.set()
+        assert member.result(PATIENCE).place == 2
 
 
 def test_a_mean_before_the_job_begins_is_the_same_for_later_learners():

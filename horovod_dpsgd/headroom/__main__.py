@@ -88,7 +88,10 @@ def _given() -> tuple[SearchOptions, bool]:
     p = RaisingParser(PROGRAM, usage=usage, description=__doc__)
     p.add_argument("script", metavar="SCRIPT", help=f"its path, or {', '.join(SCRIPTS['train'])} for this package's")
     p.add_argument(
-        "--launcher", required=True, metavar="COMMAND", help="the launcher, such as 'torchrun --nproc-per-node 4'"
+        "--launcher",
+        required=True,
+        metavar="COMMAND",
+        help="what starts the learners, as 'torchrun --nproc-per-node 4'",
     )
     p.add_argument("--quick", action="store_true", help="a rough answer: one seed, values 4 times apart")
     p.add_argument("--over", choices=list(answer.PHRASES), default="lr", help="the setting to vary (default: lr)")

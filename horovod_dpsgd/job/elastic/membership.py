@@ -105,10 +105,13 @@ class Membership:
             return f"all {self.options.places} places are taken"
         if any(other.place is None and other.born < self.network.status.born for other in self._others()):
             return "an older learner chooses its place first"
-        # Of two learners that start together, the one that a rendezvous lists later is then told of the other
-        lists = [answer for at in self.options.meet if isinstance(answer := self.network.answers.get(at), set)]
-        if len(self._others()) + 1 < self.options.places and any(self.network.address not in each for each in lists):
-            return "the rendezvous does not list this learner yet"
+        if len(self._others()) + 1 < self.options.places:  # else none is unknown
+            lists = [answer for at in self.options.meet if isinstance(answer := self.network.answers.get(at), set)]
+            if not lists and (pending := self.network.pending()):  # the job has found this learner, not the reverse
+                return f"the learner at {min(pending)} has not said which place it has"
+            # Of two learners that start together, the one that a rendezvous lists later is then told of the other
+            if any(self.network.address not in each for each in lists):
+                return "the rendezvous does not list this learner yet"
         return self._why_not_connected()
 
     # The job's state

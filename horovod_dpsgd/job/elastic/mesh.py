@@ -147,6 +147,11 @@ class Mesh(ABC):
 
     # Connecting
 
+    def pending(self) -> set[Address]:
+        """Return the learners that others have listed, and to which a link is still being made."""
+        others = self._connecting - self._rendezvous_addresses - self.peers.keys()
+        return {address for address in others if address.port != self._rendezvous.port}
+
     def _connect_all(self, addresses: set[Address]) -> None:
         if self.status.stage == Stage.ENDED:
             return
