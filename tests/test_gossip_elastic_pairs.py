@@ -129,7 +129,7 @@ def test_neighbours_average_while_they_wait_for_another_site(monkeypatch):
 
 def test_auto_fits_an_exchange_into_a_step_and_neighbors_make_up_for_distant_partners(monkeypatch):
     job = Job(monkeypatch, 0, "auto", [0.1] * 4, two_sites(40_000), drift=1)
-    job.run(10)
+    job.run(20)
     job.sent.clear()
     job.run(10)
     requests = [(one // 2 == other // 2, size) for one, other, kind, size in job.sent if kind == "request"]
@@ -151,7 +151,19 @@ def test_auto_does_not_shrink_its_messages_because_of_other_delays(delay):
         link.note(0, 0.005 + delay(chance))
         link.note(2 * sizes[-1], 0.005 + delay(chance) + 2 * sizes[-1] / 1e6)
         sizes.append(max(1, int(link.message_bytes(0.1))))
-    assert 20_000 < statistics.median(sizes) < 100_000  # the link carries 100,000 bytes in a step
+    assert 10_000 < statistics.median(sizes) < 40_000  # without delays it would be 40,000
+
+
+@pytest.mark.parametrize("burst", [50_000, 250_000, 1_000_000])
+def test_auto_does_not_take_the_burst_of_a_rate_limiter_for_its_rate(burst):
+    link, credit, trips, size = LinkRate(), burst, [], 1000
+    link.note(0, 0.001)
+    for _ in range(1000):
+        trips.append(0.001 + size / 1e8 + max(0, size - credit) / 1e6)
+        link.note(0, 0.001)
+        link.note(2 * size, trips[-1])
+        credit, size = min(burst, max(0, credit - size) + 0.2 * 1e6), int(link.message_bytes(0.1))
+    assert statistics.mean(trips) < 0.1 and sum(trip > 0.2 for trip in trips) < 50
 
 
 def test_status_shows_the_rates_of_links():

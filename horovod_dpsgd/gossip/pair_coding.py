@@ -21,7 +21,8 @@ from horovod_dpsgd.topology import Topology
 TIER_FACTOR = 8  # between the speeds of two tiers
 UNMEASURED = -1  # the tier of a link before its first exchange
 PROBE_BYTES = 2**18  # more than the burst that a rate limiter usually lets through
-GROWTH = 16  # times the largest recent message on a link: the rate of small messages says little about large ones
+GROWTH = 2  # times the largest recent round trip on a link: the rate of small messages says little about large ones
+HISTORY = 32  # round trips. A message that was too large for a link is remembered this long
 ONE_WAY = 0.4  # of a step, for a message: its answer must also arrive in that step, or the next average is skipped
 EXACT, ROUNDED, SHARE = "exact", "rounded", "share"
 
@@ -31,8 +32,8 @@ class LinkRate:
 
     def __init__(self) -> None:
         self.latency = math.inf
-        self._trips: deque[tuple[int, float]] = deque(maxlen=8)
-        self._delays: deque[float] = deque(maxlen=8)  # the round trips of empty probes
+        self._trips: deque[tuple[int, float]] = deque(maxlen=HISTORY)
+        self._delays: deque[float] = deque(maxlen=HISTORY)  # the round trips of empty probes
 
     def note(self, nbytes: int, seconds: float) -> None:
         """Note a round trip. nbytes: of both directions together."""
@@ -45,24 +46,26 @@ class LinkRate:
     @property
     def bytes_per_second(self) -> float | None:
         """The rate that this pair gets, beside the other traffic on its link. None until it is measured."""
-        seconds = sum(self._transfer_seconds(seconds) for _, seconds in self._trips)
-        return sum(nbytes for nbytes, _ in self._trips) / seconds if seconds else None
+        return self._rate(self.latency, 1 / 4) if self._trips else None
 
-    def _transfer_seconds(self, round_trip: float) -> float:
-        """The latency is uncertain, so little is learned from a round trip that is hardly longer."""
-        return max(round_trip - self.latency, round_trip / 4)
+    def _rate(self, delay: float, least: float) -> float:
+        """Return the rate if this delay is a part of each round trip. At least the fraction `least` is transfer time.
+
+        It is taken over all recent messages together, since a single one may pass within a rate limiter's burst.
+        """
+        nbytes, seconds = map(statistics.fmean, zip(*self._trips, strict=True))
+        return nbytes / max(seconds - delay, least * seconds)
 
     def message_bytes(self, step: float) -> float:
         """Return the size of a message whose answer arrives within a step of this many seconds, if latency allows it.
 
-        A delay that does not depend on the size looks like a low rate, which would shrink the messages without end. So
-        they may take as long as an empty probe has lately, and are sized by at least half of the best recent rate.
+        A queue or a busy host delays messages of any size. That looks like a low rate, which would shrink the messages
+        without end. So they get at least half of the rate that remains without the delay of the empty probes.
         """
-        if not (rate := self.bytes_per_second):
+        if not (shared := self.bytes_per_second):
             return 0
-        best = max(nbytes / self._transfer_seconds(seconds) for nbytes, seconds in self._trips)
-        seconds = max(ONE_WAY * step, min(step, statistics.median(self._delays or [0])), self.latency)
-        return min(max(rate, best / 2) * seconds, GROWTH * max(self._trips)[0])
+        alone = self._rate(statistics.fmean(self._delays or [0]), 1 / 16)
+        return min(max(shared, alone / 2) * max(ONE_WAY * step, self.latency), GROWTH * max(self._trips)[0])
 
 
 class PairCoding:
