@@ -64,7 +64,10 @@ class SimulatedNetwork:
     announce = note
 
     def in_worker(self, work):
-        work()
+        if isinstance(work, partial):  # a message, whose effect `Learner.receive` measures
+            work()
+        else:
+            self.job.at(self.job.now + self.job.random.uniform(0, 0.01), work)
 
     def wait_for(self, done, describe, late):
         deadline = self.job.now + 1000

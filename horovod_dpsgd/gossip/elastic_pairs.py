@@ -68,6 +68,7 @@ class ElasticPairs(PairProtocol[Process]):
         self._lock = threading.RLock()
         self._peers: dict[Process, Peer] = {}
         self._neighbor: int | None = None  # the last partner over a fast link
+        self._due_partner: int | None = None  # whom the background thread has yet to ask
         self._answers = _unconfirmed.setdefault(self._network, {})
         self.restart(0)
         self._network.handlers[PAIR] = self._enqueue
@@ -117,6 +118,7 @@ class ElasticPairs(PairProtocol[Process]):
     def settle(self) -> None:
         """Finish the exchanges of all learners that make this call, and add them to the model's weights. Collective."""
         self._is_settling = True
+        self._ask_partner()  # if that is still due: a later request would be half done during the mean
         self._wait_for_answers()
         meet(self._network)
         self._is_settling = False
@@ -158,8 +160,9 @@ class ElasticPairs(PairProtocol[Process]):
                 self.weights += added
             self._is_published = is_healthy
             self._follow_links()
-            if self._may_give():
-                self._ask_partner()
+            if self._partner is not None:  # the next step need not wait for the message to be encoded
+                self._due_partner = self._partner
+                self._network.in_worker(self._ask_partner)
             rates = [0] * self._topology.size
             for place, peer in self._network.training().items():
                 rates[place] = round((self._links[place, peer.status.born].bytes_per_second or 0) / 125)
@@ -167,12 +170,14 @@ class ElasticPairs(PairProtocol[Process]):
 
     def _ask_partner(self) -> None:
         """An average over a slow link arrives late or is skipped. A second one over a fast link makes up for that."""
-        training = self._network.training()
-        if self._partner in training:
-            partner = self._process(training[self._partner])
+        with self._lock:
+            place, self._due_partner, training = self._due_partner, None, self._network.training()
+            if place not in training or not self._may_give():
+                return
+            partner = self._process(training[place])
             self._ask(partner, **self._about())
             if self._tier(partner) == 0:
-                self._neighbor = self._partner
+                self._neighbor = place
             elif self._neighbor in training and self._tier(neighbor := self._process(training[self._neighbor])) == 0:
                 self._ask(neighbor, **self._about())
 
