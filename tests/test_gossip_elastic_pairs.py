@@ -13,6 +13,7 @@ from elastic_networks import Networks, in_thread, together, until
 from simulated_pairs import COUNTERS, NUMEL, Job
 from torch.overrides import TorchFunctionMode
 
+from horovod_dpsgd.gossip import elastic_pairs
 from horovod_dpsgd.gossip.codec import CopyCodec
 from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
 from horovod_dpsgd.gossip.pair_coding import LinkRate, PairCoding
@@ -78,6 +79,20 @@ def test_the_mean_holds_every_batch_of_every_living_learner_once(monkeypatch, so
             if round_ == 1:  # that signal was a preemption: the learner ends after the save
                 replace(job, signaled[0])
         assert any(difference.any() for learner in job.living for difference in learner.gained.values())
+
+
+def test_a_mean_waits_for_a_request_that_the_background_thread_has_not_sent_yet(monkeypatch):
+    job = Job(monkeypatch, 0, "none", [100, 100], two_sites(WHOLE))
+    monkeypatch.setattr(elastic_pairs, "meet", lambda _: None)
+    job.now, (one, other) = 1.0, job.living
+    for learner, partner, update in (other, None, 0), (one, 1, 2):
+        learner.exchange.begin(partner)
+        with learner.exchange.mixed():
+            learner.weights += update
+    assert not job.sent
+    one.exchange.settle()
+    other.exchange.settle()
+    assert one.weights.eq(1).all() and other.weights.eq(1).all()
 
 
 def test_a_newcomer_takes_weights_before_it_gives_any(monkeypatch):
