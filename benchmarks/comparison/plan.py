@@ -41,13 +41,13 @@ SITUATIONS: dict[str, dict[str, Any]] = {
     "fast-network": {"seconds": 70},
 }  # the longest first, so that parallel jobs end at about the same time
 
-RATES = {"lr": (0.01, 0.014, 0.02, 0.04)}
+RATES = {"lr": (0.007, 0.01, 0.014, 0.02, 0.04)}
 GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
     "dpsgd": {**RATES},
     "ddp": {**RATES},
     "powersgd": {**RATES, "rank": (4, 8)},  # 8 is about what the slow link carries during a batch
     "torchft": {**RATES},
-    "diloco": {**RATES, "outer_lr": (0.7, 1.0), "outer_momentum": (0.5, 0.9)},
+    "diloco": {**RATES, "outer_lr": (0.7, 1.0, 1.4), "outer_momentum": (0.5, 0.9)},
 }
 TUNING_SEED = 100
 # The best of each grid, as `python -m benchmarks.comparison tune` prints them
