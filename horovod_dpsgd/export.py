@@ -51,22 +51,17 @@ def save(weights: dict[str, Tensor], path: Path) -> None:
     """Raises UserError if the file cannot be written, or its suffix is no format."""
     if path.suffix not in (".safetensors", ".pt", ".pth"):
         raise UserError(f"{path}: the suffix must be .safetensors or .pt, or none for a new folder")
+    if path.suffix == ".safetensors":
+        library = require("safetensors.torch", "a .safetensors file", "pip install safetensors, or give a .pt file")
+        content = library.save({name: t.clone().contiguous() for name, t in weights.items()}, {"format": "pt"})
+    else:
+        buffer = io.BytesIO()
+        torch.save(weights, buffer)
+        content = buffer.getvalue()
     try:
-        content = _safetensors(weights) if path.suffix == ".safetensors" else _pickled(weights)
         write_whole(path, content)
     except OSError as error:
         raise UserError(f"cannot write {path}: {error.strerror}") from error
-
-
-def _safetensors(weights: dict[str, Tensor]) -> bytes:
-    library = require("safetensors.torch", "a .safetensors file", "pip install safetensors, or give a .pt file")
-    return library.save({name: tensor.clone().contiguous() for name, tensor in weights.items()}, {"format": "pt"})
-
-
-def _pickled(weights: dict[str, Tensor]) -> bytes:
-    buffer = io.BytesIO()
-    torch.save(weights, buffer)
-    return buffer.getvalue()
 
 
 def _manifest(folder: Path, step: int | None) -> Manifest:

@@ -54,7 +54,10 @@ class LAMB(torch.optim.Optimizer):
             weights = [p for p in group["params"] if p.grad is not None]
             if any(p.grad.is_sparse for p in weights):
                 raise RuntimeError("LAMB does not take sparse gradients")
-            states = [self._state_of(p) for p in weights]
+            states = [self.state[p] for p in weights]
+            for p, state in zip(weights, states, strict=True):
+                if not state:
+                    state.update(first_moments(p))
             updates = [p * group["weight_decay"] for p in weights]
             beta1, beta2 = group["betas"]
             adam(  # with the rate -1 it adds r to what it is given: the result is r + weight_decay x
@@ -76,12 +79,6 @@ class LAMB(torch.optim.Optimizer):
             for x, update, ratio in zip(weights, updates, ratios, strict=True):
                 x.sub_(update, alpha=group["lr"] * ratio)
         return loss
-
-    def _state_of(self, p: Tensor) -> dict[str, Tensor]:
-        state: dict[str, Tensor] = self.state[p]
-        if not state:
-            state |= first_moments(p)
-        return state
 
 
 def first_moments(p: Tensor, fused: bool = False) -> dict[str, Tensor]:

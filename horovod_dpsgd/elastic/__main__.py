@@ -239,7 +239,7 @@ def _arguments() -> argparse.Namespace:
         p.error(str(error))
     if args.places > args.learners:  # on Debian a host's own name stands for 127.0.1.1
         reach = ", which other hosts cannot reach" if args.listen.startswith(("127.", "::1")) else ""
-        print(f"{PROGRAM}: learners listen at {args.listen}{reach}", file=sys.stderr, flush=True)
+        _say(f"learners listen at {args.listen}{reach}")
     return args
 
 

@@ -7,7 +7,6 @@ leaves when all learners create their next optimizer, or at exit.
 from __future__ import annotations
 
 import os
-from functools import partial
 
 from torch import nn
 
@@ -18,7 +17,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
 from horovod_dpsgd.script.participant import of_model, open_in
 from horovod_dpsgd.script.warnings import log
-from horovod_dpsgd.system.processes import at_orderly_exit, is_elastic
+from horovod_dpsgd.system.processes import is_elastic
 
 
 def before_new_optimizer(job: Learners, model: nn.Module) -> None:
@@ -38,10 +37,6 @@ def before_new_optimizer(job: Learners, model: nn.Module) -> None:
 
 
 def close_at_exit(job: Group) -> None:
-    at_orderly_exit(partial(_leave_all, job))
-
-
-def _leave_all(job: Group) -> None:
     for participant in open_in[job][::-1]:
         participant.usage.warn_at_exit()
         if job.uses_mpi and isinstance(participant.algorithm, Decentralized):

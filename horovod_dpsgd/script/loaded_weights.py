@@ -9,7 +9,6 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.samples import Sample
 from horovod_dpsgd.gossip.exchange import ROUNDING
@@ -53,9 +52,3 @@ class WeightLoadDetector(StepObserver):
             # What is loaded before the weights are published is part of them
             delay = algorithm.settings.mixing_delay
             algorithm.keep_loaded_weights(loaded, are_published=bool(delay and is_load[-delay:].any()))
-
-
-def load_detectors(algorithm: Algorithm) -> list[WeightLoadDetector]:
-    """Return a detector if the algorithm keeps weights from the start of a round, and otherwise none."""
-    has_rounds = algorithm.settings.outer or algorithm.settings.mixing_delay
-    return [WeightLoadDetector(algorithm)] if has_rounds and isinstance(algorithm, DPSGD) else []

@@ -135,7 +135,8 @@ class DecentralizedOptimizer(Wrapper):
         if mesh is not None:
             from horovod_dpsgd.script import sharded  # loads much of PyTorch
 
-            learners, optimizer, module, refresh = sharded.replica(job, optimizer, module, mesh)
+            learners, optimizer, module = sharded.replica(job, optimizer, module, mesh)
+            refresh = module.refresh
         with job.inside("DecentralizedOptimizer()"), learners.inside("DecentralizedOptimizer()"):
             lifetime.before_new_optimizer(job, module)
             make, ranks = choose_algorithm(job.permanent, asynchronous, ranks_per_learner)
@@ -152,7 +153,7 @@ class DecentralizedOptimizer(Wrapper):
         elastic = AsynchronousRun if asynchronous else elastic_run.ElasticRun
         of_fixed_group = Run if mesh is None else partial(ShardedRun, job=job, model=model)
         self._run: Run = (elastic if is_elastic else of_fixed_group)(self.participant)
-        lifetime.close_at_exit(job.group)
+        processes.at_orderly_exit(partial(lifetime.close_at_exit, job.group))
         process_groups.forget_addresses()  # of groups that the script has made since the learners were connected
         may_send = has_mesh or is_copy or learners.size == 1 or isinstance(self.algorithm, SSGD)
         self._updates = LocalUpdates(optimizer, is_trusted=may_send or is_of_pytorch(optimizer))

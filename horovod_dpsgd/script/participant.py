@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -24,7 +23,7 @@ from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
 from horovod_dpsgd.script.checks import RuntimeChecks
 from horovod_dpsgd.script.dcp_callers import StateDictCallers
-from horovod_dpsgd.script.loaded_weights import load_detectors
+from horovod_dpsgd.script.loaded_weights import WeightLoadDetector
 from horovod_dpsgd.script.model_hooks import ModelUsage
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.publishing import PublishTiming
@@ -68,15 +67,14 @@ class Participant:
         is_first = not self.of_model()
         self.usage.may_warn &= is_first  # one warning for a model is enough
         self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.joining.refuse, is_first, job.rank)
-        self._observers: list[StepObserver] = [*load_detectors(algorithm), *self.checks.observers]
+        self._observers: list[StepObserver] = list(self.checks.observers)
+        if isinstance(algorithm, DPSGD) and (algorithm.settings.outer or algorithm.settings.mixing_delay):
+            self._observers.insert(0, WeightLoadDetector(algorithm))  # these keep weights from the start of a round
         self.is_published = self.is_stepping = self.is_closed = self.shares_parameters = False
         self._joined_at = 0  # the step of the last join
         self._thread = threading.current_thread()  # that trains
         open_in[job].append(self)
         self.note_new_exchange()
-
-    def attach(self, hooks: StepHooks) -> None:
-        self.run = weakref.ref(hooks)
 
     @property
     def publishes_late(self) -> bool:
@@ -148,6 +146,7 @@ class Participant:
         with torch.inference_mode(False):
             keeps_weights = self._take_new_parameters()  # a loaded state may concern them, too
             keeps_weights = self.state_sync.reach() and keeps_weights
+            self.state_sync.saved_weights.begin()
             if self.algorithm.masters.of:  # a loaded state may have replaced the copies
                 self.algorithm.take_new_parameters()
         self.note_new_exchange()

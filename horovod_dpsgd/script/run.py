@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from itertools import zip_longest
@@ -53,7 +54,7 @@ class Run:
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
         self._last_step = self.loads = 0
         self._has_jumped = True  # the step is not the successor of the last
-        participant.attach(self)
+        participant.run = weakref.ref(self)
 
     @property
     def step(self) -> int:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -32,16 +32,9 @@ except ImportError as error:
 _shards: weakref.WeakKeyDictionary[nn.Module, Shards] = weakref.WeakKeyDictionary()
 
 
-class Replica(NamedTuple):
-    """What algorithms see of a sharded model. refresh: call it before and after they use the weights."""
-
-    learners: Learners
-    optimizer: torch.optim.Optimizer
-    model: nn.Module
-    refresh: Callable[[], None]
-
-
-def replica(learners: Learners, optimizer: torch.optim.Optimizer, model: nn.Module, mesh: DeviceMesh) -> Replica:
+def replica(
+    learners: Learners, optimizer: torch.optim.Optimizer, model: nn.Module, mesh: DeviceMesh
+) -> tuple[Learners, ShardOptimizer, Shards]:
     """Return what algorithms see of this process's shards, and of the processes that hold the same ones. Collective.
 
     mesh: over the replicas, with one dimension. Raises MachineError under MPI, and ValueError if gradients are averaged
@@ -54,7 +47,7 @@ def replica(learners: Learners, optimizer: torch.optim.Optimizer, model: nn.Modu
     if model not in _shards:  # several optimizers can share a model
         _shards[model] = Shards(model)
     shards = _shards[model]
-    return Replica(replicas(learners, mesh), ShardOptimizer(optimizer, shards), shards, shards.refresh)
+    return replicas(learners, mesh), ShardOptimizer(optimizer, shards), shards
 
 
 def replicas(learners: Learners, mesh: DeviceMesh) -> Learners:
@@ -72,14 +65,12 @@ class Shards(nn.Module):
         super().__init__()
         self._model = weakref.ref(model)
         self._reshard()
-        self._whole = dict(model.named_parameters())
-        names = {name: name.replace(".", "/") for name in self._whole}  # modules take no dots
-        for name, p in self._whole.items():
-            self.register_parameter(names[name], nn.Parameter(_local(p), p.requires_grad))
+        self.of: dict[Tensor, nn.Parameter] = {}
+        for name, p in model.named_parameters():
+            self.of[p] = nn.Parameter(_local(p), p.requires_grad)
+            self.register_parameter(name.replace(".", "/"), self.of[p])  # these names must not contain dots
         for name, buffer in model.named_buffers():
             self.register_buffer(name.replace(".", "/"), buffer)
-        shards = [getattr(self, names[name]) for name in self._whole]
-        self.of: dict[Tensor, nn.Parameter] = dict(zip(self._whole.values(), shards, strict=True))
 
     def _reshard(self) -> None:
         """Let the model forget what it has gathered from other shards: the next forward pass gathers new weights."""
@@ -103,11 +94,7 @@ class ShardOptimizer(torch.optim.Optimizer):
 
     def __init__(self, optimizer: torch.optim.Optimizer, shards: Shards) -> None:
         self._optimizer, self._shards = optimizer, shards
-
-    @property
-    def of_whole_tensors(self) -> torch.optim.Optimizer:
-        """The script's optimizer, whose groups hold the learning rates that its step uses."""
-        return self._optimizer
+        self.of_whole_tensors = optimizer  # its groups hold the learning rates that the step uses
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]

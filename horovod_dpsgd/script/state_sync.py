@@ -165,12 +165,6 @@ class StateSync:
         self.is_reached = False
 
     def reach(self) -> bool:
-        """Bring all learners to a common initial state, as `_reach` describes. Collective."""
-        keeps_weights = self._reach()
-        self.saved_weights.begin()
-        return keeps_weights
-
-    def _reach(self) -> bool:
         """Bring all learners to a common initial state. Collective.
 
         If each learner has loaded its own state, all resume from these. If only rank 0 has loaded a state, or all have
