@@ -22,6 +22,7 @@ from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.rescaling.trials import trial
 from horovod_dpsgd.algorithms.samples import Sample
+from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.warnings import listed, log
@@ -84,6 +85,15 @@ class ErasedAverageCheck(StepObserver):
             self._held_back = self._by_optimizer & HELD_BACK[self._trials]
             self._move(self._held_back, -1)
 
+    def before_closure(self) -> None:
+        """Let the closure see the average. At the old weights its gradient could cancel what the trial measures."""
+        if self._unmixed is not None:
+            self._move(self._held_back, 1)
+
+    def after_closure(self) -> None:
+        if self._unmixed is not None:
+            self._move(self._held_back, -1)
+
     def after_update(self) -> None:
         unmixed, self._unmixed = self._unmixed, None
         if unmixed is None:
@@ -100,8 +110,9 @@ class ErasedAverageCheck(StepObserver):
     def _move(self, chosen: Tensor, sign: int) -> None:
         """Add the last average to the samples of some tensors, or subtract it."""
         pairs = zip(self._sample.views(), self._shift.split(self._sample.sizes), strict=True)
-        for view, shift in compress(pairs, chosen.tolist()):
-            view.add_(shift, alpha=sign)
+        with hidden_from_autograd(compress(self._sample.tensors, chosen.tolist())):  # a closure's graph may be in use
+            for view, shift in compress(pairs, chosen.tolist()):
+                view.add_(shift, alpha=sign)
 
     def _is_back(self, rest: Tensor) -> Tensor:
         """Return for each tensor whether `rest` is small beside the average's change of it."""

@@ -43,15 +43,34 @@ def check_an_optimizer_that_erases_averages_is_refused() -> None:
             model = nn.Linear(4, 2, bias=False)
             with warnings() as lines, patch.object(Joining, "refuse") as refuse:
                 optimizer = dpsgd.DecentralizedOptimizer(Descent(model.parameters(), is_lazy), model, "ring", **options)
-                for _ in range(48):
+                for _ in range(64 if has_closure else 48):  # the weights then oscillate, which hides it for a while
                     if not has_closure:
                         pull_apart(model)
                     optimizer.step(partial(pull_apart, model) if has_closure else None)
-            assert not lines, lines
+            assert not lines or (is_lazy and has_closure), lines  # a real refusal would come before that warning
             if learners.rank == 0 or not is_lazy:
                 is_refused = "Descent erases every average of weight" in str(refuse.call_args)
                 assert is_refused == is_lazy, (options, has_closure, is_lazy)
             optimizer.close()
+
+
+def check_a_closure_gets_its_gradient_at_the_averaged_weights() -> None:
+    """With a step this large, a gradient at the weights from before the average would look like erasing it."""
+
+    def closure(model: nn.Module, seen: list[torch.Tensor]) -> None:
+        seen.append(model.weight.detach().clone())
+        model.zero_grad()
+        (4 * (model(torch.eye(4)) - learners.rank).square().sum()).backward()
+
+    model, seen = nn.Linear(4, 2, bias=False), []
+    with patch.object(Joining, "refuse") as refuse:
+        optimizer = dpsgd.DecentralizedOptimizer(Descent(model.parameters(), is_lazy=False), model, "ring")
+        for _ in range(48):
+            before = model.weight.detach().clone()
+            optimizer.step(partial(closure, model, seen))
+            torch.testing.assert_close(seen.pop(), before)
+    refuse.assert_not_called()
+    optimizer.close()
 
 
 class Pulling(torch.optim.Optimizer):
