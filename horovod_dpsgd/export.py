@@ -37,7 +37,7 @@ def main() -> None:
     args = p.parse_args()
     with exit_on_user_error(p.prog):
         manifest = _manifest(args.run / "checkpoints", args.step)
-        weights = checkpoint.mean_model(manifest)  # tied tensors stand under each of their names, apart
+        weights = checkpoint.mean_model(manifest)  # tied tensors are stored separately, under each of their names
         file = args.output
         if file.is_dir() or not file.suffix[1:2].isalpha():  # adapter-v1.5 is a folder, model.h5 an unknown format
             file, keys = model_folder.copy(args.run, args.output)

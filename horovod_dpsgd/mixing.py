@@ -1,4 +1,4 @@
-"""The ways of mixing weights, beside the choice of a topology: their names, defaults and limits.
+"""The options for averaging weights, other than the topology: their names, defaults and limits.
 
 Each is a keyword of `DecentralizedOptimizer` and a key of recipes. With the defaults a step is eq. 2 of the paper.
 """
@@ -56,7 +56,7 @@ class Mixing:
 
     @classmethod
     def among(cls, values: Mapping[str, Any]) -> Mixing:
-        """Return the ways of mixing that stand among other values: those of a recipe, or a function's arguments."""
+        """Pick these options out of a larger mapping, such as a recipe or a function's arguments."""
         return cls(**{key: values[key] for key in DEFAULTS})
 
     def used(self) -> list[str]:

@@ -156,7 +156,7 @@ def running_statistics(model: nn.Module) -> list[Tensor]:
 
 
 def checksum(tensors: Iterable[Tensor]) -> int:
-    """Return a checksum of the values of all tensors. NumPy gets copies: what it has seen can never be resized."""
+    """Return a checksum of the values of all tensors. It copies them, as `numpy()` makes a storage unresizable."""
     crc = 0
     for t in tensors:
         host = t.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)

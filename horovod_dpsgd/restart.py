@@ -75,7 +75,7 @@ def main() -> int:
     args, command = _arguments()
     launcher, has_run = Launcher(), False
     for restarts in range(args.max_restarts + 1):
-        hosts = [host for host in args.hosts if _answers(host, args.check)]
+        hosts = [host for host in args.hosts if _is_reachable(host, args.check)]
         filled = fill(command, hosts, args.sizes) if args.hosts else command
         if launcher.told_to_end:
             return INTERRUPTED
@@ -119,7 +119,7 @@ def say(line: str) -> None:
     print(f"horovod_dpsgd.restart: {line}", file=sys.stderr, flush=True)
 
 
-def _answers(host: tuple[str, int], check: str) -> bool:
+def _is_reachable(host: tuple[str, int], check: str) -> bool:
     command = shlex.split(check.replace("{host}", host[0]))
     try:
         subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=CHECK_SECONDS, check=True)

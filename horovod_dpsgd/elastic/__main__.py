@@ -37,15 +37,15 @@ from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount
 PROGRAM = "horovod-dpsgd elastic"
 PORTS = range(15000, 30000)  # below those that Linux gives to outgoing connections
 KILLED = (-signal.SIGKILL, -signal.SIGTERM)
-HEALTHY_AFTER = 600.0  # seconds of life, after which earlier failures are forgotten
+HEALTHY_AFTER = 600.0  # seconds of uptime, after which earlier failures are forgotten
 STOPPING = {signal.SIGTERM: signal.SIGTERM, signal.SIGINT: signal.SIGTERM, signal.SIGUSR2: signal.SIGUSR2}  # sent as
 
 
 class Slot:
-    """One learner of this host, and those that replace it.
+    """One learner process on this host, and its replacements after restarts.
 
-    record: a file that the learner creates when it joins the job, and that gets its exit status. The learner
-        creates others beside it when it has the job's state, and when it has agreed on the end with the others.
+    record: a file that the learner creates when it joins the job. Its exit status is written there. Next to it, the
+        learner creates *.trains once it has the job's state, and *.finished once all have agreed that the job is done.
     """
 
     def __init__(self, command: list[str], environment: dict[str, str], folder: Path) -> None:
@@ -66,7 +66,7 @@ class Slot:
         return self.record.with_suffix(".trains").exists()
 
     def may_restart(self, max_restarts: int) -> bool:
-        """Count the end of the process; return whether another one should follow."""
+        """Record that the process has exited, and return whether to restart it."""
         status = self.process.returncode
         if time.monotonic() - self._started > HEALTHY_AFTER:
             self._failures = 0
@@ -113,7 +113,7 @@ def supervise(slots: list[Slot], done: Path, received: list[signal.Signals], arg
                 has_finished |= slot.record.with_suffix(".finished").exists()  # not after os._exit(0)
                 if not has_joined:
                     failure = 1
-                    _say(f"process {pid} ended without joining the job: it has not trained by a DecentralizedOptimizer")
+                    _say(f"process {pid} ended without joining the job: it has not trained with DecentralizedOptimizer")
                 continue
             restarts = not done.exists() and slot.may_restart(args.max_restarts)
             how = f"by signal {-status}" if status < 0 else f"with status {status}"
@@ -186,7 +186,7 @@ def free_address() -> options.Address:
     for port in random.sample(PORTS, 100):
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):  # else it is in use
             return options.Address("127.0.0.1", port)
-    raise MachineError("no free port was found at 127.0.0.1: give one by --meet")
+    raise MachineError("no free port was found at 127.0.0.1: pass one with --meet")
 
 
 def _arguments() -> argparse.Namespace:

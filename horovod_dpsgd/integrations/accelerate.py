@@ -47,7 +47,7 @@ DIVIDE_THE_MODEL = (DistributedType.DEEPSPEED, DistributedType.FSDP, Distributed
 class _Prepared(AcceleratedOptimizer):
     @property
     def step_was_skipped(self) -> bool:
-        """Schedulers wait after an overflow. accelerate knows one by a missing `step()`, but this learner averages."""
+        """Report an overflow to schedulers. accelerate infers one from a skipped `step()`, but here it always runs."""
         return bool(self.optimizer.has_overflowed)
 
 
@@ -110,7 +110,7 @@ class DecentralizedAccelerator(Accelerator):
         return tuple(prepared[order.index(index)] for index in range(len(args))) if len(args) > 1 else prepared
 
     def _priority(self, thing: object) -> int:
-        """In an elastic job the first loader is taken for that of training, so a shuffled one comes before others."""
+        """An elastic job assumes that the first loader is the training loader, so shuffled loaders come first."""
         is_in_order = isinstance(getattr(thing, "sampler", None), SequentialSampler)
         return 0 if isinstance(thing, nn.Module) else 2 if self._is_elastic and is_in_order else 1
 

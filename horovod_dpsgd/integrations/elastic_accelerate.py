@@ -24,7 +24,7 @@ PLAIN_SKIP = FunctionType(skip_first_batches.__code__, skip_first_batches.__glob
 
 
 def isolate(accelerator: Any) -> None:
-    """Make an accelerator count the places, but gather nothing. The main process is the learner that `is_first`."""
+    """Set the world size to the number of places, and disable gathering. The main process is the `is_first` learner."""
     if ranks_per_learner() > 1:
         raise MachineError("Trainer and accelerate need elastic learners of one rank: omit --ranks-per-learner")
     learners = connect()
@@ -36,7 +36,7 @@ def isolate(accelerator: Any) -> None:
 
     def wait_for_everyone(_state: object) -> None:
         if not accelerator.mean.is_pinned:  # else only the learner that writes a checkpoint makes this call
-            # Later learners get the means before the first step from a record: an empty one cannot pass for another
+            # Means before the first step are replayed for late joiners. An empty one cannot be confused with a real one
             learners.mean(torch.zeros(int(learners.membership.network.status.stage != Stage.STARTING), device="cpu"))
 
     # The classes are patched, not these objects: accelerate, Trainer and scripts create new `PartialState()` objects
@@ -61,10 +61,10 @@ def _skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:
 
 
 class TrainingLoader:
-    """Stands for a prepared loader. A pass over it lasts until the job is at the end of its epoch.
+    """Wraps a prepared loader. Iterating over it ends when the job, not this learner, finishes the epoch.
 
-    passes: how many the script has made. Those of epochs that the job has behind it are empty, so a new learner's
-        `for epoch in range(n)` ends with the others'. None for Trainer, whose passes cut one stream of batches.
+    passes: how often the script has iterated over it. Epochs that the job has finished yield nothing, so a new
+        learner's `for epoch in range(n)` ends with the others'. None for Trainer, which reads one continuous stream.
     """
 
     def __init__(self, loader: Any, accelerator: Any, passes: int | None) -> None:
@@ -76,7 +76,7 @@ class TrainingLoader:
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        """accelerate and Trainer ask isinstance, of several classes. Its own loaders fake `__class__` for that too."""
+        """Pass the isinstance checks of accelerate and Trainer. accelerate's own loaders use the same trick."""
         return type(self._loader)
 
     def __getattr__(self, name: str) -> Any:

@@ -92,7 +92,7 @@ def trainer_state(folder: Path) -> dict[str, Any] | None:
 
 
 def complete_checkpoint(wanted: Any, args: Any) -> Any:
-    """Return Trainer's argument `resume_from_checkpoint`, with the newest complete checkpoint for one that is not.
+    """Resolve Trainer's `resume_from_checkpoint`. If that checkpoint is incomplete, return the newest complete one.
 
     A learner may start while the job writes or deletes a checkpoint, or after all have died in writing one.
     """

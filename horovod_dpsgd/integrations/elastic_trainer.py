@@ -23,7 +23,7 @@ BEST = ("best_metric", "best_global_step", "best_model_checkpoint")  # of Traine
 
 
 class ElasticTrainer(Trainer):
-    """A mixin, after that of `decentralized`."""
+    """A mixin that `decentralized` adds in an elastic job."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -92,9 +92,10 @@ class ElasticTrainer(Trainer):
 
 
 class _JobFlow(DefaultFlowCallback):
-    """Decides by the job's step. Its state is what a new learner must know to stop with the others, and load the best.
+    """Schedules logging, evaluation and saving by the job's step, instead of this learner's.
 
-    own_steps: of this learner, since it has logged. is_asked_to_save: whether any learner has got a signal.
+    Its state dict lets a new learner stop together with the others, and load the best checkpoint.
+    own_steps: this learner's steps since it last logged. is_asked_to_save: whether any learner has received a signal.
     """
 
     def __init__(self, trainer: ElasticTrainer, steps_per_epoch: int) -> None:
@@ -140,7 +141,7 @@ class _JobFlow(DefaultFlowCallback):
             self.is_asked_to_save = bool(asked(self._before, step))
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """This learner's own epochs decide nothing."""
+        """Ignore this learner's own epochs: `on_step_end` handles those of the job."""
 
     def _stateful(self) -> list[Any]:
         return [each for each in self._trainer.callback_handler.callbacks if isinstance(each, ExportableState)]

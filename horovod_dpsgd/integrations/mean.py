@@ -104,7 +104,7 @@ class Mean:
         for optimizer in self.optimizers:
             algorithm = optimizer.algorithm
             optimizer.close()
-            if processes.is_elastic():  # which cannot gather, to see what differs
+            if processes.is_elastic():  # an elastic job cannot gather checksums to find the tensors that differ
                 average_([*algorithm.exchanged(), *running_statistics(algorithm.model)], algorithm.learners)
                 continue
             start_from_mean(algorithm.model, algorithm.learners)

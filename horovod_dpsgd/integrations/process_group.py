@@ -28,8 +28,8 @@ def imitate_torchrun() -> None:
     if size == 1 and not processes.is_elastic():
         return
     if not (torch.cuda.is_available() or other_accelerator()):
-        os.environ["ACCELERATE_USE_CPU"] = "true"  # or accelerate takes a learner without a GPU for the only process
-        os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # not "cpu:0", by which transformers 4 cannot load a checkpoint
+        os.environ["ACCELERATE_USE_CPU"] = "true"  # otherwise accelerate assumes that there is only one process
+        os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # with "cpu:0", transformers 4 cannot load a checkpoint
     if processes.is_elastic():
         _start_group_of_one(learners)
         return

@@ -18,7 +18,7 @@ def never_compiled(function: Function) -> Function:
 
 
 def private(owner: object, name: str, purpose: str) -> Any:
-    """Return an attribute that PyTorch does not promise. Raises MachineError if this release has none of that name."""
+    """Return a private attribute of PyTorch. Raises MachineError if this release does not have it."""
     if not hasattr(owner, name):
         raise MachineError(changed(name, purpose))
     return getattr(owner, name)

@@ -1,4 +1,4 @@
-"""Models under PyTorch's DistributedDataParallel (DDP): turn its averaging of gradients off, or confine it."""
+"""Models under PyTorch's DistributedDataParallel (DDP): disable its all-reduce, or limit it to a subgroup."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ _OFF: Any = property(lambda _model: False, lambda _model, _wanted: None)
 class Unsynchronized(DistributedDataParallel):
     """DDP that averages neither gradients nor buffers, as inside `no_sync()`, whatever the script sets.
 
-    Scripts that accumulate gradients set `require_backward_grad_sync` themselves. A property comes before the attribute
-    of the same name that DDP's constructor has made, and keeps its value for `synchronize`.
+    Scripts that accumulate gradients set `require_backward_grad_sync` themselves. The properties shadow the instance
+    attributes that DDP's constructor has set, so `synchronize` finds their values unchanged.
     """
 
     original: type[DistributedDataParallel] = DistributedDataParallel
@@ -48,7 +48,7 @@ class Unsynchronized(DistributedDataParallel):
             self.would_synchronize = before
 
     def join_hook(self, **_: Any) -> NoReturn:
-        raise RuntimeError("DPSGD has a join of its own: call optimizer.join() after the last batch of an epoch")
+        raise RuntimeError("DPSGD does not use DDP's Join: call optimizer.join() after the last batch of an epoch")
 
     def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
         """No optimizer averages the weights of a copy or a pickle, so these average gradients again."""
@@ -172,7 +172,7 @@ def synchronize(model: nn.Module) -> None:
 
 
 def _forget_graph(model: Any) -> None:
-    """Make DDP's reducer anew. It takes the backward passes that it did not average for parts of the static graph."""
+    """Rebuild DDP's reducer, which has recorded the unsynchronized backward passes as part of the static graph."""
     part = functools.partial(private, model, purpose="let DistributedDataParallel with a static graph continue")
     hooks, model._comm_hooks = part("_comm_hooks"), []
     part("_remove_autograd_hooks")()

@@ -2,10 +2,10 @@
 
 Such a script sees a group, but it is made only when a call needs it: making one is collective, takes memory on a GPU,
 and rules out the script's own `init_process_group()`. Scripts may have imported PyTorch's functions by name, so these
-are not replaced. All of them read `group.WORLD`, and this module answers there, by who asks.
+are not replaced. All of them read `group.WORLD`, so this module replaces that property instead.
 
-The answer has to depend on the caller: a script's `is_initialized()` must be true, or it would not divide its data, but
-a library that hears the same would wait for all ranks in a call that only one makes. PyTorch has no hook for either.
+Its value has to depend on the caller: a script's `is_initialized()` must be true, or it would not divide its data, but
+a library that also got true would wait for all ranks in a call that only one makes. PyTorch has no hook for either.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from horovod_dpsgd.pytorch import private
 
 C10D = "torch.distributed.distributed_c10d"
 DECORATOR = ("torch.distributed.c10d_logger", "wrapper")  # around most of its functions
-# These learn of a group only once it exists. They would wait for all ranks where one rank evaluates or saves
-UNTOLD = ("torchmetrics.", "torch.", "horovod_dpsgd.")
-TOLD = ("torch.nn.",)  # SyncBatchNorm
+# These packages see a group only once it exists. Otherwise they would hang when a single rank evaluates or saves
+HIDDEN_FROM = ("torchmetrics.", "torch.", "horovod_dpsgd.")
+VISIBLE_TO = ("torch.nn.",)  # the exception, for SyncBatchNorm
 
 _WORLD = vars(type(distributed.group)).get("WORLD")
 
@@ -32,7 +32,7 @@ _WORLD = vars(type(distributed.group)).get("WORLD")
 def promise(make: Callable[[], None], rank: int, size: int) -> None:
     """Act as if there were a default group until the script makes or destroys one. make: makes it, collectively."""
     read, write = (private(_WORLD, name, "offer a default process group") for name in ("fget", "fset"))
-    process, outline = os.getpid(), SimpleNamespace(rank=lambda: rank, size=lambda: size)
+    process, placeholder = os.getpid(), SimpleNamespace(rank=lambda: rank, size=lambda: size)
     is_made = has_existed = False
 
     def world(owner: type) -> Any:
@@ -47,11 +47,11 @@ def promise(make: Callable[[], None], rank: int, size: int) -> None:
         if has_existed:
             return group
         call, caller = _call_and_caller(frame)
-        is_untold = caller.startswith(UNTOLD) and not caller.startswith(TOLD)
-        if call == "init_process_group" or (call in ("is_initialized", "") and is_untold):
+        is_hidden = caller.startswith(HIDDEN_FROM) and not caller.startswith(VISIBLE_TO)
+        if call == "init_process_group" or (call in ("is_initialized", "") and is_hidden):
             return None
         if call in ("is_initialized", "get_rank", "get_world_size"):
-            return outline
+            return placeholder
         if os.getpid() != process:  # a worker of a DataLoader
             return None
         if call == "destroy_process_group":  # it needs something to destroy

@@ -24,7 +24,7 @@ def gpu_name(index: int) -> str:
 
 
 class Readback:
-    """Starts to copy a tensor to host memory. If the host waits for the GPU before `result`, that call does not."""
+    """An asynchronous copy to host memory. `result` does not block if the GPU has been synchronized since."""
 
     def __init__(self, tensor: Tensor) -> None:
         self._copy = tensor.detach().to("cpu", non_blocking=tensor.is_cuda)

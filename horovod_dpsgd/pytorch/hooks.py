@@ -33,7 +33,7 @@ def after_gradient(parameter: torch.Tensor, call: Callable[[torch.Tensor], None]
 
 
 def after_state_dict(model: nn.Module, taken: Callable[[], None], pickled: Callable[[], None]) -> RemovableHandle:
-    """Call `taken` whenever the model's state dict is made, and `pickled` when `torch.save` writes such a one."""
+    """Call `taken` whenever the model's state dict is made, and `pickled` when `torch.save` writes that dict."""
 
     def mark(state: dict[str, Any], prefix: str, metadata: dict[str, Any]) -> None:
         taken()
@@ -70,7 +70,7 @@ class _Metadata(dict[str, Any]):
 
 
 def _leave_out_of_copies(hooks: OrderedDict[int, Any]) -> None:
-    """Let copies and pickles of a model's `hooks` be without those of this module.
+    """Exclude this module's hooks from copies and pickles of a model's `hooks` dictionary.
 
     torch.compile(fullgraph=True) and torch.jit.script accept none. The dictionary itself must stay, because the handles
     of other hooks refer to it. Both copy and pickle ask an object, and not just its class, for `__reduce_ex__`.

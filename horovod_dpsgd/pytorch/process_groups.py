@@ -64,7 +64,7 @@ def forget_addresses() -> None:
     the old addresses there, and fail to connect (pytorch/pytorch#135712).
     """
     if distributed.is_torchelastic_launched() and not os.environ.get("TORCH_GLOO_LAZY_INIT"):  # that reads them later
-        for group, (_, store) in _of_script().items():
+        for group, (_, store) in _script_groups().items():
             for device in ("cpu", "cuda"):
                 store.delete_key(f"{device}//0/{group.rank()}")
             if group.rank() == 0:  # NCCL has one address for a group. Its key has changed with PyTorch 2.16
@@ -72,7 +72,7 @@ def forget_addresses() -> None:
                 store.delete_key("cuda//0/nccl_storekey_0")
 
 
-def _of_script() -> dict[distributed.ProcessGroup, tuple[str, distributed.Store]]:
+def _script_groups() -> dict[distributed.ProcessGroup, tuple[str, distributed.Store]]:
     """Return the script's process groups that have a store, with the name of the backend and the store of each."""
     groups = dict(private(distributed_c10d, "_world", "find the script's process groups").pg_map)
     return {group: (name, store) for group, (name, store) in groups.items() if name not in ("mpi", "fake")}
@@ -81,13 +81,13 @@ def _of_script() -> dict[distributed.ProcessGroup, tuple[str, distributed.Store]
 def collectives_so_far() -> int:
     """Return a number that grows with each collective call in a process group of the script, by any thread."""
     purpose = "notice optimizers that work over ranks"
-    return sum(private(group, "_get_sequence_number_for_group", purpose)() for group in _of_script())
+    return sum(private(group, "_get_sequence_number_for_group", purpose)() for group in _script_groups())
 
 
 def collectives_of_all_ranks() -> int:
     """Return the number of calls that the script has begun in the default process group. Any thread may ask."""
     world = private(distributed_c10d, "_world", "find the script's process groups").default_pg
-    if world not in _of_script():
+    if world not in _script_groups():
         return 0
     return int(private(world, "_get_sequence_number_for_group", "keep learners in step when one skips an update")())
 

@@ -1,6 +1,6 @@
 """What `torch.amp.GradScaler` tells an optimizer that unscales gradients itself.
 
-With other optimizers it leaves `step()` out after an overflow. A learner has to average in that step, too.
+With other optimizers it skips `step()` after an overflow. A learner has to average in that step, too.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ log = logging.getLogger(__name__)
 
 
 def ask_for_every_step(optimizer: Any, wanted: bool = True) -> None:
-    """Let GradScaler call the optimizer's `step` after an overflow, too. That has to call `unscale`."""
-    optimizer._step_supports_amp_scaling = wanted and _is_understood()
+    """Make GradScaler call the optimizer's `step` even after an overflow. `step` must then call `unscale`."""
+    optimizer._step_supports_amp_scaling = wanted and _is_supported()
 
 
 def prefetch(optimizer: object) -> None:
-    """In `step`, before the host waits for the GPU for another reason: spare `unscale` a second wait."""
+    """Start copying the overflow flag to the host, so that `unscale` need not synchronize the GPU a second time."""
     if isinstance(found_inf := vars(optimizer).get("found_inf"), Tensor):
         vars(optimizer)["found_inf"] = Readback(found_inf)  # GradScaler deletes the attribute after the step
 
@@ -43,7 +43,7 @@ def unscale(optimizer: object, parameters: Iterable[Tensor]) -> bool:
 
 
 @functools.cache
-def _is_understood() -> bool:
+def _is_supported() -> bool:
     """Try GradScaler on a single number: if its names had changed, scaled gradients would be applied silently."""
     if (_Probe(8.0).seen(), _Probe(torch.inf).seen()) == ((True, 2.0), (False, torch.inf)):
         return True
@@ -52,7 +52,7 @@ def _is_understood() -> bool:
 
 
 class _Probe:
-    """Stands for an optimizer of one weight, whose gradient is scaled by 4."""
+    """A fake optimizer with one weight, whose gradient is scaled by 4."""
 
     _step_supports_amp_scaling = True
 

@@ -22,7 +22,7 @@ def is_called_by_dcp() -> bool:
 
 
 def wait_for_staging() -> None:
-    """Return when DCP's `async_save` copies no tensors in the background any more.
+    """Wait until DCP's `async_save` has finished copying tensors in the background.
 
     Nothing lists the stagers that a script has made, so they are looked for among all objects, if a thread pool runs.
     """

@@ -19,7 +19,7 @@ from horovod_dpsgd.script.schedules import SchedulerCorrection, schedulers_among
 
 log = logging.getLogger(__name__)
 
-FEW = 1 / 3  # of an equal share of the batches
+MIN_SHARE = 1 / 3  # warn about a learner with less than this fraction of an equal share of the batches
 WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: others' batch counts may take a heartbeat
 
 
@@ -27,7 +27,7 @@ class AsynchronousRun(ElasticRun):
     def __init__(self, participant: Participant) -> None:
         super().__init__(participant)
         self._membership.mean_index = self._mean_index
-        self._count, self._shares = self._membership.count, Shares(self._membership)
+        self._count, self._shares = self._membership.count, BatchShareCheck(self._membership)
         self._schedules: dict[int, SchedulerCorrection] = {}  # by the id of the scheduler
         self._began_at = self._saved_for = 0
         self._lag = self._stale  # after a short partition the counts add up
@@ -112,11 +112,11 @@ class AsynchronousRun(ElasticRun):
         return index
 
 
-class Shares:
-    """Names a learner that trains on far fewer batches than the others, once."""
+class BatchShareCheck:
+    """Warns once about each learner that trains on far fewer batches than the others."""
 
     def __init__(self, membership: Membership) -> None:
-        self._membership, self._named = membership, set[int]()
+        self._membership, self._warned = membership, set[int]()
         self._watched: tuple[dict[int, Peer], int] | None = None  # the other learners, and the origin of the counts
 
     def check(self) -> None:
@@ -128,9 +128,9 @@ class Shares:
         total, is_early = sum(batches.values()), time.monotonic() < self._since + WATCHED_SECONDS
         if is_early or total < WATCHED_STEPS * len(batches) or not membership.is_first:
             return
-        for place in batches.keys() - self._named:
-            if batches[place] < FEW * total / len(batches):
-                self._named.add(place)
+        for place in batches.keys() - self._warned:
+            if batches[place] < MIN_SHARE * total / len(batches):
+                self._warned.add(place)
                 log.warning(
                     "learner %d has trained on %.0f %% of the batches instead of %.0f %%. If it has its own part of "
                     "the data, the model hardly learns that part. Let every learner draw from all data (with a "

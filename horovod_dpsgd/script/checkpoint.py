@@ -32,8 +32,8 @@ log = logging.getLogger(__name__)
 def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callable[[], object]) -> bool:
     """Call `write` on the first learner, and on the next if that one dies in it. Collective.
 
-    Returns False on all learners if `write` does. It needs only means, which an elastic job completes without the dead,
-    and after which it chooses the first learner anew.
+    Returns False on all learners if `write` does. It communicates only through means: an elastic job completes these
+    without its dead learners, and then chooses a new first learner.
     """
     for _ in range(learners.size):
         if outcome := learners.mean_of((-1 if write() is False else 1) if is_writer() else 0):
@@ -61,9 +61,9 @@ class Checkpoint:
         self._folder = CheckpointFolder(folder.expanduser().absolute(), job)
         self._writer: threading.Thread | None = None
         self._problem: str | None = None  # why this learner's last write has failed
-        self._left_to_other = 0  # the training in the last checkpoint, if another learner was to write it
+        self._left_to_other = 0  # the batch count of the last checkpoint, if another learner was to write it
         self._saved_classes: list[str] = []
-        self._checked = 0  # registered objects
+        self._checked = 0  # how many registered objects have been checked
         run.on_step = _not_entered
 
     @contextmanager
@@ -162,7 +162,7 @@ class Checkpoint:
             self._writer.join()
 
     def _snapshot(self) -> dict[str, Any]:
-        """Return a state that training does not change."""
+        """Return a copy of the state that later steps do not modify."""
         state = self._run.checkpoint()
         optimizer = state["optimizer"]  # its tensors are copies, but not those inside tuples or other objects
         optimizer["state"] = map_state(lambda x: x if torch.is_tensor(x) else copy.deepcopy(x), optimizer["state"])

@@ -1,7 +1,7 @@
 """The files of `checkpointing()`: the newest checkpoint, and the one before it in case the newest is damaged.
 
-A file's name holds the training that it has seen (`Progress.batches`). The one with most is loaded, and a writer
-deletes only those with less. So no lock is needed, and a writer that was suspended or cut off can do no harm.
+A file's name holds the number of batches trained on (`Progress.batches`). The highest count is loaded, and a writer
+deletes only lower ones. So no lock is needed, and a writer that was suspended or cut off can do no harm.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class CheckpointFolder:
         self._at_start: set[Path] = set()
 
     def load(self, batches: int) -> Any:
-        """Return the newest intact checkpoint, or None if none has seen more training than `batches`."""
+        """Return the newest intact checkpoint, or None if none has a batch count above `batches`."""
         self._check_writable()
         damaged: dict[Path, str] = {}
         state = None
@@ -61,7 +61,7 @@ class CheckpointFolder:
         return state
 
     def save(self, state: dict[str, Any], batches: int) -> Path | None:
-        """Return the new file, or None if this job has saved as much training. Raises CheckpointError or OSError."""
+        """Return the new file, or None if this job has saved one as recent. Raises CheckpointError or OSError."""
         files = self._files(NAME)
         for path in [path for path in files if self._is_of_another_run(path)]:
             problem = f"another run has saved {path} meanwhile: give each run a folder of its own"
@@ -79,13 +79,13 @@ class CheckpointFolder:
         return path
 
     def holds(self, batches: int) -> bool:
-        """Return whether there is a checkpoint that has seen so much training."""
+        """Return whether there is a checkpoint with a batch count of at least `batches`."""
         return any(count >= batches for count in self._files(NAME).values())
 
     def _is_of_another_run(self, path: Path) -> bool:
         try:
             return path not in self._at_start and peek(path).get("job") != self._job
-        except UNREADABLE:  # it has just been deleted, or it is of no use to anybody
+        except UNREADABLE:  # it has just been deleted, or it is damaged
             return False
 
     def _check_writable(self) -> None:
@@ -98,5 +98,5 @@ class CheckpointFolder:
             raise MachineError(f"checkpoints cannot be written to {self.path} and renamed there: {error}") from None
 
     def _files(self, pattern: re.Pattern[str]) -> dict[Path, int]:
-        """Return the matching files, the oldest first, with the training in their names."""
+        """Return the matching files, the oldest first, with the batch counts in their names."""
         return {path: int(match[1]) for path in sorted(self.path.glob("*")) if (match := pattern.fullmatch(path.name))}

@@ -36,7 +36,7 @@ def choose_algorithm(
         return ADPSGD, 1
     if name != "ssgd":
         return DPSGD if len(members) == job.size else partial(MultiRankDPSGD, members=members), len(members[0])
-    if job.rank == 0:  # the word may be left over from another run
+    if job.rank == 0:  # the variable may be left over from another run
         log.warning("%s=ssgd is set: gradients are averaged, and no weights", ALGO)
     return partial(SSGD, way=AfterBackward), 1
 

@@ -15,7 +15,7 @@ class StateDictCallers:
 
     def __init__(self, learners: Learners) -> None:
         self._learners, self._mailbox = learners, learners.group.mailbox()
-        self._alone_at: set[int] = set()  # the steps at which rank 0 has gone on alone
+        self._alone_at: set[int] = set()  # the steps at which rank 0 has continued alone
 
     def are_all(self, step: int) -> bool:
         """Return whether all ranks are in this call."""

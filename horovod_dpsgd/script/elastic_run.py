@@ -1,9 +1,9 @@
 """A learner's part in an elastic job. The step itself is that of a fixed group.
 
-A new learner joins in two stages, so that nobody waits while its state travels, or while it warms up. When the script
-first asks for the step, it takes over a whole state. In its first `step()` it asks how far the job has come since,
-which is a small message, and only from then on is it waited for. If the job has come far, its weights would set the
-others back. It then gets current ones, and for that one transfer the job waits.
+A new learner joins in two stages, so that nobody waits while it downloads the state or warms up. It fetches the full
+state when the script first reads the step. In its first `step()` it fetches only the job's progress, a small message,
+and from then on the others wait for it. If the job has advanced a lot in between, the learner's stale weights would
+harm the average. It then fetches current weights, and the job waits for that one transfer.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class ElasticRun(Run):
         refuse(what, instead)
 
     def load_optimizer(self, state: dict[str, Any], is_for_all: bool = False) -> None:
-        """Once this learner has joined, the job's step stays, unless a script that is still starting loads a later."""
+        """After joining, keep the job's step, unless the script loads a later checkpoint before its first step."""
         stage, saved = self._network.status.stage, state.get(DECENTRALIZED)
         if stage == Stage.STARTING or saved is None:
             super().load_optimizer(state)
@@ -146,7 +146,7 @@ class ElasticRun(Run):
     # Joining
 
     def _enter(self) -> bool:
-        """At first use, after the script has loaded its checkpoint. Returns whether the learner got other weights."""
+        """Join the job on first use, after the script's own resume. Returns whether the weights were replaced."""
         if self._network.status.stage != Stage.STARTING:
             return False
         membership, step = self._membership, super().step
@@ -272,7 +272,7 @@ class ElasticRun(Run):
         pack(self._state({"part": PROGRESS}))
         has_schedule = "initial_lr" in self.algorithm.optimizer.param_groups[0]
         if has_schedule and not any(hasattr(thing, "optimizer") for thing in self.registered):
-            log.warning("a new learner would begin the schedule anew: call optimizer.register_state(scheduler)")
+            log.warning("a new learner would restart the LR schedule: call optimizer.register_state(scheduler)")
 
 
 def _is_ahead(step: int, batches: int, job: dict[str, Any], slack: int) -> bool:
@@ -306,7 +306,7 @@ def check_options(algorithm: str | None) -> None:
 
 
 def _layout(algorithm: Decentralized) -> dict[str, Any]:
-    """Return what has to be equal on all learners. A function of the step is compared by its first values."""
+    """Return the settings that must match on all learners. A schedule is compared by its first few values."""
     topology, settings = algorithm.topology, algorithm.settings
     options = {field.name: getattr(settings.mixing, field.name) for field in fields(settings.mixing)}
     options |= {"asynchronous": algorithm.asynchronous, "rescale_updates": bool(settings.rescale_updates)}

@@ -1,4 +1,4 @@
-"""Epochs that follow the job's step: a learner that resumes, or joins an elastic job, reads on where the job is."""
+"""Epochs that follow the job's step: a learner that resumes or joins continues at the job's position in the data."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ class Epochs:
     ) -> Iterator[tuple[int, Iterator[Any]]]:
         """Yield what is left of `count` epochs.
 
-        stop_at: is told the step at which each of them ends.
-        note_ends: is told after its last batch how many epochs have ended: a straggler skips those that are over.
+        stop_at: called with the step at which each epoch ends.
+        note_ends: called after an epoch's last batch with the number of epochs that ended. A straggler may skip some.
         """
         if self._is_one_pass and not self._progress.own_steps and 0 < self._position() < count * self._steps:
             log.warning("epochs() does not skip the batches of an iterator: seed or position it by steps_taken")

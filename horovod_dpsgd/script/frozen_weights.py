@@ -1,4 +1,4 @@
-"""What the optimizer's state dict holds of the model: not a large frozen base, which the script has anyway."""
+"""The model weights in the optimizer's state dict. A large frozen base is left out: the script loads it itself."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from horovod_dpsgd.system.processes import is_elastic
 
 
 def before_new_optimizer(job: Learners, model: nn.Module) -> None:
-    """Warn of a start that the script will not have meant, and close what no learner uses any more. Collective."""
+    """Warn about likely setup mistakes, and close the optimizers that all learners have dropped. Collective."""
     if job.size == 1 and TORCHRUN in os.environ and not is_elastic():
         log.warning("torchrun has started one process, which averages with nobody: give it --nproc-per-node")
     if job.size > 1 and job.rank == 0 and any(other.usage.steps for other in of_model(model, job.group)):
@@ -37,6 +37,7 @@ def before_new_optimizer(job: Learners, model: nn.Module) -> None:
 
 
 def close_at_exit(job: Group) -> None:
+    """The exit handler: close the optimizers that are still open."""
     for participant in open_in[job][::-1]:
         participant.usage.warn_at_exit()
         if job.uses_mpi and isinstance(participant.algorithm, Decentralized):

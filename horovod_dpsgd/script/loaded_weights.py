@@ -1,6 +1,6 @@
 """Notice weights that a script loads in the middle of a round of local steps.
 
-An outer optimizer would take the jump for progress, and a delayed exchange would add a difference between weights that
+An outer optimizer would treat the jump as progress, and a delayed exchange would add a difference between weights that
 were discarded. Small changes in every step, such as clipping, are part of training and do not count.
 """
 

@@ -51,7 +51,7 @@ def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[No
 
 
 def modules_and_tensors(things: Iterable[Weights]) -> tuple[list[nn.Module], list[Tensor]]:
-    """Return the modules in nested lists and dictionaries, and the tensors that have a mean, the modules' too."""
+    """Return the modules in nested lists and dictionaries, and all floating-point tensors and parameters in them."""
     leaves = list(leaves_of(things))
     tensors = (t for leaf in leaves for t in (leaf.parameters() if isinstance(leaf, nn.Module) else [leaf]))
     modules = [leaf for leaf in leaves if isinstance(leaf, nn.Module)]

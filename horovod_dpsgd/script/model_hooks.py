@@ -14,7 +14,7 @@ from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.pytorch import ddp, devices, hooks
 from horovod_dpsgd.script.warnings import log
 
-APART = 3  # steps between two evaluations, at least. Passes in every step are part of training: a teacher's, an actor's
+MIN_EVAL_INTERVAL = 3  # steps. More frequent passes in evaluation mode are part of training, as with a teacher model
 
 
 class ModelUsage:
@@ -57,7 +57,7 @@ class ModelUsage:
             log.warning("DecentralizedOptimizer.step() was never called: nothing has been averaged")
 
     def warn_at_exit(self) -> None:
-        """Warn of a use after the last step that might have been part of training, had more steps followed."""
+        """Warn if the model was used after the last step. Only now is it clear that this was not part of training."""
         if self._maybe_used_at == self.steps != self.checkpoint_at and not self._has_averaged:
             self.warn("saved or evaluated")
 
@@ -84,7 +84,7 @@ class ModelUsage:
         elif self._model.training or torch.is_grad_enabled():
             self._note_possible_use()
         else:
-            if self.steps >= self._evaluated_at + APART and not self._has_averaged:
+            if self.steps >= self._evaluated_at + MIN_EVAL_INTERVAL and not self._has_averaged:
                 self.warn("evaluated")
             self._evaluated_at = self.steps
 

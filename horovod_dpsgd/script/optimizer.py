@@ -166,7 +166,7 @@ class DecentralizedOptimizer(Wrapper):
         `*args` and `**kwargs` are passed to the wrapped optimizer. Raises `RuntimeError` after `close()`.
         """
         if callable(closure):
-            return self._step_by(closure, *args, **kwargs)
+            return self._step_with_closure(closure, *args, **kwargs)
         args = args if closure is None and not args else (closure, *args)
         if not getattr(self, "state", None) and is_called_by_dcp():  # which only lets the optimizer make its state
             return self.optimizer.step()
@@ -186,7 +186,7 @@ class DecentralizedOptimizer(Wrapper):
         self.participant.note_gradients_used()
         return None
 
-    def _step_by(self, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
+    def _step_with_closure(self, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
         """Take a step whose gradients a closure computes.
 
         LBFGS, and optimizers that are not PyTorch's own, may call it several times, at different weights. Their change
@@ -372,4 +372,4 @@ KEYWORDS = list(inspect.signature(DecentralizedOptimizer).parameters)[2:]  # tho
 
 
 def _nothing() -> None:
-    """Stands for `Shards.refresh` where a learner has a whole model."""
+    """Replaces `Shards.refresh` for a model that is not sharded."""

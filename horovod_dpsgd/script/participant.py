@@ -1,4 +1,4 @@
-"""One optimizer's part in the exchange: when it publishes and mixes, and how it follows what the script does."""
+"""One optimizer's part in the exchange: when it publishes and averages, and how it tracks the script's changes."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ class Participant:
     job: all processes. refresh: call it before and after the weights of a sharded model are used.
     run: returns the optimizer's hooks, or None once the script has dropped the optimizer (see `lifetime`).
     is_published: whether the algorithm has begun its current step. is_stepping: whether the script has, too.
-    shares_parameters: whether another optimizer mixes some of them too, which would outdate an early copy.
-    gradients: those of this learner's ranks, if it has several.
+    shares_parameters: whether another optimizer also averages some parameters, so that an early copy would be stale.
+    gradients: averages the gradients among this learner's ranks, if it has several.
     """
 
     def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, refresh: Callable[[], None]) -> None:
@@ -72,7 +72,7 @@ class Participant:
             self._observers.insert(0, WeightLoadDetector(algorithm))  # these keep weights from the start of a round
         self.is_published = self.is_stepping = self.is_closed = self.shares_parameters = False
         self._joined_at = 0  # the step of the last join
-        self._thread = threading.current_thread()  # that trains
+        self._thread = threading.current_thread()  # the training thread
         open_in[job].append(self)
         self.note_new_exchange()
 
@@ -93,7 +93,7 @@ class Participant:
                 self.algorithm.begin_step()
 
     def publish_if_safe(self) -> None:
-        """Publish at the script's request. One that asks before it changes its weights would lose every average."""
+        """Publish at the script's request, unless it changes its weights afterwards, which would lose the average."""
         is_ready = self.state_sync.is_reached and not (self.is_closed or self.shares_parameters)
         if is_ready and not (self.timing.has_changed_lately() or self.skips.is_ahead()):
             self.publish()
@@ -197,7 +197,7 @@ class Participant:
             self.agree()
             for most in self.joining.join():
                 behind = [pair for pair in zip(together, most, strict=True) if pair[0].algorithm.step < pair[1]]
-                due = min(behind, key=lambda pair: pair[0]._share_of(pair[1]))[0]
+                due = min(behind, key=lambda pair: pair[0]._fraction_done(pair[1]))[0]
                 # A learner's ranks may learn of the steps of several optimizers in different orders
                 (self._stepping(Phase.STEP, due.algorithm.optimizer) or due)._step_in_join(together)
         for other in together:
@@ -218,8 +218,8 @@ class Participant:
         optimizer = self.gradients and self.gradients.optimizer_of(self.gradients.synchronize(phase, proposed))
         return next((other for other in open_in[self.job] if other.algorithm.optimizer is optimizer), None)
 
-    def _share_of(self, goal: int) -> tuple[float, int]:
-        """Return how far this optimizer is, relative to its steps: one may take five for each of another."""
+    def _fraction_done(self, goal: int) -> tuple[float, int]:
+        """Return the fraction of the steps to `goal` that is done. Optimizers may step at different rates."""
         taken = self.algorithm.step - self._joined_at
         return (taken + 1) / (goal - self._joined_at), taken
 
@@ -310,7 +310,7 @@ class Participant:
             algorithm.learners.whereabouts.steps -= 1
 
     def update_only(self, has_gradients: bool, *args: Any, **kwargs: Any) -> None:
-        """Let the optimizer update, in a step whose average was taken for a skip that the script did not make."""
+        """Update without averaging. This step has already averaged, because it was wrongly presumed to be skipped."""
         if has_gradients:
             with self.algorithm.rescaled():
                 self.algorithm.optimizer.step(*args, **kwargs)

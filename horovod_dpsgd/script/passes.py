@@ -39,7 +39,7 @@ class PassCounter:
         self._watched: Tensor | None = None
         self._handle: RemovableHandle | None = None
         self._recent: deque[StepCounts] = deque(maxlen=RECENT)
-        self.usual = StepCounts()  # the least that recent steps had
+        self.usual = StepCounts()  # the minimum of each count over the recent steps
         self._steps = 0
         self.is_paused = self._has_ddp = False
         self.reset()

@@ -12,12 +12,12 @@ SAVED = ("batches", "size", "epoch_steps", "epoch_batches", "offset", "read")
 class Progress:
     """The part of the optimizer's state that counts training and data.
 
-    batches: the steps of all learners together. Of two states, the one with more has seen more training.
-    size, epoch_steps, epoch_batches: the number of learners, and the length that an epoch has with so many.
+    batches: the number of batches that all learners together have trained on. It tells which of two states is newer.
+    size, epoch_steps, epoch_batches: the number of learners, and the length of an epoch with that many learners.
     offset: added to the step, it gives the position in the epochs. It is 0 unless `size` has changed.
     read: the batches of the current pass over the loader that finished steps have used.
-    pending, taken, own_steps: not saved. The batches that this process has drawn since its last step, and in its
-        current pass; and its steps.
+    pending, taken: not saved. The batches that this process has read since its last step, and in its current pass.
+    own_steps: not saved. The steps that this process has taken.
     began_at: not saved. In an asynchronous job, the job's step at which this learner's last step began.
     """
 
@@ -28,7 +28,7 @@ class Progress:
         self.began_at: int | None = None
 
     def count_ranks(self, size: int) -> None:
-        """Before a state is loaded: set among how many processes the data is divided, if a learner has several."""
+        """Set the number of processes that divide the data, if a learner has several. Call it before any load."""
         self._learners = self.size = size
 
     def state_dict(self) -> dict[str, int]:

@@ -27,8 +27,8 @@ NOTICE = 8  # steps between two checks for a learner's request to publish late
 def must_agree(algorithm: Adaptable) -> bool:
     """Return whether all learners must publish at the same point of a step.
 
-    NCCL's send is a kernel that waits for the partner. A rank that synchronizes with it would never reach a collective
-    call in which a partner waits that publishes later.
+    NCCL's send kernel blocks until the partner publishes too. If a rank synchronizes its GPU while that partner waits
+    in a collective call before it publishes, both deadlock.
     """
     group = algorithm.learners.group
     return algorithm.parameters.device.type != "cpu" and not group.uses_mpi and group.size > 1
@@ -56,7 +56,7 @@ class PublishTiming:
         self._has_failed = False
 
     def note_forward(self) -> None:
-        """Only the trial counts: a later pass may be that of a single rank, which plots the model."""
+        """Record a forward pass, but only during the trial: later a single rank may run one, for a plot for example."""
         self.sees_forward |= self._is_on_trial
 
     def may_publish(self) -> bool:

@@ -22,9 +22,9 @@ _data_states: WeakSet[DataState] = WeakSet()
 
 
 class DataState:
-    """Stands for a dataset, sampler or loader, and shares the entries of its state that belong to the whole job.
+    """Wraps a dataset, sampler or loader, and shares only those entries of its state that apply to the whole job.
 
-    A learner keeps the entries that were not the sender's at the start, such as a rank or a random state: with a copy
+    A learner keeps the entries that differed from the sender's at the start, such as a rank or a random state, or
     it would repeat the sender's batches. It also keeps those that change while `epochs()` reads, which finds the
     position by itself. A loader's state is only a position.
     """

@@ -28,7 +28,7 @@ from horovod_dpsgd.system import processes
 def stateful(thing: Any) -> Any:
     """Return the object that saves and loads the state of a registered one. Raises TypeError if it has no state."""
     if not (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
-        raise TypeError(f"a {type(thing).__name__} has no state_dict() and load_state_dict() to register it by")
+        raise TypeError(f"a {type(thing).__name__} has no state_dict() and load_state_dict(), so it cannot be saved")
     return registered.DataState(thing) if isinstance(thing, DataLoader | Dataset | Sampler) else thing
 
 
@@ -53,7 +53,7 @@ class Run:
         self.on_step: Callable[[int, int], None] | None = None
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
         self._last_step = self.loads = 0
-        self._has_jumped = True  # the step is not the successor of the last
+        self._has_jumped = True  # whether the step was set, by a load or a join, instead of incremented
         participant.run = weakref.ref(self)
 
     @property
@@ -154,7 +154,7 @@ class Run:
         return self.participant.agree()
 
     def begin_step(self) -> None:
-        """Called before the weights are mixed. The script has then stepped its schedulers as often as the optimizer."""
+        """Called before the average. At this point the script has stepped its schedulers as often as the optimizer."""
         last = self.algorithm.step if self._has_jumped else self._last_step
         self._last_step, self._has_jumped = self.algorithm.step, False
         if self.on_step:

@@ -1,4 +1,4 @@
-"""Keep learning-rate schedulers at the job's step, when a learner's step advances that by none, or by several."""
+"""Keep learning rate schedulers at the job's step, which may advance by zero or several during one local step."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class SchedulerCorrection:
 
     def __init__(self, scheduler: LRScheduler) -> None:
         self._scheduler, self._is_per_step, self._missed = scheduler, False, 0
-        self._has_rested = self._is_due = False  # whether a step has left it alone; whether `correct` is to come
+        self._was_idle = self._is_due = False  # whether a step has not advanced it; whether `correct` is pending
 
     def note_step(self, advance: int) -> None:
         """Call it after a learner's step, before the script steps the scheduler. advance: the job's steps in it."""
@@ -26,7 +26,7 @@ class SchedulerCorrection:
 
     def note_ends(self, ends: int) -> None:
         """Call it between the last batch of an epoch and the script's code after it. ends: the epochs that are over."""
-        self._is_per_step |= _position(self._scheduler) > self._position and not self._has_rested
+        self._is_per_step |= _position(self._scheduler) > self._position and not self._was_idle
         self._ends = ends
 
     def correct(self, is_at_stop: bool) -> None:
@@ -39,7 +39,7 @@ class SchedulerCorrection:
         scheduler, self._is_due = self._scheduler, False
         moved = _position(scheduler) - self._position  # accelerate steps it once for each learner
         if moved <= 0:
-            self._has_rested = True
+            self._was_idle = True
             return
         self._is_per_step |= not (is_at_stop or self._ends)
         self._missed += moved * max(0, self._advance - 1)

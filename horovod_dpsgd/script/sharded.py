@@ -54,7 +54,7 @@ def replicas(learners: Learners, mesh: DeviceMesh) -> Learners:
     if mesh.ndim != 1:
         raise ValueError(f'the mesh has {mesh.ndim} dimensions: give the one over the replicas, as mesh["replicate"]')
     if not isinstance(learners.group, TorchGroup):
-        raise MachineError("shards are averaged by torch.distributed: start the script by torchrun")
+        raise MachineError("shards are averaged by torch.distributed: start the script with torchrun")
     return subgroups.among(learners, mesh.mesh.tolist())
 
 
@@ -73,7 +73,7 @@ class Shards(nn.Module):
             self.register_buffer(name.replace(".", "/"), buffer)
 
     def _reshard(self) -> None:
-        """Let the model forget what it has gathered from other shards: the next forward pass gathers new weights."""
+        """Free the all-gathered weights, so that the next forward pass gathers current ones."""
         model = self._model()
         for module in model.modules() if model is not None else ():
             if isinstance(module, FSDPModule):
@@ -81,7 +81,7 @@ class Shards(nn.Module):
 
     @torch.no_grad()
     def refresh(self) -> None:
-        """Point to the memory that the shards and their gradients have now: PyTorch moves them at times."""
+        """Point to the current memory of the shards and their gradients, which PyTorch may have reallocated."""
         self._reshard()
         for p, shard in self.of.items():
             shard.data = _local(p)

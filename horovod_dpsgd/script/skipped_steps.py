@@ -115,7 +115,7 @@ class SkipDetector:
     # The script's steps
 
     def begin_step(self, has_closure: bool = False) -> bool:
-        """Call it when the script begins a step. Returns False if a presumed skip has stood for this step."""
+        """Call it when the script begins a step. Returns False if it has already averaged, as a presumed skip."""
         is_made_up = self._is_presumed_now and not self.passes.has_continued  # `zero_grad()`, and then `step()`
         if not has_closure and (is_made_up or self.is_ahead()):
             self._withdraw_presumption()
@@ -154,7 +154,7 @@ class SkipDetector:
     # Undoing a wrong guess
 
     def is_ahead(self) -> bool:
-        """Return whether a presumed skip was none: another script is known to have gone on without the next step."""
+        """Return whether a presumed skip was wrong: another script has continued without taking the next step."""
         if not (self._presumed and (topology := self._algorithm.topology)):
             return False
         # Weights must not be sent for a step that the others never reach. Usually the last exchange rules that out
@@ -164,7 +164,7 @@ class SkipDetector:
         return False in self.reports.answers(self._question(self.reports.steps), is_fresh=True).values()
 
     def was_ahead(self) -> bool:
-        """Return whether another script has gone on without this learner's last step. Waits until that is known."""
+        """Return whether another script has continued without this learner's last step. Blocks until known."""
         last = self._question(self.reports.steps - 1)
         return bool(self._presumed and self.reports.wait_for_answer(last, False, math.inf))
 

@@ -35,16 +35,16 @@ _closed: WeakKeyDictionary[nn.Module, dict[int, int]] = WeakKeyDictionary()
 
 
 def learnt(model: nn.Module) -> list[Tensor]:
-    """Return what learners may have each their own of: weights, statistics of BatchNorm, and moving averages."""
+    """Return the tensors that may differ between learners: weights, BatchNorm statistics and moving averages."""
     weights = (p for p in model.parameters() if p.is_floating_point() and not is_wrapper(p))
     own = ddp.ignored(model)
     return [t for t in (*weights, *running_statistics(model), *Followers(model, [model]).buffers) if id(t) not in own]
 
 
 def start_from_mean(model: nn.Module, learners: Learners) -> bool:
-    """Average what an optimizer that was closed has trained, and what is unchanged since on all learners. Collective.
+    """Average the tensors that a closed optimizer has trained, unless a learner has changed them since. Collective.
 
-    Returns whether there was anything of this kind.
+    Returns whether there were any such tensors.
     """
     tensors = learnt(model)
     closed = {key: value for module in model.modules() for key, value in _closed.pop(module, {}).items()}
@@ -134,7 +134,7 @@ class StateSync:
     def load_state_dict(self, state: dict[str, Any], is_for_all: bool = False) -> None:
         """Load such a state dict, or a plain optimizer's. `reach` then tells the other learners.
 
-        is_for_all: whether every learner takes it for its own, with the weights in it.
+        is_for_all: whether every learner loads it, including its weights, as if it had saved it itself.
         """
         if "saved_by" in state and "optimizer" in state:  # format 1: the optimizer's state has a key
             state = state["optimizer"] | {DECENTRALIZED: state}
@@ -215,7 +215,7 @@ def _fingerprint(state: dict[str, Any]) -> int:
 
 
 def _is_plain(leaf: object) -> bool:
-    """Return whether it is a tensor that is nothing but its memory. Sparse ones, and torchao's of 8 bits, are more."""
+    """Return whether it is an ordinary dense tensor, unlike sparse tensors and torchao's 8-bit subclasses."""
     return type(leaf) is Tensor and leaf.layout == torch.strided
 
 
@@ -227,7 +227,7 @@ class Placeholder(NamedTuple):
 
 
 def from_root(state: Any, learners: Learners, root: int = 0) -> Any:
-    """Return a copy of the `state` of learner `root`, in host memory. Its tensors travel one by one. Collective."""
+    """Return a copy of the `state` of learner `root`, in host memory. Tensors are sent one by one. Collective."""
     tensors: deque[Tensor] = deque()
 
     def take_out(leaf: Any) -> Any:

@@ -22,9 +22,9 @@ REPORTED = 16  # the last steps, which every report includes
 class Position(NamedTuple):
     """How far a script has come.
 
-    collectives: its collective calls so far. ddp_passes: its forward passes since the previous step that
-    DistributedDataParallel (DDP) would have synchronized. rejections: how often it has discarded gradients since the
-    previous step in the way of a script that skips one. Infinity stands for a script that takes no more steps.
+    collectives: its collective calls so far. Each field is infinite for a script that takes no more steps.
+    ddp_passes: its forward passes since the previous step that DistributedDataParallel would have synchronized.
+    rejections: how often since the previous step it has discarded gradients as if it were skipping a step.
     """
 
     collectives: float

@@ -81,7 +81,7 @@ class Joining:
         self._mailbox.close()
 
     def _read(self) -> None:
-        """Read all messages. A learner's second request waits: it is of its next epoch, which has no batches."""
+        """Read all messages. A learner's second request belongs to its next epoch, and is kept until then."""
         self._next_read = time.perf_counter() + READ_EVERY
         messages, self._early = [*self._early, *iter(self._mailbox.receive, None)], []
         for message in messages:

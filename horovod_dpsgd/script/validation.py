@@ -1,4 +1,4 @@
-"""Models and optimizers that cannot train by DPSGD are refused, with the cause and with what to take instead."""
+"""Refuse models and optimizers that do not work with DPSGD, with a message that names the cause and an alternative."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from horovod_dpsgd.pytorch.process_groups import LargestMessage, collectives_so_far
 from horovod_dpsgd.script.wrapper import Wrapper
 
-# Classes of modules. PyTorch's own DistributedDataParallel is taken; NVIDIA's Apex has another of the same name
+# Classes of modules. PyTorch's own DistributedDataParallel is supported; NVIDIA's Apex has another of the same name
 AVERAGE_GRADIENTS = {"DistributedDataParallel", "FullyShardedDataParallel", "DeepSpeedEngine"}
 
 
@@ -60,17 +60,17 @@ def _holds_process_group(thing: object, depth: int = 2) -> bool:
 
 def _refuse(optimizer: object) -> NoReturn:
     raise ValueError(
-        f"{type(optimizer).__name__} works together over the ranks, and takes their weights or gradients for equal. "
-        "Under DPSGD they differ: take its class for a single device, or the plain optimizer inside it (for local SGD "
-        "give local_steps; for a sharded state see docs/sharded.md)"
+        f"{type(optimizer).__name__} works together over the ranks, and assumes that their weights or gradients are "
+        "equal. Under DPSGD they differ: use its single-device class, or the plain optimizer inside it (for local SGD "
+        "pass local_steps; for a sharded state see docs/sharded.md)"
     )
 
 
 class LocalUpdates:
     """Refuses an optimizer that sends weights or gradients to other ranks in its update.
 
-    Counting collective calls costs nothing, but counts those of other threads, and sums of norms, too. So updates are
-    looked into only after a count has changed, until it changes again.
+    Counting collective calls is cheap, but also counts harmless ones: those of other threads, and sums of norms. So
+    once the count has changed during an update, message sizes are inspected until it changes in another one.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, is_trusted: bool) -> None:

@@ -1,7 +1,7 @@
 """Measure whether learners drift apart in weights that no optimizer exchanges, such as a base that adapters merge into.
 
 Exchanged weights stay together as long as their averages persist, however far apart a large learning rate or
-weak mixing keeps them. So their distance is never judged. It only bounds that of a moving average of them.
+weak mixing keeps them. So their distance is not checked. It only serves as a bound for their moving averages.
 
 Now and then the last rank sends rank 0 a sample of some unexchanged weights that have changed. Neither waits. Rank 1
 would not do, as it may belong to the same learner.
@@ -23,8 +23,8 @@ from horovod_dpsgd.script.warnings import listed, log
 EVERY, LATER = 32, 256  # steps between two samples: at first, and from step LATER on
 MAX_TENSORS = 4  # tensors in a message, so that MPI delivers it without the sender's help
 MIN_ELEMENTS = 8  # numbers in a sample: the distance of fewer is a matter of chance
-GROWTH = 3  # of a distance since it was first measured
-BEYOND = 10  # times the largest distance of the most similar exchanged tensor, which a moving average stays within
+GROWTH = 3  # a distance counts as drift only after it has grown by this factor
+MARGIN = 10  # and exceeds that of the most similar exchanged tensor by this factor, which a moving average never does
 
 
 class DriftCheck(StepObserver):
@@ -76,7 +76,7 @@ class DriftCheck(StepObserver):
             self._references[name] = max([self._references.get(name, 0.0), *closest])
             rounding = torch.finfo(named[name].dtype).eps * float(own[name].norm())
             if distance > max(
-                rounding, GROWTH * self._first.setdefault(name, distance), BEYOND * self._references[name]
+                rounding, GROWTH * self._first.setdefault(name, distance), MARGIN * self._references[name]
             ):
                 drifting.append(name)
         if drifting and self._is_enabled:

@@ -1,13 +1,13 @@
 """Measure whether averages persist, on a sample of each tensor: an optimizer or a script may overwrite them.
 
-An update that takes the average back proves nothing by itself, because a learner's own data also pulls it back. So in
-some trials the sample is given its average only after the update. A sound update then moves the weights as far as
-before, whereas one that rebuilds them from the optimizer's state ends where it would have ended anyway. One that only
-pulls them towards its state, as MADGRAD does, passes that trial. So a small copy of a suspect is tried, too.
+An update that undoes the average proves nothing by itself, because a learner's own gradient also pulls the weights
+back. So some trials delay the sample's average until after the update. A normal optimizer then moves the weights by the
+same amount as before. One that recomputes them from its state ends at the same values as before. One that only pulls
+them towards its state, as MADGRAD does, passes that trial, so a small copy of a suspect optimizer is tested too.
 
 Delaying the average is the only write to the model's weights that a check makes. The small copy cannot replace it: some
 optimizers cannot be copied, and some keep state only for large tensors. The write concerns at most 32 elements of a
-tensor, and only after two updates in a row by an optimizer from outside PyTorch have taken its average back.
+tensor, and only after two updates in a row by an optimizer from outside PyTorch have undone its average.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class ErasedAverageCheck(StepObserver):
     def begin_step(self) -> None:
         """Finish the last trial: see what the script has done to the weights since."""
         if self._left is not None:
-            self._by_script &= self._is_back(self._sample.read() - self._left + self._shift)
+            self._by_script &= self._is_undone(self._sample.read() - self._left + self._shift)
             self._left = None
             if self._pulled:
                 self._refuse_optimizer(self._pulled)
@@ -100,7 +100,7 @@ class ErasedAverageCheck(StepObserver):
             return
         updated = self._sample.read()
         if self._by_optimizer.any():
-            self._by_optimizer &= self._is_back(updated - unmixed)
+            self._by_optimizer &= self._is_undone(updated - unmixed)
         if self._by_optimizer.any() and self._pulled is None:
             self._pulled = _pulled(self._algorithm)
         self._move(self._held_back & ~self._by_optimizer, 1)  # a rebuilt tensor is where it would have been anyway
@@ -114,8 +114,8 @@ class ErasedAverageCheck(StepObserver):
             for view, shift in compress(pairs, chosen.tolist()):
                 view.add_(shift, alpha=sign)
 
-    def _is_back(self, rest: Tensor) -> Tensor:
-        """Return for each tensor whether `rest` is small beside the average's change of it."""
+    def _is_undone(self, rest: Tensor) -> Tensor:
+        """Return for each tensor whether `rest`, what is left of the average's change, is less than half of it."""
         rest, shift = torch.stack([rest, self._shift]).cpu()
         rests, shifts, moved = self._sample.norms(torch.stack([rest, shift, shift.sign()]))
         return (rests < shifts / 2) & (moved.square().round() >= MIN_MOVED)
@@ -142,7 +142,7 @@ class ErasedAverageCheck(StepObserver):
 
 
 def _pulled(algorithm: Decentralized) -> list[str]:
-    """Return the names of the tensors in which a small copy of the optimizer steadily takes a change back."""
+    """Return the names of the tensors in which a small copy of the optimizer steadily undoes a change."""
     optimizer = algorithm.optimizer
     # The optimizer of a sharded model may communicate, and the pull of a schedule-free one fades after a few steps
     if hasattr(optimizer, "of_whole_tensors") or schedule_free.is_training(optimizer) is not None:
@@ -157,7 +157,7 @@ def _pulled(algorithm: Decentralized) -> list[str]:
                 for p in changed.weights if step == 0 else ():  # the first step may copy the weights
                     p.detach().add_(plain.draw(p, 0.01))
                 distances.append([p.dist(q).item() for p, q in zip(plain.weights, changed.weights, strict=True)])
-    except Exception:  # somebody else's code has run. Nothing is known then, and the trials on the sample continue
+    except Exception:  # third-party code may raise anything. The trials on the sample continue
         log.debug("a small copy of the optimizer has failed", exc_info=True)
         return []
     kept = torch.tensor(distances, device="cpu").log().diff(dim=0).median(0).values.exp()

@@ -22,7 +22,7 @@ from horovod_dpsgd.script.warnings import log
 EQUAL_UPDATES = 3  # after which weights must be equal: Adam's first update has only the signs of the gradient
 UNEQUAL_STEPS = 3  # for which learning rates must differ: schedulers of several learners may be a step apart
 REPORT, REPORT_EVERY = "report", 10  # the tag of a report, and the steps between two. Each of the first steps has one
-KEPT = 1024  # steps and reports
+KEPT = 1024  # the most steps and reports that are remembered
 
 
 class PartnerCheck(StepObserver):

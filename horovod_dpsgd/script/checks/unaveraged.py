@@ -18,7 +18,7 @@ from horovod_dpsgd.script.warnings import listed, log
 
 
 class UnaveragedCheck(StepObserver):
-    """Warns once of each tensor that nothing averages. exchanged: returns the parameters of all optimizers."""
+    """Warns once about each tensor that is not averaged. exchanged: returns the parameters of all optimizers."""
 
     def __init__(self, algorithm: Algorithm, exchanged: Callable[[], Iterable[Tensor]]) -> None:
         self._algorithm, self._exchanged = algorithm, exchanged
