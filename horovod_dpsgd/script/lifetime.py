@@ -7,7 +7,6 @@ leaves when all learners create their next optimizer, or at exit.
 from __future__ import annotations
 
 import os
-from functools import partial
 
 from torch import nn
 
@@ -18,11 +17,11 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
 from horovod_dpsgd.script.participant import of_model, open_in
 from horovod_dpsgd.script.warnings import log
-from horovod_dpsgd.system.processes import at_orderly_exit, is_elastic
+from horovod_dpsgd.system.processes import is_elastic
 
 
 def before_new_optimizer(job: Learners, model: nn.Module) -> None:
-    """Warn of a start that the script will not have meant, and close what no learner uses any more. Collective."""
+    """Warn about likely setup mistakes, and close the optimizers that all learners have dropped. Collective."""
     if job.size == 1 and TORCHRUN in os.environ and not is_elastic():
         log.warning("torchrun has started one process, which averages with nobody: give it --nproc-per-node")
     if job.size > 1 and job.rank == 0 and any(other.usage.steps for other in of_model(model, job.group)):
@@ -38,10 +37,7 @@ def before_new_optimizer(job: Learners, model: nn.Module) -> None:
 
 
 def close_at_exit(job: Group) -> None:
-    at_orderly_exit(partial(_leave_all, job))
-
-
-def _leave_all(job: Group) -> None:
+    """The exit handler: close the optimizers that are still open."""
     for participant in open_in[job][::-1]:
         participant.usage.warn_at_exit()
         if job.uses_mpi and isinstance(participant.algorithm, Decentralized):

@@ -135,7 +135,8 @@ class DecentralizedOptimizer(Wrapper):
         if mesh is not None:
             from horovod_dpsgd.script import sharded  # loads much of PyTorch
 
-            learners, optimizer, module, refresh = sharded.replica(job, optimizer, module, mesh)
+            learners, optimizer, module = sharded.replica(job, optimizer, module, mesh)
+            refresh = module.refresh
         with job.inside("DecentralizedOptimizer()"), learners.inside("DecentralizedOptimizer()"):
             lifetime.before_new_optimizer(job, module)
             make, ranks = choose_algorithm(job.permanent, asynchronous, ranks_per_learner)
@@ -152,7 +153,7 @@ class DecentralizedOptimizer(Wrapper):
         elastic = AsynchronousRun if asynchronous else elastic_run.ElasticRun
         of_fixed_group = Run if mesh is None else partial(ShardedRun, job=job, model=model)
         self._run: Run = (elastic if is_elastic else of_fixed_group)(self.participant)
-        lifetime.close_at_exit(job.group)
+        processes.at_orderly_exit(partial(lifetime.close_at_exit, job.group))
         process_groups.forget_addresses()  # of groups that the script has made since the learners were connected
         may_send = has_mesh or is_copy or learners.size == 1 or isinstance(self.algorithm, SSGD)
         self._updates = LocalUpdates(optimizer, is_trusted=may_send or is_of_pytorch(optimizer))
@@ -165,7 +166,7 @@ class DecentralizedOptimizer(Wrapper):
         `*args` and `**kwargs` are passed to the wrapped optimizer. Raises `RuntimeError` after `close()`.
         """
         if callable(closure):
-            return self._step_by(closure, *args, **kwargs)
+            return self._step_with_closure(closure, *args, **kwargs)
         args = args if closure is None and not args else (closure, *args)
         if not getattr(self, "state", None) and is_called_by_dcp():  # which only lets the optimizer make its state
             return self.optimizer.step()
@@ -185,7 +186,7 @@ class DecentralizedOptimizer(Wrapper):
         self.participant.note_gradients_used()
         return None
 
-    def _step_by(self, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
+    def _step_with_closure(self, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
         """Take a step whose gradients a closure computes.
 
         LBFGS, and optimizers that are not PyTorch's own, may call it several times, at different weights. Their change
@@ -203,6 +204,7 @@ class DecentralizedOptimizer(Wrapper):
             self.participant.skips.begin_step(has_closure=True)
             self.participant.follow()
             self.participant.begin_step()
+        closure = partial(self.participant.call_closure, closure)
         closure = self.algorithm.closure(partial(self._updates.unchecked, closure))
         with (
             self._updates.checked(),
@@ -370,4 +372,4 @@ KEYWORDS = list(inspect.signature(DecentralizedOptimizer).parameters)[2:]  # tho
 
 
 def _nothing() -> None:
-    """Stands for `Shards.refresh` where a learner has a whole model."""
+    """Replaces `Shards.refresh` for a model that is not sharded."""
