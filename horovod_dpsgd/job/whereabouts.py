@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import groupby
 from typing import NamedTuple
 
 from horovod_dpsgd.job.groups import Mailbox
@@ -168,11 +169,8 @@ def _grouped(places: dict[int, str]) -> list[tuple[str, str]]:
 
 def _name(ranks: list[int]) -> str:
     parts: list[str] = []
-    start = 0
-    for end in range(1, len(ranks) + 1):
-        if end == len(ranks) or ranks[end] != ranks[end - 1] + 1:  # the end of a run of consecutive ranks
-            run = ranks[start:end]
-            parts += [f"{run[0]} to {run[-1]}"] if len(run) > 2 else map(str, run)
-            start = end
+    for _, consecutive in groupby(enumerate(ranks), key=lambda pair: pair[1] - pair[0]):
+        run = [rank for _, rank in consecutive]
+        parts += [f"{run[0]} to {run[-1]}"] if len(run) > 2 else map(str, run)
     *before, last = parts
     return f"learner{'s' if len(ranks) > 1 else ''} " + (f"{', '.join(before)} and {last}" if before else last)

@@ -126,7 +126,11 @@ def newest(folder: Path, say: Callable[[str], None], learners: Learners | None =
         learners = learners.patient()
         candidates = learners.broadcast(candidates)
     for candidate in candidates:
-        manifest, problem = _look_at(candidate, rank, size)
+        try:
+            manifest = Manifest.read(candidate)
+            problem = manifest.damage(rank, size)
+        except ValueError as error:
+            problem = str(error)
         problems = list(filter(None, learners.gather(problem) if learners else [problem]))
         if not problems:
             return manifest
@@ -135,15 +139,6 @@ def newest(folder: Path, say: Callable[[str], None], learners: Learners | None =
     if candidates:
         raise DataError(f"none of the {len(candidates)} checkpoints in {folder} is intact")
     return None
-
-
-def _look_at(folder: Path, share: int, shares: int) -> tuple[Manifest | None, str | None]:
-    """Return a checkpoint's manifest, and what is wrong with this share of its files."""
-    try:
-        manifest = Manifest.read(folder)
-    except ValueError as error:
-        return None, str(error)
-    return manifest, manifest.damage(share, shares)
 
 
 def load(manifest: Manifest, learners: Learners) -> dict[str, Any]:
@@ -163,32 +158,29 @@ def load_mean(manifest: Manifest, learners: Learners) -> dict[str, Any]:
     0's. The random state is left out. Every learner reads a part of the files. Raises DataError, on all learners, if
     `read` does on one.
     """
-    return _mean_of(manifest, lambda state: {key: part for key, part in state.items() if key != "random"}, learners)
+
+    def without_random(state: dict[str, Any]) -> dict[str, Any]:
+        return {key: part for key, part in state.items() if key != "random"}
+
+    patient = learners.patient()
+    work = partial(_means, manifest, without_random, learners.rank, learners.size)
+    return _nested(_mean_of_means(*patient.all_or_none(work, "reading a checkpoint"), patient))
 
 
 def mean_model(manifest: Manifest) -> dict[str, torch.Tensor]:
     """Return the mean model of the checkpoint `manifest` as a state dict. Integer entries are rank 0's."""
-    return _mean_of(manifest, lambda state: state["algorithm"]["model"])
-
-
-def _mean_of(
-    manifest: Manifest, part: Callable[[dict[str, Any]], dict[str, Any]], learners: Learners | None = None
-) -> dict[str, Any]:
-    """Return the mean of a part of all saved states, with two of them in memory. Collective, if learners are given.
-
-    An entry that some learners lack, such as optimizer state of a parameter without gradients, is the others' mean.
-    """
-    if learners is None:
-        return _nested(_means(manifest, part, 0, 1)[0])
-    patient = learners.patient()
-    work = partial(_means, manifest, part, learners.rank, learners.size)
-    return _nested(_mean_of_means(*patient.all_or_none(work, "reading a checkpoint"), patient))
+    means, _ = _means(manifest, lambda state: state["algorithm"]["model"], 0, 1)
+    return _nested(means)
 
 
 def _means(
     manifest: Manifest, part: Callable[[dict[str, Any]], dict[str, Any]], share: int, shares: int
 ) -> tuple[dict[Keys, Any], Counter[Keys]]:
-    """Return the means over every `shares`-th saved state from `share` on, and how many tensors went into each."""
+    """Return the means over every `shares`-th saved state from `share` on, and how many tensors went into each.
+
+    Only two states are in memory at a time. An entry that some learners lack, such as optimizer state of a parameter
+    without gradients, is the others' mean.
+    """
     means: dict[Keys, Any] = {}
     counts: Counter[Keys] = Counter()
     for saved_by in range(share, manifest.learners, shares):
@@ -309,9 +301,7 @@ def _hidden(checkpoint: Path, why: str) -> Path:
 
 def _put_aside(checkpoint: Path) -> Path:
     """Rename a checkpoint before it is deleted, so that its name never holds half of one."""
-    aside = _hidden(checkpoint, "old")
-    checkpoint.rename(aside)
-    return aside
+    return checkpoint.rename(_hidden(checkpoint, "old"))
 
 
 def _random_state() -> dict[str, Any]:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms import Algorithm
-from horovod_dpsgd.training.task import Score, Task, to_device
+from horovod_dpsgd.training.task import Task, to_device
 
 Advance = Callable[[int], object]  # is called with the number of samples of each batch
 
@@ -35,11 +35,7 @@ class Heldout:
         return metrics
 
 
-def _ignore(_samples: int) -> None:
-    return None
-
-
-def evaluate_averaged(algorithm: Algorithm, task: Task, advance: Advance = _ignore, part: str = "heldout") -> Heldout:
+def evaluate_averaged(algorithm: Algorithm, task: Task, advance: Advance, part: str) -> Heldout:
     """Evaluate the averaged model on a part of the task's data. Each learner takes a shard of it. Collective."""
     learners = algorithm.learners
     with algorithm.averaged():
@@ -47,7 +43,7 @@ def evaluate_averaged(algorithm: Algorithm, task: Task, advance: Advance = _igno
     return _mean(learners.sum(share), task)
 
 
-def evaluate_own(algorithm: Algorithm, task: Task, advance: Advance = _ignore) -> list[Heldout]:
+def evaluate_own(algorithm: Algorithm, task: Task, advance: Advance = lambda _samples: None) -> list[Heldout]:
     """Evaluate every learner's own model on all held-out data; by rank. Collective."""
     return algorithm.learners.gather(_mean(_score(algorithm, task, "heldout", 0, 1, advance), task))
 
@@ -76,15 +72,12 @@ def _score(algorithm: Algorithm, task: Task, part: str, shard: int, shards: int,
     sums = torch.zeros(1 + len(task.groups), 3 + len(task.other_errors), dtype=torch.float64)
     for batch in task.shard_batches(part, shard, shards):
         score = task.score(model, to_device(batch, device))
-        sums[:, :3] += torch.tensor([_sums(score), *map(_sums, score.groups)], dtype=torch.float64)
+        rows = [(each.loss, each.errors, each.samples) for each in (score, *score.groups)]
+        sums[:, :3] += torch.tensor(rows, dtype=torch.float64)
         sums[0, 3:] += torch.tensor(score.other_errors, dtype=torch.float64)
         advance(len(batch[0]))
     model.train(training)
     return sums
-
-
-def _sums(score: Score) -> list[float]:
-    return [score.loss, score.errors, score.samples]
 
 
 def _mean(sums: Tensor, task: Task) -> Heldout:
