@@ -124,7 +124,7 @@ def test_an_end_counts_unless_a_death_leaves_it_in_doubt(place, other_step, othe
 
 def test_learners_that_start_together_take_different_places(monkeypatch):
     """The first answers that they get may list only the learner at the rendezvous, and not each other."""
-    monkeypatch.setattr(membership, "LOOK_AROUND", 0)
+    monkeypatch.setattr(membership, "DISCOVERY_SECONDS", 0)
     with Networks(4) as networks:
         first = Membership(networks.add(place=0))
         until(lambda: isinstance(first.network.answers.get(first.options.meet[0]), set))

@@ -151,7 +151,7 @@ def test_hosts_that_never_answer_and_places_that_stay_empty_are_named(caplog, mo
     with Networks(3, meet=[rendezvous, absent]).add_training(2) as job:
         until(lambda: absent in job[0].answers and isinstance(job[0].answers.get(rendezvous), set))
         monkeypatch.setattr(network, "FIRST_WARNING", 0)
-        monkeypatch.setattr(network, "LONG_EMPTY", 0)
+        monkeypatch.setattr(network, "EMPTY_WARNING_SECONDS", 0)
         until(lambda: "places [2] stay empty" in caplog.text)
     (line,) = [line for line in caplog.messages if "never answered" in line]
     assert f"{absent} of --meet has never answered (Connection refused), and places [2] are empty" in line

@@ -18,9 +18,9 @@ SLURM = {f"SLURM_{name}": "2" for name in ("JOB_ID", "STEP_ID", "PROCID", "STEP_
 )
 def test_learners_of_slurm_meet_at_the_first_host_or_where_the_user_says(nodes, first):
     variables = SLURM | {"SLURM_STEP_NODELIST": nodes}
-    assert find.meeting_point_of_slurm(variables)["MASTER_ADDR"] == first
+    assert find.rendezvous_of_slurm(variables)["MASTER_ADDR"] == first
     chosen = {"MASTER_ADDR": "fast-network", "MASTER_PORT": "7"}
-    assert chosen.items() < find.meeting_point_of_slurm(variables | chosen).items()
+    assert chosen.items() < find.rendezvous_of_slurm(variables | chosen).items()
 
 
 @pytest.mark.parametrize("mpi", [MachineError("no MPI"), SimpleNamespace(size=1), SimpleNamespace(size=2)])

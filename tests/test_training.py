@@ -188,7 +188,7 @@ def test_bad_input_is_one_line_and_status_2_on_rank_0_alone(tmp_path, monkeypatc
         (tmp_path / "recipe.yaml").write_text(yaml.safe_dump(yaml.safe_load(RECIPE.read_text()) | wrong))
         wrong = ["--recipe", str(tmp_path / "recipe.yaml")]
     monkeypatch.setattr(sys, "argv", ["train.py", *wrong])
-    monkeypatch.setattr(command_line, "UNTIL_PRINTED", 0.0)
+    monkeypatch.setattr(command_line, "PRINT_TIMEOUT", 0.0)
     for rank in "01":
         monkeypatch.setenv("OMPI_COMM_WORLD_RANK", rank)
         with pytest.raises(SystemExit) as end:

@@ -33,7 +33,7 @@ RDMA_DEVICES = ("/sys/class/infiniband", "/sys/class/cxi")
 
 def arguments() -> argparse.Namespace:
     p = OneLineParser("python -m horovod_dpsgd.doctor", description=__doc__)
-    help_text = f"one learner's weights; units are powers of 1024 (default: {DEFAULT_MODEL}, VGG11, which only warns)"
+    help_text = f"size of the weights; units are powers of 1024 (default: VGG11's {DEFAULT_MODEL}, never a FAIL)"
     p.add_argument("--model-size", type=bytes_of, metavar="SIZE", help=help_text)
     p.add_argument("--seconds", type=float, default=3.0, help="compute time during the test message (default: 3)")
     p.add_argument("--pretend-nodes", action="store_true", help=argparse.SUPPRESS)  # treat each learner as a node
@@ -100,7 +100,7 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     if report.failed:
         report.add(Finding("skip", "window", "skipped, with the checks that need it: see the failure above"))
     else:
-        try_out(learners, args, report)
+        try_window_and_message(learners, args, report)
         if findings.cannot_make_world_window(*about_library):  # trying may abort the job before the report is complete
             report.add(Finding("skip", WORLD_WINDOW, "not tried: see the MPI library above"))
         elif not report.failed & {"window", "message"}:
@@ -112,7 +112,7 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     report.say(findings.flags(library, learners.hosts, cores, env, rdma, os.geteuid() == 0))
 
 
-def try_out(learners: Learners, args: argparse.Namespace, report: Report) -> None:
+def try_window_and_message(learners: Learners, args: argparse.Namespace, report: Report) -> None:
     """Try a window, and with several nodes a message. Collective."""
     report.add(*attempt(learners, "window", lambda: probes.check_window(learners)))
     if not report.failed:

@@ -19,7 +19,7 @@ TOLERANCE = 1e-5
 
 
 def check_exchange(learners: Learners, nbytes: int) -> list[Finding]:
-    """Mix `nbytes` of weights with random partners. Collective."""
+    """Average `nbytes` of weights with random partners. Collective."""
     if learners.size == 1:
         return [Finding("skip", "exchange", "one learner has no partner: start the doctor with torchrun or mpirun")]
     device = "cuda" if all(learners.gather(torch.cuda.is_available())) else "cpu"

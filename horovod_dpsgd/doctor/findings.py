@@ -1,4 +1,4 @@
-"""Judge the facts of a job: pure functions that turn facts into findings and launcher flags."""
+"""Pure functions that turn facts about a job's hosts into check results and launcher flags."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def judge_library(library: str, nodes: int, multiple: bool, osc: str | None, rdm
     family, numbers, version = _numbered(library)
     name = f"{family} {version}{f' with osc={osc}' if osc else ''}".strip()
     if family == "Open MPI" and osc and ("sm" in osc.lstrip("^").split(",")) == osc.startswith("^"):
-        detail = "cannot make a window in node-shared memory (MPI_ERR_INTERN): leave its component sm in"
+        detail = "cannot make a window in node-shared memory (MPI_ERR_INTERN): keep the sm component enabled"
         return Finding("FAIL", "MPI library", f"{name} {detail}")
     if cannot_make_world_window(library, nodes, multiple, osc, rdma):
         detail = f"{name} cannot make a window over TCP with MPI_THREAD_MULTIPLE (MPI_ERR_WIN, or an abort in btl/ofi)"
@@ -132,7 +132,7 @@ def judge_library(library: str, nodes: int, multiple: bool, osc: str | None, rdm
         detail = "has bugs that corrupt data in osc/rdma (see the NEWS of 4.1.5): use 4.1.6 or newer"
         return Finding("warn", "MPI library", f"{name} {detail}")
     if family == "MPICH" and numbers[:2] == (4, 2):
-        detail = "may hang where threads meet shared memory (pmodels/mpich#7171): use 4.3 or newer"
+        detail = "may hang when threads use shared memory (pmodels/mpich#7171): use 4.3 or newer"
         return Finding("warn", "MPI library", f"{name} {detail}")
     if family not in ("Open MPI", "MPICH"):
         return Finding("warn", "MPI library", f"{name}: untested; rely on the checks below")

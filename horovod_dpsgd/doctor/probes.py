@@ -1,4 +1,4 @@
-"""Checks that try something: windows, and messages whose sender computes. All are collective."""
+"""Checks that communicate: MPI windows, and messages sent during computation. All are collective."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ def attempt(
     """
     problem, results = "", []
 
-    def give_up() -> None:
+    def on_timeout() -> None:
         time.sleep(0 if problem else 1 + (learners.rank > 0))  # a learner that knows the problem should print it first
         abort(f"{title}: {problem or f'timed out after {limit:g} s'}")
 
-    timer = threading.Timer(limit, give_up)
+    timer = threading.Timer(limit, on_timeout)
     timer.daemon = True
     timer.start()
     try:
@@ -82,9 +82,9 @@ def check_window(learners: Learners) -> list[Finding]:
     return [Finding("ok", "window", f"node-shared memory, in {1e3 * (time.perf_counter() - start):.1f} ms")]
 
 
-def check_memory(learners: Learners, model: int, is_asked_for: bool) -> Finding:
+def check_memory(learners: Learners, model: int, is_explicit: bool) -> Finding:
     """Check that shared memory holds two copies of `model` bytes of weights for each learner of a node."""
-    is_fatal = is_asked_for and 2 * model * learners.local_size > free_space("")[0]  # messages need memory too
+    is_fatal = is_explicit and 2 * model * learners.local_size > free_space("")[0]  # messages need memory too
     is_fatal, problem = max(learners.gather((is_fatal, lack_of_space(learners, 2 * model))))
     if not problem:
         return Finding("ok", "shared memory", f"has room for 2 copies of {findings.human(model)} per learner")

@@ -1,1 +1,1 @@
-"""What makes a job of several processes: who is where, what all do together, how they connect, wait and end."""
+"""A job of several processes: ranks and hosts, collective calls, connecting, waiting and shutdown."""

@@ -83,7 +83,7 @@ def describe(group: Group, stall_timeout: float = STALL_TIMEOUT) -> Learners:
 
 
 def _end(learners: Learners) -> None:
-    """At the end of the script: let learners know of it that wait for this one in a collective call."""
+    """Report the end of the script to the learners that wait for this one in a collective call."""
     if learners.group.has_ended:
         return
     learners.group.leave()

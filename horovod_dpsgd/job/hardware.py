@@ -33,12 +33,12 @@ def use_threads(learners: Learners) -> int:
 def limit_threads(learners: Learners) -> None:
     """Lower PyTorch's threads to this learner's share of the CPUs if it has those of the whole node. Collective.
 
-    Numbers that the user has chosen stay. It warns if they are far too large.
+    A number of threads that the user has set is kept, with a warning if it is far too large.
     """
     share, threads = _share_of_cpus(learners), torch.get_num_threads()
     if threads <= share:
         return
-    if not _are_chosen(threads):
+    if not _is_set_by_user(threads):
         torch.set_num_threads(share)
     elif threads >= 2 * share and learners.local_rank == 0:
         log.warning(
@@ -59,7 +59,7 @@ def _share_of_cpus(learners: Learners) -> int:
     return max(1, int(min(cpus / sum(name in others for others in everyone) for name, cpus in resources.items())))
 
 
-def _are_chosen(threads: int) -> bool:
+def _is_set_by_user(threads: int) -> bool:
     """Return whether the user has chosen PyTorch's number of threads, by OMP_NUM_THREADS or `torch.set_num_threads`."""
     if wanted := os.environ.get("OMP_NUM_THREADS"):
         # PBS sets it, and NCPUS, to the CPUs of a chunk, for each learner of the chunk

@@ -116,12 +116,12 @@ class Learners(Placement):
         with self.inside(what):
             self.wait_for(done, lambda: f"learner {self.rank} waits in {what} for the others")
 
-    # Collective calls: every learner must make them, in the same order. Each begins with `_meet`
+    # Collective calls: every learner must make them, in the same order. Each begins with `_begin_collective`
 
-    def _meet(self, what: str, number: int = 0) -> int:
+    def _begin_collective(self, what: str, number: int = 0) -> int:
         """Return when all learners are in the same call, with the largest `number` that one of them has given.
 
-        The libraries below pair collective operations by their order only: they would add up the weights of one
+        The backends match collective operations by their order only: they would add up the weights of one
         learner and the loss of another. Raises CallError on all learners if their calls differ.
         """
         call = self.whereabouts.call_or(what)
@@ -130,19 +130,19 @@ class Learners(Placement):
         self.whereabouts.collectives += 1
         done = self.group.all_reduce(numbers, largest=True)
 
-        def have_come() -> bool:
+        def all_arrived() -> bool:
             if others := self.whereabouts.gone_past():
                 raise CallError(f"every learner has to enter {call} after the same step; {in_calls(others)}. {UNEQUAL}")
             return done()
 
-        self.wait_until(have_come, what)
+        self.wait_until(all_arrived, what)
         largest, smallest, number = numbers.tolist()
         if largest != -smallest:
-            raise CallError(self._calls(call, what))
+            raise CallError(self._describe_mismatch(call, what))
         return int(number)
 
-    def _calls(self, call: str, what: str) -> str:
-        """Report which calls learners are in, if these differ. All get here, so that they can tell each other."""
+    def _describe_mismatch(self, call: str, what: str) -> str:
+        """Describe the different calls that learners are in. All of them get here, so they can gather the calls."""
         everyone = self.group.gather(packed((call, what)), lambda done: self.wait_until(done, what))
         calls = [call for call, _ in everyone]
         places = calls if len(set(calls)) > 1 else [f"{call}, for {what}" for call, what in everyone]
@@ -154,7 +154,7 @@ class Learners(Placement):
         Args:
             what: The name of the call in stall messages. It must be the same on all learners.
         """
-        self._meet(what)
+        self._begin_collective(what)
 
     def sum(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return the sum of `tensor` over all learners, as a new tensor of the same shape, dtype and device."""
@@ -163,7 +163,7 @@ class Learners(Placement):
         if self.size > 1:
             what = f"a sum of {_described(result)}"
             with self.inside("sum()"):
-                self._meet(what)
+                self._begin_collective(what)
                 self.wait_until(self.group.all_reduce(result), what)
         return result.to(tensor)
 
@@ -192,7 +192,7 @@ class Learners(Placement):
             what: The name of the call in stall messages. It must be the same on all learners.
         """
         data = packed(thing)
-        longest = self._meet(what, len(data))
+        longest = self._begin_collective(what, len(data))
         return self.group.gather(data, lambda done: self.wait_until(done, what), longest)
 
     def gather_on_node(self, thing: Any) -> list[Any]:
@@ -218,17 +218,17 @@ class Learners(Placement):
         """On every learner, return the `thing` of rank `root`: any small picklable object."""
         what = "a broadcast"
         data = packed(thing if self.rank == root else None)
-        message = torch.zeros(self._meet(what, len(data)), dtype=torch.int64, device="cpu")
+        message = torch.zeros(self._begin_collective(what, len(data)), dtype=torch.int64, device="cpu")
         message[: len(data)] = data
         self.wait_until(self.group.broadcast(message, root), what)
         return unpacked(message)
 
     def broadcast_(self, tensor: torch.Tensor, root: int = 0) -> None:
         """Overwrite `tensor` with the root's values, on every learner."""
-        host = tensor.detach().to("cpu", copy=True).contiguous()  # what NumPy has seen can never be resized
+        host = tensor.detach().to("cpu", copy=True).contiguous()  # a tensor shared with NumPy cannot be resized
         what = f"a broadcast of {_described(host)}"
         with self.inside("broadcast_()"):
-            self._meet(what)
+            self._begin_collective(what)
             self.wait_until(self.group.broadcast(host, root), what)
         tensor.detach().copy_(host)
 

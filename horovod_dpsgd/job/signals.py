@@ -1,4 +1,4 @@
-"""Signals to a run that trains: save a checkpoint, or save one and end.
+"""Signals during training: save a checkpoint, or save one and exit.
 
 SIGUSR1 asks for a checkpoint. SIGUSR2, SIGTERM and SIGINT ask for a checkpoint and the end. Open MPI's mpirun forwards
 the first two; at SIGTERM it kills the learners within half a second. MPICH's forwards all but SIGUSR2, which kills it.
@@ -28,7 +28,7 @@ from horovod_dpsgd.system.processes import is_elastic, sparing_children
 log = logging.getLogger(__name__)
 
 ROUND_SECONDS = 1.0  # of a round; a request is acted on after two rounds, or five steps, at most
-ROUND_STEPS = 2  # the least of a round: with one, learners would wait for the slowest at every step
+ROUND_STEPS = 2  # the minimum per round: with one, learners would wait for the slowest at every step
 
 Handler = Callable[[int, FrameType | None], Any] | int | None  # as `signal.signal` has it
 
@@ -61,21 +61,21 @@ class Requests:
         self.save_seconds = save_seconds
         self.by_signal = ""
         self._asked = Asked.NOTHING
-        self._outside: dict[signal.Signals, Handler] = {}
+        self._previous: dict[signal.Signals, Handler] = {}
         self._saved_at = time.monotonic()
 
     @contextmanager
     def listening(self) -> Iterator[None]:
-        """Turn signals into requests inside the block. A second signal to end acts as it does outside the block.
+        """Turn signals into requests inside the block. A second signal to exit goes to the previous handler.
 
-        Processes that the learner starts inside the block are spared. Requests before training are met in its first
-        steps. Requests after the last step are ignored.
+        Child processes started inside the block do not get SIGUSR1 and SIGUSR2. Requests before training are handled
+        in its first steps. Requests after the last step are ignored.
         """
         if threading.current_thread() is not threading.main_thread():
             log.warning("signals will not save a checkpoint: Python handles them only in the main thread")
             yield
             return
-        self._outside = {number: signal.signal(number, self._handle) for number in SIGNALS}
+        self._previous = {number: signal.signal(number, self._handle) for number in SIGNALS}
         ended = threading.Event()
         # This thread does not block the signals. When it gets one, Python calls the handler in the main thread
         threading.Thread(target=ended.wait, name="gets signals", daemon=True).start()
@@ -84,7 +84,7 @@ class Requests:
                 yield
         finally:
             ended.set()
-            for number, handler in self._outside.items():
+            for number, handler in self._previous.items():
                 signal.signal(number, handler)
 
     def saved(self) -> None:
@@ -105,7 +105,7 @@ class Requests:
         self._asked = max(self._asked, SIGNALS[received])
         if SIGNALS[received] is Asked.END:
             self.by_signal = self.by_signal or received.name
-            signal.signal(received, self._outside[received])
+            signal.signal(received, self._previous[received])
 
 
 class DeferredSignals(Requests):
@@ -126,7 +126,7 @@ class DeferredSignals(Requests):
 
     def _after_fork(self) -> None:
         if signal.getsignal(signal.SIGTERM) == self._handle:
-            for number, handler in self._outside.items():
+            for number, handler in self._previous.items():
                 signal.signal(number, handler)
             signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
             threading.Thread(target=_spare_loader_worker, args=[os.getppid()], daemon=True).start()
@@ -150,7 +150,7 @@ class DeferredSignals(Requests):
             self._act(number)
 
     def _act(self, number: signal.Signals) -> None:
-        handler = self._outside[number]
+        handler = self._previous[number]
         if callable(handler):
             try:
                 handler(number, None)
@@ -215,7 +215,7 @@ class Rounds:
 
     def asked(self, step: int) -> Asked:
         """Return the requests of the round that ends at `step`, if one does. Collective, at every step."""
-        if self._arrived is None:  # a step after the last one ended, so that its request is met first
+        if self._arrived is None:  # a step after the last one ended, so that its request is handled first
             self._begin(step)
             return Asked.NOTHING
         if step < self._begun_at + max(ROUND_STEPS, self._pace.steps):

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 log = logging.getLogger(__name__)
 
-YIELDS = 20  # polls that only give the core away, before the first sleep
+YIELDS = 20  # polls that only yield the core, before the first sleep
 FIRST_SLEEP = 20e-6  # seconds
 MAX_SLEEP = 1e-3
 FIRST_WARNING = 10.0  # seconds; the time doubles for each further warning

@@ -16,7 +16,7 @@ from horovod_dpsgd.job.groups import Mailbox
 from horovod_dpsgd.job.waiting import UNEQUAL, log, wait_until
 
 TELL_AFTER = 5.0  # seconds of waiting: half the time until the first warning
-LISTEN_EVERY = 5.0  # seconds between looks for messages while not waiting; each learner sends at most two in that time
+LISTEN_EVERY = 5.0  # seconds between polls for messages while not waiting; each learner sends at most two in that time
 BUSY_NOTICE_EVERY = 60.0  # seconds, at most, between two messages of a learner that is busy
 
 
@@ -75,7 +75,7 @@ class Whereabouts:
             thread.join()
 
     def gone_past(self) -> dict[int, str]:
-        """In a collective call: return the calls of the learners that have left it out, and have taken more steps."""
+        """In a collective call: return the calls of the learners that have skipped it and taken more steps."""
         waits = self._waiting.items()
         return {rank: w.call for rank, w in waits if w.collectives < self.collectives and w.steps > self.steps}
 
@@ -140,7 +140,7 @@ class Whereabouts:
             self._mailbox.announce(news, (other for other in range(len(self._hosts)) if other != self.rank))
 
     def _listen(self) -> None:
-        """Receive all messages. Of one learner's the last one counts."""
+        """Receive all messages. Each replaces the previous one of its sender."""
         self._next_listening = time.perf_counter() + LISTEN_EVERY
         while message := self._mailbox.receive():
             rank, news = message

@@ -1,1 +1,1 @@
-"""What the operating system gives a process: files, other processes, and limits."""
+"""Operating system helpers: files, processes, and resource limits."""

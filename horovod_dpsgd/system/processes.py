@@ -56,7 +56,7 @@ def is_elastic() -> bool:
 
 
 def call_import_hook() -> None:
-    """Call the function, as "MODULE:NAME", that the program which started this job wants called on import, if any.
+    """Call the import hook, "MODULE:NAME", if the program that started this job has set one.
 
     A program that starts the script through a shell script has no other way to run code in the learners.
     """

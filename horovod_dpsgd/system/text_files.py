@@ -20,7 +20,7 @@ PIECE = 2**20  # bytes read at a time
 MARK = "\ufeff"
 GZIP = b"\x1f\x8b"
 LFS_POINTER = b"version https://git-lfs.github.com/spec/"  # what a clone without Git LFS has in place of a large file
-PACKED = {  # how files begin that other programs have to unpack
+PACKED = {  # the magic number of each format, and the program that unpacks it
     b"BZh": "bunzip2", b"\xfd7zXZ\0": "unxz", b"\x28\xb5\x2f\xfd": "unzstd", b"PK\3\4": "unzip", b"7z\xbc\xaf": "7z x",
 }  # fmt: skip
 UTF_8 = "utf-8"
@@ -73,7 +73,7 @@ def decoded(path: Path, chunks: Iterable[bytes]) -> Iterator[str]:
     for chunk in chain(filter(None, chunks), [b""]):
         if decoder is None:
             if chunk.startswith(LFS_POINTER):
-                raise DataError(f"{path} is a pointer of Git LFS, not the file itself: git lfs pull fetches that")
+                raise DataError(f"{path} is a pointer of Git LFS, not the file itself: git lfs pull downloads it")
             if path.suffix.lower() in (".xlsx", ".xls", ".ods") and b"\0" in chunk:
                 raise DataError(f"{path} is a spreadsheet: save it as CSV in UTF-8")
             if tool := next((tool for mark, tool in PACKED.items() if chunk.startswith(mark)), None):

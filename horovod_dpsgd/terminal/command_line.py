@@ -17,7 +17,7 @@ from horovod_dpsgd.system.processes import environment_rank
 
 BAD_INPUT = 2  # exit status, as of argparse
 # Seconds that the other processes wait: launchers kill a job when its first process fails, and one must print the line
-UNTIL_PRINTED = 10.0
+PRINT_TIMEOUT = 10.0
 # `horovod-dpsgd` tells its programs the typed command by `python -X`, which child processes do not inherit
 COMMAND_OPTION = "horovod_dpsgd_command"
 TYPED_COMMAND: str | None = sys._xoptions.get(COMMAND_OPTION)
@@ -37,14 +37,14 @@ class _Parser(argparse.ArgumentParser):
 
 
 class RaisingParser(_Parser):
-    """Raises UserError. For programs that find mistakes later, too, and end by `give_up` for all of them."""
+    """Raises UserError. For programs that also find errors later, and report all of them with `give_up`."""
 
     def error(self, message: str) -> NoReturn:
         raise UserError(message)
 
 
 class OneLineParser(_Parser):
-    """Ends the program without its usage. All learners find the error before MPI starts, and one prints it."""
+    """Exits without printing the usage. All learners find the error before MPI starts, and one prints it."""
 
     def error(self, message: str) -> NoReturn:
         give_up(message, self.prog, speaks=environment_rank() == 0)
@@ -58,7 +58,7 @@ def give_up(reason: object, program: str | None = None, *, speaks: bool = True) 
     if speaks:
         complain(reason, program)
     else:
-        time.sleep(UNTIL_PRINTED)
+        time.sleep(PRINT_TIMEOUT)
     sys.exit(BAD_INPUT)
 
 
@@ -72,7 +72,7 @@ def exit_on_user_error(program: str | None = None) -> Iterator[None]:
 
 
 def complain(reason: object, program: str | None = None) -> None:
-    """Print the line only, for learners that must end together."""
+    """Print the error line without exiting, for learners that must exit together."""
     name = TYPED_COMMAND or program or Path(sys.argv[0]).name
     print(f"{name}: error: {UserError(reason)}", file=sys.stderr, flush=True)
 

@@ -1,4 +1,4 @@
-"""What is installed: where something is missing, one line says how to get it."""
+"""Check for optional packages. If one is missing, a one-line error says how to install it."""
 
 import re
 import sys

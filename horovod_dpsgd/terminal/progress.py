@@ -41,7 +41,7 @@ def bar(description: str, total: int | None = None, unit: str = "step", done: in
 
     options = {"desc": description, "total": total, "unit": unit, "initial": done}
     lines = None if sys.stderr.isatty() else _WholeLines(sys.stderr)
-    if lines is not None:  # an update writes nothing, for the thread does; nor does the end, if the thread has not
+    if lines is not None:  # only the thread writes. Closing adds a last line if the thread has written one
         shown = tqdm(**options, mininterval=math.inf, delay=math.inf, leave=True, file=lines)
     elif unit:
         shown = tqdm(**options, mininterval=1.0, leave=leave, dynamic_ncols=True)
@@ -74,7 +74,7 @@ def say(line: str) -> None:
 
 @functools.cache
 def _start_showing() -> None:
-    """Show all bars again and again from now on, in a thread."""
+    """Start the thread that refreshes all bars."""
 
     def show() -> None:
         while True:
@@ -106,7 +106,7 @@ def _line(shown: tqdm) -> str:
 
 
 class _WholeLines(io.TextIOBase):
-    """Turns what a bar writes over itself into lines. written: when any bar wrote the last one."""
+    """Writes each refresh of a bar as a new line. written: when any bar wrote the last one."""
 
     written = time.monotonic()
 
@@ -122,6 +122,6 @@ class _WholeLines(io.TextIOBase):
         return len(text)
 
     def are_due(self) -> bool:
-        """Return whether nothing was written for long, also before this bar: much short work takes long, too."""
+        """Return whether a line is due. Time before this bar counts, so that many short tasks also show progress."""
         now = time.monotonic()
         return now - self.written >= SECONDS_BETWEEN_LINES and now - self._begun >= min(SHORT, SECONDS_BETWEEN_LINES)

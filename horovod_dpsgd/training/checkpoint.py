@@ -101,7 +101,7 @@ def save(
     if learners.rank == 0:
         about = {"step": step, "learners": learners.size, "data": data or {}, "files": dict(written)}
         write_whole(partial / MANIFEST, json.dumps(about, indent=1) + "\n")
-        old = _put_aside(final) if final.exists() else None  # damaged, or AD-PSGD repeated this step
+        old = _rename_for_deletion(final) if final.exists() else None  # damaged, or AD-PSGD repeated this step
         partial.rename(final)
         sync(folder)
         if old is not None:
@@ -109,7 +109,7 @@ def save(
         # Later ones do not count: they were damaged when this run was resumed.
         passed = [path for path in folders(folder) if step_of(path) <= step]
         for path in passed[keep:] if keep else []:
-            shutil.rmtree(_put_aside(path))
+            shutil.rmtree(_rename_for_deletion(path))
     learners.barrier("the end of a checkpoint")
     return final
 
@@ -299,8 +299,8 @@ def _hidden(checkpoint: Path, why: str) -> Path:
     return checkpoint.with_name(f".{checkpoint.name}.{why}")
 
 
-def _put_aside(checkpoint: Path) -> Path:
-    """Rename a checkpoint before it is deleted, so that its name never holds half of one."""
+def _rename_for_deletion(checkpoint: Path) -> Path:
+    """Rename a checkpoint before it is deleted, so that a half-deleted one is never found under its name."""
     return checkpoint.rename(_hidden(checkpoint, "old"))
 
 

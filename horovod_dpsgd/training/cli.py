@@ -36,9 +36,9 @@ from horovod_dpsgd.training.recipe import Recipe, check_resumable
 from horovod_dpsgd.training.run_log import CONFIG, RESULT
 from horovod_dpsgd.training.task import Task
 
-TaskFactory = Callable[[Recipe, bool], Task]  # from a recipe; may it fetch data that is not there?
+TaskFactory = Callable[[Recipe, bool], Task]  # arguments: the recipe, and whether it may download missing data
 INTERRUPTED_STATUS = 143  # 128 + SIGTERM, as shells report it
-SEEN_SECONDS = 10.0
+SHARED_FOLDER_TIMEOUT = 10.0
 
 
 def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path, default_recipe: str) -> None:
@@ -54,7 +54,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
         default_recipe: The recipe to use without `--recipe`.
     """
     handler = logging.StreamHandler()
-    handler.addFilter(_is_for_the_user)
+    handler.addFilter(_should_log)
     logging.basicConfig(format="%(message)s", level=logging.INFO, handlers=[handler])
     try:
         args = parser(description, default_recipe).parse_args()
@@ -63,7 +63,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
             raise RecipeError(f"unknown task {recipe.task!r}: choose one of {', '.join(tasks)}")
         learners = replace(connect(), stall_timeout=recipe.stall_timeout)
         recipe.check_installed(learners.group.uses_mpi)
-    except UserError as error:  # found by every process; on each host one speaks, for hosts may differ
+    except UserError as error:  # raised on every process. One per host prints it, because hosts may differ
         give_up(error, speaks=environment_local_rank() == 0)
 
     hardware.use_threads(learners)
@@ -88,7 +88,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
 def _prepare(
     args: argparse.Namespace, recipe: Recipe, tasks: Mapping[str, TaskFactory], learners: Learners, requests: Requests
 ) -> Trainer | None:
-    """Return the run, ready to train; None, after a line that says so, if nothing is left to do. Collective."""
+    """Return the trainer. If the run has already ended, print that and return None. Collective."""
     check_consistency(learners, recipe)
     members(recipe, learners.node_of)  # which raises before a folder is made
     folder = learners.by_first(partial(_open_folder, recipe, learners.size, args.output, bool(args.resume)))
@@ -117,17 +117,17 @@ def _prepare(
         _check_length_and_data(manifest, recipe, task)
     trainer = Trainer(recipe, task, learners, folder, manifest, others, requests)
     learners.patient().by_first(partial(model_folder.prepare, folder, task, trainer.model))
-    _announce(trainer, manifest, args.resume)
+    _print_plan(trainer, manifest, args.resume)
     return trainer
 
 
-def _is_for_the_user(record: logging.LogRecord) -> bool:
+def _should_log(record: logging.LogRecord) -> bool:
     """Of other installed libraries only warnings are shown: the hub's client, for one, logs every HTTP request."""
     installed = not {"site-packages", "dist-packages"}.isdisjoint(Path(record.pathname).parts)
     return record.levelno >= logging.WARNING or not installed or record.name.startswith(("horovod_dpsgd", "benchmarks"))
 
 
-def _announce(trainer: Trainer, manifest: checkpoint.Manifest | None, resume: str | None) -> None:
+def _print_plan(trainer: Trainer, manifest: checkpoint.Manifest | None, resume: str | None) -> None:
     """Print what is about to be trained, and from where."""
     recipe, task, learners = trainer.recipe, trainer.task, trainer.learners
     weights = sum(p.numel() for p in trainer.model.parameters())
@@ -175,9 +175,9 @@ def _ended_after(folder: Path, total: int, newest: checkpoint.Manifest | None, s
     return steps if done >= total or result["ended"] == "diverged" else None
 
 
-def recipe_of(words: Sequence[str], recipe_folder: Path) -> Recipe:
+def recipe_of(argv: Sequence[str], recipe_folder: Path) -> Recipe:
     """Return the recipe of a command line with --recipe, which may be for another machine. Raises UserError."""
-    return _recipe(parser("", "").parse_args(words), recipe_folder, "", elsewhere=True)
+    return _recipe(parser("", "").parse_args(argv), recipe_folder, "", elsewhere=True)
 
 
 def _recipe(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool = False) -> Recipe:
@@ -246,7 +246,7 @@ def _write_marker(folder: Path) -> Path:
 
 def _appears(path: Path) -> bool:
     """Return whether the path exists, or appears while a network file system's cache may be out of date."""
-    end = time.monotonic() + SEEN_SECONDS
+    end = time.monotonic() + SHARED_FOLDER_TIMEOUT
     while not path.exists():
         if time.monotonic() > end:
             return False

@@ -45,7 +45,7 @@ def own_modules() -> dict[str, Path]:
     installed = tuple(f"{folder}{os.sep}" for folder in (sys.prefix, sys.base_prefix, LIBRARY, *_package_folders()))
     files = {name: getattr(module, "__file__", None) for name, module in list(sys.modules.items())}
     paths = {name: Path(file) for name, file in files.items() if file and not file.startswith(installed)}
-    return {name: path for name, path in paths.items() if path.is_file()}  # PyTorch's torch.ops names one that is none
+    return {name: path for name, path in paths.items() if path.is_file()}  # PyTorch's torch.ops has a fake __file__
 
 
 def _package_folders() -> list[str]:

@@ -34,14 +34,14 @@ def measure(
     with restored(algorithm.model.buffers()), same_draws(algorithm.parameters):
         share = _share(algorithm, recipe, task, step, samples)
         parts = split(batch, recipe.accumulate)
-        batches = list(share) if hessian else share  # for it is read again and again
+        batches = list(share) if hessian else share  # the Hessian needs several passes
         return dynamics.measure(algorithm, loss, parts, batches, lr, samples is not None, hessian)
 
 
 def _share(algorithm: Algorithm, recipe: Recipe, task: Task, step: int, samples: int | None) -> Iterator[Batch]:
     """This learner's share of the training set, or of `samples` random samples of it.
 
-    Samples come as they are trained on (augmented: g is the gradient of what is minimized), in batches no larger.
+    Samples are augmented as in training, so g is the gradient of the training loss. Batches are at most as large.
     """
     learners = algorithm.learners
     order, least = torch.arange(task.samples), 1

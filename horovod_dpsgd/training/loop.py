@@ -41,7 +41,7 @@ class Trainer:
     """One run of a recipe on a task, in `folder`. All methods are collective.
 
     resume_from: the checkpoint to resume from. from_mean: start all learners from the mean of those of the checkpoint,
-    of which there may be another number. requests: what signals ask, if somebody listens for them.
+    of which there may be another number. requests: checkpoint requests from signals, if any.
 
     step: how many steps all learners had done when they last synchronized.
     interrupted: the signal that asked the run to end, or "".
@@ -72,8 +72,8 @@ class Trainer:
         self.interrupted = ""
         self._requests = requests or Requests()
         self._requests.save_seconds = 60 * recipe.checkpoint_minutes
-        self._started, self._seconds_before = time.perf_counter(), 0.0  # before: in parts that were interrupted
-        # The commits of those parts and of this one; asked now, before the code may be changed
+        self._started, self._seconds_before = time.perf_counter(), 0.0  # before: until the run was resumed
+        # The git commits that the run has used. Read now, because the code may change during training
         self.code = [learners.by_first(git_revision)]
         if resume_from is not None:
             self._resume(resume_from, from_mean)
@@ -94,9 +94,9 @@ class Trainer:
         self._started = time.perf_counter()
         self.model.train()
         if self._counter is None:
-            self._train_in_step()
+            self._train_synchronously()
         else:
-            self._train_at_own_pace(self._counter)
+            self._train_asynchronously(self._counter)
         if self.interrupted:
             self.log.interrupted(self.step, self.interrupted)
             return None
@@ -111,7 +111,7 @@ class Trainer:
         if self._counter is not None:
             self._counter.free()
 
-    def _train_in_step(self) -> None:
+    def _train_synchronously(self) -> None:
         """Every learner takes its own part of every global batch."""
         batches = self._batches(Part(step, self.learners.rank) for step in range(self.step, self.total_steps))
         rounds = Rounds(self.learners, self._requests)
@@ -128,7 +128,7 @@ class Trainer:
                 sync_at = self._next_sync(self.total_steps)
         rounds.close()
 
-    def _train_at_own_pace(self, counter: SharedCounter) -> None:
+    def _train_asynchronously(self, counter: SharedCounter) -> None:
         """Every learner takes the next part of a global batch that nobody has taken: a slow one takes fewer."""
         learners, pace = self.learners, Pace(SYNC_SECONDS)
 
@@ -192,7 +192,7 @@ class Trainer:
             self.log.metrics(step + 1, dynamics)
             start += time.perf_counter() - measuring  # it is no part of the step
         if self._computing:
-            self._be_late(self._computing)  # before the gradients, which SSGD sends as they come
+            self._simulate_straggler(self._computing)  # before the gradients, which SSGD sends as they come
         with self._computing or nullcontext():
             optimizer.zero_grad()
             loss = self._backward(batch)
@@ -201,7 +201,7 @@ class Trainer:
         self.log.done(step + 1)
 
     def _backward(self, batch: Batch) -> Tensor:
-        """Add the gradient of the batch's mean loss to `p.grad`, part by part if so asked; return that loss."""
+        """Add the gradient of the batch's mean loss to `p.grad`, in `accumulate` micro-batches; return that loss."""
         losses = []
         for part in split(batch, self.recipe.accumulate):
             loss = self._loss(part) / self.recipe.accumulate
@@ -213,8 +213,8 @@ class Trainer:
         with torch.autocast(self.recipe.device, torch.bfloat16, enabled=self.recipe.amp):
             return self.task.loss(self._network, batch)
 
-    def _be_late(self, computing: Stopwatch) -> None:
-        """Sleep as long as a learner that is to look slow would compute longer, by its last step."""
+    def _simulate_straggler(self, computing: Stopwatch) -> None:
+        """Sleep for the delay of `slow_learner` and `jitter`, in proportion to the last step's compute time."""
         recipe, own_rank = self.recipe, self.learners.rank
         rank, factor = recipe.slow_rank_and_factor
         late = delay(factor if rank == own_rank else 1.0, recipe.jitter, recipe.seed, own_rank, self.algorithm.step)
@@ -224,10 +224,10 @@ class Trainer:
     # Synchronization points
 
     def _synchronize(self, step: int, request: Asked) -> None:
-        """All learners have done their parts of the steps before `step`: log, evaluate, save, as is due or asked."""
+        """All learners have done their parts of the steps before `step`: log, evaluate and save as needed."""
         self.step = step
         with self.measured.waiting():
-            self.algorithm.settle()  # and then all learners have
+            self.algorithm.settle()  # afterwards all learners have finished these steps
         at_end = self.step == self.total_steps
         saves = self._due(self.recipe.checkpoint_every) or (at_end and self.recipe.checkpoint_at_end) or bool(request)
         # Log before a checkpoint, so that a run that resumes from it has nothing left to log
@@ -295,7 +295,7 @@ class Trainer:
     def _resume(self, manifest: checkpoint.Manifest, from_mean: bool) -> None:
         if from_mean:
             state = checkpoint.load_mean(manifest, self.learners)
-            state["algorithm"]["step"] = manifest.step  # where learners do not keep step, each had its own
+            state["algorithm"]["step"] = manifest.step  # asynchronous learners have saved different steps
             seed_everything(seed_for("learner", self.recipe.seed, self.learners.rank, manifest.step))
         else:
             state = checkpoint.load(manifest, self.learners)

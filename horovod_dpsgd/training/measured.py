@@ -38,7 +38,7 @@ class StepRecord:
     def take_losses(self, first: int, end: int) -> tuple[Tensor, dict[str, float]]:
         """Return this learner's sum of losses for each of the steps `first` to `end` - 1, and its median times.
 
-        The sums are in float64; the times are NaN where it was too slow for a step of its own. Losses are forgotten.
+        The sums are in float64; the times are NaN if it took no step in that range. The stored losses are cleared.
         """
         sums = torch.zeros(end - first, dtype=torch.float64)
         if self._losses:

@@ -51,28 +51,28 @@ class Recipe(BaseModel):
     data_dir: Path | None = None
     synthetic: bool = False  # random data of the task's shapes, to measure speed
 
-    # By which algorithm
+    # Algorithm
     algo: str = "dpsgd"
     topology: str = "matching"
     power_sgd_rank: int = Field(0, ge=0)  # SSGD under torchrun: PyTorch's PowerSGD sends gradients of this rank
     noise_std: float = Field(0.0, ge=0)  # SSGD*: standard deviation of the weight noise
-    mix_moments: bool = False  # DPSGD: mix momentum, or Adam's moments, as the weights
+    mix_moments: bool = False  # DPSGD: average momentum, or Adam's moments, like the weights
     ranks_per_learner: int | Literal["host"] | None = None  # DPSGD: these average their gradients; null: 1, with a hint
 
-    # The ways of mixing, which `Mixing` describes and checks
+    # The ways of averaging, which `Mixing` describes and checks
     compression: Compression = Mixing.compression
     local_steps: int = Mixing.local_steps
     mixing_strength: float = 1.0
-    mixing_strength_end: float | None = Field(None, gt=0, le=1)  # where it goes, linearly, by the end of the run
+    mixing_strength_end: float | None = Field(None, gt=0, le=1)  # the final value of a linear schedule
     mixing_delay: int = Mixing.mixing_delay
     mix_after_update: bool = Mixing.mix_after_update
     outer_lr: float | None = Mixing.outer_lr
     outer_momentum: float = Mixing.outer_momentum
 
-    # By which optimizer
+    # Optimizer
     optimizer: Literal["sgd", "adam", "adamw", "lamb"] = "sgd"
     lr: float = Field(gt=0)  # the peak learning rate, after scaling and warm-up
-    base_lr: float | None = Field(None, gt=0)  # the rate at base_batch_size: where lr is not given, it follows from it
+    base_lr: float | None = Field(None, gt=0)  # the learning rate at base_batch_size; scaled if lr is not given
     base_batch_size: int | None = Field(None, gt=0)
     momentum: float = Field(0.0, ge=0, lt=1)
     nesterov: bool = False
@@ -81,36 +81,36 @@ class Recipe(BaseModel):
     # null: under LAMB alone
     betas: tuple[Fraction, Fraction] = (0.9, 0.999)
     rescale_updates: bool = False  # DPSGD, AD-PSGD: adam, adamw and lamb take steps as long as SSGD's; else no effect
-    clip_norm: float | None = Field(None, gt=0)  # of the gradient an update is made from: DPSGD's is the learner's own
+    clip_norm: float | None = Field(None, gt=0)  # maximum gradient norm; DPSGD clips each learner's own gradient
 
-    # For how long, and at which rate
+    # Batch size, length and learning rate schedule
     batch_size: int = Field(gt=0)  # global: of all learners together
-    accumulate: int = Field(1, gt=0)  # parts in which a learner computes its share, one after the other
+    accumulate: int = Field(1, gt=0)  # micro-batches per step (gradient accumulation)
     epochs: float | None = Field(None, gt=0, le=1e6)
     max_steps: int | None = Field(None, gt=0)
     warmup: int = Field(0, ge=0)  # steps
     warmup_epochs: float = Field(0.0, ge=0, le=1e6)  # the same in epochs, for any batch size
     warmup_from: float = Field(0.0, ge=0)  # the rate that warm-up starts from
     decay: Literal["constant", "steps", "exponential", "cosine"] = "constant"
-    decay_epochs: list[Epoch] = []  # steps: when; exponential: one, when it begins
+    decay_epochs: list[Epoch] = []  # steps: the milestones; exponential: the one epoch at which decay begins
     decay_gamma: float = Field(0.1, gt=0, le=1)  # the factor at each of them; exponential: at each epoch from then on
 
-    # How
+    # Execution
     seed: int = Field(0, ge=0, lt=2**63)
     device: Literal["cpu", "cuda"] = "cpu"
     amp: bool = False  # bfloat16 autocast
     compile: bool = False  # the network, by torch.compile
     slow_learner: str | None = Field(None, pattern=r"^\d+:[1-9]\d*(\.\d+)?$")  # RANK:FACTOR
-    jitter: float = Field(0.0, ge=0)  # every step's random delay: its mean, in times that the step computes
+    jitter: float = Field(0.0, ge=0)  # the mean random delay of a step, relative to its compute time
     stall_timeout: float = Field(300.0, ge=0)  # seconds; 0: wait forever
 
-    # What is written, in steps; 0: never (evaluation always comes at the end)
+    # Output. Intervals are in steps; 0: never (evaluation always comes at the end)
     log_every: int = Field(50, gt=0)
     eval_every: int = Field(0, ge=0)
     eval_own: bool = True  # at the end also each learner's own model, on the whole held-out part
     checkpoint_every: int = Field(1000, ge=0)
     checkpoint_at_end: bool = True  # unless it has diverged; false for runs of which only the result is wanted
-    checkpoint_minutes: float = Field(0.0, ge=0, le=1e6)  # one also when there was none for so long; 0: not for that
+    checkpoint_minutes: float = Field(0.0, ge=0, le=1e6)  # also save this long after the last checkpoint; 0: off
     keep: int = Field(3, ge=0)  # the number of newest checkpoints; 0: all
     diagnostics: bool = False
     diagnostics_every: int = Field(10, gt=0)
@@ -149,7 +149,7 @@ class Recipe(BaseModel):
             raise ValueError(f"power_sgd_rank is for algo {taking('power_sgd_rank')}")
         self._check_mixing(algorithm.takes)
         if self.mix_moments and self.optimizer == "sgd" and not self.momentum:
-            raise ValueError("mix_moments: sgd without momentum has no moments to mix")
+            raise ValueError("mix_moments: sgd without momentum has no moments to average")
         if (self.decay in ("steps", "exponential")) != bool(self.decay_epochs):
             raise ValueError("decay_epochs must be given for decay steps and exponential, and for no other")
         if self.decay == "exponential" and len(self.decay_epochs) > 1:
@@ -201,7 +201,7 @@ class Recipe(BaseModel):
         if info.context == ELSEWHERE:
             return self
         if self.compile and self.device == "cpu" and not any(map(shutil.which, (os.environ.get("CXX", "c++"), "g++"))):
-            raise ValueError("compile needs a C++ compiler, and there is none here")
+            raise ValueError("compile needs a C++ compiler, but none was found")
         if self.device == "cuda" and not torch.cuda.is_available():
             raise ValueError("device cuda: PyTorch finds no GPU here")
         return self
@@ -211,10 +211,10 @@ class Recipe(BaseModel):
         algorithm = ALGORITHMS[self.algo]
         needed = algorithm.needs if uses_mpi else None
         if needed and find_spec(needed) is None:
-            raise RecipeError(f"algo {self.algo} needs the package {needed}: make env, in a clone, builds it")
+            raise RecipeError(f"algo {self.algo} needs the package {needed}: make env builds it in a git clone")
         if "power_sgd_rank" in algorithm.takes and uses_mpi and (self.power_sgd_rank or self.compression != "none"):
             key = "power_sgd_rank" if self.power_sgd_rank else "compression"
-            raise RecipeError(f"{key} is an option of PyTorch's SSGD: start the learners by torchrun")
+            raise RecipeError(f"{key} is an option of PyTorch's SSGD: start the learners with torchrun")
 
     def check_learners(self, size: int) -> None:
         """Raise RecipeError if the recipe cannot be run by `size` learners."""
@@ -279,13 +279,13 @@ def check_resumable(before: Recipe, now: Recipe) -> None:
     With a cosine, or a changing mixing_strength, the length counts too: a longer run would have differed from the
     start.
     """
-    to_the_end = before.decay == "cosine" or before.mixing_strength_end is not None
-    free = FREE - LENGTHS if to_the_end else FREE
+    length_matters = before.decay == "cosine" or before.mixing_strength_end is not None
+    free = FREE - LENGTHS if length_matters else FREE
     old, new = (shaping(recipe.model_dump(), free) for recipe in (before, now))
     changed = [key for key, value in old.items() if new[key] != value]
     if changed:
-        words = ", ".join(f"{key} {old[key]!r}, now {new[key]!r}" for key in changed)
-        raise RecipeError(f"the run cannot be resumed with another recipe: it was started with {words}")
+        differences = ", ".join(f"{key} {old[key]!r}, now {new[key]!r}" for key in changed)
+        raise RecipeError(f"the run cannot be resumed with another recipe: it was started with {differences}")
 
 
 def shaping(keys: Mapping[str, Any], free: Collection[str]) -> dict[str, Any]:

@@ -24,7 +24,7 @@ def load(
 
     * If epochs or max_steps is overridden, the file's other one is dropped. The same holds for warmup and
       warmup_epochs, and for lr and lr_scale.
-    * lr_scale and synthetic_lr are no keys of a Recipe: lr follows from the first, or is the second for synthetic data.
+    * lr_scale and synthetic_lr are not Recipe fields: one multiplies base_lr, the other is lr for synthetic data.
     * If the file's lr is base_lr by linear scaling, another batch size changes it.
     * Another model drops the file's model_options, except for `TUNING`. A pretrained one drops its tokenizer too.
 
@@ -49,7 +49,7 @@ def load(
     synthetic_lr = keys.pop("synthetic_lr", None)
     if synthetic_lr is not None and overrides.get("synthetic") and not RATES & overrides.keys():
         keys["lr"] = synthetic_lr
-    if "batch_size" in overrides and "lr" in keys and keys["lr"] == _scaled_rate(keys):
+    if "batch_size" in overrides and "lr" in keys and keys["lr"] == _scaled_lr(keys):
         del keys["lr"]
     if resumed and path == folder / f"{name_or_file}.yaml":
         keys = _without_new_keys(keys, resumed)
@@ -62,7 +62,7 @@ def load(
         keys[key] = _merged(keys.get(key), value)
     places = {key: f"{path}, line {line}: " for key, line in lines.items() if key not in overrides}
     places |= {key: f"{path}: " for key in Recipe.model_fields if key not in keys}
-    keys = _with_rate(keys)
+    keys = _with_lr(keys)
     if overrides.keys() & {*RATES, "batch_size"} and "warmup_from" not in overrides:
         keys = _with_lower_warmup(keys)
     return _validated(keys, places, elsewhere)
@@ -88,7 +88,7 @@ def _for_another_model(keys: dict[str, Any], overrides: dict[str, Any]) -> dict[
 
 
 def _merged(before: Any, value: Any) -> Any:
-    """Return the value that replaces one given before: of two mappings, the keys of both."""
+    """Return `value`, merged into `before` if both are mappings."""
     return before | value if isinstance(before, dict) and isinstance(value, dict) else value
 
 
@@ -100,7 +100,7 @@ def _with_lower_warmup(keys: dict[str, Any]) -> dict[str, Any]:
     return keys
 
 
-def _with_rate(keys: dict[str, Any]) -> dict[str, Any]:
+def _with_lr(keys: dict[str, Any]) -> dict[str, Any]:
     """Return `keys` with lr. Where it is missing, it is base_lr times lr_scale.
 
     lr_scale is batch_size / base_batch_size by default (linear scaling: Goyal et al. 2017, Section 2.1). Raises
@@ -117,9 +117,9 @@ def _with_rate(keys: dict[str, Any]) -> dict[str, Any]:
             return rest  # lr may be among them, misspelled: the validation names them all
         raise RecipeError("lr must be given, or base_lr" + (", which lr_scale multiplies" if scale is not None else ""))
     if scale is None:
-        lr = _scaled_rate(keys)
+        lr = _scaled_lr(keys)
         if lr is None:
-            raise RecipeError("lr: base_lr x batch_size / base_batch_size gives none: all three must be above 0")
+            raise RecipeError("lr: base_lr x batch_size / base_batch_size is undefined: all three must be above 0")
         return rest | {"lr": lr}
     try:
         return rest | {"lr": float(keys["base_lr"]) * float(str(scale).removesuffix("x"))}
@@ -127,7 +127,7 @@ def _with_rate(keys: dict[str, Any]) -> dict[str, Any]:
         raise RecipeError(f"lr_scale: {scale!r} is not a factor on base_lr, such as 16x") from error
 
 
-def _scaled_rate(keys: Mapping[str, Any]) -> float | None:
+def _scaled_lr(keys: Mapping[str, Any]) -> float | None:
     """Return the rate by linear scaling, or None if a number for it is missing."""
     numbers: list[Any] = [keys.get(key) for key in ("base_lr", "batch_size", "base_batch_size")]
     if not all(isinstance(number, int | float) and number > 0 for number in numbers):
@@ -175,7 +175,7 @@ def _one_line(problem: Any, places: Mapping[str, str]) -> str:
     if problem["type"] == "extra_forbidden":
         near = get_close_matches(key.lower().replace("-", "_"), Recipe.model_fields, 1)
         return f"{place}unknown key {key!r}" + (f" ({near[0]}?)" if near else "")
-    if problem["type"] == "string_pattern_mismatch":  # the one pattern there is
+    if problem["type"] == "string_pattern_mismatch":  # only slow_learner has a pattern
         message = "RANK:FACTOR is expected, with a factor of at least 1, such as 1:4"
     if key and isinstance(entry, str | int | float):
         message = f"{message} (given: {entry!r})"

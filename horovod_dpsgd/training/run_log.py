@@ -59,7 +59,7 @@ class SilentRunLog:
 
 
 class RunLog(SilentRunLog):
-    """The log of rank 0, in `folder`. done: steps of `total` that a resumed run has behind it."""
+    """The log of rank 0, in `folder`. done: the steps of `total` that a resumed run has already taken."""
 
     def __init__(self, folder: Path, recipe: Recipe, done: int, total: int) -> None:
         from torch.utils.tensorboard import SummaryWriter

@@ -42,7 +42,7 @@ def start(coroutine: Coroutine[Any, Any, None], fail: Callable[[BaseException], 
 
 
 def notify_soon(condition: threading.Condition) -> None:
-    """Notify once for all that happens in this pass of the loop, as each waking thread takes the GIL from it."""
+    """Notify at most once per iteration of the loop, because each thread that wakes takes the GIL from it."""
     if condition not in _to_notify:
         _to_notify.add(condition)
         loop().call_soon(_notify, condition)

@@ -22,8 +22,8 @@ from horovod_dpsgd.job.elastic.background import in_idle_worker
 from horovod_dpsgd.job.elastic.malformed import Malformed, decoding
 from horovod_dpsgd.job.elastic.options import Address, family_of
 
-LARGE = 2**20  # bytes from which a worker moves them, in one call without the GIL
-SLICE = struct.pack("ll", 0, 250_000)  # a timeval, after which such a call returns with what it has moved
+LARGE = 2**20  # bytes. A worker thread does transfers of this size or more, in one call without the GIL
+TRANSFER_TIMEOUT = struct.pack("ll", 0, 250_000)  # a timeval, after which such a call returns a partial result
 PIECE = 2**20  # bytes that are encrypted or decrypted before other connections have their turn
 IP_BIND_ADDRESS_NO_PORT = 24  # in `socket` from Python 3.12
 
@@ -35,7 +35,7 @@ _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 class Connection:
     """One coroutine may write while another reads. Both raise OSError once the connection is broken.
 
-    silent: seconds, to which the owner adds as time passes. Any received byte resets it.
+    silent: seconds since the last received byte. The owner increases it as time passes.
     """
 
     def __init__(self, connection: socket.socket) -> None:
@@ -44,8 +44,8 @@ class Connection:
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         connection.settimeout(None)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, SLICE)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, SLICE)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, TRANSFER_TIMEOUT)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, TRANSFER_TIMEOUT)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
 
     async def read(self, size: int) -> bytes:
@@ -93,7 +93,7 @@ class Connection:
     async def _receive_encrypted(self) -> None:
         await _until_ready(self._socket, is_reading=True)
         with suppress(BlockingIOError):
-            self._incoming.write(self._heard(self._socket.recv(PIECE, socket.MSG_DONTWAIT)))
+            self._incoming.write(self._check_received(self._socket.recv(PIECE, socket.MSG_DONTWAIT)))
 
     def local_route(self) -> list[Any] | None:
         """Return the IP address and the two ports if both ends have that address, so that no network is between."""
@@ -116,9 +116,9 @@ class Connection:
             timer.cancel()
 
     def _receive(self, memory: memoryview, flags: int) -> int:
-        return self._heard(self._socket.recv_into(memory, 0, flags))
+        return self._check_received(self._socket.recv_into(memory, 0, flags))
 
-    def _heard(self, received: Received) -> Received:
+    def _check_received(self, received: Received) -> Received:
         if not received:
             raise ConnectionError(self._reason)
         self.silent = 0.0
@@ -145,7 +145,7 @@ async def _until_ready(connection: socket.socket, is_reading: bool) -> None:
 
 
 async def accept(listener: socket.socket) -> tuple[socket.socket, Any]:
-    """Unlike the loop's `sock_accept`, this can be cancelled as a client arrives, and lets others run in a flood."""
+    """Unlike the loop's `sock_accept`, this is safe to cancel, and a flood of clients cannot starve other tasks."""
     while True:
         await _until_ready(listener, is_reading=True)
         with suppress(BlockingIOError):
@@ -167,7 +167,7 @@ async def connect(address: Address, timeout: float, source: str | None = None) -
         connection.setblocking(False)
         try:
             if source and family == own_family:  # firewalls and routes may depend on it
-                with suppress(OSError):  # without it each closed call blocks a port for a minute
+                with suppress(OSError):  # without it each closed connection blocks a port for a minute
                     connection.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, True)
                 connection.bind((source, 0))
             await asyncio.wait_for(loop.sock_connect(connection, target), timeout)

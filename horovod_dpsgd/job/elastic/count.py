@@ -1,4 +1,4 @@
-"""The step of an asynchronous elastic job: the batches of all learners together, of which one per place make a step."""
+"""The step of an asynchronous elastic job: the number of batches of all learners, divided by the number of places."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from horovod_dpsgd.job.elastic.peer import Peer, Stage
 class BatchCount:
     """Keeps `Status.batches`: the step from which the job began or resumed, then the batches of each place since.
 
-    Only a place's learner raises its count. So whoever knows the highest is right, in any order of messages, and the
-    batches of a dead learner stay counted. Counts from an earlier origin are void.
+    Only a place's learner increments its count. So the highest known count is right in any order of messages, and the
+    batches of a dead learner stay counted. Counts from an earlier origin are ignored.
 
     stops: the steps at which the script may take a mean. No learner jumps over one while others could be waiting there.
     """
@@ -36,7 +36,7 @@ class BatchCount:
         self._network.note(batches=[step])
 
     def hear(self, batches: Sequence[int], step: int) -> None:
-        """Take in another learner's counts, unless it has resumed from a checkpoint beyond this learner's `step`."""
+        """Merge another learner's counts, unless it has resumed from a checkpoint beyond this learner's `step`."""
         network = self._network
         with network.changed:
             if batches and self.origin <= batches[0] <= step:
@@ -63,7 +63,7 @@ class BatchCount:
         stop = min([*self.stops, *(at for at in saves if at > step)], default=None)
         reached = self.origin + sum(counts) // len(counts)
         if stop is not None:
-            # A learner that is further has not waited at that stop, but may be waiting where it is now. The last step
-            # to there is left, so that the script gets there as it would have without a jump
+            # A learner that is ahead has not waited at that stop, but may be waiting at its current step. The jump
+            # ends one step before that, so that the script gets there with an ordinary step
             reached = min(reached, max(stop, self.furthest() - 1))
         return max(step, reached)

@@ -13,7 +13,7 @@ A signature is an HMAC of the message, the sender's role and all that came befor
 reflected. The client signs first, so an unauthenticated one gets nothing to guess the secret from. Whoever listens on
 the job's port does, which is why the secret must be long.
 
-Somebody in between can pass the terms on, but cannot take part in TLS. The client accepts only the certificate that
+A man in the middle can forward the terms, but cannot take part in TLS. The client accepts only the certificate that
 was signed. The listener accepts only a signed greeting, which the client sends to nobody but that certificate's owner.
 """
 

@@ -1,7 +1,7 @@
-"""Notice that this learner's weights have gone bad, before they reach a partner.
+"""Detect that this learner's weights are not finite or have exploded, before they reach a partner.
 
 Each learner checks what it sends, so that one check serves every kind of exchange and the mean. Weights that jump may
-be sound, as in a regression on unscaled targets. So a learner whose weights have jumped asks the others how large
+be valid, as in a regression on unscaled targets. So a learner whose weights have jumped asks the others how large
 theirs are at the same step, and is broken only if it is far beyond most of them.
 """
 
@@ -66,7 +66,7 @@ class Health:
         network.handlers[LARGEST] = self._receive
 
     def accept(self, weights: Iterable[Tensor], buffers: Iterable[Tensor]) -> None:
-        """Take these values for normal, as the infinities of a mask are. Weights that are NaN never are."""
+        """Accept these values as normal, including infinities such as a mask's. NaN weights are never accepted."""
         self._weights, self._buffers = survey(weights), survey(buffers)
         if self._network.status.is_healthy == bool(self._weights.nan):
             self._network.announce(is_healthy=not self._weights.nan)

@@ -52,7 +52,7 @@ class ElasticLearners(Learners):
         return 1 + len(self.membership.network.training())
 
     def mean(self, tensor: Tensor) -> Tensor:
-        """Return the mean over the learners that train, and make the same call after the same step."""
+        """Return the mean over the training learners that make the same call after the same step."""
         dtype = tensor.dtype if tensor.is_floating_point() else torch.float64
         return self.flat_mean([tensor.detach()], dtype).view(tensor.shape).to(tensor.device)
 
@@ -72,8 +72,8 @@ class ElasticLearners(Learners):
         membership.lifecycle.note_present(result.places)
         return result.tensor
 
-    def _meet(self, what: str, number: int = 0) -> NoReturn:
-        refuse(what, "there are mean(), mean_of() and optimizer.averaged()")
+    def _begin_collective(self, what: str, number: int = 0) -> NoReturn:
+        refuse(what, "use mean(), mean_of() or optimizer.averaged()")
 
     def check_mpi(self, what: str) -> NoReturn:
         refuse("MPI")

@@ -1,6 +1,6 @@
-"""Whether this learner is the one that writes, whether it may train on, and whether its exit is the end of the job.
+"""Decide whether this learner writes results, whether it may keep training, and whether its exit ends the job.
 
-A script that ends with status 0 announces that it has finished. If others train on far beyond that step, either it has
+A script that ends with status 0 announces that it has finished. If others continue far beyond that step, either it has
 left early or they have missed an early stop. Nobody can tell which, so they fail rather than overwrite a result.
 """
 
@@ -26,11 +26,11 @@ from horovod_dpsgd.terminal.command_line import BAD_INPUT
 
 log = logging.getLogger(__name__)
 
-RECORD = re.compile("[0-9a-f]{32}")  # the name of a file in which the command notes a learner's exit status
+RECORD = re.compile("[0-9a-f]{32}")  # the name of a file in which the launcher records a learner's exit status
 
 
 class LeftOver(SystemExit):
-    """Ends a learner for which the job has no more use."""
+    """Ends a learner that the job no longer needs."""
 
 
 class Lifecycle:
@@ -40,12 +40,12 @@ class Lifecycle:
         self._network, self._options = network, network.options
         self.slack = 0
         self._known: dict[int, Peer] = {}  # by place, the last learner that has trained there with this one
-        self._is_failing = self._is_out = self._has_state = False
+        self._is_failing = self._is_aborted = self._has_state = False
 
     def watch_exit(self) -> None:
-        """Note the status that the script gives to `sys.exit`.
+        """Record the status that the script passes to `sys.exit`.
 
-        An exit handler must tell other hosts whether the job has ended, and Python shows it no status. Neither
+        An exit handler must tell other hosts whether the job has ended, but gets no exit status. Neither
         `sys.excepthook` nor `sys.last_value` sees a SystemExit, so only a wrapper can.
         """
         plain_exit = sys.exit
@@ -63,7 +63,7 @@ class Lifecycle:
         """After a step or a mean: decide who is first. places: those in the mean; by default all that train."""
         own, training = self._network.status, self._network.training()
         self._known |= training
-        if own.record and not self._has_state:  # until then the command ends a learner that waits in vain for others
+        if own.record and not self._has_state:  # before this, the launcher stops a learner whose peers never come
             self._has_state = True
             Path(own.record).with_suffix(".trains").touch()
         self._is_failing = False  # the script has caught its SystemExit
@@ -76,7 +76,7 @@ class Lifecycle:
 
     def is_first(self) -> bool:
         """Return whether this learner may write now. It may have been suspended or cut off since `note_present`."""
-        if self._is_out:
+        if self._is_aborted:
             return False
         self.check()
         network, own = self._network, self._network.status
@@ -89,7 +89,7 @@ class Lifecycle:
     def _has_first_finished(self) -> bool:
         return any(peer.status.is_first for peer in self._finished())
 
-    # Whether to train on
+    # Whether to keep training
 
     def check(self) -> None:
         """Wait for the quorum. Exit if there is none, or if this learner is left over from a job that has ended."""
@@ -101,7 +101,7 @@ class Lifecycle:
         if not self._known and self.is_done():  # it has come after the others had left, but before they had exited
             self._abort("the job has ended without it", 0)
         for peer in self._finished():
-            if step > peer.status.step + self.slack and self._has_ended_well(peer):
+            if step > peer.status.step + self.slack and self._has_exited_with_zero(peer):
                 self._abort(
                     f"learner {peer.status.place} ended with status 0 at step {peer.status.step}, but this one trains "
                     "on. A script that leaves early must exit with another status. For early stopping, give its "
@@ -134,11 +134,11 @@ class Lifecycle:
         """Return whether the supervisor reports that the job has ended."""
         return self._options.done is not None and self._options.done.exists()
 
-    def _has_ended_well(self, peer: Peer) -> bool:
-        """A script that raises SystemExit itself has announced an end, whatever its status. The command knows it."""
+    def _has_exited_with_zero(self, peer: Peer) -> bool:
+        """Read the launcher's record: a script that raises SystemExit itself announces its end with any status."""
         status, record, deadline = "", Path(peer.status.record), time.monotonic() + STALL_TIMEOUT
         is_record = RECORD.fullmatch(record.name) and os.path.isfile(record)  # a peer cannot name any other file
-        with suppress(OSError):  # the peer's command has just ended
+        with suppress(OSError):  # the peer's launcher has just ended
             while is_record and not (status := record.read_text()) and time.monotonic() < deadline:
                 self._network.note()  # this learner does not hang
                 time.sleep(HEARTBEAT / 5)
@@ -148,21 +148,21 @@ class Lifecycle:
         return False
 
     def _abort(self, reason: str, status: int = BAD_INPUT) -> NoReturn:
-        """Exit with a status after which the command starts no replacement."""
-        self._is_out = True
+        """Exit with a status after which the launcher starts no replacement."""
+        self._is_aborted = True
         log.error("learner %d stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
         raise LeftOver(status)
 
     # The end
 
     def leave(self) -> None:
-        """At exit: announce the end to the others, and fail if a death leaves it in doubt."""
+        """At exit: announce the end to the others, and fail if a lost learner makes the result uncertain."""
         network, own = self._network, self._network.status
-        was_stopped = own.record and Path(own.record).read_text()  # by a signal to the command
-        if self._is_failing or self._is_out or was_stopped:
+        was_stopped = own.record and Path(own.record).read_text()  # by a signal to the launcher
+        if self._is_failing or self._is_aborted or was_stopped:
             return  # to the others this is a death
-        if own.stage == Stage.TRAINING and (doubt := self._finish()):
-            log.error("learner %d fails: %s", own.place, doubt)
+        if own.stage == Stage.TRAINING and (problem := self._finish()):
+            log.error("learner %d fails: %s", own.place, problem)
             sys.stdout.flush()
             os._exit(1)  # an exit handler has no other way to change the status
         if own.record:
@@ -170,7 +170,7 @@ class Lifecycle:
         network.leave()
 
     def _finish(self) -> str | None:
-        """Wait until the others have finished too, or train on so far that they will fail. Returns what went wrong."""
+        """Wait until the others have finished too, or are so far ahead that they will fail. Returns any problem."""
         network, own = self._network, self._network.status
         with network.changed:
             training = network.training()

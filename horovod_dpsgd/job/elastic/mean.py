@@ -1,4 +1,4 @@
-"""The mean of a tensor over the learners that train, for which each sends it less than twice, however many they are.
+"""Average a tensor over the training learners. Each sends less than twice its size, for any number of learners.
 
 An attempt begins with a check-in. Each learner that has answered then averages one piece of everybody's tensor, and
 sends that mean to all (reduce-scatter and all-gather). Learners need not have heard the same answers, so every piece
@@ -60,7 +60,7 @@ def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True) -
 
 
 def meet(network: Network) -> None:
-    """Wait for the learners that would take part in a mean now. It counts as one, but has only the check-in."""
+    """Wait for the learners that would take part in a mean now. This counts as a mean, but only does the check-in."""
     step, calls, *_ = network.status.sent.get(MEAN, [-1, 0])
     _Call(network, [step, calls + 1], torch.empty(0, device="cpu"), counts=False).check_in(0, is_finished=False)
 
@@ -84,7 +84,7 @@ class _Call:
         message = Message({"member": self._own, "is_finished": is_finished})
         round_ = Round(self._network, MEAN, [*self.index, attempt, 0], dict.fromkeys(places, message))
         if not attempt:
-            self._network.announce()  # learners that run by their own clocks come to a mean when they see one begin
+            self._network.announce()  # asynchronous learners join a mean when they see one begin
         answers = {place: answer.header for place, answer in round_.messages().items()}
         if is_finished and all(answer["is_finished"] for answer in answers.values()):
             return True

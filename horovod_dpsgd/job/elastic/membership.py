@@ -2,8 +2,8 @@
 
 If nobody trains, the learner with the newest checkpoint begins the job, and if one comes later with a checkpoint that
 is ahead of the job, all resume from that. Otherwise the job's step is the median of its learners' steps.
-After a network partition those behind it take over a state as newcomers do, and those ahead of it wait. So no
-learner's step goes back, and one that ran on alone does not make the others skip theirs.
+After a network partition, learners behind that step fetch a state like new ones, and those ahead of it wait. So no
+learner's step decreases, and one that continued alone does not make the others skip steps.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from horovod_dpsgd.job.learners import STALL_TIMEOUT
 
 log = logging.getLogger(__name__)
 
-LOOK_AROUND = 3 * HEARTBEAT  # seconds in which a running job finds a rendezvous port that has just opened
+DISCOVERY_SECONDS = 3 * HEARTBEAT  # seconds in which a running job finds a rendezvous port that has just opened
 REQUEST, REPLY = ("request",), ("reply",)  # tags
 EARLY_NUMBERS = 1024  # in all means before the job begins. Every heartbeat carries them, for later learners
 
@@ -49,11 +49,11 @@ class Membership:
 
     @property
     def is_first(self) -> bool:
-        """For messages. What writes a result asks `lifecycle`."""
+        """For log messages only. Code that writes a result must call `lifecycle.is_first()`."""
         return self.network.status.is_first
 
     def _note_joined(self) -> None:
-        """Tell the command that the script has joined the job, with a file in which it then notes the exit status."""
+        """Tell the launcher that the script has joined, by creating the file in which it records the exit status."""
         if record := os.environ.get("DPSGD_RECORD"):
             Path(record).touch()
             self.network.note(record=record)
@@ -69,7 +69,7 @@ class Membership:
                 self._wait_while(self._why_no_place)
                 place = min(self._free_places())
             elif place not in self._free_places():
-                raise MachineError(f"place {place} is taken by a learner that lives: give each its own DPSGD_PLACE")
+                raise MachineError(f"place {place} is taken by a running learner: give each its own DPSGD_PLACE")
             self.network.announce(place=place)
         return place
 
@@ -95,8 +95,8 @@ class Membership:
         if network.training() and listed:
             return None
         if not any(isinstance(answer, set) for answer in answers.values()):
-            return "; ".join(f"cannot meet the others at {at}: {answer}" for at, answer in answers.items())
-        if len(network.peers) + 1 < self.options.places and time.monotonic() < self._started + LOOK_AROUND:
+            return "; ".join(f"cannot reach the rendezvous at {at}: {answer}" for at, answer in answers.items())
+        if len(network.peers) + 1 < self.options.places and time.monotonic() < self._started + DISCOVERY_SECONDS:
             return "a job may be running"
         return None
 
@@ -108,7 +108,7 @@ class Membership:
         if len(self._others()) + 1 < self.options.places:  # else none is unknown
             lists = [answer for at in self.options.meet if isinstance(answer := self.network.answers.get(at), set)]
             if not lists and (pending := self.network.pending()):  # the job has found this learner, not the reverse
-                return f"the learner at {min(pending)} has not said which place it has"
+                return f"the learner at {min(pending)} has not reported its place yet"
             # Of two learners that start together, the one that a rendezvous lists later is then told of the other
             if any(self.network.address not in each for each in lists):
                 return "the rendezvous does not list this learner yet"
@@ -191,7 +191,7 @@ class Membership:
         return self._why_not_connected() if first is self.network.status else f"learner {first.place} begins the job"
 
     def begin_job(self, step: int, state_of: Callable[[dict[str, Any]], Any]) -> None:
-        """Hand the first state over until all learners that are ready have it, so that they begin together."""
+        """Send the initial state until all ready learners have it, so that they start together."""
 
         def have_all() -> bool:
             return all(other.stage != Stage.READY for other in self._others())
@@ -203,7 +203,7 @@ class Membership:
             self.hand_over(state_of)
 
     def resume_job(self, step: int) -> None:
-        """Train from a checkpoint that is ahead of the job. The others take this learner's state over."""
+        """Train from a checkpoint that is ahead of the job. The others fetch this learner's state."""
         log.warning("learner %d has a checkpoint that is ahead of the job: all resume from step %d", self.place, step)
         self.network.note(resumed=step)
         self.count.restart(step)
@@ -231,13 +231,13 @@ class Membership:
         self.network.events.write("joined", self.network.status)
 
     def is_behind(self, slack: int) -> bool:
-        """Return whether this learner has just found lost ones again, and the job is more than `slack` steps ahead."""
+        """Return whether this learner has just reconnected to others, and the job is more than `slack` steps ahead."""
         network = self.network
         with network.changed:
             if not network.has_reunited:
                 return False
             network.has_reunited = False
-            # Those that are joining count too: or a learner's view would depend on who else has noticed first
+            # Joining learners count too. Otherwise the result would depend on which learner notices first
             steps = sorted(status.step for status in (network.status, *self._others()) if status.stage >= Stage.JOINING)
             return steps[len(steps) // 2] > network.status.step + slack
 
@@ -266,7 +266,7 @@ class Membership:
             return peer.inbox.pop(tag, None)
 
     def hand_over(self, state_of: Callable[[dict[str, Any]], Any]) -> None:
-        """Send `state_of(request)` to the learners that have asked for a state. Usually this one trains on at once."""
+        """Send `state_of(request)` to the learners that have asked for a state. This usually does not block."""
         packed: dict[str, Message] = {}
         held_by = []
         for peer in self._asking():

@@ -1,4 +1,4 @@
-"""Make a link to every learner that lives. No learner and no server is needed for the others to continue.
+"""Connect to every running learner. The job depends on no single learner, and on no server.
 
 Each learner listens on a port of its own. On each host one of them also listens on the job's rendezvous port, which
 another takes over when this one dies. While a place is empty, learners connect to the rendezvous addresses. Every
@@ -41,7 +41,7 @@ MAX_WARNINGS = 100  # so that unauthenticated clients cannot fill the log
 class Mesh(ABC):
     """The half of `Network` that finds other learners and admits them.
 
-    changed: guards all attributes, and is notified when a message has come or gone, or a link.
+    changed: guards all attributes, and is notified when a message is received or sent, or a link opens or closes.
     answers: for each rendezvous address, the learners that it has listed last, or why it has not answered.
     """
 
@@ -140,7 +140,7 @@ class Mesh(ABC):
         is_rendezvous = called != self.address
         is_kept = not is_rendezvous and not is_crossed
         await handshake.send(self._greeting(is_kept=is_kept))
-        peer, learners = self._meet(greeting, link, is_kept)
+        peer, learners = self._accept_greeting(greeting, link, is_kept)
         if is_rendezvous:  # otherwise the client connects to them
             self._connect_all(learners - {client})
         return peer
@@ -174,7 +174,7 @@ class Mesh(ABC):
     async def _connect(self, address: Address) -> None:
         try:
             async with self._dial(address) as (link, greeting):
-                peer, learners = self._meet(greeting, link, field(greeting, "is_kept", bool))
+                peer, learners = self._accept_greeting(greeting, link, field(greeting, "is_kept", bool))
                 self._note_answer(address, learners)
                 self._connect_all(learners)
                 if peer:
@@ -209,7 +209,7 @@ class Mesh(ABC):
         own = {"job": self._job, "arguments": self._arguments, "status": self.status.as_json()}
         return own | more | {"learners": [self.address, *self.peers]}
 
-    def _meet(self, greeting: dict[str, Any], link: Link, is_kept: bool) -> tuple[Peer | None, set[Address]]:
+    def _accept_greeting(self, greeting: dict[str, Any], link: Link, is_kept: bool) -> tuple[Peer | None, set[Address]]:
         """Return the sender of a greeting if the link is to be kept, and the learners that it lists."""
         if field(greeting, "job", str) != self._job:
             raise Refused(f"its job is {greeting['job']!r:.200}, and this one is {self._job!r}")
@@ -232,4 +232,4 @@ class Mesh(ABC):
 
 def _address(pair: Any) -> Address:
     host, port = pair
-    return Address(str(host), range(2**16).index(port))  # which raises ValueError for what is no port
+    return Address(str(host), range(2**16).index(port))  # raises ValueError for an invalid port

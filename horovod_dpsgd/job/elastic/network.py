@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 HEARTBEAT = 0.5  # seconds
 SEARCHERS = 8  # learners that connect to the rendezvous in one heartbeat, on average: in a large job not all need to
-LONG_EMPTY = 60.0  # seconds after which empty places are reported
+EMPTY_WARNING_SECONDS = 60.0  # seconds after which empty places are reported
 
 
 class Network(Mesh):
@@ -36,12 +36,12 @@ class Network(Mesh):
 
     has_reunited: whether a link to a learner that trains was made while this one trained.
     has_seen_end: whether the last learner to stop training came to the end of its script.
-    was_suspended: whether this process has stood still for so long that others may have dropped it.
+    was_suspended: whether this process was paused for so long that others may have dropped it.
     suspended_at: its step when that last happened.
-    handlers: by the first word of a tag, a function that gets such messages instead of the peer's inbox. It runs on the
-        network's thread with `changed` held, so it may post an answer but must not wait. It reads the header by
+    handlers: by a tag's first element, a function that gets such messages instead of the peer's inbox. It runs on the
+        network's thread with `changed` held, so it may post an answer but must not wait. It reads the header with
         `malformed.field`, whose exception ends the link. Any other exception is raised in the training thread.
-    spare: payloads that were used. Receiving into new memory would cost a page fault for every page.
+    spare: receive buffers for reuse. Receiving into new memory would cost a page fault for every page.
     stall_timeout: seconds for which this learner may keep others waiting (0: forever).
     """
 
@@ -84,13 +84,13 @@ class Network(Mesh):
         """Change this learner's status, and tell the others at once."""
         with self.changed:
             self.note(**changes)
-            self._tell(*self.peers.values())
+            self._send_status(*self.peers.values())
 
     def release(self, peer: Peer, tag: tuple[Any, ...]) -> None:
         """If `peer` waits at an index that this learner has passed without it, tell it before the next heartbeat."""
         passed = self.status.sent.get(tag[0])
         if passed and list(tag[1:]) <= passed and peer.last_posted.get(tag[0]) != tag:
-            self._tell(peer)
+            self._send_status(peer)
 
     def wait_for(
         self,
@@ -150,9 +150,9 @@ class Network(Mesh):
         """Stop listening and break all links. To learners that are still linked this is a death."""
         background.loop().call_soon_threadsafe(self._stop)
 
-    def _tell(self, *peers: Peer) -> None:
+    def _send_status(self, *peers: Peer) -> None:
         for peer in peers:
-            peer.tell(self.status)
+            peer.send_status(self.status)
 
     def _raise_failure(self) -> None:
         if self._failure:
@@ -185,13 +185,13 @@ class Network(Mesh):
             with self.changed:
                 self.note_awake()
                 self._note_progress()
-                self._tell(*self.peers.values())
+                self._send_status(*self.peers.values())
                 self._drop_silent()
                 self._end_if_hung()
                 if self.status.stage != Stage.ENDED:
                     self._listen_for_rendezvous()
-                    self._look_for_others()
-                    self._name_absent()
+                    self._discover_peers()
+                    self._warn_of_absent()
             await asyncio.sleep(HEARTBEAT)
 
     def _note_progress(self) -> None:
@@ -211,7 +211,7 @@ class Network(Mesh):
                     peer.link.interrupt(f"silent for {link.silent:g} s")
                 link.silent += HEARTBEAT
 
-    def _look_for_others(self) -> None:
+    def _discover_peers(self) -> None:
         there = {self.status.place, *self.training()}
         is_complete = self.status.stage == Stage.TRAINING and len(there) == self.options.places
         wants_place = self.status.place is None and bool(self._empty_places())
@@ -223,7 +223,7 @@ class Network(Mesh):
         taken = {self.status.place, *(peer.status.place for peer in self.peers.values())}
         return [place for place in range(self.options.places) if place not in taken]
 
-    def _name_absent(self) -> None:
+    def _warn_of_absent(self) -> None:
         """Warn of hosts that have never answered, and of places that stay empty. Only the lowest place does."""
         if not (empty := self._empty_places()):
             self._unanswered.clear()
@@ -237,7 +237,7 @@ class Network(Mesh):
                     f"{address} of --meet has never answered ({self.answers.get(address, 'no answer')}), and places "
                     f"{empty} are empty. If learners run there, they train as a separate job",
                 )
-            if waited > LONG_EMPTY:
+            if waited > EMPTY_WARNING_SECONDS:
                 message = f"places {empty} stay empty. A DistributedSampler gives their share of the data to nobody"
                 self._warn_once(self._empty_since, message)
 
@@ -272,7 +272,7 @@ class Network(Mesh):
                 self.peers[peer.address].link.interrupt()
             self.peers[peer.address] = peer
             self.has_reunited |= peer.trains and self.status.stage == Stage.TRAINING
-            self._tell(peer)
+            self._send_status(peer)
             self.changed.notify_all()
         try:
             error = await self._receive_all(peer, peer.link)
@@ -301,14 +301,14 @@ class Network(Mesh):
         await peer.urgent.close()
 
     async def _receive_all(self, peer: Peer, link: Link) -> OSError | None:
-        """Return what has broken the connection, if it is the peer's or the network's fault."""
+        """Return the error that broke the connection, if the peer or the network caused it."""
         while peer.status.stage != Stage.ENDED and not peer.is_lost:
             try:
                 message = await link.receive(self._allocate)
             except OSError as error:
                 return error.with_traceback(None)  # its frames hold a payload
             try:
-                self._take(peer, message, is_urgent=link is not peer.link)
+                self._dispatch(peer, message, is_urgent=link is not peer.link)
             except Malformed as error:
                 return error
             except Exception as error:
@@ -316,7 +316,7 @@ class Network(Mesh):
             del message  # its payload may be a whole model
         return None
 
-    def _take(self, peer: Peer, message: Message, is_urgent: bool) -> None:
+    def _dispatch(self, peer: Peer, message: Message, is_urgent: bool) -> None:
         with self.changed:
             is_status = isinstance(message.header, dict) and "tag" not in message.header
             tag = () if is_status else tuple(field(message.header, "tag", list[str | float | None]))
@@ -334,7 +334,7 @@ class Network(Mesh):
                     return
                 self.has_seen_end |= trained and peer.status.stage == Stage.FINISHED
                 if peer.trains and not trained:
-                    self._tell(peer)  # which indices it need not wait for
+                    self._send_status(peer)  # so that it knows which indices not to wait for
         background.notify_soon(self.changed)
 
     def _allocate(self, size: int) -> Tensor:

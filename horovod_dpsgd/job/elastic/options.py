@@ -1,4 +1,4 @@
-"""An elastic learner's options, from environment variables that the command or another supervisor sets."""
+"""An elastic learner's options, from environment variables that the launcher or another supervisor sets."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from horovod_dpsgd.terminal.command_line import count, count_from_zero, number
 log = logging.getLogger(__name__)
 
 SILENCE = 10.0  # seconds
-SHORTEST_SECRET = 16  # characters. Whoever answers at a learner's address gets a proof, and can test guesses against it
+MIN_SECRET_LENGTH = 16  # characters. Whoever answers at a learner's address can test guesses against its signature
 CUT_OFF = 3  # the exit status of a learner that has lost the others. Unlike status 2, it says nothing about the job
 ANY_PORT = range(1)  # port 0: the system chooses one
 ALL_INTERFACES = ("0.0.0.0", "::")
@@ -42,7 +42,7 @@ class Options:
     """Each field is the variable DPSGD_ + its name in capitals.
 
     meet: where new learners find the others. listen: the only IP address at which this learner listens.
-    job: a name. Learners of another name, or of another number of places, are not let in.
+    job: a name. Learners of another name, or of another number of places, are refused.
     places: how many learners there can be. place: this one's; None for the lowest that is free.
     min_learners: how many it takes to begin a job. One is enough to continue it.
     quorum: with fewer learners than this a part of the job waits, and then fails.
@@ -82,7 +82,7 @@ class Options:
                 raise UserError(f"DPSGD_{name} is {wanted}, but there are only {places} places")
         advertise, own_ports = _read("ADVERTISE", host), _read("PORTS", ports, ANY_PORT)
         check_ports(own_ports, meet, 1)
-        if 0 < len(secret := read_secret()) < SHORTEST_SECRET and os.environ.get("LOCAL_RANK", "0") == "0":
+        if 0 < len(secret := read_secret()) < MIN_SECRET_LENGTH and os.environ.get("LOCAL_RANK", "0") == "0":
             log.warning("the job's secret is short enough to be guessed: create one with `openssl rand -hex 32`")
         return cls(
             meet=meet,
@@ -168,7 +168,7 @@ def read_secret(file: Path | None = None) -> str:
     except OSError as error:
         raise UserError(f"cannot read the secret in {file}: {error.strerror}") from None
     if not secret:
-        raise UserError(f"{file} is empty: write a secret into it, as by `openssl rand -hex 32`")
+        raise UserError(f"{file} is empty: write a secret into it, e.g. with `openssl rand -hex 32`")
     return secret
 
 
@@ -196,5 +196,5 @@ def own_address(meet: Sequence[Address], wanted: str | None, advertise: str | No
             continue
         if own not in ALL_INTERFACES or advertise:
             return own
-        reason = "others need one address of this host to connect to: give it by --listen or --advertise"
+        reason = "others need one address of this host to connect to: set it with --listen or --advertise"
     raise MachineError(f"cannot listen at {wanted}: {reason}" if wanted else f"cannot reach {meet[-1]}: {reason}")

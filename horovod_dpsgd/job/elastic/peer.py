@@ -19,18 +19,18 @@ from horovod_dpsgd.job.elastic.options import Address
 
 
 class Stage(IntEnum):
-    STARTING = 0  # its script has not come to the first step
+    STARTING = 0  # its script has not reached the first step
     READY = 1  # it waits for the job to begin, or for its state
     JOINING = 2  # it has weights, but is not at the job's step
     TRAINING = 3  # only these learners are waited for
-    ENDED = 4  # the others hang up
-    FINISHED = 5  # before ENDED: its script has ended well, and it waits for those of the others
+    ENDED = 4  # the others disconnect
+    FINISHED = 5  # before ENDED: its script has ended successfully, and it waits for the others
 
 
 class Status(NamedTuple):
     """What a learner reports about itself, in every heartbeat.
 
-    born: when it started. Of two learners that want one place the older has it.
+    born: when it started. If two learners want the same place, the older one gets it.
     sent: for each kind of swap, the last index for which it has sent all that it ever will (see `swap`).
     waited: the seconds for which it has been waiting for others.
     waits_for: the places of those learners. speed: its recent steps per second.
@@ -38,7 +38,7 @@ class Status(NamedTuple):
     batches: in an asynchronous job, how many were trained at each place (see `count`).
     link_kbits: in such a job, the kbit/s that its exchanges get with each place; 0 if that is not known.
     compute: the median seconds of its steps, without waiting.
-    is_first, is_healthy: see `lifecycle` and `health`. record: the file in which the command notes its exit status.
+    is_first, is_healthy: see `lifecycle` and `health`. record: the file where the launcher records its exit status.
     resumed: the step of its checkpoint, if that was ahead of the job. save_at: the step at which it asks for one.
     means: the results of the means before the job began. offer: its numbers for the next of them.
     """
@@ -115,7 +115,7 @@ class Peer:
 
     link: the main connection. urgent: the outbox of the other one, which is made a few round trips later.
     inbox: the messages that have come, by their tags. It and `status` are guarded by `changed`.
-    last_posted: by the first word of a tag, the last such tag that was posted.
+    last_posted: by a tag's first element, the last such tag that was posted.
     """
 
     def __init__(self, address: Address, outbox: Outbox, status: Status, changed: threading.Condition) -> None:
@@ -125,7 +125,7 @@ class Peer:
         self.last_posted: dict[Any, tuple[Any, ...]] = {}
         self.is_lost = False
         self._outbox, self._changed = outbox, changed
-        self._told = self._heard = 0  # the serial numbers of the newest status that was sent, and that was received
+        self._sent_serial = self._received_serial = 0  # of the newest status in each direction
 
     def __str__(self) -> str:
         return f"learner {self.status.place} at {self.address}"
@@ -151,22 +151,22 @@ class Peer:
         """Return whether the payload of a message may be overwritten."""
         return self._outbox.sent >= number or self.is_lost
 
-    def tell(self, status: Status) -> None:
+    def send_status(self, status: Status) -> None:
         """Send this learner's status over both connections. Call it with `changed` held."""
-        self._told += 1
+        self._sent_serial += 1
         for outbox in filter(None, (self.urgent, self._outbox)):
-            outbox.post(Message({"status": status.as_json(), "serial": self._told}))
+            outbox.post(Message({"status": status.as_json(), "serial": self._sent_serial}))
 
     def hear(self, header: Any, is_urgent: bool) -> None:
-        """Apply what the other side's `tell` has sent.
+        """Apply what the other side's `send_status` has sent.
 
         `sent` and `stage` say that no tensor follows, so only the main connection changes them. The other fields are
         the newest from either connection, but never of another stage, in which they mean something else.
         """
         status, serial = Status.parse(field(header, "status", dict)), field(header, "serial", int)
         sent = self.status.sent if is_urgent else status.sent
-        if serial > self._heard if status.stage == self.status.stage else not is_urgent:
-            self.status, self._heard = status, serial
+        if serial > self._received_serial if status.stage == self.status.stage else not is_urgent:
+            self.status, self._received_serial = status, serial
         self.status = self.status._replace(sent=sent)
 
     async def close(self) -> None:

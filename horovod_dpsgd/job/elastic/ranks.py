@@ -117,15 +117,15 @@ class ElasticRanks(Learners):
         return self.ranks.size
 
     def mean(self, tensor: Tensor) -> Tensor:
-        """Return the mean over all ranks of the learners that train, and make the same call after the same step."""
+        """Return the mean over all ranks of the training learners that make the same call after the same step."""
         ranks, dtype = self.ranks, tensor.dtype if tensor.is_floating_point() else torch.float64
         ranks.begin_call(f"mean() of {tensor.numel()} numbers")
         total = tensor.detach().to("cpu", torch.float64, copy=True).contiguous()
         ranks.wait(ranks.group.all_reduce(total))
         return ranks.run_on_leader(lambda: elastic.connect().mean(total.div(ranks.size).to(dtype))).to(tensor.device)
 
-    def _meet(self, what: str, number: int = 0) -> NoReturn:
-        elastic.refuse(what, "there are mean(), mean_of() and optimizer.averaged()")
+    def _begin_collective(self, what: str, number: int = 0) -> NoReturn:
+        elastic.refuse(what, "use mean(), mean_of() or optimizer.averaged()")
 
     def check_mpi(self, what: str) -> NoReturn:
         elastic.refuse("MPI")

@@ -63,12 +63,12 @@ def _cell(value: object) -> str:
     return "-" if value is None else str(value)
 
 
-def main(words: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None) -> int:
     parser = OneLineParser(PROGRAM, description=__doc__)
-    parser.add_argument("--meet", type=options.addresses, required=True, metavar="HOST:PORT,...", help="as the job's")
+    parser.add_argument("--meet", type=options.addresses, required=True, metavar="HOST:PORT,...", help="job address")
     parser.add_argument("--secret-file", type=Path, metavar="FILE", help="default: the secret is DPSGD_SECRET")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    args = parser.parse_args(words)
+    args = parser.parse_args(argv)
     try:
         secret = options.read_secret(args.secret_file)
     except UserError as error:

@@ -39,11 +39,11 @@ class Round:
             advance(network, kind, index)
 
     def messages(self) -> dict[int, Message]:
-        """Wait until all is sent, and return the partners' messages by place, without those that do not come."""
+        """Wait until all is sent, and return the partners' messages by place, without those that do not arrive."""
         with self._network.changed:
             self._network.wait_for(lambda: not self._late(), self._describe, late=self._late)
-            came = {place: peer.inbox.pop(self._tag, None) for place, peer in self.partners.items()}
-        return {place: message for place, message in came.items() if message}
+            received = {place: peer.inbox.pop(self._tag, None) for place, peer in self.partners.items()}
+        return {place: message for place, message in received.items() if message}
 
     def _late(self) -> list[Peer]:
         self._pending = {peer: number for peer, number in self._pending.items() if not self._is_done(peer)}
@@ -68,18 +68,18 @@ class Swap(Round):
         self._tensor = tensor
 
     def wait(self) -> dict[int, Tensor]:
-        """Return the partners' tensors by place, without those that do not come or have another size."""
-        came = {}
+        """Return the partners' tensors by place, without those that do not arrive or have another size."""
+        received = {}
         for place, message in self.messages().items():
             if len(message.payload) == self._tensor.nbytes:
-                came[place] = message.payload.view(self._tensor.dtype)
+                received[place] = message.payload.view(self._tensor.dtype)
             else:
                 log.warning("%s of another size from learner %d: all must train the same parameters", self._kind, place)
-        return came
+        return received
 
 
 def advance(network: Network, kind: str, index: list[int]) -> None:
-    """Note that this learner sends nothing more up to `index`, and drop what has come for earlier indices."""
+    """Record that this learner sends nothing more up to `index`, and drop received messages of earlier indices."""
     with network.changed:
         network.note(sent=network.status.sent | {kind: max(index, network.status.sent.get(kind, []))})
         for peer in network.peers.values():

@@ -1,4 +1,4 @@
-"""What this library needs to reach the other learners: a few operations, done by MPI or by torch.distributed."""
+"""Communication backends: the few operations that this library needs, with MPI or with torch.distributed."""
 
 from horovod_dpsgd.job.groups.group import Done, Group, Mailbox
 

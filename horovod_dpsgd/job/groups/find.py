@@ -1,4 +1,4 @@
-"""Find the learners of this job in the way in which it was started.
+"""Find the learners of this job, depending on its launcher.
 
 | started by | learners are connected by |
 |---|---|
@@ -29,7 +29,7 @@ def find() -> Group:
     """Return all learners, as soon as all have started. Raises MachineError if there is no way to connect them."""
     if TORCHRUN not in os.environ and processes.is_launched() and (group := _launched_by_mpi()):
         return group
-    if _has_meeting_point():
+    if _has_rendezvous():
         from horovod_dpsgd.job.groups import torch_distributed
 
         return torch_distributed.everyone()
@@ -55,23 +55,23 @@ def _launched_by_mpi() -> Group | None:
     try:
         group = _by_mpi()
     except MachineError:
-        if _has_meeting_point():
+        if _has_rendezvous():
             return None
         raise
     return group if group.size >= by_pytorch and (group.size > 1 or not processes.why_alone()) else None
 
 
-def _has_meeting_point() -> bool:
+def _has_rendezvous() -> bool:
     """Return whether torch.distributed can connect the learners. Under Slurm, set the rendezvous address."""
     if not processes.size_by_pytorch() and int(os.environ.get("SLURM_STEP_NUM_TASKS", 1)) > 1:
-        os.environ |= meeting_point_of_slurm(os.environ)
+        os.environ |= rendezvous_of_slurm(os.environ)
     return processes.size_by_pytorch() > 0
 
 
-def meeting_point_of_slurm(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return PyTorch's variables for a step of Slurm's. The user's address and port stay.
+def rendezvous_of_slurm(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return PyTorch's variables for a Slurm job step. An address and a port that the user has set are kept.
 
-    Without these, learners meet at the step's first host, and at a port that other steps do not use.
+    By default the rendezvous is on the step's first host, at a port that other steps do not use.
     """
     # gpu[07-09,12],login becomes gpu07. Containers have no scontrol, which could do it
     first = re.sub(r"\[(\w+)[^]]*]", r"\1", variables["SLURM_STEP_NODELIST"]).split(",")[0]

@@ -27,7 +27,7 @@ class Mailbox(ABC):
         """Send any small picklable object; return at once."""
 
     def announce(self, thing: Any, ranks: Iterable[int]) -> None:
-        """Send the same to all other learners, which are `ranks`. One that looks rarely may get only the last few."""
+        """Send the same to all other learners, which are `ranks`. One that polls rarely may get only the last few."""
         for rank in ranks:
             self.send(thing, rank)
 
@@ -40,7 +40,7 @@ class Mailbox(ABC):
         return None
 
     def close(self) -> None:
-        """Give the mailbox up. Collective."""
+        """Release the mailbox. Collective."""
         return None
 
 
@@ -88,7 +88,7 @@ class Group(ABC):
         """Return a new mailbox. Collective."""
 
     def free(self) -> None:
-        """Give a duplicate up. Collective."""
+        """Release a group made by `duplicate`. Collective."""
         return None
 
     @abstractmethod
@@ -110,11 +110,11 @@ class Group(ABC):
     @property
     @abstractmethod
     def has_ended(self) -> bool:
-        """Whether learners cannot communicate any more, because the script has ended the library below."""
+        """Whether learners cannot communicate any more, because the script has shut down the backend."""
 
     @property
     def is_replaced(self) -> bool:
-        """Whether the script has ended the library below, and started it again."""
+        """Whether the script has shut down the backend, and started it again."""
         return False
 
     def gather(self, own: Tensor, wait: Callable[[Done], None], longest: int = 0) -> list[Any]:
@@ -139,5 +139,5 @@ def packed(thing: Any) -> Tensor:
 
 
 def unpacked(row: Tensor) -> Any:
-    """Return the object that `packed` has made a tensor of. What follows it in the tensor is ignored."""
+    """Invert `packed`. Padding at the end of the tensor is ignored."""
     return pickle.loads(row.numpy().tobytes())

@@ -1,6 +1,6 @@
 """The learners of a job that torchrun, accelerate or Slurm has started, or of a process group that the script has made.
 
-Collective operations use a process group of gloo's, whatever the script's own uses. Small messages lie in the key-value
+Collective operations use a process group of gloo's, whatever the script's own uses. Small messages use the key-value
 store through which process groups are made.
 
 PyTorch's default process group is the script's. A script that makes none gets one when it needs it (`default_group`).
@@ -32,10 +32,10 @@ from horovod_dpsgd.system import network
 
 log = logging.getLogger(__name__)
 
-ARRIVAL_SECONDS = 1800.0  # the time for all learners to arrive; PyTorch's own limit is the same
-LOOK_EVERY = 0.01  # seconds between looks into the store, which other learners ask too
+RENDEZVOUS_TIMEOUT = 1800.0  # the time for all learners to arrive; PyTorch's own limit is the same
+POLL_INTERVAL = 0.01  # seconds between polls of the store, which all learners share
 ENDING_SECONDS = 5.0  # in which a launcher ends all learners when one has failed
-KEPT = 4  # announcements of each learner
+MAX_ANNOUNCEMENTS = 4  # that the store keeps of each learner
 ANNOUNCED = 2**32  # what an announcement adds to the count of messages, so that one read shows both kinds
 ENDED = "ended"  # the store's key for who has ended last, and why
 
@@ -46,8 +46,8 @@ class StoreMailbox(Mailbox):
     def __init__(self, store: distributed.Store, rank: int, size: int) -> None:
         self._store, self._rank = store, rank
         self._received = self._count = 0
-        self._next_look = 0.0
-        self._announced: deque[tuple[int, Any]] = deque(maxlen=KEPT)  # with their numbers
+        self._next_poll = 0.0
+        self._announced: deque[tuple[int, Any]] = deque(maxlen=MAX_ANNOUNCEMENTS)  # with their numbers
         self._last_of = dict.fromkeys(range(size), 0)  # the number of the last announcement received, by sender
         self._news: deque[tuple[int, Any]] = deque()
         store.set(f"from {rank}", pickle.dumps([]).hex())
@@ -61,13 +61,13 @@ class StoreMailbox(Mailbox):
         self._use_store(lambda: self._publish(f"{rank}/{self._store.add(f'{rank}', 1)}", (self._rank, thing), 1))
 
     def receive(self) -> tuple[int, Any] | None:
-        if not self._news and time.perf_counter() >= self._next_look:
-            self._use_store(self._look)
-            self._next_look = 0.0 if self._news else time.perf_counter() + LOOK_EVERY
+        if not self._news and time.perf_counter() >= self._next_poll:
+            self._use_store(self._poll)
+            self._next_poll = 0.0 if self._news else time.perf_counter() + POLL_INTERVAL
         return self._news.popleft() if self._news else None
 
     def refresh(self) -> None:
-        self._next_look = 0.0
+        self._next_poll = 0.0
 
     def _use_store(self, work: Callable[[], None]) -> None:
         """Rank 0 may host the store, and end after its last step while others still have to finish theirs."""
@@ -81,7 +81,7 @@ class StoreMailbox(Mailbox):
         self._store.set(key, pickle.dumps(thing).hex())
         self._store.add("count", count)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         before, self._count = self._count, self._store.add("count", 0)  # every step pays for this round trip
         if before // ANNOUNCED != self._count // ANNOUNCED:
             self._read_announcements()
@@ -151,7 +151,7 @@ class TorchGroup(Group):
         return True
 
     def lost(self, error: RuntimeError) -> RuntimeError:
-        # A launcher ends all learners if one has failed. So wait for that: then only the one that has failed says why
+        # A launcher stops all learners if one has failed. Wait for that, so that only the failed one prints an error
         time.sleep(ENDING_SECONDS)
         with suppress(distributed.DistNetworkError):  # the store may have ended with rank 0
             if self.notices.check([ENDED]):
@@ -189,7 +189,7 @@ class TorchGroup(Group):
             store.set("no NCCL", "")
         store.add("arrived", 1)
         line = f"learner {self.rank} uses PyTorch's default process group, and waits for all others to use it, too"
-        wait_until(lambda: store.add("arrived", 0) == self.size, lambda: line, ARRIVAL_SECONDS)
+        wait_until(lambda: store.add("arrived", 0) == self.size, lambda: line, RENDEZVOUS_TIMEOUT)
         return not store.check(["no NCCL"])
 
     def free(self) -> None:
@@ -218,12 +218,13 @@ class TorchGroup(Group):
 def can_use_nccl(group: Group, device: torch.device | None) -> bool:
     """Return whether each learner has a GPU of its own, which NCCL needs. Collective. device: this learner's, if any.
 
-    Numbers of GPUs do not tell: a launcher may show each process a single one.
+    Counting GPUs is not enough: a launcher may show each process a single one.
     """
     gpu = None
     if device is not None and distributed.is_nccl_available():
         gpu = group.node, gpu_name(device.index)
-    gpus = group.gather(packed(gpu), lambda done: wait_until(done, lambda: "the others name no GPUs", ARRIVAL_SECONDS))
+    line = "the other learners have not reported their GPUs"
+    gpus = group.gather(packed(gpu), lambda done: wait_until(done, lambda: line, RENDEZVOUS_TIMEOUT))
     return None not in gpus and len(set(gpus)) == group.size
 
 
@@ -239,7 +240,7 @@ def everyone() -> TorchGroup:
     store = distributed.PrefixStore("horovod_dpsgd", store)
     if address := network.address_towards(os.environ.get("MASTER_ADDR", "localhost")):
         store.set("an address", address)
-    unused = _meet(store, rank, size)
+    unused = _rendezvous(store, rank, size)
     # On the first host MASTER_ADDR may itself be a name of the loopback device
     if address or store.check(["an address"]):
         network.choose_interface_for_gloo(address or store.get("an address").decode())
@@ -250,7 +251,7 @@ def everyone() -> TorchGroup:
     return group
 
 
-def _meet(store: distributed.Store, rank: int, size: int) -> distributed.Store:
+def _rendezvous(store: distributed.Store, rank: int, size: int) -> distributed.Store:
     """Wait for all learners, as gloo logs nothing while it waits. Returns a part of the store that is unused.
 
     torchrun's store keeps the keys of workers that it has restarted, and its count of restarts can differ between
@@ -272,10 +273,10 @@ def _meet(store: distributed.Store, rank: int, size: int) -> distributed.Store:
         return not missing
 
     if rank == 0:
-        wait_until(answer, describe, ARRIVAL_SECONDS)
+        wait_until(answer, describe, RENDEZVOUS_TIMEOUT)
         store.set(f"{name} is complete", "")
         return distributed.PrefixStore(name, store)
-    wait = partial(wait_until, describe=describe, stall_timeout=ARRIVAL_SECONDS, warn=log.debug)
+    wait = partial(wait_until, describe=describe, stall_timeout=RENDEZVOUS_TIMEOUT, warn=log.debug)
     wait(lambda: store.check([f"answer to {name}"]))
     prefix = store.get(f"answer to {name}").decode()
     store.set(f"{prefix} has reached {rank}", "")
