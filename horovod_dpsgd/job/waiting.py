@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 log = logging.getLogger(__name__)
 
-YIELDS = 20  # polls that only give the core away, before the first sleep
+YIELDS = 20  # polls that only yield the core, before the first sleep
 FIRST_SLEEP = 20e-6  # seconds
 MAX_SLEEP = 1e-3
 FIRST_WARNING = 10.0  # seconds; the time doubles for each further warning
@@ -26,22 +26,6 @@ class StallError(RuntimeError):
 
 class PeerLost(RuntimeError):
     """A learner that is waited for has ended. `Learners.wait_for` adds the reason, if the learner has left one."""
-
-
-class Backoff:
-    """Call `pause()` after every unsuccessful poll. It first yields the core, then sleeps, from 20 us up to 1 ms."""
-
-    def __init__(self) -> None:
-        self.polls = 0
-        self.sleep = FIRST_SLEEP
-
-    def pause(self) -> None:
-        self.polls += 1
-        if self.polls <= YIELDS:
-            os.sched_yield()
-        else:
-            time.sleep(self.sleep)
-            self.sleep = min(2 * self.sleep, MAX_SLEEP)
 
 
 def wait_until(
@@ -64,9 +48,14 @@ def wait_until(
         return
     start = time.perf_counter()
     next_warning = FIRST_WARNING
-    backoff = Backoff()
+    yields, sleep = 0, FIRST_SLEEP
     while not done():
-        backoff.pause()
+        if yields < YIELDS:
+            yields += 1
+            os.sched_yield()
+        else:
+            time.sleep(sleep)
+            sleep = min(2 * sleep, MAX_SLEEP)
         waited = time.perf_counter() - start
         if 0 < stall_timeout <= min(waited, time.perf_counter() - busy_at()):
             if done():  # check again: this process itself may have been suspended

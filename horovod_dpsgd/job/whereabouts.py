@@ -9,13 +9,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import groupby
 from typing import NamedTuple
 
 from horovod_dpsgd.job.groups import Mailbox
 from horovod_dpsgd.job.waiting import UNEQUAL, log, wait_until
 
 TELL_AFTER = 5.0  # seconds of waiting: half the time until the first warning
-LISTEN_EVERY = 5.0  # seconds between looks for messages while not waiting; each learner sends at most two in that time
+LISTEN_EVERY = 5.0  # seconds between polls for messages while not waiting; each learner sends at most two in that time
 BUSY_NOTICE_EVERY = 60.0  # seconds, at most, between two messages of a learner that is busy
 
 
@@ -74,7 +75,7 @@ class Whereabouts:
             thread.join()
 
     def gone_past(self) -> dict[int, str]:
-        """In a collective call: return the calls of the learners that have left it out, and have taken more steps."""
+        """In a collective call: return the calls of the learners that have skipped it and taken more steps."""
         waits = self._waiting.items()
         return {rank: w.call for rank, w in waits if w.collectives < self.collectives and w.steps > self.steps}
 
@@ -139,7 +140,7 @@ class Whereabouts:
             self._mailbox.announce(news, (other for other in range(len(self._hosts)) if other != self.rank))
 
     def _listen(self) -> None:
-        """Receive all messages. Of one learner's the last one counts."""
+        """Receive all messages. Each replaces the previous one of its sender."""
         self._next_listening = time.perf_counter() + LISTEN_EVERY
         while message := self._mailbox.receive():
             rank, news = message
@@ -168,11 +169,8 @@ def _grouped(places: dict[int, str]) -> list[tuple[str, str]]:
 
 def _name(ranks: list[int]) -> str:
     parts: list[str] = []
-    start = 0
-    for end in range(1, len(ranks) + 1):
-        if end == len(ranks) or ranks[end] != ranks[end - 1] + 1:  # the end of a run of consecutive ranks
-            run = ranks[start:end]
-            parts += [f"{run[0]} to {run[-1]}"] if len(run) > 2 else map(str, run)
-            start = end
+    for _, consecutive in groupby(enumerate(ranks), key=lambda pair: pair[1] - pair[0]):
+        run = [rank for _, rank in consecutive]
+        parts += [f"{run[0]} to {run[-1]}"] if len(run) > 2 else map(str, run)
     *before, last = parts
     return f"learner{'s' if len(ranks) > 1 else ''} " + (f"{', '.join(before)} and {last}" if before else last)
