@@ -121,13 +121,9 @@ class MeasuredRuns:
             for what in whats:
                 numbers_of, headings = NUMBERS[what]
                 numbers = [numbers_of(self.of(run, what)) for run in group]
-                row |= {heading: _in_three_digits([values[heading] for values in numbers]) for heading in headings}
+                row |= {key: table.median_and_range([values[key] for values in numbers], 3, "g") for key in headings}
             rows.append(row)
         return markdown(rows)
-
-
-def _in_three_digits(values: Sequence[float]) -> str:
-    return table.median_and_range(values, 3, "g")
 
 
 def _contours(outcomes: Outcomes) -> Iterator[str]:
@@ -177,7 +173,7 @@ def _smoothing_table(measured: MeasuredRuns) -> str:
                 by_step.setdefault(point["step"], []).append(point)
         for step, points in sorted(by_step.items()):
             numbers = ([point.get(key, np.nan) for point in points] for key in keys)
-            rows.append([label, str(step), *map(_in_three_digits, numbers)])
+            rows.append([label, str(step), *(table.median_and_range(values, 3, "g") for values in numbers)])
     header = ["algorithm", "step", "sigma", "L", "smoothness of L", "of L smoothed", "2G/sigma"]
     return table.markdown(header, rows)
 

@@ -66,7 +66,7 @@ def measure_all(
         say(f"{len(points) - len(missing)} of {len(points)} points were measured before")
     share = missing[learners.rank :: learners.size]
     if share:
-        with _part(path, learners.rank).open("a") as file:
+        with path.with_name(f"{path.name}.part-{learners.rank:03d}").open("a") as file:
             for number, point in enumerate(share, 1):
                 line = {"point": point, "measured": json_numbers(measure(point))}
                 file.write(json.dumps(line) + "\n")
@@ -96,7 +96,10 @@ def _merge(path: Path, setup: Point, points: Sequence[Point]) -> dict[str, Point
                 f"{absent} of {len(points)} points are not in {path.parent}, which all learners must see: give another "
                 "--output, or the same again to measure them"
             )
-        _write(path, setup, points, done)
+        keys = dict.fromkeys([*map(_key, points), *done])
+        save(path, setup, ((json.loads(key), done[key]) for key in keys))
+        for part in path.parent.glob(f"{path.name}.part-*"):
+            part.unlink()
     except OSError as error:
         raise UserError(f"cannot read and write {path}: {error.strerror}") from error
     return done
@@ -124,19 +127,6 @@ def _lines(path: Path, text: str) -> Iterator[dict[str, Any]]:
         if not isinstance(entry, dict):
             raise UserError(f"{path} holds no points: give another --output, or remove it")
         yield entry
-
-
-def _write(path: Path, setup: Point, points: Sequence[Point], done: dict[str, Point]) -> None:
-    """Write all results to one file, first those of `points`, in order, then the others; delete the learners' files."""
-    requested = {_key(point): point for point in points}
-    keys = [*requested, *(key for key in done if key not in requested)]
-    save(path, setup, ((json.loads(key), done[key]) for key in keys))
-    for part in path.parent.glob(f"{path.name}.part-*"):
-        part.unlink()
-
-
-def _part(path: Path, rank: int) -> Path:
-    return path.with_name(f"{path.name}.part-{rank:03d}")
 
 
 def _key(point: Point) -> str:

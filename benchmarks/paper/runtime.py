@@ -102,9 +102,8 @@ def _figure(outcomes: Outcomes) -> Figure:
             ratios = {x: _beside_ssgd(outcomes, cell) for cell, x in places.items() if cell.method == method}
             medians = {x: float(np.median(values)) for x, values in ratios.items() if values}
             style = looks[method.label] | {"marker": marker, "markersize": 5}
-            style |= (
-                {"linestyle": "none"} if medians.keys() <= DISTURBED.keys() and medians else {}
-            )  # they have no order
+            if medians and medians.keys() <= DISTURBED.keys():  # these have no order, so no line connects them
+                style["linestyle"] = "none"
             axes.plot(list(medians), list(medians.values()), label=method.label, **style)
         axes.set(ylabel="samples a second, x SSGD", ylim=(0, None))
         axes.set_title(title, fontsize="medium")

@@ -19,7 +19,7 @@ from torch import nn
 from horovod_dpsgd import gossip
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.decentralized import Decentralized
-from horovod_dpsgd.algorithms.moments import LocalMoments, MixedMoments
+from horovod_dpsgd.algorithms.moments import MixedMoments
 from horovod_dpsgd.algorithms.outer import OuterUpdate
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
@@ -42,10 +42,11 @@ class DPSGD(Decentralized):
         self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners, settings: Settings
     ) -> None:
         super().__init__(optimizer, model, learners, settings)
-        self.moments = MixedMoments(optimizer, self._exchange_of) if settings.mix_moments else LocalMoments()
+        self.moments = MixedMoments(optimizer, self._exchange_of) if settings.mix_moments else None
         self.outer = OuterUpdate(settings.outer) if settings.outer else None
         self._loaded: list[torch.Tensor] = []
-        self._restart_outer()
+        if self.outer:
+            self.outer.restart(self.parameters)
 
     def make_exchange(self) -> gossip.Exchange:
         settings = self.settings
@@ -56,13 +57,17 @@ class DPSGD(Decentralized):
     def _exchange_of(self, moments: FlatParameters) -> gossip.Exchange:
         return gossip.create(self.learners, moments, self.topology, bool(self.settings.compressed))
 
+    def _exchanges(self) -> list[gossip.Exchange]:
+        return [self.exchange, self.moments.exchange] if self.moments else [self.exchange]
+
     def begin_step(self) -> None:
         if not self.settings.mix_after_update:
             self._publish()  # w_j(t)
 
     def _publish(self) -> None:
         self.exchange.publish()
-        self.moments.publish()
+        if self.moments:
+            self.moments.publish()
 
     def keep_restored_weights(self) -> bool:
         return self.exchange.keep_changed_weights()
@@ -101,9 +106,10 @@ class DPSGD(Decentralized):
         self._update(update and not self.settings.mix_after_update)
 
     def _mix(self) -> None:
-        self.moments.mix()
+        if self.moments:
+            self.moments.mix()
         self.exchange.mix()
-        self.exposed_seconds = self.exchange.exposed_seconds + self.moments.exposed_seconds
+        self.exposed_seconds = sum(exchange.exposed_seconds for exchange in self._exchanges())
 
     def _update(self, update: bool) -> None:
         if update:
@@ -112,11 +118,11 @@ class DPSGD(Decentralized):
                 self.update()
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
-        return self.exchange.bytes_sent(step, between_nodes) + self.moments.bytes_sent(step, between_nodes)
+        return sum(exchange.bytes_sent(step, between_nodes) for exchange in self._exchanges())
 
     def _settle_exchanges(self) -> None:
-        super()._settle_exchanges()
-        self.moments.settle()
+        for exchange in self._exchanges():
+            exchange.settle()
 
     def take_new_parameters(self) -> bool:
         keeps_weights = super().take_new_parameters()
@@ -125,11 +131,8 @@ class DPSGD(Decentralized):
         return keeps_weights
 
     def _restart_exchanges(self) -> None:
-        super()._restart_exchanges()
-        self.moments.restart(self.step)
-        self._restart_outer()
-
-    def _restart_outer(self) -> None:
+        for exchange in self._exchanges():
+            exchange.restart(self.step)
         if self.outer:
             self.outer.restart(self.parameters)
 
@@ -151,4 +154,5 @@ class DPSGD(Decentralized):
 
     def close(self) -> None:
         super().close()
-        self.moments.close()
+        if self.moments:
+            self.moments.exchange.close()

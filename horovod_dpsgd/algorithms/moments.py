@@ -1,4 +1,4 @@
-"""DPSGD's optimizer state: local to each learner, or mixed like the weights.
+"""`mix_moments`: average DPSGD's optimizer state like the weights. By default it stays local to each learner.
 
     m_s,j(t) = sum_k T_t[j,k] m_k(t)      for momentum, and for both moments of Adam, AdamW and LAMB
 
@@ -28,31 +28,7 @@ MOMENTS = {
 }
 
 
-class LocalMoments:
-    """Each learner keeps its own optimizer state: all methods do nothing."""
-
-    exposed_seconds = 0.0
-
-    def publish(self) -> None:
-        """Let others read the moments of this step."""
-
-    def mix(self) -> None:
-        """Replace the moments in the optimizer's state by the mixed ones."""
-
-    def settle(self) -> None:
-        """Return when no learner reads any more. Collective."""
-
-    def restart(self, step: int) -> None:
-        """Restart at `step` with the optimizer's current state. Collective. Call `settle` before."""
-
-    def bytes_sent(self, step: int, between_nodes: bool) -> int:
-        return 0
-
-    def close(self) -> None:
-        """Leave the exchange. Collective."""
-
-
-class MixedMoments(LocalMoments):
+class MixedMoments:
     """Mixes the optimizer's moments by an exchange of their own, as if they were the parameters of a model.
 
     Raises ValueError for optimizers other than SGD, Adam, AdamW and LAMB, and for one that keeps no moments.
@@ -72,31 +48,17 @@ class MixedMoments(LocalMoments):
                     optimizer.state[p][name] = torch.empty_like(p).copy_(optimizer.state[p][name])
                     self._keys.append((p, name))
         self._parameters = FlatParameters(nn.ParameterList(self.optimizer.state[p][name] for p, name in self._keys))
-        self._exchange = create_exchange(self._parameters)
-
-    @property
-    def exposed_seconds(self) -> float:  # type: ignore[override]
-        return self._exchange.exposed_seconds
+        self.exchange = create_exchange(self._parameters)
 
     def publish(self) -> None:
+        """Let the partners read the moments of this step."""
         self._update_references()
-        self._exchange.publish()
+        self.exchange.publish()
 
     def mix(self) -> None:
+        """Replace the moments in the optimizer's state with their averages."""
         self._update_references()
-        self._exchange.mix()
-
-    def settle(self) -> None:
-        self._exchange.settle()
-
-    def restart(self, step: int) -> None:
-        self._exchange.restart(step)
-
-    def bytes_sent(self, step: int, between_nodes: bool) -> int:
-        return self._exchange.bytes_sent(step, between_nodes)
-
-    def close(self) -> None:
-        self._exchange.close()
+        self.exchange.mix()
 
     def _update_references(self) -> None:
         """Refer to the current tensors of the optimizer's state, which `load_state_dict` replaces."""

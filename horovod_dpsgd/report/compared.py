@@ -98,11 +98,11 @@ class Comparison:
         """Return the algorithm's name, with the settings that tell it from others here: "DPSGD, matching, compression
         bfloat16"."""
         more = [key for key in METHOD if key in self.differing and key not in NAMED]
-        return ", ".join([run.label, *_labels(self._facts[id(run)], more)])
+        return ", ".join([run.label, *(_label(key, self._facts[id(run)].get(key)) for key in more)])
 
     def condition(self, run: Run, known: Collection[str] = ()) -> str:
         """Return the run's condition as text, such as "batch 512, rate 0.4". known: keys to leave out."""
-        return ", ".join(_labels(self._facts[id(run)], [key for key in self.condition_keys if key not in known]))
+        return ", ".join(_label(key, self._facts[id(run)].get(key)) for key in self.condition_keys if key not in known)
 
     def values(self, runs: Iterable[Run], key: str) -> list[Any]:
         """Return the different values of a key in some runs, sorted; None where it is not set."""
@@ -142,10 +142,6 @@ def _flat(config: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             yield from ((f"{key}.{inner}", leaf) for inner, leaf in _flat(value))
         else:
             yield key, value
-
-
-def _labels(facts: Facts, keys: Iterable[str]) -> list[str]:
-    return [_label(key, facts.get(key)) for key in keys]
 
 
 def _label(key: str, value: Any) -> str:

@@ -201,7 +201,7 @@ def by_condition(compared: Comparison, metric: str, name: str, over: str | None 
     share = "task" in compared.common and len(conditions) <= MANY  # else one lost run flattens all other curves
     titles = [wrapped(condition, 36) for condition in conditions]
     height = 2.3 + LINE * max((title.count("\n") for title in titles), default=0)
-    figure, grid = _grid(len(conditions), one=(5.0, 3.4), each=(3.1, height), around=(0.6, 0.7), share=share)
+    figure, grid = panels(len(conditions), one=(5.0, 3.4), each=(3.1, height), around=(0.6, 0.7), share=share)
     for axes, condition, title in zip(grid, conditions, titles, strict=True):
         settings = [setting for setting in drawn if setting.condition == condition]
         for setting in settings:
@@ -288,13 +288,8 @@ SMALL = (3.6, 3.2)
 LINE = 0.17  # inches, the height of a line of text
 
 
-def panels(number: int, each: Inches = (5.5, 4.5)) -> tuple[Figure, list[Axes]]:
-    """Return a figure with `number` axes, in rows of at most `COLUMNS`. each: their size if there are several."""
-    return _grid(number, one=(6.5, 4.5), each=each)
-
-
-def _grid(
-    number: int, one: Inches, each: Inches, around: Inches = (0.0, 0.0), share: bool = False
+def panels(
+    number: int, each: Inches = (5.5, 4.5), one: Inches = (6.5, 4.5), around: Inches = (0.0, 0.0), share: bool = False
 ) -> tuple[Figure, list[Axes]]:
     """Return a figure with `number` axes, in rows of at most `COLUMNS`.
 

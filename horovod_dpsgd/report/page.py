@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timezone
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -98,19 +99,13 @@ class Column:
         return _cell([number for number in numbers if self.lost or math.isfinite(number)], self.written)
 
 
-def _digits(number: int) -> Callable[[float], str]:
-    """Return a function that writes a number with this many significant digits."""
-
-    def write(value: float) -> str:
-        if 10**number <= abs(value) < 1e7:
-            return f"{value:,.0f}"
-        return f"{value:#.{number}g}".removesuffix(".") if value else "0"
-
-    return write
-
-
-def _number(value: float, digits: int) -> str:
-    return _digits(digits)(value) if math.isfinite(value) else "–"
+def _number(value: float, digits: int = 3) -> str:
+    """Format a number with this many significant digits."""
+    if not math.isfinite(value):
+        return "–"
+    if 10**digits <= abs(value) < 1e7:
+        return f"{value:,.0f}"
+    return f"{value:#.{digits}g}".removesuffix(".") if value else "0"
 
 
 def _bytes(number: float) -> str:
@@ -121,17 +116,17 @@ def _bytes(number: float) -> str:
     return f"{number:.0f} B"
 
 
-def _of_result(key: str, factor: float = 1.0) -> Callable[[Run], float]:
-    return lambda run: factor * run.number(key)
-
-
 COLUMNS = (
     Column("held-out error %", lambda run: run.error_percent, lambda value: f"{value:.2f}", lost=True),
-    Column("held-out loss", lambda run: run.heldout_loss, _digits(4), lost=True),
-    Column("step, ms", lambda run: 1e3 * run.step_seconds, _digits(3)),
-    Column("exposed communi\u00adcation, ms", _of_result("exposed_communication_seconds_median", 1e3), _digits(2)),
-    Column("sent per step and learner", _of_result("bytes_sent_per_step"), _bytes),
-    Column("samples per second", _of_result("samples_per_second"), _digits(3)),
+    Column("held-out loss", lambda run: run.heldout_loss, partial(_number, digits=4), lost=True),
+    Column("step, ms", lambda run: 1e3 * run.step_seconds, _number),
+    Column(
+        "exposed communi\u00adcation, ms",
+        lambda run: 1e3 * run.number("exposed_communication_seconds_median"),
+        partial(_number, digits=2),
+    ),
+    Column("sent per step and learner", lambda run: run.number("bytes_sent_per_step"), _bytes),
+    Column("samples per second", lambda run: run.number("samples_per_second"), _number),
 )
 
 
@@ -291,7 +286,7 @@ def _learners(compared: Comparison) -> dict[str, Any] | None:
         distances = (run.number("consensus_distance") for run in setting.runs)
         distance = list(filter(math.isfinite, distances))
         accuracies = [_cell(errors, lambda error: f"{100 - error:.2f}", falling=True) for errors in cells]
-        rows.append((setting.name, [*accuracies, _cell(distance, _digits(3))]))
+        rows.append((setting.name, [*accuracies, _cell(distance, _number)]))
     if not rows:
         return None
     alt_text = ". ".join(f"{name}: {cells[0]['median']} at w_a, learners {cells[2]['median']} to {cells[3]['median']}"
