@@ -16,8 +16,8 @@ SWB300, SWB2000 = Net("SWB-300", "asr", "swb300"), Net("SWB-2000", "asr", "swb20
 READ_SPEECH = Net("read speech, narrow", "asr", "speech-cpu")
 TABLE_2 = by_batch([SWB300, SWB2000], (2048, 4096, 8192), base=256)
 TABLE_2_CPU = by_batch([READ_SPEECH], (64, 128, 256), base=32)
-# Without limits: in these few steps small rates learn little too. And a run may come half as far as another without any
-# phonetics, since much of the loss is not about phonetics.
+# No table of limits: in so few steps small learning rates learn little too. And a run can get half of the best run's
+# improvement without learning any phonetics, since much of the loss does not depend on it.
 LADDER = partial(tables.ladder, LOSS, "rate", limits=False)
 
 

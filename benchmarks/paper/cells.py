@@ -72,10 +72,11 @@ class Net:
 class Cell:
     """The runs of a table's cell, which differ only in the seed.
 
-    row: headings and entries of the table's row, as (("batch", "512"), ("rate", "16x")). arguments: those of the row,
-    and others, as how often to evaluate. called: the name of its run folders, if it is not made of network, row and
-    method. baseline: a run that the others are compared with, and not one of the rates, batch sizes or warm-ups that
-    are tried. hosts, link: as of a `Job`.
+    row: headings and entries of the table's row, such as (("batch", "512"), ("rate", "16x")).
+    arguments: command-line arguments for the row's settings, and any others.
+    called: the name of the run folders; by default made from network, row and method.
+    baseline: whether this is a reference run, which is not part of the sweep.
+    hosts, link: see `Job`.
     """
 
     net: Net

@@ -64,11 +64,12 @@ def by_result(_cell: Cell, run: Run) -> Line:
 class Experiment:
     """A table or figure of the paper, or one that goes beyond it.
 
-    runs: the folder below --runs for run folders, and below results/; experiments with the same folder share the runs
-    of the same name. cost: time of five seeds at CPU scale, on two cores. paragraphs: writes figures, and yields the
-    report. cpu, paper: the cells at each scale; by default the same. results: the folder below results/, if it is
-    another. demo: the jobs of a short demonstration. plan: makes jobs of cells. about: the columns of the CSV that name
-    a run.
+    runs: the subfolder of --runs and of results/. Experiments with the same folder share runs of the same name.
+    cost: the time for five seeds at CPU scale, on two cores.
+    paragraphs: writes the figures, and yields the paragraphs of the report.
+    cpu, paper: the cells at each scale. `paper` defaults to `cpu`.
+    results: the subfolder of results/, if it differs from `runs`.
+    demo: the jobs of a short demonstration. plan: turns cells into jobs. about: the CSV columns that identify a run.
     """
 
     name: str

@@ -26,28 +26,28 @@ CELLS = [Cell(DEEP, method, 8, called=method.style) for method in BOTH]
 
 
 class Seed(NamedTuple):
-    """A run's training losses by step, and its held-out error in percent. given_up: it ended before the last step."""
+    """A run's training losses by step, and its held-out error in percent. stopped: it ended before the last step."""
 
     steps: np.ndarray
     losses: np.ndarray
     error: float
-    given_up: bool
+    stopped: bool
 
 
 def _compared(by_algo: Mapping[str, Sequence[Seed]]) -> tuple[str, Figure]:
-    """Return the table, and a figure of the training loss of every seed. A cross is where a run was given up."""
+    """Return the table, and a figure of the training loss of every seed. A cross is where a run stopped early."""
     figure, grid = figures.panels(len(by_algo), figures.SMALL)
     rows = []
     for axes, (algo, seeds) in zip(grid, by_algo.items(), strict=True):
-        color, learnt = figures.STYLES[algo]["color"], sum(seed.error < LEARNED for seed in seeds)
+        color, learned = figures.STYLES[algo]["color"], sum(seed.error < LEARNED for seed in seeds)
         for seed in seeds:
             axes.plot(seed.steps, seed.losses, color=color, linewidth=1.2, alpha=0.7)
-            if seed.given_up:
+            if seed.stopped:
                 axes.plot(seed.steps[-1], 2.3, "x", color=color, markersize=7)
         axes.set(xlabel="step", ylabel="training loss", ylim=(0, 3), xlim=(0, None))
-        axes.set_title(f"{algo.upper()}: {learnt} of {len(seeds)} seeds learn", fontsize="medium")
+        axes.set_title(f"{algo.upper()}: {learned} of {len(seeds)} seeds learn", fontsize="medium")
         rows.append(
-            [algo.upper(), str(len(seeds)), str(learnt), table.median_and_range([seed.error for seed in seeds])]
+            [algo.upper(), str(len(seeds)), str(learned), table.median_and_range([seed.error for seed in seeds])]
         )
     return table.markdown(["algorithm", "seeds", "learnt the digits", "held-out error %, median (range)"], rows), figure
 
@@ -61,9 +61,9 @@ def _of_stack(line: Mapping[str, Any]) -> Seed:
     every, losses = line["recipe"]["log_every"], line["train_losses"]
     means = np.array([np.mean(losses[first : first + every]) for first in range(0, len(losses), every)])
     means = means[: np.isfinite(means).sum() + 1]
-    given_up = not np.isfinite(means[-1])
-    error = math.nan if given_up else line["heldout_error_percents"][str(len(losses))]
-    return Seed(every * np.arange(1, len(means) + 1), means, error, given_up)
+    stopped = not np.isfinite(means[-1])
+    error = math.nan if stopped else line["heldout_error_percents"][str(len(losses))]
+    return Seed(every * np.arange(1, len(means) + 1), means, error, stopped)
 
 
 def _report(outcomes: Outcomes) -> list[str]:

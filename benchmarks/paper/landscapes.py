@@ -189,7 +189,7 @@ def _jobs(data: str, whats: Sequence[str], cells: Sequence[Cell], scale: Scale, 
     return jobs
 
 
-def _watched(net: Net, batch: int, often: str) -> list[Cell]:
+def _diagnosed(net: Net, batch: int, often: str) -> list[Cell]:
     """Return runs with checkpoints and diagnostics, which are costly where every learner's deviation goes through H."""
     cells = by_rate([net], batch, [8])  # both algorithms train, at CPU scale by Table 3
     by_ssgd, by_dpsgd = (cv.evaluated(cell).plus(*often.split(), "--keep", "0", "--diagnostics") for cell in cells)
@@ -198,8 +198,8 @@ def _watched(net: Net, batch: int, often: str) -> list[Cell]:
 
 ENDED = [mnist.BY_SSGD, mnist.BY_NOISE[mnist.BEST_NOISE], mnist.BY_DPSGD]
 ALONG = [mnist.BY_SSGD, replace(mnist.BY_DPSGD, called="dpsgd-hessian").plus(*EQUATION_5, "--diagnostics-every", "25")]
-IMAGES_CPU = _watched(cv.PLAIN, 1024, "--checkpoint-every 18 --diagnostics-every 18 --diagnostics-samples 1000")
-IMAGES = _watched(cv.EFFICIENTNET, 8192, "--checkpoint-every 240 --diagnostics-every 60 --diagnostics-samples 4096")
+IMAGES_CPU = _diagnosed(cv.PLAIN, 1024, "--checkpoint-every 18 --diagnostics-every 18 --diagnostics-samples 1000")
+IMAGES = _diagnosed(cv.EFFICIENTNET, 8192, "--checkpoint-every 240 --diagnostics-every 60 --diagnostics-samples 4096")
 _study = partial(Experiment, results="landscape", about=by_result)
 EXPERIMENTS = [
     _study("landscape", "figure-2", "20 min", "MNIST: contours of the loss around solutions",

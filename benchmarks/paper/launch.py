@@ -41,9 +41,9 @@ AS_TORCHRUN = (
 class Place:
     """Where and how jobs run.
 
-    folder: that of the run folders. launcher: the command before `python`, with {np} for the number of learners. more:
-    arguments for all runs, as --data-dir. keep: a folder, or an archive, for the files that reports need, without
-    checkpoints; runs that are in it are not started again. together: how many runs share one launch.
+    folder: the parent of the run folders. launcher: the command before `python`, with {np} for the number of learners.
+    more: extra arguments for all runs, such as --data-dir. together: how many runs share one launch.
+    keep: a folder or archive for the files that reports need, without checkpoints. Runs in it are not repeated.
     """
 
     folder: Path
@@ -65,9 +65,9 @@ class Loaded:
 class Job:
     """One training run: `learners` x `python script arguments --output folder`.
 
-    hosts: several are emulated, with links of the rate `link`, as `tc` writes it. uses_mpi: else torch.distributed
-    connects the learners.
-    files: those in its folder that reports need. The last is kept last, and so shows that all are there.
+    hosts: if more than 1, they are emulated, with the bandwidth `link` in the notation of `tc`.
+    uses_mpi: whether MPI connects the learners, or torch.distributed.
+    files: the files in its folder that reports need. They are copied in order, so the last one marks a complete copy.
     ended: the file in its folder that exists once the job has ended, and not before.
     inputs: the runs whose checkpoints the job reads.
     """
@@ -127,7 +127,7 @@ def without_seed(run: Run) -> str:
 
 
 def check_made_by(run: Run, script: str, learners: int, argv: Sequence[str]) -> None:
-    """Raise UserError if a run that has ended was made by other settings than those of a command that stands for it."""
+    """Raise UserError if a finished run has different settings than this command would use."""
     recipe = recipe_of(argv, (REPOSITORY / script).parent / "recipes")
     # a recipe names a topology even where the algorithm has none
     free = INDIFFERENT if run.result["topology"] else INDIFFERENT | {"topology"}
@@ -180,7 +180,7 @@ def run_all(jobs: list[Job], place: Place) -> Loaded:
     _keep([job for job in jobs if job.found(place) is not None], place)
     if failed:
         names = ", ".join(job.name for job in failed)
-        sys.exit(f"failed, see above: {names} (repeat the command to retry, or report without them by --report-only)")
+        sys.exit(f"failed, see above: {names} (repeat the command to retry, or report without them: --report-only)")
     return _load_all(jobs, place)
 
 
@@ -231,9 +231,9 @@ def _run(jobs: list[Job], interpreter: list[str], script: str, place: Place) -> 
 
 
 def _keep(jobs: Iterable[Job], place: Place, anew: bool = False) -> None:
-    """Copy the files that reports need to `place.keep`. anew: replace those that are there."""
+    """Copy the files that reports need to `place.keep`. anew: overwrite existing copies."""
     if place.keep is None:
         return
     missing = [job for job in jobs if anew or not archive.has(place.keep / job.name / job.files[-1])]
-    names = [f"{job.name}/{file}" for job in missing for file in job.files]  # of each, the last says that all are there
+    names = [f"{job.name}/{file}" for job in missing for file in job.files]  # in order: see `Job.files`
     keeping.put(place.keep, {name: place.folder / name for name in names})

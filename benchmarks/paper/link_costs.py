@@ -61,7 +61,7 @@ def _steps(recipe: Recipe, learners: Learners) -> Iterator[None]:
 
 
 def _counters() -> torch.Tensor:
-    """Return the time, and the bytes that this host has sent to others: with headers, acknowledgements and repeats."""
+    """Return the time, and the bytes that this host has sent to others: with headers, ACKs and retransmissions."""
     lines = [line.replace(":", " ").split() for line in Path("/proc/net/dev").read_text().splitlines()[2:]]
     sent = sum(int(fields[9]) for fields in lines if fields[0] != "lo")
     return torch.tensor([time.perf_counter(), sent], dtype=torch.float64)
@@ -89,8 +89,8 @@ def main() -> None:
     learners, recipes = connect(), Path(__file__).resolve().parents[1] / arguments.area / "recipes"
     hardware.use_threads(learners)
     setup, lines = {"git": learners.by_first(git_revision)}, []
-    for method, start, block, words in arguments.methods:
-        lines.append(({"method": method}, measure(recipe_of([*words, *more], recipes), learners, start, block)))
+    for method, start, block, argv in arguments.methods:
+        lines.append(({"method": method}, measure(recipe_of([*argv, *more], recipes), learners, start, block)))
         if learners.rank == 0:
             print(*lines[-1], flush=True)
     if learners.rank == 0:

@@ -46,7 +46,7 @@ class Measurement(Job):
 
 
 def _is_kept(run: Job, place: Place) -> bool:
-    """Return whether the run in `place.keep` is the newest: none other was made here."""
+    """Return whether the run in `place.keep` is the newest: `place.folder` has no different result."""
     assert place.keep is not None
     file, kept = (folder / run.name / run.files[-1] for folder in (place.folder, place.keep))
     return not file.exists() or (archive.has(kept) and file.read_bytes() == archive.read(kept))

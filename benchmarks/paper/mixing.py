@@ -42,8 +42,8 @@ CAUSES = (SSGD, COMPLETE_AFTER, COMPLETE, PAIRS_AFTER, PAIRS)
 LOWER_RATES = tuple(Method(f"SSGD, rate {lr}", (*SSGD.arguments, "--lr", lr), "ssgd") for lr in ("0.003", "0.0015"))
 
 
-def _ways(usual: Method, after: Method) -> tuple[Method, ...]:
-    """Ways of averaging with the topology of `usual`, and `after`, which mixes after the update."""
+def _variants(usual: Method, after: Method) -> tuple[Method, ...]:
+    """Return the averaging variants on the topology of `usual`. after: the one that averages after the update."""
     topology = usual.arguments[-1]
     return (
         SSGD,
@@ -122,11 +122,11 @@ def _figure(outcomes: Outcomes) -> Figure:
 
 EXPERIMENTS = [
     Experiment("mixing-mnist", "mixing", "1 h", "mnist: loss and bytes by way of averaging", _loss_and_bytes,
-               _digits(["1", "0.1"], _ways(COMPLETE, COMPLETE_AFTER))),  # the recipe has complete averaging
+               _digits(["1", "0.1"], _variants(COMPLETE, COMPLETE_AFTER))),  # the recipe has complete averaging
     Experiment("mixing-cifar10", "mixing", "4 h", "cifar10: loss and bytes by way of averaging", _loss_and_bytes,
-               _images([16, 4], _ways(PAIRS, PAIRS_AFTER))),
+               _images([16, 4], _variants(PAIRS, PAIRS_AFTER))),
     Experiment("mixing-novels", "mixing", "4 h", "novels: loss and bytes by way of averaging", _loss_and_bytes,
-               _text([25, 100], _ways(PAIRS, PAIRS_AFTER))),
+               _text([25, 100], _variants(PAIRS, PAIRS_AFTER))),
     Experiment("mechanism", "mixing", "2 h", "where DPSGD's gain comes from: weights, moments, order", _causes,
                _digits(["1"], CAUSES) + _text([25], CAUSES + LOWER_RATES) + _images([16], CAUSES)),
 ]  # fmt: skip

@@ -18,5 +18,5 @@ if __name__ == "__main__":
         sys.argv = [script, *json.loads(line)]
         runpy.run_path(script, run_name="__main__")
         if horovod := sys.modules.get("horovod.torch"):
-            horovod.shutdown()  # else its thread is at work beside the runs that follow
+            horovod.shutdown()  # or its background thread keeps running during the next runs
         gc.collect()  # reference cycles would keep this run's model and optimizer in memory during the next runs

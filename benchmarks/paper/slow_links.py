@@ -61,7 +61,7 @@ class LinkCosts(Measurement):
 class Goal:
     """A task and its learning rates.
 
-    The first seed tries all `rates`. The others use the one that ended lower: the first, or that in `others`.
+    The first seed tries all `rates`. The other seeds use the better one: `others[method]`, or else the first.
     longer: the steps of further runs, in which the methods that send few bytes can make up for their higher loss.
     more_learners: of further runs with `compression=64`, at the same global batch size.
     """
@@ -83,9 +83,9 @@ class Goal:
         rate = rate or self.others.get(method.label, self.rates[0])
         name = f"slow-links-{self.net.recipe}-{file_name(method.label)}-{rate}"
         name += f"-{steps}-steps" * bool(steps) + f"-{learners}-learners" * bool(learners)
-        words = ("--lr", rate, *settings("eval_every=0", "eval_own=false", "checkpoint_at_end=false"))
-        words += ("--max-steps", str(steps)) if steps else ()
-        return Cell(self.net, method, learners or LEARNERS, (), words, name)
+        argv = ("--lr", rate, *settings("eval_every=0", "eval_own=false", "checkpoint_at_end=false"))
+        argv += ("--max-steps", str(steps)) if steps else ()
+        return Cell(self.net, method, learners or LEARNERS, (), argv, name)
 
     @property
     def _rows(self) -> list[Cell]:

@@ -24,7 +24,7 @@ class Measure:
     of: Callable[[Run], float]  # a number for every run, also for one without a finite loss
     heading: str  # of a table
     more_is_better: bool
-    learnt: Callable[[Run], float]  # how far the run has come from guessing
+    learned: Callable[[Run], float]  # how far the run has come from guessing
     caption: str
     over_steps: Callable[[Mapping[str, Sequence[Run]]], Figure]
 
@@ -62,7 +62,7 @@ ACCURACY = Measure(
     _accuracy,
     "Held-out accuracy of the averaged model, %, median (range):",
     more_is_better=True,
-    learnt=lambda run: _accuracy(run) - _guessing(run),
+    learned=lambda run: _accuracy(run) - _guessing(run),
     caption="accuracy",
     over_steps=plots.heldout_accuracy,
 )
@@ -71,7 +71,7 @@ LOSS = Measure(
     _loss,
     "Held-out loss of the averaged model, median (range):",
     more_is_better=False,
-    learnt=lambda run: run.result["chance_loss"] - _loss(run),
+    learned=lambda run: run.result["chance_loss"] - _loss(run),
     caption="held-out loss",
     over_steps=plots.heldout_loss,
 )
@@ -104,7 +104,7 @@ def limits_table(outcomes: Outcomes, measure: Measure, harder_upwards: bool = Tr
     """
     lines = []
     for net in outcomes.nets:
-        best = max((measure.learnt(run) for runs in outcomes.of(net).values() for run in runs), default=0.0)
+        best = max((measure.learned(run) for runs in outcomes.of(net).values() for run in runs), default=0.0)
         limits = [_limit(outcomes.of(net, method), harder_upwards, measure, best / 2) for method in outcomes.methods]
         lines.append([net.label, *limits])
     return table.markdown(["network", *(method.label for method in outcomes.methods)], lines)
@@ -117,7 +117,7 @@ def _limit(cells: dict[Cell, list[Run]], harder_upwards: bool, measure: Measure,
         rung, runs = cell.rung, cells[cell]
         if not runs:
             return "-" if stable is None else stable
-        if any(run.result["diverged"] or measure.learnt(run) < least for run in runs):
+        if any(run.result["diverged"] or measure.learned(run) < least for run in runs):
             return f"none (not {rung})" if stable is None else f"{stable} (not {rung})"
         stable = rung
     return "-" if stable is None else f"{stable}, the last tried"

@@ -43,7 +43,7 @@ def check(recipe: Recipe, learners: int) -> None:
     if recipe.algo not in ALGORITHMS:
         raise RecipeError(f"algo {recipe.algo}: stacked networks support {', '.join(ALGORITHMS)}")
     if recipe.algo == "dpsgd" and recipe.topology == topology.Hierarchical.name:
-        raise RecipeError("stacked networks have no nodes, so topology hierarchical would be the same as complete")
+        raise RecipeError("stacked networks have no hosts, so topology hierarchical would be the same as complete")
     unsupported = {
         **{key: key not in BY_MATRICES for key in recipe.mixing.used()},
         **{key: getattr(recipe, key) for key in ("power_sgd_rank", "exempt_vectors", "compile")},

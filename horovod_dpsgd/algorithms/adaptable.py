@@ -1,4 +1,4 @@
-"""The base of the algorithms that people's own scripts can use: their optimizers get new parameters, and states."""
+"""Base class of the algorithms for user scripts, which may add parameters to an optimizer or load a state into it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.base import Algorithm, Settings, broadcast_parameters
-from horovod_dpsgd.algorithms.masters import SEARCHED, Masters, is_narrow
+from horovod_dpsgd.algorithms.masters import SEARCH_STEPS, Masters, is_narrow
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.lamb import LAMB
 from horovod_dpsgd.parameters import FlatParameters, checksum
@@ -23,7 +23,7 @@ from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
 class Adaptable(Algorithm):
     """An algorithm that can follow what a script does to its optimizer (`script.participant` asks it to).
 
-    update: lets the optimizer update the weights. A script's step replaces it, to pass arguments on.
+    update: calls `optimizer.step()`. The optimizer wrapper replaces it to pass the script's arguments.
     aliases: the trained parameters that are not in `parameters`, because others there hold their memory.
     """
 
@@ -51,7 +51,7 @@ class Adaptable(Algorithm):
         """
 
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
-        """Return the closure for an optimizer that takes its update itself, before `end_step`."""
+        """Wrap the closure of `optimizer.step(closure)`. That step updates the weights before `end_step`."""
         return closure
 
     def rescaled(self, closure: Callable[[], Any] | None = None) -> AbstractContextManager[Any]:
@@ -59,7 +59,7 @@ class Adaptable(Algorithm):
         return nullcontext(closure)
 
     def keep_restored_weights(self) -> bool:
-        """Leave this step's average out, and return True, if the script has changed the weights published for it."""
+        """Skip this step's average and return True if the script changed the weights after they were published."""
         return False
 
     def go_on(self, step: int) -> None:
@@ -80,7 +80,7 @@ class Adaptable(Algorithm):
         return [p for p in self.held_parameters() if p.requires_grad or p.grad is not None]
 
     def exchanged(self) -> Iterator[torch.Tensor]:
-        """Yield the parameters that are exchanged, some of them by their master weights."""
+        """Yield the parameters that are exchanged, either directly or through their master weights."""
         yield from self.parameters.parameters
         yield from self.aliases
         yield from (p for p, _ in self.masters.of.values())
@@ -106,7 +106,7 @@ class Adaptable(Algorithm):
 
     def may_have_made_masters(self) -> bool:
         """Return whether to look for master weights at this step, which all learners then do."""
-        is_recent = 0 < self.step - self._searched_from <= SEARCHED
+        is_recent = 0 < self.step - self._searched_from <= SEARCH_STEPS
         return is_recent and not is_of_pytorch(self.optimizer) and any(map(is_narrow, self.parameters.parameters))
 
     def take_masters(self) -> bool:
@@ -122,7 +122,7 @@ class Adaptable(Algorithm):
         """Exchange the new parameters too. Collective.
 
         Unfrozen parameters keep their values; parameters that did not exist before get rank 0's. Returns whether this
-        learner had these values already: if not, gradients that it took before are of other weights.
+        learner already had these values. If not, its current gradients were computed at different weights.
         """
         self._close_exchange()
         # Those that were frozen since stay, because they differ between learners
@@ -147,6 +147,6 @@ class Adaptable(Algorithm):
 
 
 def is_of_pytorch(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether it is known how the optimizer updates: it is PyTorch's own, or LAMB."""
+    """Return whether the optimizer's update rule is known: it is from `torch.optim`, or is this library's LAMB."""
     kind = type(optimizer)
     return kind is LAMB or kind.__module__.startswith("torch.optim.")

@@ -48,10 +48,10 @@ class Settings:
     accumulate: backward passes per step.
     mix_moments: DPSGD mixes the optimizer's moments like the weights.
     power_sgd_rank: of the matrices that PowerSGD sends in place of SSGD's gradients (0: none).
-    rescale_updates: decentralized algorithms lengthen the steps of Adam and its like to SSGD's (see `rescaling`).
+    rescale_updates: decentralized algorithms scale Adam-like updates up to SSGD's size (see `rescaling`).
         None: the script has not chosen, which counts as False.
     ahead: nothing but the algorithm changes the weights between two steps, as in the training loop.
-    mixing: what `of` was given, by which the learners of an elastic job compare their options.
+    mixing: the options passed to `of`. The learners of an elastic job check that theirs are equal.
     """
 
     topology: Topology | None = None
@@ -76,7 +76,7 @@ class Settings:
 
     @classmethod
     def of(cls, graph: Topology, mixing: Mixing, **others: Any) -> Settings:
-        """Return the settings for these ways of mixing. Local steps and the strength become part of the topology."""
+        """Return the settings for these averaging options. Local steps and the strength become part of the topology."""
         compression = mixing.compression
         return cls(
             lazy(graph, mixing.local_steps, mixing.mixing_strength),
@@ -119,7 +119,7 @@ class Algorithm(ABC):
         return self._common(self.model.named_parameters()) | self.parameters.named()
 
     def _common(self, named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
-        """Return these tensors of the model, without those of which each learner has its own."""
+        """Return these tensors of the model, except those that DDP is told to ignore, which stay local."""
         own = ddp.ignored(self.model)
         return {name: t for name, t in named if id(t) not in own}
 
@@ -145,7 +145,7 @@ class Algorithm(ABC):
         return FlatParameters(self.model, [*of_model, *held.values()])
 
     def network(self, module: nn.Module) -> nn.Module:
-        """Return what to call in the forward passes of training: `module`, or something around it. Collective."""
+        """Return the module to call in training forward passes: `module`, or a wrapper such as DDP. Collective."""
         return module
 
     @abstractmethod
@@ -209,7 +209,7 @@ class Algorithm(ABC):
         Raises ValueError for the state of another algorithm, and ModelError for that of another model.
         """
         if state.get("algorithm") != self.name:
-            raise ValueError(f"this is no state of {self.name} (its algorithm is {state.get('algorithm')!r})")
+            raise ValueError(f"cannot load this state into {self.name}: its algorithm is {state.get('algorithm')!r}")
         _check_same_model(self.model.state_dict(), state["model"])
         self.model.load_state_dict(state["model"])
         self.optimizer.load_state_dict(copy_state(state["optimizer"]))  # the optimizer keeps the tensors it is given

@@ -53,14 +53,14 @@ class Decentralized(Adaptable):
         self.rescaler: Rescaler = make_rescaler(
             whole, model, self._averaged_learners, is_enabled, step, learners.rank == 0
         )
-        # Asynchronous learners have no steps in common, and with a delay nobody must wait for a recent message
+        # Comparing sketches needs common steps and waits for a recent message, which `mixing_delay` is meant to avoid
         is_in_step = not (self.asynchronous or settings.mixing_delay)
-        compares = is_in_step and self.rescaler.is_active and self._places() > self._steps_per_average()
+        compares = is_in_step and self.rescaler.is_active and self._max_learners() > self._steps_per_average()
         all_compare = all(learners.permanent.gather(compares))
         self._sketches = Sketches(self.rescaler, learners, self.topology) if all_compare else None
         self.exchange = self.make_exchange()
 
-    def _places(self) -> int:
+    def _max_learners(self) -> int:
         """Return the number of learners if none is missing."""
         return self.learners.size
 
@@ -69,7 +69,7 @@ class Decentralized(Adaptable):
         return self.count_learners() / self._steps_per_average()
 
     def _steps_per_average(self) -> int:
-        """With `compression=N` the full factor ended at a lower loss, although each weight is averaged rarely."""
+        """Count 1 with `compression=N`: each weight is averaged rarely, but the full factor gave a lower loss."""
         return 1 if self.settings.compression_ratio else self.topology.local_steps
 
     def make_codec(self, topology: Topology | None = None, device: torch.device | None = None) -> Codec:
@@ -167,7 +167,7 @@ class Decentralized(Adaptable):
 
     def go_on(self, step: int) -> None:
         with averaging.restored(self.parameters.parameters if self.asynchronous else ()):
-            self._settle_exchanges()  # which would add averages of the weights before these to them
+            self._settle_exchanges()  # pending averages of the old weights must not change the current ones
         self.step = step
         self._restart_exchanges()
 

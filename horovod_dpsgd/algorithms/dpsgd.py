@@ -75,7 +75,7 @@ class DPSGD(Decentralized):
     def keep_loaded_weights(self, loaded: list[torch.Tensor], are_published: bool) -> None:
         """Before a step that ends a round: keep weights that the script has loaded during the round.
 
-        are_published: whether a delayed exchange has the weights from before. Its average is then left out.
+        are_published: whether a delayed exchange has already published the old weights. Its average is then skipped.
         """
         self._loaded = loaded
         self.exchange._keeps_weights |= are_published and bool(self.topology.partners(self.step, self.learners.rank))
@@ -127,7 +127,7 @@ class DPSGD(Decentralized):
     def take_new_parameters(self) -> bool:
         keeps_weights = super().take_new_parameters()
         if self.outer:
-            self.outer.go_on_with(self.parameters)
+            self.outer.set_parameters(self.parameters)
         return keeps_weights
 
     def _restart_exchanges(self) -> None:

@@ -1,4 +1,4 @@
-"""How SSGD averages gradients: the interface, and the way for people's own scripts."""
+"""Gradient averaging for SSGD: the interface, and the implementation for user scripts."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from horovod_dpsgd.pytorch import ddp
 
 
 class Gradients(ABC):
-    """A way to average the gradients of an algorithm's parameters. Making and closing one is collective.
+    """Averages the gradients of an algorithm's parameters. Creating and closing an instance is collective.
 
     exposed_seconds: how long the last average took after the backward pass.
-    uneven: what DistributedDataParallel has for learners without batches, if it sees to them.
+    uneven: the `Join` context manager, if DistributedDataParallel handles uneven inputs.
     """
 
     exposed_seconds = 0.0
@@ -32,14 +32,14 @@ class Gradients(ABC):
 
     @abstractmethod
     def average(self, has_own: bool) -> bool:
-        """Leave the mean gradient in `p.grad`; return whether all can take an update by it. Collective.
+        """Leave the mean gradient in `p.grad`; return whether all learners can apply it. Collective.
 
         has_own: False if this learner has no batch, or its gradients have overflowed.
         """
 
     @staticmethod
     def prepare(model: nn.Module) -> None:
-        """Make the model fit for this way, before anything is sent."""
+        """Check and adapt the model for this implementation, before anything is sent."""
         return None
 
     def network(self, module: nn.Module) -> nn.Module:
@@ -63,7 +63,7 @@ class Gradients(ABC):
 
 
 class AfterBackward(Gradients):
-    """Sums the gradients that no DistributedDataParallel of the script averages: by MPI, gloo or NCCL.
+    """Averages, with MPI, gloo or NCCL, the gradients that the script's DistributedDataParallel does not cover.
 
     A learner that has no gradient in a step adds zeros, and takes the same update as the others.
     """
@@ -77,7 +77,7 @@ class AfterBackward(Gradients):
     def take_ddp(self, models: Sequence[DistributedDataParallel], is_uneven: bool) -> None:
         """Leave the averaging of gradients to these models. Only the first call has an effect.
 
-        is_uneven: each forward pass then tells the learners that have no batches left, by two small all-reduces.
+        is_uneven: support uneven inputs with `Join`, which adds two small all-reduces to each forward pass.
         """
         averaging = [model for model in models if not isinstance(model, ddp.Unsynchronized)]
         if averaging and not self._ddp:

@@ -1,9 +1,9 @@
 """SSGD's gradients, averaged by PyTorch's DistributedDataParallel, for learners that MPI does not connect.
 
-So GPUs have an SSGD without a build of Horovod. Under MPI the baseline is Horovod's.
+This runs SSGD on GPUs without building Horovod. Under MPI, SSGD uses Horovod.
 
 For slow links PyTorch's PowerSGD (Vogels et al. 2019, arXiv 1905.13727) sends each gradient matrix as a product of two
-narrow ones, and adds what that leaves out to the next gradient.
+low-rank factors, and adds the approximation error to the next gradient.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.gradients import Gradients
 
-FIRST_COMPRESSED = 10  # the step, since the first gradients change fastest. PyTorch allows 2
+FIRST_COMPRESSED = 10  # the first compressed step. PyTorch allows 2, but early gradients change fastest
 
 
 class ByDDP(Gradients):
@@ -59,7 +59,7 @@ class ByDDP(Gradients):
         if self._compression is None or step <= FIRST_COMPRESSED:
             return 1.0
         rate, *_ = self._compression.compression_stats()
-        return rate or 1.0  # 0: the run has not come so far
+        return rate or 1.0  # 0: no step has been compressed yet
 
 
 class _Accumulating(DistributedDataParallel):

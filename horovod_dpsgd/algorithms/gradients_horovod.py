@@ -35,7 +35,7 @@ class ByHorovod(Gradients):
             hvd.init(comm=algorithm.learners.world)
             atexit.unregister(hvd.shutdown)  # it waits for all learners
             at_orderly_exit(hvd.shutdown)
-        # It only reduces: the algorithm's own optimizer updates. Frozen parameters are named too, as that may hold them
+        # Used only for the all-reduce, not to update. Frozen parameters are named too, as the optimizer may hold them
         self.optimizer: Any = hvd.DistributedOptimizer(
             algorithm.optimizer,
             named_parameters=algorithm.model.named_parameters(),
@@ -93,7 +93,7 @@ def check_built_for(device: torch.device) -> None:
     if device.type == "cuda" and not (hvd.cuda_built() or hvd.rocm_built()):
         raise MachineError(
             "Horovod was built for CPUs, so SSGD trains only there: build it for GPUs (HOROVOD_GPU_OPERATIONS=NCCL make"
-            " env), or take another algorithm"
+            " env), or use another algorithm"
         )
 
 

@@ -1,8 +1,8 @@
 """Find the float32 copies that some optimizers keep of 16-bit weights (master weights).
 
 Such an optimizer updates its copies, and writes them over the weights. An average of the weights alone would be lost,
-so the copies are exchanged instead. Apex, Transformer Engine and people's own classes keep them in different places,
-but everywhere they equal the weights when they are rounded.
+so the copies are exchanged instead. Apex, Transformer Engine and custom optimizers keep them in different places,
+so they are recognized by their values: rounded to 16 bits, they equal the weights.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-Place = tuple[str, ...]  # the names on the way from an optimizer to a tensor, without numbers
+Place = tuple[str, ...]  # the attribute names and keys that lead from an optimizer to a tensor, without indices
 
-SEARCHED = 20  # steps: many optimizers make their copies in the first step that is not skipped for an overflow
-DEPTH = 12  # at which the search ends: an object may hold itself
+SEARCH_STEPS = 20  # many optimizers make their copies in the first step that is not skipped for an overflow
+MAX_DEPTH = 12  # of the search, since objects may refer to themselves
 
 
 class Held(NamedTuple):
-    """A tensor that an optimizer holds. parameter: whose state it is in, if any."""
+    """A tensor that an optimizer holds. parameter: the one whose optimizer state contains it, if any."""
 
     parameter: Tensor | None
     tensor: Tensor
@@ -88,10 +88,10 @@ def _tensors(
     """Yield all tensors in an optimizer's attributes, in its state, and in the optimizers inside it."""
     if isinstance(thing, Tensor):
         yield place, Held(parameter, thing)
-    elif depth < DEPTH and isinstance(thing, Optimizer | dict):
+    elif depth < MAX_DEPTH and isinstance(thing, Optimizer | dict):
         for key, value in (thing if isinstance(thing, dict) else vars(thing)).items():
             longer = (*place, key) if isinstance(key, str) else place
             yield from _tensors(value, longer, key if isinstance(key, Tensor) else parameter, depth + 1)
-    elif depth < DEPTH and isinstance(thing, list | tuple):
+    elif depth < MAX_DEPTH and isinstance(thing, list | tuple):
         for value in thing:
             yield from _tensors(value, place, parameter, depth + 1)

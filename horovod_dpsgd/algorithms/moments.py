@@ -40,7 +40,7 @@ class MixedMoments:
         names = MOMENTS.get(type(optimizer), ())
         for group in optimizer.param_groups:
             if not names or group.get("momentum") == 0 or group.get("dampening") or group.get("amsgrad"):
-                raise ValueError(f"{type(optimizer).__name__} with these settings keeps no moments that can be mixed")
+                raise ValueError(f"{type(optimizer).__name__} with these settings has no moments that can be averaged")
             for p in filter(lambda p: p.requires_grad, group["params"]):
                 optimizer.state[p] = _first_state(p, group) | optimizer.state[p]
                 for name in names:

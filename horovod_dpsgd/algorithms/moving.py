@@ -1,7 +1,7 @@
 """Moving averages of weights inside a model: the momentum encoder of MoCo and BYOL, or a teacher.
 
-They are parameters without gradients, or buffers. No exchange holds them, but each learner has its own, because the
-weights that they follow differ.
+They are frozen parameters or buffers, so they are not exchanged. They still differ between learners, because the
+weights that they track differ.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Followers:
         self.buffers = [b for b in fine if tuple(b.shape) in self._weights and not is_wrapper(b)]
 
     def follows(self, buffer: Tensor) -> bool:
-        """Return whether a buffer is nearer to some weights than 0 is. Masks and unit vectors are not."""
+        """Return whether a buffer is closer to some parameter than zero is. This excludes masks and unit vectors."""
         near = (p.to(buffer) for p in self._weights[tuple(buffer.shape)])
         return any(bool((buffer - p).norm() < p.norm()) for p in near)
 

@@ -65,7 +65,7 @@ class Counterparts(Topology):
 class MultiRankDPSGD(DPSGD):
     """learners: all ranks of the job. members: the ranks of each learner. `settings.topology` is one of learners.
 
-    updated_by: the rank of this learner that has taken updates for those without batches, or None.
+    updated_by: the rank of this learner that broadcast its update to ranks without batches, or None.
     """
 
     topology: Counterparts
@@ -97,7 +97,7 @@ class MultiRankDPSGD(DPSGD):
     def count_learners(self) -> int:
         return self._counterparts.size
 
-    _places = count_learners
+    _max_learners = count_learners
 
     def take_ddp(self, models: Sequence[DistributedDataParallel], is_uneven: bool = True) -> None:
         self.gradients.watch(models)
@@ -188,7 +188,7 @@ class MultiRankDPSGD(DPSGD):
         super().load_own_state(others | state.get(self._share.name, {}))
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
-        """Add what a ring sends inside the learner: all of it to average gradients, and half to gather the weights."""
+        """Add the traffic inside the learner: a ring all-reduce of the gradients, and half that for the weights."""
         ring = self.gradients.ranks.ring_all_reduce_bytes(self.parameters.nbytes, between_nodes)
         return super().bytes_sent(step, between_nodes) + ring + self._has_partners(step) * ring // 2
 

@@ -38,7 +38,7 @@ class OuterUpdate:
         )
 
     @torch.no_grad()
-    def go_on_with(self, parameters: FlatParameters) -> None:
+    def set_parameters(self, parameters: FlatParameters) -> None:
         """Continue with more parameters. The first round of the new ones begins with their current weights."""
         known, state = dict(zip(self._weights, self._starts, strict=True)), self._optimizer.state
         known = {p: start for p, start in known.items() if (p.shape, p.dtype) == (start.shape, start.dtype)}

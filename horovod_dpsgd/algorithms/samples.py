@@ -26,7 +26,7 @@ def span(t: Tensor) -> int:
 
 
 class Sample:
-    """The same numbers of some tensors, which can be read repeatedly. sizes: how many each tensor has."""
+    """A fixed sample of the elements of some tensors. sizes: the number of sampled elements of each tensor."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self.tensors = tensors

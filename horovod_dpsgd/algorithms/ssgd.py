@@ -27,7 +27,7 @@ from horovod_dpsgd.job.learners import Learners
 
 
 class SSGD(Adaptable):
-    """Synchronous SGD around any PyTorch optimizer. way: of averaging gradients; by default the training loop's."""
+    """Synchronous SGD around any PyTorch optimizer. way: averages the gradients; by default Horovod or DDP."""
 
     name = "ssgd"
 
@@ -39,7 +39,7 @@ class SSGD(Adaptable):
         settings: Settings,
         way: type[Gradients] | None = None,
     ) -> None:
-        way = way or _way_of_the_loop(learners)
+        way = way or _default_gradients(learners)
         way.prepare(model)
         super().__init__(optimizer, model, learners, settings)
         self.gradients = way(self)
@@ -91,7 +91,7 @@ class SSGD(Adaptable):
         self.gradients.close()
 
 
-def _way_of_the_loop(learners: Learners) -> type[Gradients]:
+def _default_gradients(learners: Learners) -> type[Gradients]:
     """Import only what is used: Horovod need not be installed."""
     if learners.group.uses_mpi:
         from horovod_dpsgd.algorithms.gradients_horovod import ByHorovod

@@ -39,7 +39,7 @@ QUICK = {"seeds": 1, "factor": 4.0, "rungs": 3}
 
 def main() -> int:
     try:
-        options, dry_run = _given()
+        options, dry_run = _parse_arguments()
         runs = _runs(options)
         if dry_run:
             print(*runs.dry_run(), sep="\n")
@@ -81,12 +81,12 @@ def has_recipe(script: Path) -> bool:
     return any(imported.get(first, first) + dot + rest in TRAINING_LOOP for first, dot, rest in used)
 
 
-def _given() -> tuple[SearchOptions, bool]:
+def _parse_arguments() -> tuple[SearchOptions, bool]:
     """Return the options, and whether only to print commands."""
     argv, more = split_arguments(sys.argv[1:])
     usage = f"{PROGRAM} --launcher COMMAND [options] SCRIPT [-- ARGUMENTS]"
     p = RaisingParser(PROGRAM, usage=usage, description=__doc__)
-    p.add_argument("script", metavar="SCRIPT", help=f"its path, or {', '.join(SCRIPTS['train'])} for this package's")
+    p.add_argument("script", metavar="SCRIPT", help=f"a path, or a built-in script: {', '.join(SCRIPTS['train'])}")
     p.add_argument(
         "--launcher",
         required=True,

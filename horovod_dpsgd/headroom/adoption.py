@@ -14,7 +14,7 @@ from horovod_dpsgd.headroom.spec import ADD_LINE
 from horovod_dpsgd.pytorch import private, scaler
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
-STALL_TIMEOUT = 1800.0  # seconds, as long as DDP by gloo waits for a rank that evaluates alone
+STALL_TIMEOUT = 1800.0  # seconds: gloo's default timeout, which a script may rely on while one rank evaluates
 
 
 def held_by(optimizer: Optimizer) -> set[int]:
@@ -36,7 +36,7 @@ class AdoptedOptimizer(DecentralizedOptimizer):
         self.is_in_step = False
         plain = optimizer.step
 
-        @functools.wraps(plain)  # schedulers look for their mark on it
+        @functools.wraps(plain)  # keeps the attribute that LR schedulers set on `step`
         def step(_optimizer: Optimizer, *args: Any, **named: Any) -> Any:
             return (plain if self.is_in_step or self.participant.is_closed else self._step_for_script)(*args, **named)
 
@@ -44,7 +44,7 @@ class AdoptedOptimizer(DecentralizedOptimizer):
         scaler.ask_for_every_step(optimizer)
 
     def _step_for_script(self, closure: Call | None = None) -> Any:
-        """GradScaler has left its findings on the wrapped optimizer, and will delete them there."""
+        """GradScaler sets `found_inf` and `grad_scale` on the wrapped optimizer, and later deletes them there."""
         own, wrapped = vars(self), vars(self.optimizer)
         findings: dict[str, Any] = {name: wrapped.pop(name) for name in ("found_inf", "grad_scale") if name in wrapped}
         own.update(findings, is_in_step=True)

@@ -1,4 +1,4 @@
-"""Would DPSGD help in this script? The answer to short runs of it: a few numbers, and a paragraph."""
+"""Summarize the short runs of a script as a table, and recommend whether to use DPSGD."""
 
 import math
 import textwrap
@@ -28,7 +28,7 @@ PHRASES = {  # by --over: the setting, a harder one, and its limit
 class Findings:
     """What the runs have shown, for the advice.
 
-    limits: whether DPSGD's is higher (`search.helps`). learns: whether any run has learned something.
+    limits: whether DPSGD's stability limit is higher (`search.helps`). learns: whether any run has learned something.
     trains: whether SSGD and DPSGD train at the script's own setting.
     loss: DPSGD's change of the loss there, as a fraction of it; 0 within the noise.
     speed: DPSGD's steps per second, divided by SSGD's; 1 unless all runs agree which is faster, and None if the
@@ -61,8 +61,8 @@ def advice(seen: Findings, over: str = "lr") -> tuple[str, str]:
     is_worse, is_faster = seen.loss > NOTICEABLE, seen.speed is not None and seen.speed >= FASTER
     if seen.limits == "yes":
         return "try", (
-            f"Try DPSGD if you want a {harder}: it trains at one where SSGD fails. At the {setting} that you "
-            "have there is no need for it."
+            f"Try DPSGD if you want a {harder}: it trains at one where SSGD fails. At your current {setting} "
+            "you do not need it."
         )
     if is_faster and not is_worse:
         return "take", "Use DPSGD for its speed: it runs more steps per second, and learns as much per step."
@@ -90,7 +90,7 @@ def give(search: Search) -> None:
         "speed": seen.speed, "steps_a_second": {algo: _speeds(search, algo) for algo in ALGORITHMS},
         "algorithms": {algo: _every_run(search, algo) for algo in ALGORITHMS}, "verdict": paragraph,
     }  # fmt: skip
-    if not runs.has_recipe:  # programs that read the answers on such scripts expect two keys in another form
+    if not runs.has_recipe:  # for backward compatibility, two keys have another format for such scripts
         rungs = {algo: [r | {"rate": r["value"]} for r in values["algorithms"][algo]["rungs"]] for algo in ALGORITHMS}
         values |= {"verdict": verdict, "algorithms": rungs}
     file = values.pop("output") / HEADROOM
@@ -122,7 +122,7 @@ def change(ssgd: Mapping[int, Outcome], dpsgd: Mapping[int, Outcome]) -> float:
 
 
 def _speeds(search: Search, algo: str) -> list[float]:
-    """Return the steps per second of each run that was timed: the rate does not matter for them."""
+    """Return the steps per second of each run that was timed: they do not depend on the learning rate."""
     return [1 / run.step_seconds for runs in search.seen[algo].values() for run in runs.values() if run.step_seconds]
 
 

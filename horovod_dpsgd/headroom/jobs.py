@@ -21,7 +21,7 @@ from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.system.processes import end_with_parent
 
 ALGORITHMS = ("ssgd", "dpsgd")
-TAKE_SCRIPTS = ("torchrun", "accelerate", "python", "deepspeed")  # launchers that start Python themselves
+PYTHON_LAUNCHERS = ("torchrun", "accelerate", "python", "deepspeed")  # launchers that start Python themselves
 REQUEST = "request.json"
 LOG_LINES = 30
 BANNER = re.compile(r"torch/distributed/elastic/multiprocessing/api\.py:\d+\]")  # begins torchrun's report of a failure
@@ -31,7 +31,7 @@ BANNER = re.compile(r"torch/distributed/elastic/multiprocessing/api\.py:\d+\]") 
 class SearchOptions:
     """The arguments of the command line.
 
-    launcher: the command before the script, or before `python`. steps: of a run (None: as many as fit the training).
+    launcher: the command before the script, or before `python`. steps: per run (None: chosen automatically).
     """
 
     script: str
@@ -48,7 +48,7 @@ class SearchOptions:
         """Return the command that starts Python on all learners."""
         argv = shlex.split(self.launcher)
         last = takewhile(lambda word: word not in ("--no-python", "--no_python"), reversed(argv))
-        return argv if any(Path(word).name.startswith(TAKE_SCRIPTS) for word in last) else [*argv, sys.executable]
+        return argv if any(Path(word).name.startswith(PYTHON_LAUNCHERS) for word in last) else [*argv, sys.executable]
 
     def is_python(self) -> bool:
         """Return whether the script is Python's, and not a shell script or another program that starts one."""
@@ -91,7 +91,7 @@ class ShortRuns(ABC):
 
     @abstractmethod
     def prepare(self) -> None:
-        """Learn the training's settings from a first run. Raises UserError if it cannot be tried."""
+        """Read the training settings from a first run. Raises UserError if the script is not supported."""
 
     @abstractmethod
     def name(self, algo: str, rung: int, seed: int) -> str: ...
@@ -112,7 +112,7 @@ class ShortRuns(ABC):
         self.seconds.append(time.monotonic() - began)
         return status, log
 
-    def _claim(self, **more: str) -> None:
+    def _claim_output(self, **more: str) -> None:
         """Write the options to the output folder. Raises UserError if the runs in it were made with other options."""
         output, file = self.options.output, self.options.output / REQUEST
         asked = {key: getattr(self.options, key) for key in ("script", "launcher", "steps")}
@@ -132,10 +132,10 @@ class ShortRuns(ABC):
 
 def run(command: list[str], log: Path, variables: Mapping[str, str]) -> int:
     """Run a command until it ends; return its status. variables: for its environment."""
-    with log.open("w") as said:
+    with log.open("w") as output:
         try:
             job = subprocess.Popen(
-                command, env=environment() | dict(variables), stdin=subprocess.DEVNULL, stdout=said, stderr=said,
+                command, env=environment() | dict(variables), stdin=subprocess.DEVNULL, stdout=output, stderr=output,
                 preexec_fn=end_with_parent,
             )  # fmt: skip
         except OSError as error:

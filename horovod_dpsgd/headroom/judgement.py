@@ -29,7 +29,7 @@ import numpy as np
 from horovod_dpsgd.training.divergence import AT_CHANCE
 
 if TYPE_CHECKING:
-    from horovod_dpsgd.report.runs import Run  # needs packages that a script of one's own does without
+    from horovod_dpsgd.report.runs import Run  # needs the `train` extra, which user scripts do not require
 
 LAST = 0.2  # the fraction of steps whose losses count
 LEARNED = 0.5  # the fraction of what the best rung's median run has learned

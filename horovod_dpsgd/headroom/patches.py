@@ -1,4 +1,4 @@
-"""What a trial needs of PyTorch, and for which it has no hooks: losses, saved files, another order of the data."""
+"""Patches for what PyTorch has no hooks for: recording losses, noticing saved files, and reshuffling the data."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class LossRecorder:
     """Collects each loss whose `backward` is called, without GradScaler's factor."""
 
     def __init__(self) -> None:
-        self._passes: list[tuple[Tensor, bool]] = []  # the loss, and whether it is a part of the step's
+        self._passes: list[tuple[Tensor, bool]] = []  # the loss, and whether it is scaled for gradient accumulation
         around(torch.autograd, "backward", self._backward)
         around(torch.amp.GradScaler, "scale", self._scale)
 

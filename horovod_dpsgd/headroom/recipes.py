@@ -21,7 +21,7 @@ BARE = (
     *("--noise-std", "0", "--eval-every", "0", "--checkpoint-every", "0"),
     *("--set", "diagnostics=false", "--set", "eval_own=false"),
 )
-PEAK_HELD = ("--log-every", "5", "--set", "decay=constant", "--set", "decay_epochs=[]")
+HOLD_PEAK_LR = ("--log-every", "5", "--set", "decay=constant", "--set", "decay_epochs=[]")
 NO_MIXING = [  # SSGD refuses other values
     f"--set={key}={json.dumps(Recipe.model_fields[key].default)}"
     for key in (*mixing.DEFAULTS, "mixing_strength_end", "mix_moments", "ranks_per_learner")
@@ -44,7 +44,7 @@ class RecipeRuns(ShortRuns):
         return [shlex.join(self._pilot()), then, *map(shlex.join, commands)]
 
     def prepare(self) -> None:
-        self._claim()
+        self._claim_output()
         options, pilot = self.options, self._run(PILOT, self._pilot())
         base = Baseline(pilot)
         self._rescales = base.config["optimizer"] != "sgd" and not base.config[RESCALE] and not self._has_chosen()
@@ -76,7 +76,7 @@ class RecipeRuns(ShortRuns):
         return of_recipe(self._run(name, self.command(name, algo, self.ladder[rung].argv, seed, self.steps)))
 
     def remarks(self) -> list[str]:
-        remarks = ["The runs hold the peak learning rate. Stay one value inside a limit, or confirm it in a full run."]
+        remarks = ["The runs hold the peak learning rate. Keep a margin from a limit, or confirm it in a full run."]
         if self._rescales:
             remarks.append(f"The DPSGD runs used --set {RESCALE}=true. Add it to your full runs.")
         return remarks
@@ -85,7 +85,7 @@ class RecipeRuns(ShortRuns):
         """Return the command of a run that follows the recipe up to the peak rate, and then holds this rate."""
         recipe = ["--recipe", str(self.options.output / PILOT / CONFIG), "--algo", algo]
         recipe += NO_MIXING if algo == "ssgd" else [f"--set={RESCALE}=true"] * self._rescales
-        return self._bare(name, *recipe, *argv, "--seed", str(seed), "--max-steps", str(steps), *PEAK_HELD)
+        return self._bare(name, *recipe, *argv, "--seed", str(seed), "--max-steps", str(steps), *HOLD_PEAK_LR)
 
     def _pilot(self) -> list[str]:
         """Return the command of the first run, which reads the recipe. The other runs use the config.yaml it writes."""

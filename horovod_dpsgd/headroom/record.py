@@ -14,8 +14,8 @@ from horovod_dpsgd.headroom.spec import TrialSpec
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import json_numbers
 
-SETTLED = 0.2  # of a run's steps are not timed: caches and buckets are new
-PAUSE = 10.0  # times the median: a longer step has an evaluation or a checkpoint in it, and is not timed either
+UNTIMED_FRACTION = 0.2  # the first steps are not timed, while caches and DDP's buckets warm up
+MAX_STEP_RATIO = 10.0  # to the median. Longer steps include an evaluation or a checkpoint, and are not timed
 
 
 class Record:
@@ -41,8 +41,8 @@ class Record:
         """Report the means over all learners, and end the script. Collective."""
         if not self.is_complete:
             return
-        steps = [after - before for before, after in pairwise(self._ends[int(SETTLED * len(self._ends)) :])]
-        longest = PAUSE * median(steps or [0])
+        steps = [after - before for before, after in pairwise(self._ends[int(UNTIMED_FRACTION * len(self._ends)) :])]
+        longest = MAX_STEP_RATIO * median(steps or [0])
         with self.learners.inside("step()"):
             everyone = self.learners.gather(self._own() | {"step_seconds": _mean(s for s in steps if s <= longest)})
             record = max(everyone, key=lambda each: len(each["rates"])) | {

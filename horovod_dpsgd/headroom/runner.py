@@ -1,7 +1,7 @@
-"""What learners start in the place of a script: `python -m horovod_dpsgd.headroom.runner ARGUMENTS DPSGD_TRIAL=SPEC`.
+"""Learners run this instead of the script: `python -m horovod_dpsgd.headroom.runner ARGUMENTS DPSGD_TRIAL=SPEC`.
 
 The script runs in this module's namespace. So multiprocessing and Lightning, which start further learners by importing
-the main module again, make trials of those too. They find the spec in the environment.
+the main module again, run those as trials too. They find the spec in the environment.
 """
 
 if __name__ in ("__main__", "__mp_main__"):

@@ -1,4 +1,4 @@
-"""Short runs of a script without a recipe. The learners start `runner`, which makes a trial of the script."""
+"""Short runs of a script without a recipe. The learners start `runner`, which runs the script as a trial."""
 
 import json
 import shlex
@@ -17,10 +17,10 @@ from horovod_dpsgd.headroom.spec import ALGO, LINE, NO_STEP, TRIAL, TrialSpec
 from horovod_dpsgd.system.files import sha256, write_json
 
 FIRST = ("dpsgd", 0, 0)  # this run shows whether learners have unequal numbers of batches, which DDP must know
-STEPS = 100  # by default, or LONGER times that, and again
-LONGER = (4, 2)  # the first for which a run's steps take no more than SECONDS
+STEPS = 100  # the default length of a run
+LONGER = (4, 2)  # runs that are too short are extended by the first of these factors that keeps them within SECONDS
 SECONDS = 60.0
-MIN_STEPS = 20  # from which anything can be said
+MIN_STEPS = 20  # shorter runs cannot be judged
 
 
 class ScriptRuns(ShortRuns):
@@ -39,7 +39,7 @@ class ScriptRuns(ShortRuns):
         options = self.options
         if not options.is_python():
             _confirm(options.script)
-        self._claim(sha256=sha256(Path(options.script)))
+        self._claim_output(sha256=sha256(Path(options.script)))
         self._choose_steps()
         rate = max(self._first["rates"])
         self.values = {rung: rate * options.factor**rung for rung in range(-options.rungs, options.rungs + 1)}
@@ -47,7 +47,7 @@ class ScriptRuns(ShortRuns):
         self.facts = {"learners": self._first["learners"], "lr": rate}
 
     def _choose_steps(self) -> None:
-        """Give runs the steps that the script needs to learn something after its warm-up, or all that it takes."""
+        """Choose enough steps for the loss to fall after the warm-up, but no more than the script runs."""
         self.steps = self.options.steps or STEPS
         first = self.outcome(*FIRST)
         while not self.options.steps and (is_warming_up(self._first["rates"]) or not first.has_learned):
@@ -104,7 +104,7 @@ class ScriptRuns(ShortRuns):
         return [*python, module, f"{__package__}.runner", *self.options.arguments, f"{TRIAL}={spec}"]
 
     def _run(self, algo: str, rung: int, seed: int) -> tuple[dict[str, Any], str | None]:
-        """Return the learners' record, and the script's last line if it gave up."""
+        """Return the learners' record, and the script's last line of output if it stopped early."""
         options, is_first = self.options, (algo, rung, seed) == FIRST
         is_uneven = is_first or self._first["joins"]
         rescales = is_first or self._first.get("rescaled", False)  # a search that is resumed stays as it began
@@ -118,7 +118,7 @@ class ScriptRuns(ShortRuns):
         if "refusal" in reports:
             raise UserError(reports["refusal"])
         traceback = reports.pop("traceback", None)
-        is_complete = "record" in reports  # then it does not matter what the script or its launcher made of the end
+        is_complete = "record" in reports  # then the exit status of the script or its launcher does not matter
         records = map(json.loads, [reports["record"]] if is_complete else reports.values())
         record: dict[str, Any] = max(records, key=lambda record: len(record["losses"]), default={"losses": []})
         losses = record["losses"]
@@ -137,7 +137,7 @@ def _confirm(script: str) -> None:
     """Warn that a shell script's own commands are not undone. At a terminal, raise UserError unless the user agrees."""
     say(
         f"{script} will be run about ten times. Files are restored only where Python changes them after importing "
-        "horovod_dpsgd. Whatever else the script writes or removes stays so."
+        "horovod_dpsgd. Any other files that the script writes or removes are not restored."
     )
     if sys.stdin and sys.stdin.isatty() and input("Continue? [y/N] ").strip().lower() not in ("y", "yes"):
         raise UserError("nothing was run")
@@ -159,6 +159,6 @@ def _check(first: dict[str, Any], has_ended: bool) -> None:
     if all(loss is None for loss in first["losses"]):
         raise UserError("no loss was seen: the script never calls backward() on a scalar, or it was never finite")
     if not any(first["rates"]):
-        raise UserError("no update had a learning rate: there is none to vary")
+        raise UserError("no update had a learning rate, so there is nothing to vary")
     if has_ended and len(first["losses"]) < MIN_STEPS:
         raise UserError(f"the script ends after {len(first['losses'])} steps, and {MIN_STEPS} are needed to judge it")

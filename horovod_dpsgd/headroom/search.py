@@ -56,14 +56,14 @@ class Search:
         stable = is_stable(run, rung, *([self.seen[algo]] if self.runs.has_recipe else self.seen.values()))
         if is_new:
             end = run.gave_up or f"training loss {run.end_loss:.3g}"
-            say(f"{self.runs.name(algo, rung, seed)}: {'stable' if stable else 'not stable'}, {end}{self._to_come()}")
+            say(f"{self.runs.name(algo, rung, seed)}: {'stable' if stable else 'not stable'}, {end}{self._time_left()}")
         return stable
 
     def _made(self, algo: str) -> int:
         return sum(map(len, self.seen[algo].values()))
 
-    def _to_come(self) -> str:
-        """Estimate the remaining runs and minutes, from the mean duration so far. It rarely takes more or fewer."""
+    def _time_left(self) -> str:
+        """Estimate a likely range for the remaining runs and minutes, from the mean duration so far."""
         made = [self._made(algo) for algo in ALGORITHMS if algo not in self.boundaries]  # by unfinished searches
         if not self.runs.seconds or not made:
             return ""

@@ -20,7 +20,8 @@ class TrialSpec:
 
     steps: after which the script ends. scale: of all learning rates. seed: changes the order of the data, unless 0.
     folder: for the learners' reports. is_uneven: whether learners may call `join()` in these steps.
-    search_began: a time; files that are older are the user's. on_import: starts a trial that has no `runner`.
+    search_began: a timestamp; older files belong to the user.
+    on_import: the function to call when the package is imported, for a trial that `runner` does not start.
     rescales: whether to pass rescale_updates=True, unless the script has chosen or its optimizer does not support it.
     """
 

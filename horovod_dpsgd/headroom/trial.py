@@ -1,4 +1,4 @@
-"""A short run of somebody's training script, seen from inside: with other learning rates, and with a record of losses.
+"""Run a user's training script for a few steps, with scaled learning rates, and record its losses.
 
 A trial begins with the script's first `DecentralizedOptimizer`. In a script without one it adopts each optimizer of a
 model under DistributedDataParallel (DDP), after its first update: by then both exist, and checkpoints are loaded.
@@ -57,7 +57,7 @@ def run(namespace: dict[str, Any]) -> None:
     try:
         exec(compile(script.read_bytes(), script, "exec", dont_inherit=True), namespace)
     except BaseException as error:
-        # The first learner that ends has the cause. An empty report keeps the others' lost connections from hiding it
+        # Only the first report is kept. Write one even on sys.exit(), or the others' connection errors would be shown
         of_script = error.__traceback__ and error.__traceback__.tb_next
         lines = [] if isinstance(error, SystemExit) else traceback.format_exception(type(error), error, of_script)
         spec.report("traceback", "".join(lines).rstrip())
@@ -81,7 +81,7 @@ def _may_wrap_later() -> bool:
 
 
 class Trial:
-    """Watches this process from now on."""
+    """Installs the hooks and patches that observe and control the script in this process."""
 
     def __init__(self, spec: TrialSpec) -> None:
         self._spec, self._passes, self.record = spec, LossRecorder(), Record(spec)
@@ -109,7 +109,7 @@ class Trial:
     def _open(self) -> list[DecentralizedOptimizer]:
         return [optimizer for ref in self._optimizers if (optimizer := ref()) and not optimizer.participant.is_closed]
 
-    # The beginning
+    # Start of the trial
 
     def _make_ddp(self, make: Call, model: DistributedDataParallel, *args: Any, **named: Any) -> None:
         make(model, *args, **named)
@@ -123,10 +123,10 @@ class Trial:
 
     def _backward(self, backward: Call, *args: Any, **named: Any) -> None:
         if not self._models:  # else a long first step may be under way
-            self._check_patience()
+            self._check_ddp_timeout()
         backward(*args, **named)
 
-    def _check_patience(self) -> None:
+    def _check_ddp_timeout(self) -> None:
         self._idle_since = self._idle_since or time.monotonic()
         if not self._optimizers and time.monotonic() - self._idle_since > DDP_TIMEOUT and not _may_wrap_later():
             self._refuse(NO_STEP)
@@ -135,7 +135,7 @@ class Trial:
         if self._may_adopt and not isinstance(optimizer, AdoptedOptimizer):
             self._may_adopt = False
             self._passes.take()
-            for adopted in self._adopted:  # the script has begun by DDP, and now changes over itself
+            for adopted in self._adopted:  # the script started with plain DDP, and now wraps its optimizer itself
                 adopted.close()
         self._idle_since = None  # `rules_of` may take steps of its own
         call = inspect.signature(wrap).bind(optimizer, *args, **named)
@@ -145,7 +145,7 @@ class Trial:
         wrap(*call.args, **call.kwargs)
         self.record.learners = replace(connect().patient(), while_waiting=optimizer.algorithm.learners.while_waiting)
         if self.record.learners.size == 1:
-            self._refuse("the launcher starts a single learner: there is nobody to average with")
+            self._refuse("the launcher starts a single learner, but averaging needs at least two")
         if self._spec.seed and not self._optimizers:
             torch.manual_seed(torch.initial_seed() + self._spec.seed)
         self._optimizers.append(weakref.ref(optimizer))
@@ -165,7 +165,7 @@ class Trial:
         self._spec.report("refusal", reason)
         raise TrialAborted(reason)
 
-    # Updates have the rates that are tried. Schedulers see their own
+    # Learning rates are scaled only during the update, so schedulers see the script's values
 
     def _wrapper_of(self, optimizer: Optimizer) -> DecentralizedOptimizer | None:
         """Optimizers that call each other share their parameter groups."""
@@ -180,7 +180,7 @@ class Trial:
             return
         wrapper = self._wrapper_of(optimizer)
         if not (wrapper or (self._may_adopt and trained_by(optimizer, self._models))):
-            self._check_patience()
+            self._check_ddp_timeout()
             return
         if isinstance(wrapper, AdoptedOptimizer) and not wrapper.is_in_step:
             self._refuse(f"the script has replaced its optimizer's step(), or calls it under another name. {ADD_LINE}")
@@ -212,7 +212,7 @@ class Trial:
             self._refuse(f"headroom cannot run the script unchanged: {error}")
         self._note_step(self._adopted[-1])
 
-    # Of several optimizers the steps of the first open one count
+    # With several optimizers, only the steps of the first open one are counted
 
     def _end_step(self, ref: weakref.ref[DecentralizedOptimizer], end_step: Call, is_updated: bool) -> None:
         end_step(is_updated)
@@ -225,7 +225,7 @@ class Trial:
             is_overlapped = not isinstance(optimizer.algorithm, SSGD) or optimizer.algorithm.is_overlapped
             self.record.add(self._passes.take(), overlapped=is_overlapped, adopted=self._may_adopt)
             if self.record.is_complete and _joins_by_ddp(optimizer):
-                optimizer.participant.join()  # others may be without batches, and in it already
+                optimizer.participant.join()  # other learners may have run out of batches, and be waiting in join()
             self.record.end_if_complete()
 
     def _join(self, join: Call, optimizer: DecentralizedOptimizer) -> None:

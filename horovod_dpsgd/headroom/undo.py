@@ -1,4 +1,4 @@
-"""Undo what a trial does to the user's files: a script that is tried saves its model where the real training does.
+"""Undo what a trial does to the user's files: a trial saves its model to the same path as the real training.
 
 Before a learner first changes a path, it makes an entry in a journal, with a copy of what was there. After the run
 `headroom` puts these back. Learners notice changes by Python's audit events, so the script sees an ordinary file
@@ -21,7 +21,7 @@ from horovod_dpsgd.headroom.spec import TrialSpec
 
 JOURNAL = "files-before-trial"  # in the output folder, next to the folder of a trial's reports
 PATH, ORIGINAL, REMOVE = "path", "original", "remove"  # the files of an entry
-ELSEWHERE = ("/dev/", "/proc/", "/sys/")
+SPECIAL_FILES = ("/dev/", "/proc/", "/sys/")
 WRITES = os.O_WRONLY | os.O_RDWR
 LARGE = 2**30  # bytes
 
@@ -77,7 +77,7 @@ def _are_equal(*files: Path) -> bool:
 
 
 class Journal:
-    """A learner's side: notes from now on what this process changes.
+    """Records the files that this learner's process changes from now on.
 
     refuse: ends the trial, before it changes a file of the user's that `headroom` could not put back.
     removes_new: whether new files are removed again. Those from before training are downloads and caches, and stay.
@@ -86,7 +86,7 @@ class Journal:
     def __init__(self, spec: TrialSpec, refuse: Callable[[str], NoReturn]) -> None:
         self._spec, self._refuse = spec, refuse
         self._folder = Path(os.path.realpath(spec.folder)).with_name(JOURNAL)
-        self._ignored = (*ELSEWHERE, f"{self._folder}/", f"{os.path.realpath(spec.folder)}/")
+        self._ignored = (*SPECIAL_FILES, f"{self._folder}/", f"{os.path.realpath(spec.folder)}/")
         self.removes_new = False
         sys.addaudithook(self._audit)
 
@@ -105,7 +105,7 @@ class Journal:
 
     def before_writing(self, file: object) -> None:
         """Note the file behind a name. Open files and their descriptors have been noted when they were opened."""
-        if isinstance(file, str | bytes | os.PathLike) and not os.fsdecode(file).startswith(ELSEWHERE):
+        if isinstance(file, str | bytes | os.PathLike) and not os.fsdecode(file).startswith(SPECIAL_FILES):
             self._note(Path(os.path.realpath(os.fsdecode(file))))
             self._note(_resolved(file, -1))  # compiled code may replace a link instead of following it
 
@@ -129,7 +129,7 @@ class Journal:
                 shutil.copy2(path, draft / ORIGINAL, follow_symlinks=False)
         elif self.removes_new and not path.exists():
             (draft / REMOVE).touch()
-        # Of several learners the first wins. No one changes the path before that, so its copy is the original
+        # The first learner to rename wins. None changes the path before that, so its copy is the original
         try:
             draft.rename(entry)
         except OSError:
@@ -138,7 +138,7 @@ class Journal:
             shutil.rmtree(draft)
 
     def _is_seen_by_headroom(self, path: Path) -> bool:
-        """Of another host's files it is known to see only those on the file system of its output folder."""
+        """On other hosts, `headroom` can only be relied on to see the file system that has its output folder."""
         if (self._folder / f".{socket.gethostname()}").exists():
             return True
         existing = next(each for each in (path, *path.parents) if each.exists())

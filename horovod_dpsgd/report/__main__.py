@@ -46,7 +46,7 @@ def _load(folders: Sequence[Path]) -> list[runs.Run]:
     loaded: list[runs.Run] = []
     copies: list[runs.Run] = []
     without = []
-    for folder in {path.resolve(): path for args in folders for path in _runs_at(args)}.values():
+    for folder in {path.resolve(): path for given in folders for path in _runs_at(given)}.values():
         try:
             run = runs.load(folder)
         except runs.NoRun as error:
@@ -64,11 +64,11 @@ def _load(folders: Sequence[Path]) -> list[runs.Run]:
     return loaded
 
 
-def _runs_at(args: Path) -> list[Path]:
+def _runs_at(folder: Path) -> list[Path]:
     """Return the run folder itself, or the run folders below it or in an archive."""
-    if (args / RESULT).exists():
-        return [args]
-    return archive.folders(args, RESULT) or sorted(path.parent for path in args.rglob(RESULT)) or [args]
+    if (folder / RESULT).exists():
+        return [folder]
+    return archive.folders(folder, RESULT) or sorted(path.parent for path in folder.rglob(RESULT)) or [folder]
 
 
 def _draw(loaded: list[runs.Run], figure: Path | None, html: Path | None) -> None:

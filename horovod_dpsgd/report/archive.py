@@ -27,8 +27,8 @@ class Archive:
         files = [
             name for name in self._packed.namelist() if not name.endswith("/") and not name.startswith("__MACOSX/")
         ]
-        # If one folder was packed, their names begin with its own, whatever the archive is called by now. If several
-        # were, or what is in one, their names are paths in the archive.
+        # If all files are in one top-level folder, strip its name, since the archive may have been renamed. Otherwise
+        # the names are the paths in the archive.
         is_folder = len({name.partition("/")[0] for name in files}) == 1 and "/" in files[0]
         self.names = {name.partition("/")[2] if is_folder else name: name for name in files}
 
@@ -67,8 +67,8 @@ def text(path: Path) -> str:
 def folders(place: Path, file: str) -> list[Path]:
     """Return the folders in an archive that hold a file of this name.
 
-    place: the archive, the folder that it stands for, a folder in it, or a pattern for these, as DIR/*: a shell leaves
-    that as it is where there is no folder DIR.
+    place: the archive, the folder that it replaces, a folder in it, or a pattern such as DIR/*, which a shell does not
+    expand if DIR exists only as an archive.
     """
     for folder in (place, *place.parents):
         archive = opened(path_of(folder))

@@ -293,8 +293,8 @@ def panels(
 ) -> tuple[Figure, list[Axes]]:
     """Return a figure with `number` axes, in rows of at most `COLUMNS`.
 
-    one: the figure's size if there is a single one. each, around: the size of one among several, and what the figure
-    needs beside them. share: use the same y axis in all.
+    each: the size of a panel if there are several. one: the size of a figure with a single panel. around: extra space
+    for labels. share: use the same y axis in all panels.
     """
     columns = min(number, COLUMNS)
     rows = math.ceil(number / columns)

@@ -255,7 +255,7 @@ def _figure(figure: Figure, metric: str, title: str, what: Markup, alt_text: str
         figure.savefig(file, format="svg")
     figures.plt.close(figure)
     content = file.getvalue().partition("</metadata>")[2].rpartition("</svg>")[0]
-    # Ids must be unique in a page. The salt sees to those that are referred to; groups have the same in every figure.
+    # Ids must be unique in a page. The salt makes referenced ids unique; group ids repeat in every figure.
     svg = Markup(re.sub(r'<g id="[^"]*"', "<g", content))
     return {"name": name, "svg": svg, "inches": figure.get_size_inches(), "title": title, "what": what, "alt": alt_text}
 

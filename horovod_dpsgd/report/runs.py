@@ -113,8 +113,8 @@ def load(folder: Path) -> Run:
 
 
 def _metrics(path: Path) -> list[dict[str, Any]]:
-    """Return the whole lines of a run's metrics. What a power failure or an early copy has left after them, a part of a
-    line or NULs, is skipped with a warning."""
+    """Return the complete lines of a run's metrics. A partial last line or trailing NULs, as left by a power failure or
+    by copying a running job's folder, are skipped with a warning."""
     content = archive.read(path)
     kept = content.rstrip(b"\0") if content.endswith(bytes(4)) else content  # no text ends in four, in any encoding
     text = "".join(text_files.decoded(path, [kept]))

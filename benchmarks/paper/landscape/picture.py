@@ -18,7 +18,7 @@ from horovod_dpsgd.training.checkpoint import Manifest
 
 
 def _option(default: float | None, means: str, least: int | None = 1) -> Any:
-    """least: of a whole number; None: any number above 0."""
+    """Declare an option. means: its help text. least: the minimum of an integer; None for any positive number."""
     return field(default=default, metadata={"means": means, "least": least})
 
 

@@ -1,7 +1,7 @@
 """Find out what an optimizer normalizes: the gradient, as Adam does, or its momentum, as Lion, Muon and LAMB do.
 
-For another library's optimizer, trial steps follow a known signal under the noise of one learner, and under that of the
-mean of N learners. The form whose factors make up the difference is taken. If none does, the step is left alone.
+A third-party optimizer takes trial steps on a known gradient, once with the noise of one learner and once with that of
+the mean of N learners. The form whose factors close the gap is chosen. If none does, the step is not rescaled.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.rescaling.groups import Group
-from horovod_dpsgd.algorithms.rescaling.optimizers import TRACE, Rule, known_name
+from horovod_dpsgd.algorithms.rescaling.optimizers import TINY_DECAY, Rule, known_name
 from horovod_dpsgd.algorithms.rescaling.trials import trial
 
 log = logging.getLogger(__name__)
 
-STEPS, SKIPPED = 40, 8  # of a trial, and those at its start that do not count
+STEPS, SKIPPED = 40, 8  # steps of a trial, and initial steps that are ignored
 N = 4  # learners
 NOISES = (0.5, 2.0, 8.0)  # of one learner, relative to the signal
 TOLERANCE = 0.13
@@ -59,7 +59,7 @@ def forms_of(optimizer: torch.optim.Optimizer, rules: Sequence[Rule]) -> list[Fo
     elif name is None and any(is_rescaled):
         try:
             forms = _fitted(optimizer, groups)
-        except Exception:  # somebody else's code has run. The caller warns that the step is left alone
+        except Exception:  # third-party code may raise anything. The caller warns that the step is not rescaled
             log.debug("a trial step failed", exc_info=True)
             forms = [None] * len(held)
     return [form if chosen else None for form, chosen in zip(forms, is_rescaled, strict=True)]
@@ -81,7 +81,7 @@ def _fitted(optimizer: torch.optim.Optimizer, groups: Sequence[Group]) -> list[F
 
 def _progress(optimizer: torch.optim.Optimizer, noise: float) -> Tensor:
     """Return how far each step of a trial moves each tensor against a constant signal, [STEPS, tensors]."""
-    with trial(optimizer, least_decay=TRACE) as run:
+    with trial(optimizer, min_decay=TINY_DECAY) as run:
         signals, rows = [run.draw(p, 1e-2) for p in run.weights], []
         for _ in range(STEPS):
             moves = run.step([signal + run.draw(signal, 1e-2 * noise) for signal in signals])

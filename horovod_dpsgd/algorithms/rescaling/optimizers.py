@@ -1,6 +1,6 @@
 """Find out whether an optimizer normalizes its step, and how it applies weight decay.
 
-PyTorch's optimizers are known. The name of any other says too little, so a miniature copy of it takes a few steps.
+PyTorch's optimizers are looked up by name. Any other optimizer is probed by running a few steps on a small copy of it.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from horovod_dpsgd.pytorch.optimizers import class_of_step
 
 PROBE_STEPS = 8  # RAdam and its relatives begin to normalize in their sixth step
 PROBE_DECAY = 0.02
-TRACE = 1e-12  # a weight decay that moves nothing. LARS and LAMB divide by a norm only in groups that have one
-STEEPER = 1e5  # so much larger gradients outweigh any initial value of a second moment
+TINY_DECAY = 1e-12  # has no effect, but LARS and LAMB divide by a norm only in groups with weight decay
+GRADIENT_SCALE = 1e5  # gradients this much larger outweigh any initial value of a second moment
 TOLERANCE = 0.1
 
 
@@ -55,7 +55,7 @@ def rules_of(optimizer: torch.optim.Optimizer) -> list[Rule]:
         _refuse(optimizer, "its parameter groups have no learning rate")
     if name is None:
         try:
-            return _probe(optimizer, TRACE)
+            return _probe(optimizer, TINY_DECAY)
         except ValueError:  # LARC, for instance, is SGD without weight decay. What fails both trials is refused
             return [Rule.UNKNOWN for _ in _probe(optimizer, 0, is_lenient=True)]
     if name not in KNOWN:
@@ -69,19 +69,19 @@ def known_name(optimizer: torch.optim.Optimizer) -> str | None:
     return kind.__name__ if kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")) else None
 
 
-def _probe(optimizer: torch.optim.Optimizer, least_decay: float, is_lenient: bool = False) -> list[Rule]:
+def _probe(optimizer: torch.optim.Optimizer, min_decay: float, is_lenient: bool = False) -> list[Rule]:
     """Compare the steps of miniatures under larger gradients, with weight decay, and with a factor of 2.
 
-    is_lenient: do not try whether the optimizer can take an empty group.
+    is_lenient: do not test whether the optimizer accepts an empty parameter group.
     """
-    steps = partial(_steps, optimizer, least_decay)
+    steps = partial(_steps, optimizer, min_decay)
     try:
-        plain, steeper, doubled = steps(), steps(scale=STEEPER), steps(factors=(1, 2))
-        decayed, steeper_decayed = steps(decay=PROBE_DECAY), steps(scale=STEEPER, decay=PROBE_DECAY)
+        plain, steeper, doubled = steps(), steps(scale=GRADIENT_SCALE), steps(factors=(1, 2))
+        decayed, steeper_decayed = steps(decay=PROBE_DECAY), steps(scale=GRADIENT_SCALE, decay=PROBE_DECAY)
         shrunk, doubled_shrunk = steps(decay=1), steps(decay=1, factors=(1, 2))
         if not is_lenient:
             steps(factors=(2, 2))
-    except Exception as error:  # somebody else's code has run, which may raise anything
+    except Exception as error:  # third-party code may raise anything
         _refuse(optimizer, f"a trial step on a small copy of it failed ({type(error).__name__}: {error})", error)
     rules = []
     for i, step in enumerate(plain):
@@ -89,7 +89,7 @@ def _probe(optimizer: torch.optim.Optimizer, least_decay: float, is_lenient: boo
         decay, doubled_decay = shrunk[i] - step, doubled_shrunk[i] - doubled[i]
         if len(step) and not step.any():
             _refuse(optimizer, "a trial step on a small copy of it changed no weights")
-        if _is_near(steeper[i], STEEPER * step):
+        if _is_near(steeper[i], GRADIENT_SCALE * step):
             rules.append(Rule.LINEAR)
         elif not (_is_near(steeper[i], step) and _is_near(doubled[i], factors * step)):
             _refuse(optimizer, "its step is not the learning rate times a normalized gradient")
@@ -106,16 +106,16 @@ def _probe(optimizer: torch.optim.Optimizer, least_decay: float, is_lenient: boo
 
 def _steps(
     optimizer: torch.optim.Optimizer,
-    least_decay: float,
+    min_decay: float,
     scale: float = 1,
     factors: tuple[float, float] = (1, 1),
     decay: float = 0,
 ) -> list[Tensor]:
     """Return for each group how a miniature's weights move in a few steps: [tensors, elements], padded with zeros.
 
-    scale: of the gradients. factors: of the tensors' learning rates, in turns. decay: the optimizer's weight decay.
+    scale: of the gradients. factors: of the tensors' learning rates, alternating. decay: the optimizer's weight decay.
     """
-    with trial(optimizer, decay, least_decay) as run:
+    with trial(optimizer, decay, min_decay) as run:
         groups, start = run.optimizer.param_groups, {p: p.detach().clone() for p in run.weights}
         each = [c for group in groups for c in _alternating(factors, len(group["params"]))]
         for _ in range(PROBE_STEPS):
@@ -125,7 +125,7 @@ def _steps(
 
 
 def _alternating(factors: tuple[float, float], count: int) -> list[float]:
-    """Return factors in turns: unequal ones show optimizers that treat the tensors of a group as a whole."""
+    """Alternate the factors: unequal ones reveal optimizers that treat the tensors of a group as a whole."""
     return [factors[1 - position % 2] for position in range(count)]
 
 

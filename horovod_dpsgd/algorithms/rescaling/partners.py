@@ -20,7 +20,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import Topology
 
 EARLY, LATER = 100, 50  # sketches are compared every WINDOW steps in the first EARLY steps, and then every LATER steps
-EAGER = 3000  # bytes of a message that MPI delivers without the sender's help
+MPI_EAGER_BYTES = 3000  # MPI delivers messages up to this size without further calls by the sender
 SKETCH = "sketch"
 
 
@@ -57,7 +57,7 @@ class Sketches:
         payload = rounded(self._rescaler.sketch).flatten().view(torch.uint8)
         for k in (k for k in topology.partners(step, rank) if topology.partner(step, k) == rank):
             if self._network is None:
-                pieces = payload.split(EAGER) if self._learners.group.uses_mpi else [payload]
+                pieces = payload.split(MPI_EAGER_BYTES) if self._learners.group.uses_mpi else [payload]
                 for i, piece in enumerate(pieces, 1):
                     self._mailbox.send((step, piece.numpy().tobytes(), i == len(pieces)), k)
             elif peer := self._network.training().get(k):

@@ -34,7 +34,7 @@ class Rescaler:
     learners: returns n, the number of learners whose noise averages out.
     is_enabled: whether to rescale at all.
     step: returns the number of the step that all learners are at, from 0. None: this learner counts its updates.
-    may_warn: whether this learner says which steps are left alone.
+    may_warn: whether this learner warns about tensors whose updates cannot be rescaled.
     factors: each parameter's factor in the last update, in the order of the optimizer's groups.
     """
 
@@ -54,12 +54,12 @@ class Rescaler:
         self._rules: list[Rule] = []
         self._forms: list[Form | None] = []
         self._signal, self._rows = SignalShare(), RareRows()
-        self._updates, self._has_news = 0, False
+        self._updates, self._are_factors_stale = 0, False
         self.factors: list[float] = []
-        self._follow_groups()
+        self._inspect_optimizer()
 
-    def _follow_groups(self) -> None:
-        """Find out how the optimizer updates, if it has other parameters than before."""
+    def _inspect_optimizer(self) -> None:
+        """Determine the optimizer's update rules again if its number of groups or parameters has changed."""
         optimizer, groups = self._optimizer, self._optimizer.param_groups
         if not self._is_enabled or (len(groups), _count(groups)) == (len(self._rules), len(self._forms)):
             return
@@ -100,7 +100,7 @@ class Rescaler:
         The script's code never sees the changed groups: they exist only between its closure or step hooks.
         """
         optimizer = self._optimizer
-        self._follow_groups()
+        self._inspect_optimizer()
         if not self.is_active:
             yield closure
             return
@@ -146,10 +146,10 @@ class Rescaler:
         if (step + 1) % WINDOW == FIRST or self._signal.is_overdue:
             betas = [_beta(group, momentum) for (_, group, _, _), momentum in zip(held, momenta, strict=True)]
             self._signal.collect(parameters, betas, momenta)
-            self._has_news = True
-        if self._has_news:
-            self._has_news = False
-            self._renew()
+            self._are_factors_stale = True
+        if self._are_factors_stale:
+            self._are_factors_stale = False
+            self._update_factors()
 
     def _note_rows(self) -> None:
         if known_name(self._optimizer) in ("SparseAdam", "Adagrad") and (n := self._learners()) > 1:
@@ -169,9 +169,9 @@ class Rescaler:
     def compare(self, own: Tensor, other: Tensor) -> None:
         """Note the noise that an own `sketch` shares with a partner's of the same steps, for the next update."""
         self._signal.compare(own, other)
-        self._has_news = True
+        self._are_factors_stale = True
 
-    def _renew(self) -> None:
+    def _update_factors(self) -> None:
         held, n = self._held(), self._learners()
         share, shared, square = self._signal.estimate([p for p, *_ in held])
         self._rows.shares = {i: [float(share[i]), float(shared[i])] for i in self._rows.hits if i < len(held)}
@@ -187,13 +187,13 @@ class Rescaler:
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state in host memory, under one key; nothing before the first rescaled update."""
         state = {"updates": self._updates, "factors": self.factors, "signal": self._signal.state_dict()}
-        state |= {"has_news": self._has_news, "rows": self._rows.state_dict()}
+        state |= {"has_news": self._are_factors_stale, "rows": self._rows.state_dict()}
         return {"rescaling": copy_state(state)} if self._updates else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`, among other keys. Without one the estimate starts anew."""
         own = copy_state(state.get("rescaling", {})) if self._is_enabled else {}
-        self._updates, self._has_news = own.get("updates", 0), own.get("has_news", False)
+        self._updates, self._are_factors_stale = own.get("updates", 0), own.get("has_news", False)
         self.factors = own.get("factors", [])
         self._signal, self._rows = SignalShare(), RareRows(**own.get("rows", {}))
         if own:
@@ -223,8 +223,8 @@ def _penalty(group: Group, rule: Rule) -> float:
 
 
 def _beta(group: Group, momentum: Momentum) -> float:
-    """Return how slowly the estimate forgets: like the second moment, but over at least 100 steps, as it is noisy."""
-    if any(momentum):  # its present norm counts
+    """Return the estimate's decay rate: that of the second moment, but at least 0.99, as the estimate is noisy."""
+    if any(momentum):  # the update depends on the momentum's current norm
         return 0.9
     betas = group.get("betas")
     beta = betas[1] if isinstance(betas, tuple | list) and len(betas) > 1 else group.get("alpha")

@@ -19,7 +19,7 @@ NARROW = 4  # smaller dimensions are kept, because some optimizers treat such te
 
 @dataclass
 class Trial:
-    """A miniature with random weights, which has at most two tensors of each kind in a parameter group.
+    """A small copy of an optimizer, with random weights and at most two tensors of each kind in a parameter group.
 
     stand_ins: for each parameter of the original optimizer, the position in `weights` of one of its kind.
     """
@@ -51,8 +51,8 @@ class Trial:
 
 
 @contextmanager
-def trial(optimizer: torch.optim.Optimizer, decay: float = 0, least_decay: float = 0) -> Iterator[Trial]:
-    """Yield a new trial with this weight decay, and with at least `least_decay` in the groups that have any."""
+def trial(optimizer: torch.optim.Optimizer, decay: float = 0, min_decay: float = 0) -> Iterator[Trial]:
+    """Yield a new trial with this weight decay, and with at least `min_decay` in the groups that have any."""
     run = Trial(miniature(optimizer), [], [], torch.Generator().manual_seed(0))
     for group in run.optimizer.param_groups:
         kinds: dict[str, list[int]] = {}
@@ -71,7 +71,7 @@ def trial(optimizer: torch.optim.Optimizer, decay: float = 0, least_decay: float
         group |= {key: [group[key][i] for i in kept] for key in TENSORS if key in group}
         group["lr"] = torch.full_like(group["lr"], LR) if isinstance(group["lr"], Tensor) else LR
         if "weight_decay" in group:
-            group["weight_decay"] = max(decay, least_decay if group["weight_decay"] else 0)
+            group["weight_decay"] = max(decay, min_decay if group["weight_decay"] else 0)
     # Some optimizers round at random, and some compile their step for every shape
     eagerly = torch.compiler.set_stance("force_eager") if hasattr(torch.compiler, "set_stance") else nullcontext()
     with eagerly, torch.random.fork_rng([p.device for p in run.weights[:1] if p.is_cuda]):
