@@ -121,13 +121,9 @@ class MeasuredRuns:
             for what in whats:
                 numbers_of, headings = NUMBERS[what]
                 numbers = [numbers_of(self.of(run, what)) for run in group]
-                row |= {heading: _in_three_digits([values[heading] for values in numbers]) for heading in headings}
+                row |= {key: table.median_and_range([values[key] for values in numbers], 3, "g") for key in headings}
             rows.append(row)
         return markdown(rows)
-
-
-def _in_three_digits(values: Sequence[float]) -> str:
-    return table.median_and_range(values, 3, "g")
 
 
 def _contours(outcomes: Outcomes) -> Iterator[str]:
@@ -177,7 +173,7 @@ def _smoothing_table(measured: MeasuredRuns) -> str:
                 by_step.setdefault(point["step"], []).append(point)
         for step, points in sorted(by_step.items()):
             numbers = ([point.get(key, np.nan) for point in points] for key in keys)
-            rows.append([label, str(step), *map(_in_three_digits, numbers)])
+            rows.append([label, str(step), *(table.median_and_range(values, 3, "g") for values in numbers)])
     header = ["algorithm", "step", "sigma", "L", "smoothness of L", "of L smoothed", "2G/sigma"]
     return table.markdown(header, rows)
 
@@ -193,7 +189,7 @@ def _jobs(data: str, whats: Sequence[str], cells: Sequence[Cell], scale: Scale, 
     return jobs
 
 
-def _watched(net: Net, batch: int, often: str) -> list[Cell]:
+def _diagnosed(net: Net, batch: int, often: str) -> list[Cell]:
     """Return runs with checkpoints and diagnostics, which are costly where every learner's deviation goes through H."""
     cells = by_rate([net], batch, [8])  # both algorithms train, at CPU scale by Table 3
     by_ssgd, by_dpsgd = (cv.evaluated(cell).plus(*often.split(), "--keep", "0", "--diagnostics") for cell in cells)
@@ -202,8 +198,8 @@ def _watched(net: Net, batch: int, often: str) -> list[Cell]:
 
 ENDED = [mnist.BY_SSGD, mnist.BY_NOISE[mnist.BEST_NOISE], mnist.BY_DPSGD]
 ALONG = [mnist.BY_SSGD, replace(mnist.BY_DPSGD, called="dpsgd-hessian").plus(*EQUATION_5, "--diagnostics-every", "25")]
-IMAGES_CPU = _watched(cv.PLAIN, 1024, "--checkpoint-every 18 --diagnostics-every 18 --diagnostics-samples 1000")
-IMAGES = _watched(cv.EFFICIENTNET, 8192, "--checkpoint-every 240 --diagnostics-every 60 --diagnostics-samples 4096")
+IMAGES_CPU = _diagnosed(cv.PLAIN, 1024, "--checkpoint-every 18 --diagnostics-every 18 --diagnostics-samples 1000")
+IMAGES = _diagnosed(cv.EFFICIENTNET, 8192, "--checkpoint-every 240 --diagnostics-every 60 --diagnostics-samples 4096")
 _study = partial(Experiment, results="landscape", about=by_result)
 EXPERIMENTS = [
     _study("landscape", "figure-2", "20 min", "MNIST: contours of the loss around solutions",
