@@ -94,10 +94,9 @@ def _reproduce(name: str, experiment: Experiment, arguments: argparse.Namespace)
 
 
 def _place(folder: str, arguments: argparse.Namespace) -> launch.Place:
-    more = ("--data-dir", str(arguments.data_dir)) if arguments.data_dir else ()
-    more = (*more, *arguments.more)
+    data = ("--data-dir", str(arguments.data_dir)) if arguments.data_dir else ()
     launcher = () if arguments.report_only else _launcher(arguments.launcher)
-    return launch.Place(arguments.runs / folder, launcher, more, arguments.keep, arguments.together)
+    return launch.Place(arguments.runs / folder, launcher, (*data, *arguments.more), arguments.keep, arguments.together)
 
 
 def _launcher(command: str | None) -> tuple[str, ...]:

@@ -14,16 +14,15 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.asr.prepared import FRAME_TYPES, Manifest  # noqa: E402
-from benchmarks.asr.writing import PreparedWriter, summary  # noqa: E402
-from horovod_dpsgd.errors import RecipeError, UserError  # noqa: E402
-from horovod_dpsgd.system import cgroups  # noqa: E402
-from horovod_dpsgd.terminal.command_line import RaisingParser, exit_on_user_error  # noqa: E402
-from horovod_dpsgd.terminal.installed import remedy  # noqa: E402
-from horovod_dpsgd.terminal.progress import bar  # noqa: E402
+from benchmarks.asr.prepared import FRAME_TYPES, Manifest
+from benchmarks.asr.writing import PreparedWriter, summary
+from horovod_dpsgd.errors import RecipeError, UserError
+from horovod_dpsgd.system import cgroups
+from horovod_dpsgd.terminal.command_line import RaisingParser, exit_on_user_error
+from horovod_dpsgd.terminal.installed import remedy
+from horovod_dpsgd.terminal.progress import bar
 
 
 def parser() -> RaisingParser:

@@ -120,7 +120,7 @@ class SpeechTask(Task):
 
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
         for chosen in indices:
-            yield _tensors(self.train.take(chosen.numpy()))
+            yield tuple(map(torch.from_numpy, self.train.take(chosen.numpy())))
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         batch = max(1, EVALUATION_LOGITS[self.recipe.device] // (self.options.unroll * self.classes))
@@ -131,7 +131,7 @@ class SpeechTask(Task):
             source, chosen = self.heldout, self.chosen_heldout
         local = chosen[shard::shards]
         for at in range(0, len(local), batch):
-            yield _tensors(source.take(local[at : at + batch]))
+            yield tuple(map(torch.from_numpy, source.take(local[at : at + batch])))
 
     # ---- loss ----
 
@@ -158,11 +158,6 @@ class SpeechTask(Task):
         Only below those that know which frames are silence has a model learned phonetics.
         """
         return self.levels
-
-
-def _tensors(arrays: tuple[np.ndarray, np.ndarray]) -> Batch:
-    frames, states = arrays
-    return torch.from_numpy(frames), torch.from_numpy(states)
 
 
 class RandomSpeech:

@@ -86,7 +86,11 @@ def find_mnist(data_dir: Path | None, cache_dir: Path | None = None, allow_downl
         (cache, MNIST_SHA256, FULL_SOURCES, False),
         (cache / "reduced", REDUCED_SHA256, REDUCED_SOURCES, True),
     ):
-        origin = _from_cache(folder, checksums, failures)
+        missing, damaged = _check(folder, checksums)
+        for problem in damaged:
+            log.warning("%s; it has to be downloaded again", problem)
+        failures += damaged
+        origin = None if missing or damaged else f"cache {folder}"
         if origin is None and allow_download:
             origin = _download(folder, checksums, sources, failures)
         if origin is not None:
@@ -162,14 +166,6 @@ def _search_data_dir(data_dir: Path) -> Path:
     problems = "; ".join(([f"missing {', '.join(missing)}"] if missing else []) + damaged)
     layout = f"{', '.join(MNIST_SHA256)}, each raw or .gz, directly in it, in MNIST/raw/, in raw/ or in mnist/"
     raise DataError(f"--data-dir {data_dir} does not hold MNIST: {problems} (expected: {layout})")
-
-
-def _from_cache(folder: Path, checksums: dict[str, str], failures: list[str]) -> str | None:
-    missing, damaged = _check(folder, checksums)
-    for problem in damaged:
-        log.warning("%s; it has to be downloaded again", problem)
-    failures += damaged
-    return None if missing or damaged else f"cache {folder}"
 
 
 # ---- sources: each puts the files into `work` or a folder below it, and returns that folder ----

@@ -111,7 +111,9 @@ def _fetched(on_the_hub: tuple[str, str], may_fetch: bool) -> Path | None:
         with alone_in(folder):
             for part in layouts.NAMES:
                 if not (folder / f"{part}.txt").is_file():
-                    _write_lines(folder / f"{part}.txt", _rows(on_the_hub, "validation" if part == "valid" else part))
+                    rows = _rows(on_the_hub, "validation" if part == "valid" else part)
+                    with atomic_file(folder / f"{part}.txt") as file:
+                        file.writelines((row if row.endswith("\n") else f"{row}\n").encode() for row in rows)
     return folder if (folder / "train.txt").is_file() else None
 
 
@@ -122,8 +124,3 @@ def _rows(on_the_hub: tuple[str, str], split: str) -> Iterable[str]:
     except Exception as error:  # the network, the hub and the library raise many types
         raise DataError(f"{'/'.join(on_the_hub)} cannot be downloaded ({error})") from error
     return rows
-
-
-def _write_lines(path: Path, rows: Iterable[str]) -> None:
-    with atomic_file(path) as file:
-        file.writelines((row if row.endswith("\n") else f"{row}\n").encode() for row in rows)

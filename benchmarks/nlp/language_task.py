@@ -75,14 +75,16 @@ class LanguageTask(Task):
         self.entropy = unigram.entropy(train.counts)
         self.tokens_per_word = heldout.per_word
         self.samples = SYNTHETIC_BLOCKS if recipe.synthetic else len(self.train)
-        self.evaluated = self._evaluated()
-        self.heldout_samples = len(self.evaluated)
+        available = len(self.heldout)
+        self.heldout_samples = used = min(self.options.heldout_blocks or available, available)
+        self.evaluated = np.arange(used) * available // used  # indices of held-out blocks, evenly spread
         predicted = np.bincount(self.heldout[self.evaluated, 1:].ravel(), minlength=self.classes)
         self.unigram_loss = unigram.cross_entropy(predicted, train.counts)
         self.model = models.find(recipe.model, self.classes, self.options.block_size, recipe.model_options, may_fetch)
+        blocks = f"{available:,}" if used == available else f"{used:,} of {available:,}"
         self.data = (
             f"{title}, {len(train.numbers):,} tokens of {self.classes:,} different ones, unigram entropy "
-            f"{self.entropy:.4f}; {self._describe_heldout()}"
+            f"{self.entropy:.4f}; held out: {blocks} blocks of {self.options.block_size} of {self.heldout_part}"
         )
 
     def _text(self, may_fetch: bool) -> tuple[Tokens, Tokens, str]:
@@ -137,17 +139,6 @@ class LanguageTask(Task):
         if not blocks:
             raise DataError(f"{title}: {len(tokens.numbers)} tokens are not enough for a block of {size}")
         return tokens.numbers[: blocks * size].reshape(blocks, size)
-
-    def _evaluated(self) -> np.ndarray:
-        """Return the numbers of the held-out blocks to evaluate on."""
-        available = len(self.heldout)
-        wanted = min(self.options.heldout_blocks or available, available)
-        return np.arange(wanted) * available // wanted
-
-    def _describe_heldout(self) -> str:
-        available, used = len(self.heldout), len(self.evaluated)
-        blocks = f"{available:,}" if used == available else f"{used:,} of {available:,}"
-        return f"held out: {blocks} blocks of {self.options.block_size} of {self.heldout_part}"
 
     # ---- model ----
 
@@ -220,5 +211,4 @@ def _random_tokens(length: int, vocabulary: int, seed: int) -> Tokens:
     p = 1 / np.arange(1, vocabulary + 1)
     drawn = rng.choice(vocabulary, size=length, p=p / p.sum())
     drawn[1::2] = (drawn[0::2][: len(drawn[1::2])] * 7 + 1) % vocabulary
-    words = len(drawn)
-    return Tokens(drawn, np.bincount(drawn, minlength=vocabulary), words, 0, "synthetic")
+    return Tokens(drawn, np.bincount(drawn, minlength=vocabulary), words=length, lines=0, tokenizer="synthetic")

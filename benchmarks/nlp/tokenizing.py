@@ -6,7 +6,6 @@ The library is imported only when there is text to tokenize. Learners that find 
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -91,10 +90,7 @@ class TrainedTokenizer:
 
     text: Text
     vocabulary: int
-
-    @property
-    def description(self) -> str:
-        return "byte-level BPE trained on it"
+    description = "byte-level BPE trained on it"
 
     def state(self) -> object:
         return "bpe", FORMAT, self.vocabulary, self.text.state()
@@ -189,13 +185,10 @@ def for_transformers(tokenizing: TokenizerSource) -> Any:
 
 def _read(path: Path) -> tokenizers.Tokenizer:
     """Read a tokenizer.json. Raises DataError if it is missing or damaged."""
-    content = text_files.read(path)
+    content, library = text_files.read(path), _library()
     try:
-        json.loads(content)
-        return _library().Tokenizer.from_str(content)
+        return library.Tokenizer.from_str(content)
     except Exception as error:  # the library raises plain Exception
-        if type(error) is not Exception and not isinstance(error, ValueError):
-            raise
         raise DataError(f"{path} is damaged or not a tokenizer of the tokenizers library ({error})") from error
 
 

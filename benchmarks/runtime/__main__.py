@@ -82,8 +82,7 @@ def _cluster(measured: list[Lines], args: argparse.Namespace) -> tuple[FittedClu
 
 
 def _validate(args: argparse.Namespace) -> None:
-    measured = _read(args.measurements)
-    compared = validate.compare(measured)
+    compared = validate.compare(_read(args.measurements))
     parts = ["# The model beside what was measured", HOW_COMPARED, documents.errors(compared)]
     parts += ["## Steps", documents.steps(compared)]
     _write(args.output, "validation.md", "\n\n".join(parts))
@@ -163,7 +162,6 @@ def _parser() -> RaisingParser:
     parser = RaisingParser(PROGRAM, description=__doc__)
     commands = parser.add_subparsers(required=True, metavar="predict | validate | mixing | delays")
     p = _command(commands, "predict", _predict, "step time and scaling efficiency of each algorithm")
-    _measurements(p)
     p.add_argument("--model-bytes", type=shared_options.weights_size, default="98MB", help="default: %(default)s")
     p.add_argument("--compute", type=_positive, required=True, metavar="SECONDS", help="step time of a single learner")
     p.add_argument("--learners", type=numbers_of_learners, default="2..4096", help="default: %(default)s")
@@ -176,14 +174,11 @@ def _parser() -> RaisingParser:
         "--topology", choices=[way.method for way in OTHER_WAYS], nargs="+", default=[], help="also predict these"
     )
     p.add_argument("--spare-core", action="store_true", help="as with GPUs: communication slows no computation")
-    p = _command(commands, "validate", _validate, "compare the model with every measurement")
-    _measurements(p)
-    p = _command(commands, "mixing", _mixing, "spectral gap and consensus of each topology")
-    _measurements(p, required=False)
+    _command(commands, "validate", _validate, "compare the model with every measurement")
+    p = _command(commands, "mixing", _mixing, "spectral gap and consensus of each topology", needs_data=False)
     p.add_argument("--learners", type=numbers_of_learners, default="2..4096", help="default: %(default)s")
     p.add_argument("--per-node", type=count, default=8, help="for hierarchical (default: %(default)s)")
-    p = _command(commands, "delays", _delays, "waiting under jitter, and how one delay spreads")
-    _measurements(p, required=False)
+    _command(commands, "delays", _delays, "waiting under jitter, and how one delay spreads", needs_data=False)
     return parser
 
 
@@ -192,15 +187,13 @@ def _command(
     name: str,
     run: Callable[[argparse.Namespace], None],
     help_text: str,
+    needs_data: bool = True,
 ) -> RaisingParser:
     p = commands.add_parser(name, help=help_text, description=help_text)
     p.set_defaults(run=run)
     p.add_argument("--output", type=Path, default=Path("runs/runtime/results"), metavar="DIR", help="%(default)s")
+    p.add_argument("--measurements", type=Path, nargs="+", required=needs_data, metavar="DIR", help="with .jsonl files")
     return p
-
-
-def _measurements(p: argparse.ArgumentParser, required: bool = True) -> None:
-    p.add_argument("--measurements", type=Path, nargs="+", required=required, metavar="DIR", help="with .jsonl files")
 
 
 LIMITS = (

@@ -58,15 +58,12 @@ def main() -> None:
     except UserError as error:  # the same on all learners
         refuse(learners, str(error))
     output = Output(args, "consensus", learners)
-    base = 0.0
+    base, base_spread = 0.0, mixing_speed.spread(Complete.name, learners.size)
     for name in TOPOLOGIES:
         distance = float(np.sqrt(np.mean(np.square(train(name, recipe, task, learners)[args.steps // 2 :]))))
         base = base or distance
-        predicted = (
-            mixing_speed.spread(name, learners.size) / mixing_speed.spread(Complete.name, learners.size)
-        ) ** 0.5
-        ratio = distance / base
-        numbers = {"distance": distance, "ratio": ratio, "predicted": predicted}
+        predicted = (mixing_speed.spread(name, learners.size) / base_spread) ** 0.5
+        numbers = {"distance": distance, "ratio": distance / base, "predicted": predicted}
         output.row(topology=name, learners=learners.size, **numbers, data=task.data)
     output.say(documents.measured_agreement(output.rows))
     output.close()

@@ -101,8 +101,7 @@ def on_one_node(rows: Sequence[Row], cores: int) -> Shared:
 def between_two(rows: Sequence[Row], messages: float = 1.0) -> Cost:
     """Fit the link between two learners on two nodes. messages: in sequence; 2 for an all-reduce of two learners."""
     nbytes, times = (np.array([row[key] for row in rows], dtype=float) for key in ("bytes", "seconds"))
-    start, per_byte = least_squares(np.full(len(rows), messages), nbytes, times)
-    return Cost(start, per_byte)
+    return Cost(*least_squares(np.full(len(rows), messages), nbytes, times))
 
 
 def rows_of(measured: Sequence[Lines], method: str) -> list[Row]:

@@ -82,7 +82,7 @@ class Cluster:
             times = WITH_NODE
         elif topology not in (Hierarchical.name, Complete.name):
             partners = link_loads(topology, n, per_node=1)  # for each phase
-            times = max(1.0, sum(partners) / len(partners))
+            times = max(1.0, fmean(partners))
         return self.mixing.crowded(min(n, self.per_node), self.cores).seconds(nbytes, times=times)
 
     def all_reduce_seconds(self, nbytes: float, n: int, shape: str) -> float:
@@ -104,8 +104,7 @@ class Cluster:
 
     def driving_seconds(self, topology: str, nbytes: float, n: int) -> float:
         """Return the computation time that driving messages takes from a learner, per step on average."""
-        loads = link_loads(topology, n, self.per_node)
-        sent_and_received = 2 * nbytes * sum(loads) / len(loads)
+        sent_and_received = 2 * nbytes * fmean(link_loads(topology, n, self.per_node))
         return self.driving * sent_and_received / min(n, self.per_node)
 
 
@@ -161,4 +160,4 @@ def averages_done(cluster: Cluster, way: Way, seconds: float, nbytes: float, n: 
     It skips averages when the network is slower than the steps. The share is 1 for algorithms that wait.
     """
     transfers = cluster.transfers(way.method, nbytes, n) if way.algo == "adpsgd" and n > 1 else [0.0]
-    return sum(min(1.0, seconds / transfer) if transfer else 1.0 for transfer in transfers) / len(transfers)
+    return fmean(min(1.0, seconds / transfer) if transfer else 1.0 for transfer in transfers)

@@ -14,6 +14,7 @@ that the last BatchNorm sees one value of each image.
 from torch import Tensor, nn
 
 from benchmarks.cv.models.layers import Probability, Residual, Shape, SqueezeExcite, conv_norm, shortcut, staged_network
+from benchmarks.cv.models.mobilenetv2 import inverted_bottleneck
 
 STEM = 32
 # Output channels, number of blocks, stride of the first, expansion factor, kernel size
@@ -69,12 +70,7 @@ class Block2019(nn.Module):
 
     def __init__(self, inputs: int, outputs: int, stride: int, expansion: int) -> None:
         super().__init__()
-        inside = expansion * inputs
-        self.body = nn.Sequential(
-            conv_norm(inputs, inside),
-            conv_norm(inside, inside, kernel=3, stride=stride, groups=inside),
-            conv_norm(inside, outputs, activation=None),
-        )
+        self.body = inverted_bottleneck(inputs, outputs, stride, expansion)
         self.gated = SqueezeExcite(outputs, max(1, outputs // 16))
         self.shortcut = shortcut(inputs, outputs, stride) if stride == 1 else None
 

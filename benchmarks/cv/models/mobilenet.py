@@ -9,8 +9,7 @@ from torch import nn
 from benchmarks.cv.models.layers import Shape, conv_norm, staged_network
 
 # Output channels, number of blocks, stride of the first
-PLAN = [(64, 1, 1), (128, 1, 2), (128, 1, 1), (256, 1, 2), (256, 1, 1), (512, 1, 2), (512, 5, 1), (1024, 1, 2)]
-PLAN += [(1024, 1, 1)]
+PLAN = [(64, 1, 1), (128, 2, 2), (256, 2, 2), (512, 6, 2), (1024, 2, 2)]
 
 
 def depthwise_separable(inputs: int, outputs: int, stride: int) -> nn.Module:

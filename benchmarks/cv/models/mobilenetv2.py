@@ -22,14 +22,18 @@ PLAN = [
 ]
 
 
-def inverted_residual(inputs: int, outputs: int, stride: int, expansion: int) -> nn.Module:
+def inverted_bottleneck(inputs: int, outputs: int, stride: int, expansion: int) -> nn.Module:
     """Return 1x1 expansion, depthwise 3x3, and 1x1 projection without activation: Figure 4 (d)."""
     inside = expansion * inputs
-    body = nn.Sequential(
+    return nn.Sequential(
         conv_norm(inputs, inside),
         conv_norm(inside, inside, kernel=3, stride=stride, groups=inside),
         conv_norm(inside, outputs, activation=None),
     )
+
+
+def inverted_residual(inputs: int, outputs: int, stride: int, expansion: int) -> nn.Module:
+    body = inverted_bottleneck(inputs, outputs, stride, expansion)
     return Residual(body, shortcut(inputs, outputs, stride), activate=False) if stride == 1 else body
 
 

@@ -91,4 +91,4 @@ def logits(model: nn.Module, tokens: Tensor) -> Tensor:
     """Return logits [B, T, vocabulary] for tokens [B, T]. The model may be compiled, and in DistributedDataParallel."""
     inner = getattr(model, "module", model)
     ours = isinstance(getattr(inner, "_orig_mod", inner), Transformer)
-    return model(tokens) if ours else hugging_face.logits(model, tokens)
+    return model(tokens) if ours else model(input_ids=tokens, use_cache=False).logits

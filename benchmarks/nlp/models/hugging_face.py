@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from benchmarks import lora
 from horovod_dpsgd.errors import RecipeError
@@ -154,10 +154,6 @@ def is_causal(model: nn.Module) -> bool:
     one, other = model(input_ids=tokens).logits[:, :3]
     model.train(training)
     return torch.allclose(one, other, atol=1e-5)
-
-
-def logits(model: nn.Module, tokens: Tensor) -> Tensor:
-    return model(input_ids=tokens, use_cache=False).logits
 
 
 def _fitted(config: PretrainedConfig, vocabulary: int, options: dict[str, Any]) -> PretrainedConfig:

@@ -55,8 +55,8 @@ class Transformer(nn.Module):
                 nn.init.normal_(module.weight, std=shape.init_std)
             if isinstance(module, nn.Linear):
                 nn.init.zeros_(module.bias)
-        for layer in layers:
-            layer.attention.reset_inputs()
+        for layer in layers:  # queries, keys and values together, as in nn.MultiheadAttention
+            nn.init.xavier_uniform_(layer.attention.inputs.weight)
 
     def forward(self, tokens: Tensor) -> Tensor:
         places = torch.arange(tokens.shape[1], device=tokens.device)
@@ -92,11 +92,6 @@ class CausalAttention(nn.Module):
         self.heads, self.dropout = heads, dropout
         self.inputs = nn.Linear(width, 3 * width)  # queries, keys and values
         self.output = nn.Linear(width, width)
-
-    def reset_inputs(self) -> None:
-        """Initialize queries, keys and values as nn.MultiheadAttention does: together, by Xavier's uniform
-        distribution."""
-        nn.init.xavier_uniform_(self.inputs.weight)
 
     def forward(self, h: Tensor) -> Tensor:
         query, key, value = self.inputs(h).unflatten(-1, (3, self.heads, -1)).permute(2, 0, 3, 1, 4)  # [B, heads, T, -]
