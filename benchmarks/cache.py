@@ -31,17 +31,17 @@ def key_of(state: object) -> str:
     return hashlib.sha256(repr(state).encode()).hexdigest()[:16]
 
 
-def found_or_made(
+def load_or_create(
     folder: Path, find: Callable[[], Found | None], make: Callable[[], None], writing: str = "to the cache"
 ) -> Found:
-    """Return the result of `find` in a folder of the cache; if that is None, call `make` first.
+    """Return what `find` loads from a cache folder. On a cache miss (None), call `make` first.
 
-    If several processes call this together, one runs `make` and the others wait. Raises DataError as `alone_in` does,
+    If several processes call this together, one runs `make` and the others wait. Raises DataError as `locked` does,
     and if `find` returns None after `make`.
     """
     data = find()
     if data is None:
-        with alone_in(folder, writing):
+        with locked(folder, writing):
             data = find()
             if data is None:
                 make()
@@ -52,7 +52,7 @@ def found_or_made(
 
 
 @contextmanager
-def alone_in(folder: Path, writing: str = "to the cache") -> Iterator[None]:
+def locked(folder: Path, writing: str = "to the cache") -> Iterator[None]:
     """Lock a folder during the block, and wait until no other process has locked it.
 
     The folder is created if it does not exist. On a file system without locks a warning is logged, and nothing is

@@ -1,7 +1,7 @@
-"""What a training script does before it imports PyTorch: import this first, and call `answer` next.
+"""Start-up of a training script, before it imports PyTorch: import this module first, then call `check_arguments`.
 
-Signals that ask a job to save or to end come at any time. Until the training loop listens to them there is nothing to
-save, and a job that is asked to end ends as if it had saved.
+The signals that request a checkpoint (SIGUSR1) or a stop (SIGUSR2) can arrive at any time. Until the training loop
+installs its handlers there is nothing to save, so the first is ignored, and the second exits as after a checkpoint.
 """
 
 import os
@@ -12,8 +12,8 @@ signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 signal.signal(signal.SIGUSR2, lambda _number, _frame: os._exit(143))
 
 
-def answer(description: str, default_recipe: str, *extras: str, images: bool = False) -> None:
-    """Answer --help, mistakes in the options and missing packages of `extras`; then announce the slow start."""
+def check_arguments(description: str, default_recipe: str, *extras: str, images: bool = False) -> None:
+    """Handle --help, invalid options and missing packages of `extras`, then announce the slow import of PyTorch."""
     from horovod_dpsgd.system.processes import environment_rank, environment_size  # after the signals are handled
     from horovod_dpsgd.training import arguments
 

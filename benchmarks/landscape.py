@@ -57,12 +57,12 @@ def main() -> None:
     learners = connect()
     hardware.use_threads(learners)
     try:
-        _look(args, options, learners)
+        _measure_and_plot(args, options, learners)
     except UserError as error:  # the same on all learners
         refuse(learners, error)
 
 
-def _look(args: argparse.Namespace, options: Options, learners: Learners) -> None:
+def _measure_and_plot(args: argparse.Namespace, options: Options, learners: Learners) -> None:
     landscape = open_runs(args.folders, args.samples, args.data_dir, args.device, learners, args.batch_size)
     picture = PICTURES[args.what](landscape, options)
     output = args.output or args.folders[0] / "landscape"

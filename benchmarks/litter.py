@@ -1,6 +1,6 @@
 """Files that operating systems, storage devices and tools leave in data folders, and that are not data."""
 
-LEFT = {  # in lower case
+IGNORED_NAMES = {  # in lower case
     "thumbs.db", "ehthumbs.db", "desktop.ini", "icon\r",  # views of Windows' and macOS' file managers
     "$recycle.bin", "recycler", "system volume information", "__macosx", "lost+found",
     "@eadir", "@tmp", "@recycle", "@recently-snapshot", "#recycle", "#snapshot", "~snapshot",  # of network storage
@@ -12,6 +12,6 @@ def is_litter(name: str) -> bool:
     """Return whether a file or folder of this name is not part of the data.
 
     That is the case for hidden names, such as `._0.jpg` (written by macOS on other disks) and `.ipynb_checkpoints`, and
-    for the names in `LEFT`.
+    for the names in `IGNORED_NAMES`.
     """
-    return name.startswith(".") or name.lower() in LEFT or name.lower().endswith(":zone.identifier")
+    return name.startswith(".") or name.lower() in IGNORED_NAMES or name.lower().endswith(":zone.identifier")

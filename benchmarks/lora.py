@@ -19,7 +19,7 @@ from horovod_dpsgd.terminal.installed import require
 
 
 class Tuning(Options):
-    """The model_options that say which weights a model begins with, and which it trains."""
+    """The model_options that select a model's initial weights, and which of them are trained."""
 
     pretrained: bool = False
     lora_rank: int = Field(0, ge=0)  # 0: all weights are trained
@@ -36,7 +36,7 @@ def layers(model: nn.Module) -> list[str]:
     return [
         name
         for name, module in model.named_modules()
-        # Conv1D is GPT-2's linear layer. Subclasses may compute otherwise than an adapter assumes
+        # Conv1D is GPT-2's linear layer. Subclasses are skipped: their forward may not be what an adapter assumes
         if type(module).__name__ in ("Linear", "Conv1D", "Conv2d") and getattr(module, "groups", 1) == 1
     ]
 

@@ -18,9 +18,9 @@ def mpirun_on(hosts: str, learners: int | str) -> list[str]:
 
 
 def _unbound() -> list[str]:
-    """Return the arguments that bind learners to no core, so that Horovod's thread need not share one with its learner.
+    """Return the arguments that turn off core binding, so that Horovod's thread need not share its learner's core.
 
-    horovodrun does the same, and MPICH binds nothing by itself.
+    horovodrun does the same, and MPICH does not bind by default.
     """
     return [] if is_mpich() else ["--bind-to", "none"]
 

@@ -51,14 +51,14 @@ def main() -> None:
     if "list" in arguments.names:
         print(listing(REPOSITORY / "results"))
         return
-    for name in arguments.names:  # what is wrong with the last is said before the first is run
+    for name in arguments.names:  # validate all before running the first
         _check(EXPERIMENTS[name], arguments)
     for name in arguments.names:
         _reproduce(name, EXPERIMENTS[name], arguments)
 
 
 def _check(experiment: Experiment, arguments: argparse.Namespace) -> None:
-    """Raise UserError for arguments that the experiment cannot have."""
+    """Raise UserError for arguments that the experiment does not support."""
     if arguments.demo and not experiment.demo:
         raise UserError(f"{experiment.name} has no --demo")
     areas = [cell.net.area for cell in experiment.cells(arguments.scale) if cell.net.recipe not in WITHOUT_DATA_DIR]
@@ -100,7 +100,7 @@ def _place(folder: str, arguments: argparse.Namespace) -> launch.Place:
 
 
 def _launcher(command: str | None) -> tuple[str, ...]:
-    """Raises UserError for quotes without an end."""
+    """Split the --launcher command into arguments. Raises UserError for an unclosed quote."""
     if command is None:
         return tuple(mpi.mpirun("{np}"))
     try:
@@ -117,7 +117,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--demo", action="store_true", help="few seeds, as a demonstration")
     parser.add_argument("--dry-run", action="store_true", help="print the commands and stop")
     parser.add_argument(
-        "--report-only", action="store_true", help="run nothing: make tables and figures of what has been run so far"
+        "--report-only", action="store_true", help="only write tables and figures from the existing runs"
     )
     parser.add_argument("--data-dir", type=Path, metavar="DIR", help="the data folder of all runs")
     parser.add_argument("--launcher", metavar="COMMAND", help="starts {np} learners (default: mpirun on this machine)")
@@ -135,9 +135,9 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _provenance(runs: Sequence[Run]) -> str:
-    """The command, and the data, the code, the machines and the versions that made the runs, if there are any.
+    """Return the command and, if there are runs, their data, commits, machines and versions.
 
-    The command is one that makes the runs too, where they are missing: --report-only is left out.
+    --report-only is removed from the command, so that repeating it also trains the missing runs.
     """
     argv = [word for word in sys.argv[1:] if word != "--report-only"]
     command = f"Command: `{shlex.join(['python', 'benchmarks/reproduce.py', *argv])}`"
@@ -158,7 +158,7 @@ def _either(values: Iterable[str | None]) -> str:
 
 
 def _commit(revision: str) -> str:
-    """Return a commit, and say so if checking it out would not give the code that ran."""
+    """Return a commit, with a note if checking it out would not give the code that ran."""
     commit = revision.removesuffix("-dirty")
     command = ["git", "-C", str(REPOSITORY), "merge-base", "--is-ancestor", commit, "HEAD"]
     if shutil.which("git") and subprocess.run(command, capture_output=True, check=False).returncode:
@@ -167,5 +167,5 @@ def _commit(revision: str) -> str:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # where `head` has read enough
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # exit quietly when piped into `head`
     main()

@@ -11,7 +11,7 @@
 
 Without --data-dir the data are synthetic. For images this project's loop is also timed with the channels-last layout,
 bfloat16 and torch.compile (--only). bfloat16 takes many minutes on a processor without instructions for it. All tokens
-of a block of text are counted. `benchmarks/timing/loops.py` says what is timed.
+of a block of text are counted. See `benchmarks/timing/loops.py` for what is timed.
 """
 
 from __future__ import annotations
@@ -53,15 +53,15 @@ VARIANTS = {  # settings of this project's loop, for images
 class Subject:
     """What a benchmark trains by default.
 
-    settings: KEY=VALUE; of: what a batch consists of; per_sample: how many of `unit`, such as tokens, a sample of
-    a task has.
+    settings: recipe overrides, KEY=VALUE; samples: what the samples are called; unit: what throughput is counted in,
+    such as tokens; per_sample: returns the number of these units in one sample of a task.
     """
 
     recipe: str
     settings: Sequence[str]
     batch_size: int
     steps: int
-    of: str
+    samples: str
     unit: str
     per_sample: Callable[[Any], int]
 
@@ -138,9 +138,8 @@ def _options(subject: Subject, variants: Sequence[str]) -> argparse.ArgumentPars
     parser = shared_options.parser(__doc__)
     parser.add_argument("--recipe", metavar="NAME_OR_FILE", default=subject.recipe, help="default: %(default)s")
     parser.add_argument("--model", help="a model of the recipe's task (default: the recipe's)")
-    parser.add_argument(
-        "--batch-size", type=count, default=subject.batch_size, help=f"{subject.of} per batch (default: %(default)s)"
-    )
+    help_text = f"{subject.samples} per batch (default: %(default)s)"
+    parser.add_argument("--batch-size", type=count, default=subject.batch_size, help=help_text)
     parser.add_argument("--steps", type=count, default=subject.steps, help="steps per round (default: %(default)s)")
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="default: %(default)s")
     parser.add_argument("--data-dir", type=Path, metavar="DIR", help="real data (default: synthetic data)")

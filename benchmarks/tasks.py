@@ -9,9 +9,9 @@ BENCHMARKS = ("cv", "asr", "nlp")
 
 
 def find(name: str) -> TaskFactory:
-    """What makes the task. Benchmarks are imported until it is found, so that what others need may be missing.
+    """Return a task's factory. Benchmarks are imported only until it is found: later ones may lack their dependencies.
 
-    Raises RecipeError for a name that none has.
+    Raises RecipeError for an unknown name.
     """
     known: list[str] = []
     for benchmark in BENCHMARKS:

@@ -59,7 +59,7 @@ def test_pretrained_weights_with_another_tokenizer_are_spoken_of(text, tmp_path,
     config = library.GPT2Config(vocab_size=400, n_positions=16, n_embd=8, n_layer=1, n_head=2)
     library.GPT2LMHeadModel(config).save_pretrained(tmp_path / "small")
     LanguageTask(recipe("text", text, model=f"hf:{tmp_path / 'small'}", model_options={"pretrained": True}))
-    assert "the pretrained weights know other tokens than those of this text" in capsys.readouterr().err
+    assert "the pretrained weights were trained with a different tokenizer" in capsys.readouterr().err
 
 
 def test_a_wrong_model_is_named_before_training(text):

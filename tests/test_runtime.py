@@ -315,7 +315,7 @@ def test_a_cluster_is_fitted_and_says_what_it_assumes():
     assert fitted.cluster.link.per_byte == pytest.approx(8e-9)
     assert fitted.cluster.link_all_reduce.start == pytest.approx(5e-5)
     assert any("Horovod was not measured" in each for each in fitted.assumed)
-    with pytest.raises(UserError, match=r"no exchange over a link 'infiniband' was measured, .*; there is '1gbit'"):
+    with pytest.raises(UserError, match=r"no exchange over a link 'infiniband' was measured, .*; measured: '1gbit'"):
         fit.cluster([inside, away], 4, "infiniband")
     with pytest.raises(UserError, match="no exchange between real nodes was measured"):
         fit.cluster([inside], 4)

@@ -78,7 +78,7 @@ class Aligner:
 def _versions(sound: np.ndarray) -> Iterator[bytes]:
     """Yield the sound as 16-bit samples; if it has digital silence, also with faint noise, the same every time.
 
-    Decoders and noise gates leave stretches of exact zeros. The model knows only the silence of a room.
+    Decoders and noise gates leave stretches of exact zeros. The model was trained only on silence with room noise.
     """
     samples = sound * 2**15
     frames = samples[: len(samples) // FRAME * FRAME].reshape(-1, FRAME)

@@ -39,8 +39,8 @@ from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.progress import bar, say
 
 PIECE = 16  # utterances in a piece: seconds of work
-SLACK = 2  # by how many frames features and alignment may differ in length: they treat the last samples differently
-UNREADABLE = "audio that cannot be read"  # may be read next time: a program was missing, or a permission
+MAX_MISMATCH = 2  # frames between the lengths of features and alignment, which treat the last samples differently
+UNREADABLE = "audio that cannot be read"  # retried on resume: a program or a permission may have been missing
 STREAMS = {"logmel": MELS, "logmel-delta": MELS, "logmel-delta-delta": MELS}
 
 
@@ -109,7 +109,7 @@ def measure(spoken: Spoken, aligner: Aligner, settings: Settings) -> tuple[np.nd
         raise AlignmentError("no frames", f"{spoken.audio} has {len(sound)} samples")
     states, silence = aligner.align(features.resampled(sound, settings.rate, alignment.RATE), spoken.words)
     length = min(len(frames), len(states))
-    if max(len(frames), len(states)) > length + SLACK:
+    if max(len(frames), len(states)) > length + MAX_MISMATCH:
         raise AlignmentError("another number of frames in the features than in the alignment")
     return frames[:length], alignment.Alignment(states[:length], silence[:length])
 

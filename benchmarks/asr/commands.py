@@ -2,7 +2,7 @@
 
     sw02001-A sph2pipe -f wav -p -c 1 swb1/sw02001.sph |
 
-What the usual commands do is done here, without the programs: they choose a channel, and change the format or the rate.
+The usual commands only select a channel or convert the format or sample rate. They are emulated, without the programs.
 Other commands are run as `pipelines` allows.
 """
 
@@ -25,9 +25,9 @@ STANDARD = "-"  # for standard input and output
 class Excerpt:
     """The part of a file to read.
 
-    command: what makes the sound of the file, if it is not known here what that does; offset: the byte in an archive
-    where a WAV begins; channel: from 1 on (None: the mean of all); begin, end: in seconds (None: to the end); rate:
-    samples per second to convert it to.
+    command: the pipeline that outputs the audio, if it cannot be emulated; offset: the byte in an archive where a WAV
+    begins; channel: 1-based (None: the mean of all); begin, end: in seconds (None: to the end); rate: the sample rate
+    to convert to.
     """
 
     command: pipelines.Command = ()
@@ -42,25 +42,25 @@ WHOLE = Excerpt()
 
 
 def find(entry: str, folder: Path) -> tuple[Path, Excerpt]:
-    """Return the file that an entry of the wav.scp in `folder` is about, and the excerpt of it.
+    """Return the file that an entry of the wav.scp in `folder` refers to, and the excerpt to read.
 
-    Raises DataError for a command that is not run here.
+    Raises DataError for a command that is not allowed.
     """
     if not entry.endswith("|"):
         return _in_archive(entry, folder)
     stages = pipelines.parse(entry)
-    if known := _understood(stages):
+    if known := _emulate(stages):
         name, excerpt = known
         path, place = _in_archive(name, folder)
         return path, excerpt if place is WHOLE else replace(excerpt, offset=place.offset)
-    command = tuple((stage[0], *(_there(word, folder) for word in stage[1:])) for stage in stages)
+    command = tuple((stage[0], *(_resolve_argument(word, folder) for word in stage[1:])) for stage in stages)
     pipelines.check(command)
     files = [Path(word) for stage in command for word in stage[1:] if Path(word).is_file()]
     return files[0] if files else folder / stages[0][-1], Excerpt(command)
 
 
-def _there(word: str, folder: Path) -> str:
-    """Return a word of a command, or where the file is that it names."""
+def _resolve_argument(word: str, folder: Path) -> str:
+    """Return the path of the file that an argument names, or the argument itself if it is not a file."""
     path, place = _in_archive(word, folder) if word != STANDARD and not word.startswith("-") else (Path(), WHOLE)
     if not path.is_file():
         return word
@@ -72,11 +72,11 @@ def _in_archive(name: str, folder: Path) -> tuple[Path, Excerpt]:
     return (located(match[1], folder), Excerpt(offset=int(match[2]))) if match else (located(name, folder), WHOLE)
 
 
-# ---- what the usual commands do ----
+# ---- emulation of the usual commands ----
 
 
-def _understood(stages: Sequence[Sequence[str]]) -> tuple[str, Excerpt] | None:
-    """Return the file that a command reads, and what of it, if it is known what all its programs do to the sound."""
+def _emulate(stages: Sequence[Sequence[str]]) -> tuple[str, Excerpt] | None:
+    """Return the file and the excerpt that a command reads, or None if one of its programs cannot be emulated."""
     file, excerpt = "", WHOLE
     for program, *words in stages:
         known = KNOWN.get(program.rpartition("/")[2])
@@ -104,7 +104,7 @@ def _flac(words: Sequence[str]) -> tuple[str, Excerpt]:
 
 
 def _copied(words: Sequence[str]) -> tuple[str, Excerpt]:
-    """Return what wav-copy IN - and cat IN write."""
+    """Emulate `wav-copy IN -` and `cat IN`."""
     _, (file, *to) = getopt.gnu_getopt(words, "")
     if to not in ([], [STANDARD]):
         raise ValueError(to)

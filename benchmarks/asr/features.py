@@ -19,8 +19,8 @@ from horovod_dpsgd.errors import DataError
 MELS = 40
 BLOCK = 2**20  # samples in a read
 HEADER = 4096  # bytes; the samples of a WAV begin within them
-LOUDEST = 100  # floats beyond it have the range of 16-bit samples, as SciPy may write them, not -1 to 1
-FAINTEST = 2**-16  # 32-bit integers that never exceed it have the range of 16-bit samples
+MAX_FLOAT_PEAK = 100  # floats beyond it have the range of 16-bit samples, as SciPy may write them, not -1 to 1
+MIN_INT32_PEAK = 2**-16  # 32-bit integers that never exceed it have the range of 16-bit samples
 OVERSHOOT = 0.5  # seconds by which a segment may extend past the end of its recording, as in Kaldi
 USUAL_RATES = range(4_000, 400_000)
 FRAME_SECONDS = 0.025  # length of a frame; a new one begins every 10 ms
@@ -37,10 +37,10 @@ def read_audio(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> np.ndarray:
         raise DataError(f"{path} does not exist")
     try:
         with soundfile.SoundFile(_source(path, excerpt)) as file:
-            its_rate, subtype, channels = file.samplerate, file.subtype, _samples(file, excerpt)
+            file_rate, subtype, channels = file.samplerate, file.subtype, _samples(file, excerpt)
     except (OSError, RuntimeError, TypeError) as error:  # soundfile's own errors are RuntimeErrors
         raise DataError(f"{path} is damaged or not an audio file ({error})") from error
-    if excerpt.end is not None and len(channels) < (excerpt.end - excerpt.begin - OVERSHOOT) * its_rate:
+    if excerpt.end is not None and len(channels) < (excerpt.end - excerpt.begin - OVERSHOOT) * file_rate:
         raise DataError(f"{path} ends before its segment from {excerpt.begin:g} to {excerpt.end:g} s")
     if excerpt.channel is None or channels.shape[1] == 1:
         sound = channels.mean(1)
@@ -50,14 +50,14 @@ def read_audio(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> np.ndarray:
         raise DataError(f"{path} has {channels.shape[1]} channels, not {excerpt.channel}")
     if not np.isfinite(sound).all():
         raise DataError(f"{path} has samples that are not finite numbers")
-    loudest = np.abs(sound).max(initial=0)
-    if loudest > LOUDEST:
+    peak = np.abs(sound).max(initial=0)
+    if peak > MAX_FLOAT_PEAK:
         sound /= 2**15
-    elif subtype == "PCM_32" and loudest <= FAINTEST:
+    elif subtype == "PCM_32" and peak <= MIN_INT32_PEAK:
         sound *= 2**16
-    if its_rate not in USUAL_RATES:  # resampling from other rates may take minutes
-        raise DataError(f"{path} has {its_rate:,} samples per second: its header is damaged")
-    return resampled(resampled(sound, its_rate, excerpt.rate or its_rate), excerpt.rate or its_rate, rate)
+    if file_rate not in USUAL_RATES:  # resampling from other rates may take minutes
+        raise DataError(f"{path} has {file_rate:,} samples per second: its header is damaged")
+    return resampled(resampled(sound, file_rate, excerpt.rate or file_rate), excerpt.rate or file_rate, rate)
 
 
 def _samples(file: soundfile.SoundFile, excerpt: Excerpt) -> np.ndarray:
@@ -85,15 +85,15 @@ def _source(path: Path, excerpt: Excerpt) -> Path | BytesIO:
             return BytesIO(header + file.read(int.from_bytes(header[4:], "little")))
         if b"embedded-shorten" in file.read(HEADER):  # a compression of SPHERE files that soundfile does not read
             return BytesIO(pipelines.output((("sph2pipe", "-f", "wav", str(path)),)))
-    return _with_its_length(path)
+    return _with_repaired_header(path)
 
 
-def _with_its_length(path: Path) -> Path | BytesIO:
+def _with_repaired_header(path: Path) -> Path | BytesIO:
     """Return the file itself, or its content if it is a WAV whose header was never finished.
 
     Programs that write to a pipe, or are killed, leave 0 as the length of the samples. Here the largest possible length
-    replaces it, so that soundfile reads to the end of the file. If the header has the right length of the file, 0 is
-    true: the WAV has no samples, and what follows is something else.
+    replaces it, so that soundfile reads to the end of the file. If the header has the correct file size, 0 is
+    correct too: the WAV has no samples, and other chunks follow.
     """
     with path.open("rb") as file:
         header = file.read(HEADER)

@@ -21,11 +21,11 @@ CMUDICT = "AA AE AH AO AW AY B CH D DH EH ER EY F G HH IH IY JH K L M N NG OW OY
 PHONES = frozenset(CMUDICT.split())
 NO_SPEECH = {"SIL", "SPN", "NSN", "LAU", "OOV", "UNK", "GBG"}  # Kaldi's names for silence, noise, laughter, ...
 COMMENT = re.compile(r"(^|\s)(#|;;;).*")
-BETWEEN = re.compile(r"[\s,;:]+")  # commas and semicolons occur in files written by hand or by spreadsheets
+SEPARATOR = re.compile(r"[\s,;:]+")  # commas and semicolons occur in files written by hand or by spreadsheets
 NUMBERED = re.compile(r"\(\d+\)$")
-STRESS_AND_PLACE = re.compile(r"[0-2]?(_[BEIS])?$")
+STRESS_AND_POSITION = re.compile(r"[0-2]?(_[BEIS])?$")
 APOSTROPHES = str.maketrans("\u2019\u2018\u02bc\u00b4`", "'''''")
-NOT_SAID = re.compile(r"[][<>{}]")  # as in [noise] and <unk>
+NON_SPEECH_MARK = re.compile(r"[][<>{}]")  # as in [noise] and <unk>
 PRONOUNCED = "&%@#§"
 
 Lexicon = dict[str, tuple[str, ...]]
@@ -39,7 +39,7 @@ def read_lexicon(path: Path) -> Lexicon:
     """
     lexicon: Lexicon = {}
     for number, line in enumerate(_lines(path), 1):
-        word, *phones = BETWEEN.split(COMMENT.sub("", line).strip())
+        word, *phones = SEPARATOR.split(COMMENT.sub("", line).strip())
         if not word:
             continue
         while phones and _is_number(phones[0]):
@@ -63,7 +63,7 @@ def words_of(written: str, is_known: Callable[[str], bool]) -> list[str] | None:
 
     Surrounding punctuation is ignored. If the token itself is unknown, it is also split at punctuation inside.
     """
-    if NOT_SAID.search(written):
+    if NON_SPEECH_MARK.search(written):
         return None
     # Cf: invisible formatting characters
     plain = "".join(char for char in written.translate(APOSTROPHES) if unicodedata.category(char) != "Cf")
@@ -81,7 +81,7 @@ def words_of(written: str, is_known: Callable[[str], bool]) -> list[str] | None:
 
 @cache
 def _plain(phone: str) -> str:
-    return STRESS_AND_PLACE.sub("", phone.upper())
+    return STRESS_AND_POSITION.sub("", phone.upper())
 
 
 def _is_punctuation(character: str) -> bool:

@@ -1,7 +1,7 @@
 """Run the commands in Kaldi's tables (entries that end in |) without a shell, if all their programs are known.
 
-Kaldi runs whatever a table says. Yet a table often comes with a corpus from elsewhere, and nobody expects that reading
-it starts programs that came with it.
+Kaldi runs any command in a table. But tables often come with a downloaded corpus, and reading one should not execute
+arbitrary programs.
 """
 
 import re
@@ -20,11 +20,11 @@ TOOLS = {  # programs that read bytes, sound or arrays from a file or standard i
     "sph2pipe", "sox", "flac", "ffmpeg", "wav-copy", "wav-reverberate", "mpg123", "lame", "opusdec", "oggdec",
     "copy-feats", "copy-matrix", "copy-vector", "copy-int-vector",
 }  # fmt: skip
-UNHEARD = re.compile(r"\s2>\s*/dev/null\b")
+STDERR_REDIRECT = re.compile(r"\s2>\s*/dev/null\b")
 PLAIN = re.compile(r"[\w ./:=,+|-]*")  # a command without quotes, in which only | means something to a shell
 INDIRECT = re.compile(r"(\w+,)*scp[,:]|--config=")  # Kaldi's programs run the commands in such a file
 
-Command = tuple[tuple[str, ...], ...]  # the words of each program
+Command = tuple[tuple[str, ...], ...]  # the argv of each program in a pipeline
 
 
 def is_command(entry: str) -> bool:
@@ -32,7 +32,7 @@ def is_command(entry: str) -> bool:
 
 
 def parse(entry: str) -> Command:
-    """Return the words of each program in a command. Raises DataError if it needs a shell for more than pipes."""
+    """Return the argv of each program in a command. Raises DataError if it needs a shell for more than pipes."""
     command = tuple(tuple(some) for is_pipe, some in groupby(_words(entry), "|".__eq__) if not is_pipe)
     if not command or any(not word.strip("();<>|&") for stage in command for word in stage):
         raise DataError(f"{entry} is a command for a shell, and not run here")
@@ -40,7 +40,7 @@ def parse(entry: str) -> Command:
 
 
 def check(command: Command) -> None:
-    """Raise DataError if a program of the command is not run here, or not on PATH."""
+    """Raise DataError if a program of the command is not allowed, or not on PATH."""
     for words in command:
         _program(words)
 
@@ -61,7 +61,7 @@ def output(command: Command) -> bytes:
 def _words(entry: str) -> list[str]:
     if PLAIN.fullmatch(entry) and "||" not in entry:  # shlex is slow, and a table may have a million lines
         return entry.replace("|", " | ").split()
-    lexer = shlex.shlex(UNHEARD.sub("", entry), posix=True, punctuation_chars=True)
+    lexer = shlex.shlex(STDERR_REDIRECT.sub("", entry), posix=True, punctuation_chars=True)
     lexer.whitespace_split, lexer.commenters = True, ""
     try:
         return list(lexer)

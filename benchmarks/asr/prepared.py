@@ -200,7 +200,7 @@ class SubSequences:
 
     def _starts(self, numbers: np.ndarray) -> np.ndarray:
         """Return the number of the first frame of each sub-sequence."""
-        # Of several utterances with the same first number only the last has sub-sequences
+        # side="right" skips utterances that are too short for a sub-sequence, which repeat a value in `_firsts`
         utterances = np.searchsorted(self._firsts, numbers, side="right") - 1
         return self._first_frames[utterances] + (numbers - self._firsts[utterances]) * self.length
 

@@ -155,24 +155,24 @@ class SpeechTask(Task):
     def heldout_figures(self, loss: float) -> dict[str, float]:
         """Return the losses of guessing by frequency.
 
-        Only below those that know which frames are silence has a model learned phonetics.
+        A model has learned phonetics only if it beats the baselines that are told which frames are silence.
         """
         return self.levels
 
 
 class RandomSpeech:
-    """Random frames in the shapes of a task, to measure speed: `samples` sub-sequences, of which `DIFFERENT` differ.
+    """Random frames in the shapes of a task, to measure speed: `samples` sub-sequences, of which `DISTINCT` differ.
 
     The states are a fixed linear function of the frames, so they can be learned. Both parts have the same data.
     """
 
-    DIFFERENT = 200
+    DISTINCT = 200
     USED_STATES = 1_000  # enough to have something to learn
 
     def __init__(self, samples: int, length: int, dimension: int, states: int) -> None:
         rng = np.random.default_rng(0)
         self.samples = samples
-        self.frames = rng.standard_normal((self.DIFFERENT, length, dimension), np.float32)
+        self.frames = rng.standard_normal((self.DISTINCT, length, dimension), np.float32)
         rule = rng.standard_normal((dimension, min(states, self.USED_STATES)), np.float32)
         self.states = (self.frames @ rule).argmax(2)
 
@@ -180,5 +180,5 @@ class RandomSpeech:
         return self.samples
 
     def take(self, numbers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        chosen = numbers % self.DIFFERENT
+        chosen = numbers % self.DISTINCT
         return self.frames[chosen], self.states[chosen]

@@ -15,7 +15,7 @@ sys.path.insert(0, str(HERE.parents[1]))
 from benchmarks import early  # noqa: E402
 
 if __name__ == "__main__":
-    early.answer(__doc__, "speech-cpu", "train", "asr")
+    early.check_arguments(__doc__, "speech-cpu", "train", "asr")
 
     from benchmarks.asr.tasks import TASKS
     from horovod_dpsgd.training import main

@@ -10,8 +10,8 @@ learners outnumber cores, all methods poll non-blocking calls with a back-off; o
 which spin. Horovod is measured last, as its background thread takes part of a core from then on; the floor is measured
 again beside it. --topology and --compression apply to this library's exchange only.
 
-Between nodes the bytes that learner 0's node sends are counted too, at all network interfaces but loopback: MPI may
-need more of them than there are data. What bypasses the kernel is not seen.
+Between hosts, the bytes that learner 0's host sends on all network interfaces except loopback are counted too, because
+MPI may send more than the payload. Traffic that bypasses the kernel is not counted.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output,
             if ours and method is gossip:
                 values |= ours
                 gossip.exchange.close()
-            place = {"learners": learners.size, "nodes": learners.nodes, "polite": others.polite}
+            place = {"learners": learners.size, "nodes": learners.nodes, "polite": others.back_off}
             output.row(method=name, bytes=nbytes, **place, **values)
             rows.append([size_name(nbytes), name, duration(values["seconds"]), with_quartiles(values)])
         others.close()

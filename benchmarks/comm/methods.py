@@ -42,14 +42,14 @@ class Gossip:
 class OtherMethods:
     """Other methods, each of which averages `own` [numel] once. Constructor and `close` are collective.
 
-    polite: whether they wait by polling with a back-off. MPI's own wait is fastest, but it spins: with more learners
-    than cores it slows down those it waits for.
+    back_off: whether they wait by polling with a back-off. MPI's own wait is fastest, but it spins: with more
+    learners than cores it slows down those it waits for.
     """
 
     def __init__(self, learners: Learners, numel: int) -> None:
         from mpi4py import MPI
 
-        self.learners, self.world, self.polite = learners, learners.world, measure.crowded(learners)
+        self.learners, self.world, self.back_off = learners, learners.world, measure.crowded(learners)
         self.own, self.other, self.mixed = (torch.randn(numel) for _ in range(3))  # every page has been touched
         matching = topology.create("matching", learners.size, seed=1)
         self._partners = (matching.partners(step, learners.rank) for step in count())  # one, or none
@@ -62,7 +62,7 @@ class OtherMethods:
         torch.lerp(self.own, self.other, 0.5, out=self.mixed)
 
     def get(self) -> None:
-        """MPI_Get of the partner's weights, average, copy back to publish. No waiting, so those read may be old."""
+        """MPI_Get of the partner's weights, average, copy back to publish. Unsynchronized, so they may be stale."""
         for partner in next(self._partners):
             self._window.Lock(partner, self._shared)
             self._wait(self._window.Rget(self.other.numpy(), partner))
@@ -95,7 +95,7 @@ class OtherMethods:
         self._window.Free()
 
     def _wait(self, request: MPI.Request) -> None:
-        if self.polite:
+        if self.back_off:
             self.learners.wait_until(request.Test, "an average by MPI")
         else:
             request.Wait()

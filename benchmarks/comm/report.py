@@ -42,13 +42,13 @@ def steps(measured: Measured) -> str:
     ratios = {(row["algo"], place): over_local(row) for place, row in rows}
     known = [algo for algo in NAMES if any(row["algo"] == algo for _, row in rows)]
     summary = [[NAMES[algo], *(ratios.get((algo, place), "-") for place in places)] for algo in known]
-    alone = {place: duration(row["local_alone"]) for place, row in reversed(rows)}  # the first of a place counts
+    alone = {place: duration(row["local_alone"]) for place, row in reversed(rows)}  # first row per network
     summary.append(["one without communication takes", *(alone[place] for place in places)])
     return "\n\n".join([STEPS, table.markdown(["step by", *places], summary)])
 
 
 def over_local(row: Row) -> str:
-    """Return the time of a step over that of a local one that no background thread slows down."""
+    """Return the step time divided by that of a local step without a background thread."""
     if has_thread(row["algo"], row["nodes"]):
         return f"{row['ratio_to_alone']:.2f}"
     return with_quartiles(row)

@@ -4,14 +4,14 @@
     python benchmarks/comm/run.py --only 'exchange-*' --again
     python benchmarks/comm/run.py --hosts node1:1,node2:1        # between two real hosts
 
-Measure on an idle machine. JSON lines go to runs/comm, tables to runs/comm/results, and copies of the lines to the
-folder raw beside the tables. If runs/comm is empty and --results DIR has such copies, they are used, and only what is
-missing is measured. A measurement that fails or is impossible here leaves a line with the reason below its table,
-unless there is an earlier result, which is kept.
+Measure on an idle machine. Raw data (JSON lines) go to runs/comm, and tables to runs/comm/results, with a copy of the
+raw data in its subfolder raw. If runs/comm is empty and --results DIR has such a copy, only what is missing from it is
+measured. If a measurement fails or cannot run here, its earlier result is kept; without one, the reason is listed
+below the table.
 
 --hosts runs the measurements for emulated hosts between two real ones. mpirun must reach both, and both need this
 repository and its environment under the same path. Set MPI's options by environment variables, such as
-OMPI_MCA_btl_tcp_if_include for Open MPI; `python -m horovod_dpsgd.doctor` says which are needed. Lines go to
+OMPI_MCA_btl_tcp_if_include for Open MPI; `python -m horovod_dpsgd.doctor` says which are needed. Raw data go to
 runs/comm-hosts.
 """
 

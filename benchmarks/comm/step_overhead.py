@@ -50,12 +50,12 @@ from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.terminal.command_line import count, count_from_zero
 
 COMPARED = ("floor", "dpsgd", "adpsgd", "ssgd")
-SCRIPT, RESCALED = "script", "script-rescaled"  # DPSGD by DecentralizedOptimizer
+SCRIPT, RESCALED = "script", "script-rescaled"  # DPSGD with DecentralizedOptimizer
 WITHOUT_MPI = {"dpsgd-gloo": "dpsgd", "ssgd-gloo": "ssgd"}
 PEER = "decent-dp"
 OTHERS = {"ddp": DDPSteps, PEER: PeerSteps}  # without this library
 ALGOS = (*COMPARED, SCRIPT, RESCALED, *WITHOUT_MPI, *OTHERS)
-NEEDED = {"ssgd": ("horovod", "Horovod"), PEER: ("decent_dp", PEER)}  # module, and name of what it is part of
+NEEDED = {"ssgd": ("horovod", "Horovod"), PEER: ("decent_dp", PEER)}  # module to import, and its package's name
 DPSGD = ("dpsgd", "dpsgd-gloo", SCRIPT, RESCALED)
 COPIES = 5  # of the weights for each row: weights, gradients, momentum, and two published
 
@@ -73,7 +73,7 @@ def main() -> None:
 
 
 def _synthetic_benchmark(args: argparse.Namespace, workload: Workload, learners: Learners, output: Output) -> None:
-    step = _steps_by(args.algo, args, workload, learners)
+    step = _make_steps(args.algo, args, workload, learners)
     steps = args.num_warmup_batches + args.num_iters * args.num_batches_per_iter
     output.progress(f"measuring {steps} steps of {args.model} by {args.algo}, {args.num_warmup_batches} not timed")
     output.say("Running warmup...")
@@ -101,9 +101,9 @@ def _synthetic_benchmark(args: argparse.Namespace, workload: Workload, learners:
 
 
 def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, output: Output) -> None:
-    for algo in filter(_lacking, args.algos):
-        output.skip(algo, str(_lacking(algo)))
-    algos = sorted((algo for algo in args.algos if not _lacking(algo)), key="ssgd".__eq__)  # Horovod's thread stays
+    for algo in filter(_why_missing, args.algos):
+        output.skip(algo, str(_why_missing(algo)))
+    algos = sorted((algo for algo in args.algos if not _why_missing(algo)), key="ssgd".__eq__)  # last: its thread stays
     threaded = [algo for algo in algos if measure.has_thread(algo, learners.nodes)]
     together = [algo for algo in algos if algo not in threaded]
     needed = COPIES * (1 + max(1, len(together))) * models.parameter_bytes(args.model)
@@ -111,7 +111,8 @@ def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, o
         output.skip(f"{args.model}, {learners.size} learners", f"each needs {needed / 2**30:.0f} GiB for the weights")
         return
     local = Steps(workload)
-    # A share of the budget for each row and for the local steps beside it, and before and after a threaded one
+    # One share for each algorithm and one for the local steps. A threaded algorithm needs four: its own, and those of
+    # the local steps during, before and after it.
     share = args.budget / (1 + len(together) + 4 * len(threaded))
     took = max(learners.gather(measure.Stopwatch(learners).once(local, calls=1, lead=1)))
     warm_up, calls = fitting(int(share / took), args.num_warmup_batches, args.num_batches_per_iter, args.local_steps)
@@ -125,7 +126,7 @@ def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, o
     for group in filter(None, [together, *([algo] for algo in threaded)]):
         output.progress(f"measuring {', '.join(group)}")
         alone = [] if group is together else [in_rounds({})]
-        steps = {algo: _steps_by(algo, args, workload, learners) for algo in group}
+        steps = {algo: _make_steps(algo, args, workload, learners) for algo in group}
         times = in_rounds(steps)
         for each in steps.values():
             each.close()
@@ -147,7 +148,7 @@ def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, o
     output.table(("algorithm", "step", "x local (quartiles)", "exposed"), rows)
 
 
-def _lacking(algo: str) -> str | None:
+def _why_missing(algo: str) -> str | None:
     """Return why an algorithm cannot be measured here, or None."""
     module, name = NEEDED.get(algo, ("torch", ""))
     return None if importlib.util.find_spec(module) else f"{name} is not installed"
@@ -161,7 +162,7 @@ def fitting(steps: int, warm_up: int, calls: int, local_steps: int) -> tuple[int
     return min(warm_up, each), min(calls, each)
 
 
-def _steps_by(algo: str, args: argparse.Namespace, workload: Workload, learners: Learners) -> Steps:
+def _make_steps(algo: str, args: argparse.Namespace, workload: Workload, learners: Learners) -> Steps:
     mixing = Mixing(args.compression, args.local_steps, mixing_delay=args.mixing_delay) if algo in DPSGD else Mixing()
     if algo in ("local", "floor"):
         return FloorSteps(workload) if algo == "floor" else Steps(workload)
@@ -171,7 +172,7 @@ def _steps_by(algo: str, args: argparse.Namespace, workload: Workload, learners:
         if learners.size == 1:
             distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
         elif learners.group.uses_mpi:
-            process_group.imitate_torchrun()  # says where they meet, and makes the group
+            process_group.imitate_torchrun()  # sets the rendezvous address, and creates the process group
         else:
             distributed.init_process_group("gloo")
     if algo in OTHERS:
@@ -202,7 +203,7 @@ def _arguments() -> argparse.Namespace:
     add("--algos", type=shared_options.names(ALGOS), default=",".join(COMPARED), help="for --compare" + default)
     shared_options.add_exchange(parser, "dpsgd and adpsgd")
     parser.add_argument("--local-steps", type=count, default=1, help="dpsgd: steps per exchange")
-    parser.add_argument("--mixing-delay", type=count_from_zero, default=0, help="dpsgd: steps until it averages")
+    parser.add_argument("--mixing-delay", type=count_from_zero, default=0, help="dpsgd: steps before averaging")
     args = parser.parse_args()
     shared_options.check_exchange(parser, args)
     algos = args.algos if args.compare else [args.algo]
@@ -210,7 +211,7 @@ def _arguments() -> argparse.Namespace:
         parser.error(f"--compression {args.compression} applies to dpsgd only, not to {', '.join(algos)}")
     if args.mixing_delay >= args.local_steps:
         parser.error(f"--mixing-delay {args.mixing_delay} must be below --local-steps, which is {args.local_steps}")
-    if len(algos) == 1 and (lacking := _lacking(algos[0])) is not None:
+    if len(algos) == 1 and (lacking := _why_missing(algos[0])) is not None:
         parser.error(f"{algos[0]}: {lacking}")
     return args
 

@@ -26,7 +26,7 @@ SUFFIXES = (  # first those of torchvision, then others that Pillow decodes
 HELDOUT = ("val", "test")
 SPELLINGS = {"val": ("val", "valid", "validation")}  # of a part's folder
 ANNOTATIONS = "val_annotations.txt"  # Tiny ImageNet's: a file of val/images/ and its class in each line
-SOLUTION = "LOC_val_solution.csv"  # the same for ImageNet's val/, up to four folders above it as Kaggle has it
+SOLUTION = "LOC_val_solution.csv"  # the same for ImageNet's val/; Kaggle puts it up to four folders above
 UNSORTED = "ILSVRC2012_val_"  # how the names of ImageNet's validation images begin
 SORTING = "https://raw.githubusercontent.com/soumith/imagenetloader.torch/master/valprep.sh"
 ARCHIVE = re.compile(r"[^.].*\.(tar|tar\.\w+|tgz|zip)")
@@ -39,7 +39,7 @@ class ClassFolders:
     """The images root/CLASS/**/*.jpg of one part of a data set.
 
     classes: class names in alphabetical order; labels: int64 [N], indices into `classes`; files: paths relative to
-    `root`, [N]; left_out: how many files have no image suffix, by suffix; beside: how many images are in no class
+    `root`, [N]; left_out: how many files have no image suffix, by suffix; unsorted: how many images are in no class
     folder; ranges: the black and white levels of deep images (see `pixels`).
 
     The paths are bytes in one array. A list of ImageNet's million names would take ten times the memory in every
@@ -51,7 +51,7 @@ class ClassFolders:
     files: np.ndarray
     labels: np.ndarray
     left_out: Counter[str]
-    beside: int = 0
+    unsorted: int = 0
     ranges: Ranges = pixels.USUAL
 
     def path(self, sample: int) -> Path:
@@ -76,8 +76,8 @@ def find(root: Path, classes: tuple[str, ...] | None = None) -> ClassFolders:
     classes: the classes of the training part; some of them may have no images here. By default every folder is a
     class, and DataError is raised for a folder without images.
     """
-    if classes and (solved := _solved(root)):
-        return _labelled(root, solved, classes, Counter())
+    if classes and (solved := _kaggle_validation(root)):
+        return _labelled(root, solved, classes, Counter(), unsorted=0)
     by_class: dict[str, list[bytes]] = {}
     left_out: Counter[str] = Counter()
     for name, folders in _class_folders(root).items():
@@ -96,16 +96,16 @@ def find(root: Path, classes: tuple[str, ...] | None = None) -> ClassFolders:
 
 
 def _labelled(
-    root: Path, groups: dict[str, list[bytes]], classes: tuple[str, ...] | None, left_out: Counter[str], beside: int = 0
+    root: Path, groups: dict[str, list[bytes]], classes: tuple[str, ...] | None, left_out: Counter[str], unsorted: int
 ) -> ClassFolders:
-    """Return the images that were found of each class. Raises DataError for a class that is not in `classes`."""
+    """Build `ClassFolders` from the files of each class. Raises DataError for a class that is not in `classes`."""
     names = classes or tuple(groups)
     if unknown := [name for name, images in groups.items() if images and name not in names]:
         raise DataError(f"{root} has images of {_abridged(unknown)}, but the training set only of {_abridged(names)}")
     by_class = [groups.get(name, []) for name in names]
     labels = np.repeat(np.arange(len(names)), [len(images) for images in by_class])
     files = np.array([name for images in by_class for name in images])
-    return ClassFolders(root, names, files, labels, left_out, beside)
+    return ClassFolders(root, names, files, labels, left_out, unsorted)
 
 
 def find_parts(data_dir: Path, heldout: tuple[str, ...] = HELDOUT) -> tuple[ClassFolders, ClassFolders]:
@@ -131,8 +131,8 @@ def find_parts(data_dir: Path, heldout: tuple[str, ...] = HELDOUT) -> tuple[Clas
 def remarks(train: ClassFolders, heldout: ClassFolders) -> Iterator[str]:
     """Yield a line for the user about each kind of file that was left out, and about missing held-out classes."""
     for part in (train, heldout):
-        if part.beside:
-            yield f"{part.root}: left out {part.beside:,} images in no class folder: they belong in {part.root}/CLASS/"
+        if count := part.unsorted:
+            yield f"{part.root}: left out {count:,} images in no class folder: they belong in {part.root}/CLASS/"
         if part.left_out:
             yield f"{part.root}: left out files without an image suffix: {_counts_by_suffix(part.left_out)}"
     if missing := sorted(set(range(len(train.classes))) - set(np.unique(heldout.labels).tolist())):
@@ -153,7 +153,7 @@ def _class_folders(root: Path) -> dict[str, list[str]]:
     try:
         names = sorted(entry.name for entry in os.scandir(root) if entry.is_dir() and not _is_left_out(entry.path))
     except OSError as error:
-        _refuse(error)
+        _raise_unreadable(error)
     if not names:
         raise DataError(f"{root} has no class folders: {_advice(root)}")
     folders: dict[str, list[str]] = {}
@@ -190,7 +190,7 @@ def _names_of_images(root: Path) -> list[bytes]:
     return [os.fsencode(name) for name in names if name.lower().endswith(SUFFIXES) and not is_litter(name)]
 
 
-def _solved(root: Path) -> dict[str, list[bytes]]:
+def _kaggle_validation(root: Path) -> dict[str, list[bytes]]:
     """Return ImageNet's validation images by class, if they lie in `root` itself and Kaggle's table is above it."""
     table = next((path for folder in [*root.absolute().parents][:4] if (path := folder / SOLUTION).is_file()), None)
     if table is None or any(entry.is_dir() for entry in os.scandir(root)):
@@ -203,7 +203,7 @@ def _images_below(root: Path, folders: list[str]) -> tuple[list[bytes], Counter[
     images = []
     others: Counter[str] = Counter()
     for folder in folders:
-        for below, inner, names in os.walk(root / folder, onerror=_refuse, followlinks=True):
+        for below, inner, names in os.walk(root / folder, onerror=_raise_unreadable, followlinks=True):
             inner[:] = [name for name in inner if not _is_left_out(f"{below}/{name}")]
             place = os.path.relpath(below, root)
             for name in names:
@@ -231,14 +231,14 @@ def _annotated(images: list[bytes], table: Path) -> dict[str, list[bytes]]:
 def _is_left_out(folder: str) -> bool:
     """Return whether a folder is litter, or a link back to a folder that it is in.
 
-    `ln -s DIR LINK` makes such a link in DIR when it is given a second time. Its images would be found 40 times.
+    Running `ln -s DIR LINK` twice creates such a link in DIR. Its images would be found 40 times.
     """
     if is_litter(os.path.basename(folder)):
         return True
     return os.path.islink(folder) and any(map(Path(folder).samefile, Path(folder).absolute().parents))
 
 
-def _refuse(error: OSError) -> NoReturn:
+def _raise_unreadable(error: OSError) -> NoReturn:
     raise DataError(f"{error.filename} cannot be read ({error.strerror})") from error
 
 

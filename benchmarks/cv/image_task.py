@@ -34,7 +34,7 @@ EVALUATION_PIXELS = {"cpu": 2**19, "cuda": 2**23}  # in a held-out batch: 512 im
 
 MAX_CHANGE = 10, 0.05  # by how many images, or by which share of them, a data set may change before a run is resumed
 
-TOP5_CLASSES = 100  # the top-5 error is reported from this many classes on; with fewer it says little
+TOP5_CLASSES = 100  # the top-5 error is reported from this many classes on; with fewer it is uninformative
 
 SYNTHETIC_HELDOUT = 1_000  # images: few, because synthetic data serve to measure the speed of training
 
@@ -114,7 +114,7 @@ class ImageTask(Task):
                 log.warning(line)
         if self.classes >= TOP5_CLASSES:
             self.other_errors = ("top5",)
-        models.check(**self._model_arguments())  # here a bad option is still reported in one line
+        models.check(**self._model_arguments())  # fail early, while a bad option is still a one-line error
         self.pretrained = pretrained = recipe.model_options.get("pretrained", False)
         self.network = models.called(recipe.model, self.size, pretrained)
         statistics = models.statistics(recipe.model, self.channels) if pretrained else (data_set.mean, data_set.std)
@@ -162,7 +162,7 @@ class ImageTask(Task):
             if not self.options.in_memory:
                 from benchmarks.cv.on_disk import OnDiskImages  # here because it imports torchvision: two seconds
 
-                # Asynchronous learners take batches from a shared counter: no other can take what one prefetches
+                # Asynchronous learners share a batch counter, so a slow one holds back the batches it prefetches
                 ahead = 1 if ALGORITHMS[self.recipe.algo].asynchronous else 2
                 return OnDiskImages(part, self.size, self.options.workers, ahead, pin=self.recipe.device == "cuda")
             part = DecodedFolders(part, self.size, cut=True)

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from benchmarks.cache import cache_folder, found_or_made, key_of
+from benchmarks.cache import cache_folder, key_of, load_or_create
 from benchmarks.cv.augment import CropAndFlip
 from benchmarks.cv.images import BatchRequest, Images
 
@@ -61,17 +61,17 @@ class InMemoryImages(Images):
 
 
 class RandomImages(InMemoryImages):
-    """Random images in the shape of a data set, to measure speed: `samples` of them, of which `DIFFERENT` differ.
+    """Random images in the shape of a data set, to measure speed: `samples` of them, of which `DISTINCT` differ.
 
     Each distinct image has a fixed random class, so that the classes can be learned.
     """
 
-    DIFFERENT = 500
+    DISTINCT = 500
 
     def __init__(self, samples: int, classes: int, shape: tuple[int, int, int], augmentation: CropAndFlip) -> None:
         rng = np.random.default_rng(0)  # the same images for the training and the held-out part
-        pixels = rng.integers(0, 256, (min(samples, self.DIFFERENT), *shape), np.uint8)
-        labels = rng.integers(0, classes, self.DIFFERENT)
+        pixels = rng.integers(0, 256, (min(samples, self.DISTINCT), *shape), np.uint8)
+        labels = rng.integers(0, classes, self.DISTINCT)
         super().__init__(Decoded(pixels, labels[np.arange(samples) % len(pixels)]), augmentation)
 
     def _rows(self, samples: np.ndarray) -> np.ndarray:
@@ -91,7 +91,7 @@ def load(source: Source, name: str, cache: Path | None = None) -> Decoded:
         log.info("decoding the images of %s, once for all runs, into %s", name, cache)
         _write(folder, source.read())
 
-    return found_or_made(folder, lambda: _map(folder), decode, "decoded images to the cache")
+    return load_or_create(folder, lambda: _map(folder), decode, "decoded images to the cache")
 
 
 def _map(folder: Path) -> Decoded | None:

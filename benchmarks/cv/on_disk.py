@@ -54,7 +54,7 @@ class Decoder(Dataset):
         self.for_evaluation, self.for_training = evaluation_view(size), training_view(size)
 
     def __getitem__(self, request: BatchRequest) -> DecodedBatch | DataError:
-        """Return the batch, or the error: raised in a worker, its reason would be hidden in two tracebacks."""
+        """Return the batch, or the error. Raising it in a worker would bury its message in two tracebacks."""
         samples, images, damaged = [], [], []
         for sample in request.samples:
             try:
@@ -118,7 +118,7 @@ class OnDiskImages(Images):
             with sparing_children():
                 batches = iter(loader)
             yield from map(self._checked, batches)
-        except (OSError, EOFError) as error:  # raised if the worker died while it sent a batch; else a RuntimeError is
+        except (OSError, EOFError) as error:  # a worker died while sending; other deaths raise RuntimeError
             raise RuntimeError(f"a DataLoader worker exited unexpectedly while it sent a batch ({error})") from error
         self._idle.append((loader, sampler))
 

@@ -1,4 +1,4 @@
-"""Time training steps on images: `benchmarks/speed.py` says how, and so does --help."""
+"""Time training steps on images. See --help or `benchmarks/speed.py`."""
 
 import sys
 from pathlib import Path

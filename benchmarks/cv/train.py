@@ -17,7 +17,7 @@ sys.path.insert(0, str(HERE.parents[1]))
 from benchmarks import early  # noqa: E402
 
 if __name__ == "__main__":
-    early.answer(__doc__, "mnist", "train", images=True)
+    early.check_arguments(__doc__, "mnist", "train", images=True)
 
     from benchmarks.cv.tasks import TASKS
     from horovod_dpsgd.training import main

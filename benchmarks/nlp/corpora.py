@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.cache import alone_in, cache_folder
+from benchmarks.cache import cache_folder, locked
 from benchmarks.nlp import layouts
 from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
@@ -35,7 +35,7 @@ WIKITEXT_HELP = (
 @dataclass(frozen=True)
 class Corpus:
     """title: its name in results (empty: the folder's name); folders: where it may be, below --data-dir; words: the
-    minimum number of words, so that no other text is taken for it; help: where to get it."""
+    minimum number of words, to reject other texts given by mistake; help: where to get it."""
 
     title: str
     folders: tuple[str, ...] = ()
@@ -108,7 +108,7 @@ def _fetched(on_the_hub: tuple[str, str], may_fetch: bool) -> Path | None:
     """
     folder = cache_folder("texts") / on_the_hub[1]
     if may_fetch:
-        with alone_in(folder):
+        with locked(folder):
             for part in layouts.NAMES:
                 if not (folder / f"{part}.txt").is_file():
                     rows = _rows(on_the_hub, "validation" if part == "valid" else part)

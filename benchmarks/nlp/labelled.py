@@ -56,7 +56,7 @@ def load(
         )
     if not heldout:
         raise DataError(f"{data}: no class has two different texts, so none can be held out")
-    for warning in labels.doubts(counts):
+    for warning in labels.class_warnings(counts):
         say(warning)
     return train, heldout, classes
 

@@ -60,7 +60,7 @@ def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
     return tuple(sorted(names, key=int) if all(name.removeprefix("-").isdecimal() for name in names) else names)
 
 
-def doubts(counts: Counter[str]) -> Iterator[str]:
+def class_warnings(counts: Counter[str]) -> Iterator[str]:
     """Yield a warning for each reason to suspect that some of these classes are not meant as classes."""
     names, largest = sorted(counts, key=str.casefold), max(counts.values())
     words = [name for name in names if not NUMBER.fullmatch(name)]

@@ -25,9 +25,9 @@ from horovod_dpsgd.training import Batch, Order, Recipe, Score, Task
 EVALUATION_LOGITS = {"cpu": 2**24, "cuda": 2**28}  # in a held-out batch
 SYNTHETIC_VOCABULARY = 28_996  # if the recipe does not set data_options.vocabulary
 SYNTHETIC_BLOCKS = 20_000
-DIFFERENT = 500  # distinct ones among them
+DISTINCT = 500  # distinct ones among them
 SYNTHETIC_HELDOUT = 64
-HELD_OUT = 0.05  # of a text that has no other part than the training part
+HELD_OUT = 0.05  # share of the training text that is held out if there is no validation file
 
 
 class DataOptions(Options):
@@ -114,8 +114,8 @@ class LanguageTask(Task):
         if options.vocabulary and not options.tokenizer:
             if may_fetch and self.pretrained:
                 say(
-                    "the pretrained weights know other tokens than those of this text: use the model's own tokenizer "
-                    "by --set data_options.vocabulary=null"
+                    "the pretrained weights were trained with a different tokenizer: use the model's own tokenizer "
+                    "with --set data_options.vocabulary=null"
                 )
             return TrainedTokenizer(texts.train, options.vocabulary)
         if options.tokenizer and not options.vocabulary:
@@ -128,7 +128,7 @@ class LanguageTask(Task):
         vocabulary = self.options.vocabulary or SYNTHETIC_VOCABULARY
         train, heldout = (
             _random_tokens(blocks * self.options.block_size, vocabulary, seed)
-            for seed, blocks in enumerate((DIFFERENT, SYNTHETIC_HELDOUT))
+            for seed, blocks in enumerate((DISTINCT, SYNTHETIC_HELDOUT))
         )
         return train, heldout, "synthetic text"
 

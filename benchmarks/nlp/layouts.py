@@ -19,7 +19,7 @@ NAMES = {"train": ("train",), "valid": ("valid", "validation", "val", "dev"), "t
 HELD_OUT_NAME = re.compile(rf"(?<![a-z])({'|'.join(NAMES['valid'])}|test)(?![a-z])", re.IGNORECASE)
 SINGLE = ("wiki.{}.tokens", "wiki.{}.raw", "{}.txt", "{}.txt.gz")
 JSON_LINES = ("jsonl", "json", "ndjson", "jsonlines")
-KINDS: dict[str, type[Text]] = {  # by how names end; two ends are never mixed: they may be the same text
+KINDS: dict[str, type[Text]] = {  # by suffix; suffixes are never mixed, as the files may hold the same text
     ".parquet": TableText,
     ".arrow": TableText,
     **{f".{name}{packed}": JsonText for name in JSON_LINES for packed in ("", ".gz", ".zst")},
@@ -27,16 +27,16 @@ KINDS: dict[str, type[Text]] = {  # by how names end; two ends are never mixed: 
     ".txt.gz": PlainText,
     **{f".{name}{packed}": CsvText for name in ("csv", "tsv") for packed in ("", ".gz")},
 }
-ANY_NAME = (".parquet", ".jsonl", ".jsonl.gz")  # train_args.json is no text, and train_ids.txt is none either
+ANY_NAME = (".parquet", ".jsonl", ".jsonl.gz")  # train*SUFFIX is data, unlike train_args.json or train_ids.txt
 END = re.compile(rf"({'|'.join(map(re.escape, KINDS))})$", re.IGNORECASE)
 SHARD = re.compile(r"(?P<set>.*?)(?P<number>\d+)-of-(?P<all>\d+)(-[\da-f]+)?\.")  # older names also have a checksum
-NUMBERED = r"([-_.]?\d+(-of-\d+)?(-[\da-f]+)?)?"  # what may follow the part in a name that begins with something else
+NUMBERED = r"([-_.]?\d+(-of-\d+)?(-[\da-f]+)?)?"  # an optional shard number, as in c4-train.00000-of-01024
 COPY = re.compile(r"( \(\d+\)| - copy( \(\d+\))?| copy( \d+)?)(?=\.)", re.IGNORECASE)  # names of second downloads
 ABOUT = re.compile(r"(read.?me|licen[cs]e|copying|citation|changelog)\b", re.IGNORECASE)  # texts about a data set
-ADDRESS = re.compile(r"(\S+\s+)?((\w+://|www\.)\S+|\S*/\S+\.\w{2,5})(\s+\S+)?")  # of a page or a file
+ADDRESS = re.compile(r"(\S+\s+)?((\w+://|www\.)\S+|\S*/\S+\.\w{2,5})(\s+\S+)?")  # a URL or a file path
 NUMBERS = re.compile(r"[-\d.,;\[\]]+")
-INSPECTED = 100  # lines of a file, which is no text if they all have addresses or numbers
-MAX_CHARACTERS = 2_000  # characters of such a line
+INSPECTED = 100  # lines read to detect files that hold only URLs, paths or numbers
+MAX_CHARACTERS = 2_000  # inspected per line
 LEVELS = 4  # of folders: the hub's cache, a data set in it, its snapshot, a configuration
 SHOWN = 5  # names in a message
 LISTED = 20  # names in the list of the files that a run has read
@@ -50,8 +50,9 @@ class Part(NamedTuple):
 
 
 def home(data_dir: Path, names: Sequence[str], about: re.Pattern[str] = ABOUT) -> tuple[Path, Part] | None:
-    """Return the folder that holds a training part, and the part: a folder of these names, `data_dir`, or the only one
-    further below. about: as in `find`.
+    """Return the folder that holds the training files, and these files. about: as in `find`.
+
+    Each level below `data_dir` is searched in turn, folders called one of `names` first.
 
     Data sets of the hub lie some folders deep: HUB/datasets--OWNER--NAME/snapshots/COMMIT/CONFIGURATION in its cache,
     and DIR/CONFIGURATION after a download to DIR. Raises DataError if several folders hold a text.
@@ -96,16 +97,16 @@ def find(folder: Path, part: str, about: re.Pattern[str] = ABOUT) -> Part | None
     for base, name in places:
         for pattern in SINGLE:
             path = base / pattern.format(name)
-            if path.is_file() and not _is_list(path):
+            if path.is_file() and not _is_url_list(path):
                 return _single(path)
-        beside = _by_end(path for path in files[base] if path.name.startswith(name))
-        below = _by_end(_below(base / name))
+        beside = _by_suffix(path for path in files[base] if path.name.startswith(name))
+        below = _by_suffix(_below(base / name))
         for end, kind in KINDS.items():
             named = beside[end] if end in ANY_NAME else ()
             if text := _checked(named, kind, about) or _checked(below[end], kind, about):
                 return text
     for base, name in places:
-        for end, paths in _by_end(files[base]).items():
+        for end, paths in _by_suffix(files[base]).items():
             if text := _checked(_named(paths, name, end), KINDS[end], about):
                 return text
     return None
@@ -126,20 +127,20 @@ def only_table(place: Path) -> Part | None:
 
 def tables(place: Path) -> list[Table]:
     """Return each table in a folder, or the one that `place` is."""
-    by_end = _by_end(path for path in _entries(place) or [place] if path.is_file())
-    return [kind((path,)) for end, paths in by_end.items() if issubclass(kind := KINDS[end], Table) for path in paths]
+    groups = _by_suffix(path for path in _entries(place) or [place] if path.is_file())
+    return [kind((path,)) for end, paths in groups.items() if issubclass(kind := KINDS[end], Table) for path in paths]
 
 
 def _single(path: Path) -> Part:
     """Return the part in one file. The usual scripts for enwik8 and text8 encode it, and keep the text in NAME.raw."""
-    text, raw = PlainText((_followed(path),)), path.with_name(f"{path.name}.raw")
+    text, raw = PlainText((_resolve_link(path),)), path.with_name(f"{path.name}.raw")
     if raw.is_file() and (code := encoded_as(text)):
-        return Part(PlainText((_followed(raw),)), (f"{path} holds {code}, not text: {raw.name} is used",))
+        return Part(PlainText((_resolve_link(raw),)), (f"{path} holds {code}, not text: {raw.name} is used",))
     return Part(text)
 
 
 def encoded_as(text: Text) -> str | None:
-    """Return what the beginning of a text holds in place of words; None if it has words."""
+    """Return "numbers" or "single letters" if the text begins with only those, and None for ordinary text."""
     words = " ".join(_first_lines(text)).split()
     if words and all(map(NUMBERS.fullmatch, words)):
         return "numbers"
@@ -153,13 +154,13 @@ def _first_lines(text: Text) -> list[str]:
         return []
 
 
-def _by_end(files: Iterable[Path]) -> dict[str, list[Path]]:
-    """Return the files of each end of names in `KINDS`, in their order."""
-    by_end: dict[str, list[Path]] = {end: [] for end in KINDS}
+def _by_suffix(files: Iterable[Path]) -> dict[str, list[Path]]:
+    """Group the files by their suffix in `KINDS`, keeping their order."""
+    by_suffix: dict[str, list[Path]] = {end: [] for end in KINDS}
     for path in files:
         if match := END.search(path.name):
-            by_end[match[0].lower()].append(path)
-    return by_end
+            by_suffix[match[0].lower()].append(path)
+    return by_suffix
 
 
 def _named(files: Iterable[Path], name: str, end: str) -> list[Path]:
@@ -181,7 +182,7 @@ def _checked(paths: Iterable[Path], kind: type[Text], about: re.Pattern[str]) ->
     left_out: dict[str, list[Path]] = defaultdict(list)
     kept = []
     for path in sorted(paths, key=lambda path: path.parts):  # comparing paths themselves takes ten times as long
-        if kind is PlainText and (about.match(path.name) or _is_list(path)):
+        if kind is PlainText and (about.match(path.name) or _is_url_list(path)):
             left_out["which are not part of the text"].append(path)
         elif _is_copy(path):
             left_out["copies of others"].append(path)
@@ -192,14 +193,14 @@ def _checked(paths: Iterable[Path], kind: type[Text], about: re.Pattern[str]) ->
     remarks = [
         f"{some[0].parent}: left out {abridged([path.name for path in some])}, {why}" for why, some in left_out.items()
     ]
-    return Part(kind(tuple(map(_followed, kept))), (*remarks, *_missing(kept)))
+    return Part(kind(tuple(map(_resolve_link, kept))), (*remarks, *_missing(kept)))
 
 
 def _missing(paths: Sequence[Path]) -> Iterator[str]:
     """Yield a line for each set of numbered files that is incomplete.
 
-    Raises DataError if there are two sets in place of one. A data set that is uploaded again in another number of files
-    leaves the old ones beside them where it was downloaded before, and each has the whole text.
+    Raises DataError if there are two sets. That happens when a data set is resharded and downloaded again into the same
+    folder: the old shards remain, and each set has the whole text.
     """
     sets: dict[Path, dict[int, dict[int, Path]]] = defaultdict(lambda: defaultdict(dict))
     for path in paths:
@@ -227,8 +228,8 @@ def _is_copy(path: Path) -> bool:
     return original.is_file() and filecmp.cmp(original, path, shallow=False)
 
 
-def _is_list(path: Path) -> bool:
-    """Return whether a file lists addresses, as those of the pages that the texts beside it are from."""
+def _is_url_list(path: Path) -> bool:
+    """Return whether a file is a list of URLs or paths, such as the sources of the texts next to it."""
     with path.open("rb") as file:
         if b"/" not in file.read(MAX_CHARACTERS):  # a quick answer for a hundred thousand small files
             return False
@@ -236,9 +237,11 @@ def _is_list(path: Path) -> bool:
     return bool(lines) and all(map(ADDRESS.fullmatch, lines))
 
 
-def _followed(path: Path) -> Path:
-    """Return the file itself, or where it points if it is a link in the hub's cache that was copied as a text: by git
-    or zip, or to a disk that has no links."""
+def _resolve_link(path: Path) -> Path:
+    """Resolve a symlink of the hub's cache that has become a text file holding its target. Return other paths as is.
+
+    git, zip and file systems without symlinks make such copies.
+    """
     if "snapshots" not in path.parts or path.is_symlink():
         return path
     with path.open("rb") as file:
@@ -255,7 +258,7 @@ def _entries(folder: Path) -> list[Path]:
 
 
 def _folders(folder: Path) -> list[Path]:
-    """Return the folders in a folder that may hold a text. Of a data set in the hub's cache, that is its version."""
+    """Return the folders in a folder that may hold a text. In the hub's cache that is the current snapshot."""
     snapshots, newest = folder / "snapshots", folder / "refs" / "main"
     if snapshots.is_dir():
         current = snapshots / newest.read_text().strip() if newest.is_file() else snapshots
@@ -278,7 +281,7 @@ def _below(folder: Path) -> Iterator[Path]:
 
 
 def _saved(folder: Path) -> list[str]:
-    """Return the files that `save_to_disk` has written, by its list: `map` leaves others there, with the same rows."""
+    """Return the files that `save_to_disk` lists in state.json. `map` leaves cache files with the same rows there."""
     path = folder / "state.json"
     try:
         return [file["filename"] for file in json.loads(text_files.read(path))["_data_files"]]

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.cache import cache_folder, found_or_made, key_of
+from benchmarks.cache import cache_folder, key_of, load_or_create
 from benchmarks.nlp.texts import Part, Text
 from benchmarks.nlp.tokenizing import Encoder, TokenizerSource
 from horovod_dpsgd.errors import DataError
@@ -69,7 +69,7 @@ def load(text: Text, tokenizing: TokenizerSource, name: str, verify: bool = True
     damaged or the cache cannot be written.
     """
     folder = cache_folder("tokens") / f"{name}-{key_of((FORMAT, text.state(), tokenizing.state()))}"
-    return found_or_made(
+    return load_or_create(
         folder,
         lambda: _map(folder, verify),
         lambda: _make(folder, text, tokenizing.encoder(), name),
@@ -132,7 +132,7 @@ class Progress:
 
 def _encode(folder: Path, text: Text, encoder: Encoder, dtype: np.dtype[Any], name: str) -> Progress:
     """Tokenize the text into the partial file, and continue if an earlier attempt was interrupted."""
-    done = _begun(folder, encoder.digest, dtype)
+    done = _saved_progress(folder, encoder.digest, dtype)
     say(f"tokenizing {name}, {text.characters:,} characters, once for all runs")
     todo = text.parts()
     earlier = sum(part.characters for part in islice(todo, done.parts))
@@ -157,7 +157,7 @@ def _encode(folder: Path, text: Text, encoder: Encoder, dtype: np.dtype[Any], na
     return done
 
 
-def _begun(folder: Path, tokenizer: str, dtype: np.dtype[Any]) -> Progress:
+def _saved_progress(folder: Path, tokenizer: str, dtype: np.dtype[Any]) -> Progress:
     """Return the progress of an earlier attempt, if it used the same tokenizer and its tokens are all on disk."""
     try:
         done = Progress(**json.loads((folder / PROGRESS).read_text()))

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from benchmarks.cache import alone_in, cache_folder, fingerprint, key_of
+from benchmarks.cache import cache_folder, fingerprint, key_of, locked
 from benchmarks.nlp.texts import Part, Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
@@ -30,7 +30,7 @@ FILE = "tokenizer.json"
 UNKNOWN = "<unk>"  # stands for rare words in WikiText
 NEWLINE = "Ċ"  # "\n" in byte-level tokenizers
 LINE_ENDS = ("[SEP]", "</s>", "<|endoftext|>")  # used as line ends with tokenizers that drop or do not know "\n"
-UNKNOWN_LETTER = "\ue000"  # for private use: in no text, and in no vocabulary
+UNKNOWN_LETTER = "\ue000"  # a private-use code point, which no vocabulary has
 
 
 class Encoder:
@@ -98,7 +98,7 @@ class TrainedTokenizer:
     def encoder(self) -> Encoder:
         library = _library()
         folder = cache_folder("tokenizers") / f"bpe-{self.vocabulary}-{key_of(self.state())}"
-        with alone_in(folder):
+        with locked(folder):
             try:
                 return Encoder(_read(folder / FILE))
             except DataError:  # missing or damaged
@@ -115,7 +115,7 @@ class TrainedTokenizer:
             show_progress=False,
         )
         say(f"training a tokenizer on {self.text.characters:,} characters, once for all runs")
-        with ExitStack() as after_reading:  # the library continues for as long again, on a large text
+        with ExitStack() as after_reading:  # on a large text, merging takes as long as reading
             tokenizer.train_from_iterator(self._read(after_reading), trainer)
         write_whole(path, tokenizer.to_str())
         return tokenizer

@@ -58,7 +58,7 @@ def _predict(args: argparse.Namespace) -> None:
         late = predicting.predict(fitted.cluster, jittered, ways)
         parts += [f"## With random delays of {100 * args.jitter:g}% on average", predicting.markdown(late)]
         predictions += late
-    parts += ["## Numbers of the model", predicting.numbers(fitted), LIMITS]
+    parts += ["## Parameters of the model", predicting.numbers(fitted), LIMITS]
     _write(args.output, "prediction.md", "\n\n".join(parts))
     _write(args.output, "prediction.csv", predicting.as_csv(predictions), say=False)
     figures.save(plots.scaling(predictions, predicting.heading(question, link)), args.output / "prediction")
@@ -83,7 +83,7 @@ def _cluster(measured: list[Lines], args: argparse.Namespace) -> tuple[FittedClu
 
 def _validate(args: argparse.Namespace) -> None:
     compared = validate.compare(_read(args.measurements))
-    parts = ["# The model beside what was measured", HOW_COMPARED, documents.errors(compared)]
+    parts = ["# The model compared with measurements", HOW_COMPARED, documents.errors(compared)]
     parts += ["## Steps", documents.steps(compared)]
     _write(args.output, "validation.md", "\n\n".join(parts))
     _write(args.output, "validation.csv", _as_csv(compared), say=False)
@@ -110,7 +110,7 @@ def _mixing(args: argparse.Namespace) -> None:
     lacking = [mixing_speed.missing(name, args.learners[-1], args.per_node) for name in names]
     parts += [f"Not shown: {reason}." for reason in lacking if reason]
     if rows := [row for lines in _read(args.measurements or []) for row in lines.rows if "distance" in row]:
-        parts += ["## Beside real training", CONSENSUS, documents.measured_agreement(rows)]
+        parts += ["## Compared with real training", CONSENSUS, documents.measured_agreement(rows)]
     _write(args.output, "mixing.md", "\n\n".join(parts))
     figures.save(plots.mixing_at_scale(names, args.learners, args.per_node), args.output / "mixing")
 
@@ -120,7 +120,7 @@ def _delays(args: argparse.Namespace) -> None:
     topologies = ["matching", "ring", "complete"]
     parts = ["# Delays and waiting", JITTER, documents.jitter(JITTERS, JITTERED, topologies)]
     if rows := [row for lines in _read(args.measurements or []) for row in lines.rows if "even_seconds" in row]:
-        parts += ["## Beside real learners", WAITING, documents.measured_waiting(rows)]
+        parts += ["## Compared with real learners", WAITING, documents.measured_waiting(rows)]
     parts += [f"## One of {n} learners is {late:g} computations late, once", DELAY]
     parts.append(documents.delay(n, late, STEPS_AFTER))
     _write(args.output, "delays.md", "\n\n".join(parts))
@@ -168,12 +168,12 @@ def _parser() -> RaisingParser:
     p.add_argument("--per-node", type=count, default=1, help="learners per node (default: %(default)s)")
     p.add_argument("--cores", type=count, help="cores or GPUs per node (default: as measured)")
     p.add_argument("--link", metavar="NAME_OR_RATE", help="a measured link, or a bandwidth such as 25gbit")
-    p.add_argument("--latency", type=amount, default=2e-5, metavar="SECONDS", help="its latency (%(default)s)")
+    p.add_argument("--latency", type=amount, default=2e-5, metavar="SECONDS", help="of the link (%(default)s)")
     p.add_argument("--jitter", type=amount, default=0.0, metavar="SIGMA", help="random delays, as in train.py")
     p.add_argument(
-        "--topology", choices=[way.method for way in OTHER_WAYS], nargs="+", default=[], help="also predict these"
+        "--topology", choices=[way.method for way in OTHER_WAYS], nargs="+", default=[], help="further topologies"
     )
-    p.add_argument("--spare-core", action="store_true", help="as with GPUs: communication slows no computation")
+    p.add_argument("--spare-core", action="store_true", help="assume that communication does not slow computation")
     _command(commands, "validate", _validate, "compare the model with every measurement")
     p = _command(commands, "mixing", _mixing, "spectral gap and consensus of each topology", needs_data=False)
     p.add_argument("--learners", type=numbers_of_learners, default="2..4096", help="default: %(default)s")

@@ -57,7 +57,7 @@ def agreement(names: Sequence[str], learners: Sequence[int], per_node: int) -> s
         return f"{mixing_speed.spectral_gap(name, n, per_node):.2g}, {mixing_speed.spread(name, n, per_node):.3g}"
 
     rows = [[str(n), *(cell(name, n) for name in names)] for n in learners]
-    columns = [f"{name}, {per_node} a node" if name == "hierarchical" else name for name in names]
+    columns = [f"{name}, {per_node} per node" if name == "hierarchical" else name for name in names]
     return table.markdown(["learners", *columns], rows)
 
 
@@ -67,7 +67,7 @@ def measured_agreement(measured: Sequence[Row]) -> str:
     for row in sorted(measured, key=lambda row: row["learners"]):
         numbers = f"{row['distance']:.4g}", f"{row['ratio']:.3f}", f"{row['predicted']:.3f}"
         rows.append([str(row["learners"]), row["topology"], *numbers, off_by(row["predicted"], row["ratio"])])
-    header = ["learners", "topology", "consensus distance", "over that of complete", "predicted", "error"]
+    header = ["learners", "topology", "consensus distance", "relative to complete", "predicted", "error"]
     return table.markdown(header, rows)
 
 
@@ -107,4 +107,4 @@ def delay(n: int, late: float, steps: Sequence[int]) -> str:
         mean = float(np.mean(simulated[:, t]))
         rows.append([str(t), *(f"{100 * a:.1f} ({100 * b:.1f})" for a, b in pairs), f"{mean:.2f}", f"{late:g}"])
     columns = [f"% late by {late - g:g} or more" for g in range(1, waves + 1)]
-    return table.markdown(["steps after", *columns, "mean delay", "SSGD's: all"], rows)
+    return table.markdown(["steps after", *columns, "mean delay", "delay with SSGD"], rows)

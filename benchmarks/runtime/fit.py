@@ -1,4 +1,4 @@
-"""Fit the numbers of a cluster to the JSON lines of `benchmarks/comm`.
+"""Fit the parameters of a cluster to the JSON lines of `benchmarks/comm`.
 
 A time is a start-up time plus a time per byte, neither below 0. The fit minimizes the squared logarithms of the ratios
 of predicted to measured times, because a microsecond matters for 1 KB and not for 44 MB. Assumptions that replace
@@ -24,12 +24,12 @@ EXPONENTS = np.arange(0.5, 3.01, 0.125)  # candidates for `Shared.exponent`
 BETWEEN, STEPS_BETWEEN = "exchange-two-hosts", "step-two-hosts"  # prefixes of the names of measurements between nodes
 IN_ALL_REDUCE = 2.0  # messages in sequence, for two learners
 NO_LINK = Cost(0.0, 0.0)
-LINK, THREAD, DRIVING = "a link", "Horovod's thread", "driving messages"  # keys of `FittedCluster.sources`
+LINK, THREAD, DRIVING = "a link", "Horovod's thread", "CPU cost of messages"  # keys of `FittedCluster.sources`
 
 
 @dataclass
 class FittedCluster:
-    """A cluster, the files that each of its numbers comes from, and assumptions for what was not measured."""
+    """A cluster, the files that each parameter was fitted to, and assumptions for what was not measured."""
 
     cluster: Cluster
     sources: dict[str, str]
@@ -38,14 +38,14 @@ class FittedCluster:
     def assume_link(self, link: str, cost: Cost) -> None:
         """Give the cluster a link of this cost. `agreement` remains as measured over another link."""
         self.cluster.link = self.cluster.link_all_reduce = cost
-        self.sources = {"agreement to all-reduce" if what == LINK else what: of for what, of in self.sources.items()}
+        self.sources = {"all-reduce negotiation" if what == LINK else what: of for what, of in self.sources.items()}
         self.assumed.append(f"a link of {link}, fully used, and {cost.start:g} s for a message to start")
 
     def assume_spare_core(self) -> None:
-        """Let the cluster compute on other processors than it communicates, such as accelerators."""
+        """Assume that computation and communication use different processors, as with GPUs."""
         self.cluster = replace(self.cluster, driving=0.0, background=1.0, overlap=1.0)
         self.sources = {what: of for what, of in self.sources.items() if what not in (THREAD, DRIVING)}
-        self.assumed.append("a core to spare: driving messages and Horovod's thread cost no computation")
+        self.assumed.append("a spare core: messages and Horovod's thread do not slow down computation")
 
 
 def read(folder: Path) -> list[Lines]:
@@ -119,11 +119,11 @@ def cluster(measured: Sequence[Lines], per_node: int, link: str | None = None, n
     exchanges = [lines for lines in measured if lines.about.get("bench") == "exchange"]
     local = [lines for lines in exchanges if not lines.between_nodes]
     if not rows_of(local, GOSSIP):
-        raise UserError("no exchange on one node was measured: run.py --only 'exchange-n*' does")
+        raise UserError("no exchange on one node was measured: run benchmarks/comm/run.py --only 'exchange-n*'")
     cores = local[0].cores
     sources, assumed = {"an exchange on a node": ", ".join(lines.name for lines in local)}, []
     if not rows_of(exchanges, HOROVOD):
-        assumed.append("Horovod was not measured: its all-reduce is taken to be MPI's")
+        assumed.append("Horovod was not measured: its all-reduce is assumed to be as fast as MPI's")
     shared = on_one_node(rows_of(local, HOROVOD) or rows_of(local, MPI_ALL_REDUCE), cores)
     cluster = Cluster(per_node, cores, on_one_node(rows_of(local, GOSSIP), cores), shared, NO_LINK, NO_LINK)
     remote = _between(exchanges, link)
@@ -159,7 +159,7 @@ def _between(exchanges: Sequence[Lines], link: str | None) -> Lines | None:
     if link not in remote:
         known = ", ".join(map(repr, remote)) or "none"
         raise UserError(
-            f"no exchange over a link {link!r} was measured, and it is not a rate such as 25gbit; there is {known}"
+            f"no exchange over a link {link!r} was measured, and it is not a rate such as 25gbit; measured: {known}"
         )
     return remote[link]
 
@@ -171,7 +171,7 @@ def _fit_thread(fitted: FittedCluster, measured: Sequence[Lines]) -> None:
     local = [row for row in ours if row["nodes"] == 1]
     if not local:
         fitted.assumed.append(
-            "no SSGD steps were measured: Horovod's thread costs nothing, and all-reduces hide as far as they can"
+            "no SSGD steps were measured: Horovod's thread is free, and all-reduces overlap with the backward pass"
         )
         return
     shares = []
@@ -183,7 +183,7 @@ def _fit_thread(fitted: FittedCluster, measured: Sequence[Lines]) -> None:
     if shares:
         fitted.cluster.overlap = float(np.clip(np.median(shares), 0, 1))
     else:
-        fitted.assumed.append("no all-reduce was short enough to hide: shorter ones hide as far as they can")
+        fitted.assumed.append("no measured all-reduce fit into the backward pass: shorter ones overlap with it fully")
     fitted.cluster.background = max(1.0, float(np.median([row["background_cost"] for row in ours])))
     fitted.sources[THREAD] = f"{len(ours)} rows of step-*"
 
@@ -191,7 +191,7 @@ def _fit_thread(fitted: FittedCluster, measured: Sequence[Lines]) -> None:
 def _fit_driving(fitted: FittedCluster, measured: Sequence[Lines], link: str) -> None:
     """Fit `driving` to steps of DPSGD over the same link.
 
-    It is what such a step takes beyond a local one and the communication that the learner waited for.
+    It is the step time minus that of a local step, and minus the communication that the learner waited for.
     """
     rows = [row for lines in measured if lines.name == f"{STEPS_BETWEEN}{link}" for row in lines.rows]
     lost = [
@@ -203,4 +203,4 @@ def _fit_driving(fitted: FittedCluster, measured: Sequence[Lines], link: str) ->
         fitted.cluster.driving = float(np.median(lost))
         fitted.sources[DRIVING] = f"{STEPS_BETWEEN}{link}"
     else:
-        fitted.assumed.append("what driving messages costs was not measured over this link: nothing")
+        fitted.assumed.append("messages cost no CPU time: that was not measured over this link")

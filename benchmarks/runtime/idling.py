@@ -26,7 +26,7 @@ import numpy as np
 from horovod_dpsgd import topology as topologies
 from horovod_dpsgd.topology import Complete, Exponential, Hierarchical, Matching, RandomRing, Ring
 
-MIN_STEPS, LEARNERS_STEPS = 600, 20_000  # least number of simulated steps, and of steps x learners
+MIN_STEPS, MIN_LEARNER_STEPS = 600, 20_000  # least number of simulated steps, and of steps x learners
 
 
 def harmonic(n: int) -> float:
@@ -70,28 +70,28 @@ class Times:
 
 
 def partners_by_step(name: str, n: int, per_node: int, rng: np.random.Generator) -> Iterator[np.ndarray]:
-    """Yield for step 0, 1, ... the partners of all learners, [partners, n]. A learner stands in for those it lacks.
+    """Yield for step 0, 1, ... the partners of all learners, [partners, n]. Rows are padded with the own rank.
 
     Random partners are drawn here for all learners at once: asking the topology for thousands would take minutes.
     """
     ranks = np.arange(n)
     while name in (Matching.name, RandomRing.name):
         if name == Matching.name:
-            neighbours = np.minimum(ranks ^ 1, n - 1)[None]
+            neighbors = np.minimum(ranks ^ 1, n - 1)[None]
         else:
-            neighbours = np.stack([np.roll(ranks, 1), np.roll(ranks, -1)])
-        order, partners = rng.permutation(n), np.empty_like(neighbours)
-        partners[:, order] = order[neighbours]
+            neighbors = np.stack([np.roll(ranks, 1), np.roll(ranks, -1)])
+        order, partners = rng.permutation(n), np.empty_like(neighbors)
+        partners[:, order] = order[neighbors]
         yield partners
     topology = topologies.create(name, n, node_of=(ranks // per_node).tolist())
 
-    def asked(step: int) -> np.ndarray:
+    def partners_at(step: int) -> np.ndarray:
         rows = [topology.partners(step, rank) or [rank] for rank in range(n)]
         most = max(map(len, rows))
         return np.array([row + [rank] * (most - len(row)) for rank, row in enumerate(rows)]).T
 
-    repeats = name in (Ring.name, Exponential.name)  # of other topologies that is not known
-    yield from cycle(map(asked, range(topology.period))) if repeats else map(asked, count())
+    repeats = name in (Ring.name, Exponential.name)  # other topologies may not be periodic
+    yield from cycle(map(partners_at, range(topology.period))) if repeats else map(partners_at, count())
 
 
 def ends_of_steps(
@@ -127,7 +127,7 @@ def mean_step(
 
     per_node: default: all learners on one node. steps: by default more for fewer learners, as their mean varies more.
     """
-    steps = steps or max(MIN_STEPS, LEARNERS_STEPS // n)
+    steps = steps or max(MIN_STEPS, MIN_LEARNER_STEPS // n)
     rng = np.random.default_rng((0, n))
     computing = (1 + sigma * rng.exponential(size=n) for _ in range(steps))
     ends = [end.mean() for end in ends_of_steps(topology, n, per_node or n, times, computing, rng)]

@@ -27,7 +27,7 @@ from horovod_dpsgd.terminal.command_line import amount, count
 from horovod_dpsgd.training.delays import delay
 
 DPSGD = [("dpsgd", name) for name in ("matching", "ring", "complete", "hierarchical")]
-COMPARED = [("adpsgd", "matching"), *DPSGD, ("ssgd", "complete")]  # SSGD last, since Horovod's thread stays
+COMPARED = [("adpsgd", "matching"), *DPSGD, ("ssgd", "complete")]  # SSGD last: Horovod's thread keeps running
 
 
 def main() -> None:

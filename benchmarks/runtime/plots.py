@@ -16,7 +16,7 @@ from benchmarks.runtime.validate import ComparedTime
 from horovod_dpsgd.report.figures import plt
 
 # Okabe and Ito's palette is safe for color-blind readers; markers and line styles differ too.
-LOOKS: list[dict[str, Any]] = [
+LINE_STYLES: list[dict[str, Any]] = [
     {"color": "#D55E00", "linestyle": "--", "marker": "s"},
     {"color": "#CC79A7", "linestyle": "--", "marker": "D"},
     {"color": "#009E73", "linestyle": "-", "marker": "o"},
@@ -36,7 +36,7 @@ KINDS = {  # a word in the name of a group (the first match counts): its name in
     "Horovod": "all-reduces",
     "MPI": "other exchanges of two",
 }
-STYLES = {way.name: look for way, look in zip((*WAYS, *OTHER_WAYS), cycle(LOOKS), strict=False)}
+STYLES = {way.name: style for way, style in zip((*WAYS, *OTHER_WAYS), cycle(LINE_STYLES), strict=False)}
 
 
 def scaling(predictions: Sequence[Prediction], title: str) -> Figure:
@@ -45,15 +45,15 @@ def scaling(predictions: Sequence[Prediction], title: str) -> Figure:
     figure, axes = _panels(2, len(jitters), title)
     for row, jitter in zip(axes, jitters, strict=True):
         for name in dict.fromkeys(prediction.algorithm for prediction in predictions):
-            look = STYLES[name]
+            style = STYLES[name]
             points = [point for point in predictions if point.algorithm == name and point.jitter == jitter]
             n = [point.learners for point in points]
             label = name + (" (skips averages)" if any(point.averages < 1 for point in points) else "")
-            row[0].plot(n, [point.step_seconds for point in points], label=label, markersize=4, **look)
-            row[1].plot(n, [100 * point.efficiency for point in points], markersize=4, **look)
+            row[0].plot(n, [point.step_seconds for point in points], label=label, markersize=4, **style)
+            row[1].plot(n, [100 * point.efficiency for point in points], markersize=4, **style)
         delays = f", random delays of {100 * jitter:g}%" if jitter else ""
-        row[0].set(ylabel="seconds a step", yscale="log", title=f"step{delays}")
-        row[1].set(ylabel="% of n times one alone", ylim=(0, 105), title=f"scaling efficiency{delays}")
+        row[0].set(ylabel="seconds per step", yscale="log", title=f"step{delays}")
+        row[1].set(ylabel="% of linear scaling", ylim=(0, 105), title=f"scaling efficiency{delays}")
         for panel in row:
             _learners(panel, sorted({prediction.learners for prediction in predictions}))
     lines, names = axes[0][0].get_legend_handles_labels()
@@ -73,8 +73,8 @@ def agreement(compared: Sequence[ComparedTime]) -> Figure:
         for index, kind in enumerate(kinds):
             points = [(case.measured, getattr(case, value)) for case in chosen if _kind(case.group) == kind]
             if points:
-                look = {"color": f"C{index}", "marker": "osv^Dxp*"[index % 8], "markersize": 4, "linestyle": ""}
-                panel.plot(*zip(*points, strict=True), label=kind, **look)
+                style = {"color": f"C{index}", "marker": "osv^Dxp*"[index % 8], "markersize": 4, "linestyle": ""}
+                panel.plot(*zip(*points, strict=True), label=kind, **style)
         ends = [min(case.measured for case in compared), max(case.measured for case in compared)]
         panel.plot(ends, ends, color="gray", linewidth=0.8)
         panel.fill_between(ends, np.array(ends) / 2, np.array(ends) * 2, color="gray", alpha=0.15)
@@ -94,13 +94,13 @@ def mixing_at_scale(names: Sequence[str], learners: Sequence[int], per_node: int
     """Draw spectral gap and spread over the number of learners."""
     figure, axes = _panels(2, 1, "how fast learners agree")
     left, right = axes[0]
-    for name, look in zip(names, cycle(LOOKS), strict=False):
+    for name, style in zip(names, cycle(LINE_STYLES), strict=False):
         x = [n for n in learners if mixing_speed.missing(name, n, per_node) is None]
-        label = f"{name}, {per_node} a node" if name == "hierarchical" else name
-        left.plot(x, [mixing_speed.spectral_gap(name, n, per_node) for n in x], label=label, markersize=4, **look)
-        right.plot(x, [mixing_speed.spread(name, n, per_node) for n in x], markersize=4, **look)
+        label = f"{name}, {per_node} per node" if name == "hierarchical" else name
+        left.plot(x, [mixing_speed.spectral_gap(name, n, per_node) for n in x], label=label, markersize=4, **style)
+        right.plot(x, [mixing_speed.spread(name, n, per_node) for n in x], markersize=4, **style)
     left.set(yscale="log", ylabel="spectral gap, 1 - sqrt(contraction)")
-    right.set(yscale="log", ylabel="variance between learners / of an update's noise")
+    right.set(yscale="log", ylabel="variance between learners / variance of update noise")
     for panel in (left, right):
         _learners(panel, learners)
     lines, labels = left.get_legend_handles_labels()

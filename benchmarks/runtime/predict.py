@@ -74,10 +74,10 @@ def as_csv(predictions: Sequence[Prediction]) -> str:
 
 
 def numbers(fitted: FittedCluster) -> str:
-    """Return the cluster's numbers as a table, followed by their sources and the assumptions."""
+    """Return the cluster's parameters as a table, followed by their sources and the assumptions."""
     c = fitted.cluster
     rows = [
-        ["learners a node, cores of a node", f"{c.per_node}, {c.cores}"],
+        ["learners per node, cores per node", f"{c.per_node}, {c.cores}"],
         ["exchange inside a node", _cost(c.mixing.cost)],
         [
             "all-reduce inside a node, for each message and byte of a " + c.node_all_reduce.shape,
@@ -85,22 +85,22 @@ def numbers(fitted: FittedCluster) -> str:
         ],
         ["exchange between nodes", _cost(c.link)],
         ["all-reduce between nodes, for each message and byte", _cost(c.link_all_reduce)],
-        ["agreement to all-reduce", duration(c.agreement)],
-        ["driving messages, of the core that computes", f"{GB * c.driving:.2f} s for a GB sent or received"],
-        ["computation beside Horovod's thread", f"{c.background:.2f} times as long"],
-        ["share of an all-reduce beside the backward pass", f"{100 * c.overlap:.0f}%"],
+        ["all-reduce negotiation", duration(c.agreement)],
+        ["CPU cost of messages", f"{GB * c.driving:.2f} s per GB sent or received"],
+        ["computation while Horovod's thread runs", f"{c.background:.2f} times as long"],
+        ["share of an all-reduce that overlaps with the backward pass", f"{100 * c.overlap:.0f}%"],
     ]
     sources = [f"* {what}: fitted on {where}" for what, where in fitted.sources.items()]
     lines = sources + [f"* assumed: {assumption}" for assumption in fitted.assumed]
-    return table.markdown(["of the cluster", "is"], rows) + "\n\n" + "\n".join(lines)
+    return table.markdown(["parameter", "value"], rows) + "\n\n" + "\n".join(lines)
 
 
 def _cost(cost: Cost) -> str:
     if cost.per_byte == 0:
         return duration(cost.start)
-    return f"{duration(cost.start)} + {GB * cost.per_byte:.3g} s for a GB ({8 / cost.per_byte / 1e9:.3g} Gbit/s)"
+    return f"{duration(cost.start)} + {GB * cost.per_byte:.3g} s per GB ({8 / cost.per_byte / 1e9:.3g} Gbit/s)"
 
 
 def heading(question: Question, link: str) -> str:
     size = size_name(round(question.nbytes / 2**18) * 2**18) if question.nbytes >= 2**20 else size_name(question.nbytes)
-    return f"model of {size}, {duration(question.compute)} of computation a step, {link}"
+    return f"model of {size}, {duration(question.compute)} of computation per step, {link}"

@@ -20,7 +20,7 @@ import numpy as np
 from benchmarks.runtime import idling
 from benchmarks.runtime.idling import Times
 
-NEARLY = 1e-6  # computations: tolerance for rounding
+TOLERANCE = 1e-6  # computations: tolerance for rounding
 
 
 def simulated(topology: str, n: int, delay: float, steps: int, runs: int = 40, seed: int = 0) -> np.ndarray:
@@ -37,7 +37,7 @@ def simulated(topology: str, n: int, delay: float, steps: int, runs: int = 40, s
 
 def share_late(late: np.ndarray, least: float) -> np.ndarray:
     """Return the mean share of learners that are at least `least` late, [steps]."""
-    return np.mean(late >= least - NEARLY, axis=(0, 2))
+    return np.mean(late >= least - TOLERANCE, axis=(0, 2))
 
 
 def mean_field(n: int, waves: int, steps: int) -> np.ndarray:

@@ -4,7 +4,7 @@
     AD-PSGD    C + d + mix               a learner that would wait for the network skips the average, and its d
     SSGD       b C + max((1 - o) A, A - b C backward)     the all-reduce A overlaps with the backward pass
 
-C: seconds of a step without communication; d: computation time lost to driving messages, if no core is spare;
+C: seconds of a step without communication; d: CPU time spent on messages, if there is no spare core;
 b: slow-down of computation by Horovod's thread; o: share of an all-reduce that can overlap; backward: share of the
 backward pass. Waiting under jitter: idling.py.
 """
@@ -54,7 +54,7 @@ class Cluster:
     node_all_reduce: an all-reduce inside a node.
     link: from a node to the others, in both directions at once, as this library's exchange uses it.
     link_all_reduce: the same link as an all-reduce uses it.
-    agreement: seconds before an all-reduce begins, in which Horovod finds that all learners have the gradient.
+    agreement: seconds before an all-reduce begins, in which Horovod negotiates which gradients are ready.
     driving: seconds of computation lost per byte that a learner sends to another node, or receives from one.
     background: factor by which Horovod's thread slows down computation.
     overlap: share of an all-reduce that the backward pass can hide.
@@ -103,7 +103,7 @@ class Cluster:
         return [self.link.seconds(load * nbytes) if load else 0.0 for load in link_loads(topology, n, self.per_node)]
 
     def driving_seconds(self, topology: str, nbytes: float, n: int) -> float:
-        """Return the computation time that driving messages takes from a learner, per step on average."""
+        """Return the CPU time that a learner spends on messages, per step on average."""
         sent_and_received = 2 * nbytes * fmean(link_loads(topology, n, self.per_node))
         return self.driving * sent_and_received / min(n, self.per_node)
 

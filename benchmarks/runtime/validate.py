@@ -51,7 +51,7 @@ def compare(measured: Sequence[Lines]) -> list[ComparedTime]:
         if lines.about.get("bench") == "step_overhead":
             comparisons += _steps(lines, measured)
     if not comparisons:
-        raise UserError("the model predicts none of these measurements: make others by python benchmarks/comm/run.py")
+        raise UserError("the model predicts none of these measurements: run python benchmarks/comm/run.py")
     return comparisons
 
 

@@ -1,7 +1,7 @@
 """Compare training steps of this project's loop with the same steps in a bare PyTorch loop, with one learner.
 
 The loops alternate. Each round trains a new model for a number of steps. All that the loop does between the first and
-the last batch is timed: schedule, losses, divergence watch, log lines. Evaluation and checkpoints come at the end, and
+the last batch is timed: schedule, losses, divergence check, logging. Evaluation and checkpoints come at the end, and
 are not timed.
 """
 
@@ -33,35 +33,35 @@ UNTIMED = 2
 class Timed:
     """Records when each training batch of a task was requested, and how long it took to make.
 
-    The second is right only if no batches are made ahead.
+    The latter is correct only without prefetching.
     shares: for each run of our loop, the share of its timed steps spent on making batches.
     """
 
     def __init__(self, task: Task) -> None:
         self.task = task
-        self.moments: list[float] = []
+        self.request_times: list[float] = []
         self.shares: list[float] = []
         self._making: list[float] = []  # seconds for each batch
         self._batches = task.train_batches
         task.train_batches = self._train_batches  # type: ignore[method-assign]
 
     def _train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
-        self.moments, self._making = [], []
-        for batch in self._batches(self._noted(indices)):
-            self._making.append(time.perf_counter() - self.moments[-1])
+        self.request_times, self._making = [], []
+        for batch in self._batches(self._record_requests(indices)):
+            self._making.append(time.perf_counter() - self.request_times[-1])
             yield batch
 
-    def _noted(self, indices: Iterable[Tensor]) -> Iterator[Tensor]:
+    def _record_requests(self, indices: Iterable[Tensor]) -> Iterator[Tensor]:
         for chosen in indices:
             if torch.cuda.is_initialized():  # the kernels in the queue belong to earlier steps
                 torch.cuda.synchronize()
-            self.moments.append(time.perf_counter())
+            self.request_times.append(time.perf_counter())
             yield chosen
 
     @property
     def seconds(self) -> list[float]:
         """Return the seconds of each timed step."""
-        return [end - start for start, end in pairwise(self.moments[1:])]
+        return [end - start for start, end in pairwise(self.request_times[1:])]
 
     @property
     def seconds_a_step(self) -> float:

@@ -21,7 +21,7 @@ import psutil
 from horovod_dpsgd.job.learners import Learners
 
 MIN_ROUNDS = 3  # run even if the time budget is spent
-LEAD = 1e-3  # seconds a learner between agreeing on a start time and starting: sleeping learners have to wake up first
+START_DELAY = 1e-3  # seconds per learner between agreeing on a start time and starting, so that all can wake up
 
 Contender = Callable[[], object]
 
@@ -72,8 +72,8 @@ class Stopwatch:
     ) -> dict[str, Times]:
         """Return the seconds per call of each contender. A round is `calls` calls.
 
-        warm_up: untimed calls before the first round; lead: the same in every round. They fill the cache, and let a
-        contender begin in one call what the next one waits for.
+        warm_up: untimed calls before the first round; lead: untimed calls at the start of every round. They fill the
+        cache, and start the communication that the first timed call waits for.
         """
         start = time.perf_counter()
         for contender in contenders.values():
@@ -82,7 +82,7 @@ class Stopwatch:
         return self.in_rounds(timed, start)
 
     def in_rounds(self, contenders: Mapping[str, Callable[[], float]], start: float) -> dict[str, Times]:
-        """Return the seconds that contenders report of themselves. start: of the budget, by `time.perf_counter`."""
+        """Run contenders that return their own duration. start: the `time.perf_counter` at which the budget began."""
         rounds: list[list[float]] = []
         while len(rounds) < self.rounds:
             rounds.append([contender() for contender in contenders.values()])
@@ -102,12 +102,12 @@ class Stopwatch:
         return (time.perf_counter() - start) / max(1, calls)
 
     def start_together(self) -> float:
-        """Wait for a common start time and return it. After a mere barrier the last learner starts up to 1 ms late."""
+        """Wait for a common start time and return it. With only a barrier, a learner may start 1 ms late."""
         self.learners.barrier("the start of a round")
         if self.learners.size == 1 or not self.one_clock:
             return time.perf_counter()
         # perf_counter reads CLOCK_MONOTONIC, which all processes of a machine share
-        start: float = self.learners.broadcast(time.perf_counter() + LEAD * (2 + self.learners.size))
+        start: float = self.learners.broadcast(time.perf_counter() + START_DELAY * (2 + self.learners.size))
         now = time.perf_counter()
         time.sleep(max(0.0, start - now))
         return max(start, now)  # over a slow link the message may be late
@@ -120,7 +120,7 @@ def on_one_machine(learners: Learners) -> bool:
 
 
 def fits_in_memory(learners: Learners, nbytes: int) -> bool:
-    """Return whether every learner can have `nbytes`, with a margin for activations. Collective."""
+    """Return whether every learner can allocate `nbytes`, with a margin for activations. Collective."""
     sharing = learners.size if on_one_machine(learners) else learners.local_size
     return all(learners.gather(sharing * nbytes <= 0.7 * psutil.virtual_memory().available))
 

@@ -67,7 +67,7 @@ class Workload:
     def make_optimizer(self, weights: Iterable[Tensor]) -> torch.optim.Optimizer:
         """Return SGD, or AdamW for an MLP. Both are fused, as a slower update would make communication look cheap."""
         if self.name in MLPS:
-            return torch.optim.AdamW(weights, 1e-6, fused=True)  # so slowly that gradients never become denormal
+            return torch.optim.AdamW(weights, 1e-6, fused=True)  # a tiny learning rate avoids denormal gradients
         return torch.optim.SGD(weights, 0.001, 0.9, fused=True)
 
     def loss(self, model: nn.Module) -> Tensor:
@@ -89,7 +89,7 @@ def make(name: str, batch_size: int, image_size: int, seed: int) -> Workload:
 
 
 def maker(name: str) -> Callable[[], nn.Module]:
-    """Return what makes the model. Raises ValueError for an unknown name."""
+    """Return a function that builds the model. Raises ValueError for an unknown name."""
     if name == LANGUAGE_MODEL:
         return LanguageModel
     if width := MLPS.get(name):

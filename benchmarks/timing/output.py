@@ -120,7 +120,7 @@ def command(learners: int) -> str:
 
 @dataclass(frozen=True)
 class Lines:
-    """A file of a measurement. name: without .jsonl; about: its run; skipped: what could not be measured."""
+    """A parsed result file. name: without .jsonl; about: metadata of the run; skipped: what could not be measured."""
 
     name: str
     about: Row
@@ -129,7 +129,7 @@ class Lines:
 
     @classmethod
     def parse(cls, text: str, file: Path) -> Lines:
-        """Raises UserError if the text is damaged or something else."""
+        """Raises UserError if the text is not JSON lines of objects."""
         try:
             lines = [json.loads(line) for line in text.splitlines()]
         except ValueError as error:

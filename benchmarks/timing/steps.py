@@ -1,4 +1,4 @@
-"""Training steps for timing. Making and closing those that communicate is collective."""
+"""Training steps for timing. For those that communicate, the constructor and `close` are collective."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Steps:
 
 
 class FloorSteps(Steps):
-    """Local steps with the least that DPSGD can add: one copy of the weights, and one mix."""
+    """Local steps with the least that DPSGD can add: one copy of the weights, and one average."""
 
     def __init__(self, workload: Workload) -> None:
         super().__init__(workload)

@@ -23,7 +23,7 @@ PAPER = {
     "densenet161": "densenet161",
 }
 # Models that this project has for small images and torchvision, under another spelling, for large ones
-SPELT = {"efficientnet-b0": "efficientnet_b0", "mobilenetv2": "mobilenet_v2"}
+ALIASES = {"efficientnet-b0": "efficientnet_b0", "mobilenetv2": "mobilenet_v2"}
 # Without auxiliary logits in training, and without torchvision's initialization, which takes very long
 ONE_HEAD = {"aux_logits": False, "init_weights": False}
 FIXED = {"googlenet": ONE_HEAD, "inception_v3": ONE_HEAD}
@@ -36,7 +36,7 @@ def is_known(name: str) -> bool:
 
 
 def make(name: str, shape: Shape, options: dict[str, Any], pretrained: bool) -> nn.Module:
-    """Return a model of torchvision. Raises RecipeError for a width, channels or options that it cannot have."""
+    """Return a model of torchvision. Raises RecipeError for an unsupported width, channels or options."""
     if shape.width != 1:
         raise RecipeError(f"model {name} is torchvision's and has a fixed width: leave width at 1, not {shape.width}")
     if shape.channels != 3:
@@ -81,7 +81,7 @@ def _with_head(model: Any, classes: int) -> nn.Module:
 
 
 def _builder(name: str) -> str:
-    return (PAPER | SPELT).get(name, name.removeprefix("torchvision/"))
+    return (PAPER | ALIASES).get(name, name.removeprefix("torchvision/"))
 
 
 def _torchvision_models() -> Any:

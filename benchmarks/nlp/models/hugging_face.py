@@ -119,10 +119,10 @@ def classifier(name: str, classes: int, may_fetch: bool) -> Any:
 
 
 def save_config(model: Any, tokenizer: Any, folder: Path, class_names: Sequence[str] = ()) -> dict[str, str]:
-    """Do what `Task.save_config` says, for a classifier or a language model, with or without adapters."""
+    """Implement `Task.save_config` for a classifier or a language model, with or without adapters."""
     if tokenizer is not None:
         tokenizer.save_pretrained(folder)
-    if hasattr(model, "peft_config"):  # without config.json, by which transformers would take it for a whole model
+    if hasattr(model, "peft_config"):  # no config.json: with one, transformers would load it as a full model
         return lora.save_config(model, folder, "SEQ_CLS" if class_names else "CAUSAL_LM", model.new_weights)
     config = deepcopy(model.config)
     config.architectures = [type(model).__name__]
@@ -147,7 +147,7 @@ def _reading(name: str) -> Iterator[None]:
 
 @torch.no_grad()
 def is_causal(model: nn.Module) -> bool:
-    """Return whether logits do not depend on later tokens. (The library also makes a BERT on request.)"""
+    """Return whether logits do not depend on later tokens. (AutoModelForCausalLM also builds a BERT.)"""
     training = model.training
     model.eval()
     tokens = torch.tensor([[1, 2, 3, 4], [1, 2, 3, 0]])
