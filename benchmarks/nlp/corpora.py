@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.cache import alone_in, cache_folder
+from benchmarks.cache import cache_folder, locked
 from benchmarks.nlp import layouts
 from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
@@ -35,7 +35,7 @@ WIKITEXT_HELP = (
 @dataclass(frozen=True)
 class Corpus:
     """title: its name in results (empty: the folder's name); folders: where it may be, below --data-dir; words: the
-    minimum number of words, so that no other text is taken for it; help: where to get it."""
+    minimum number of words, to reject other texts given by mistake; help: where to get it."""
 
     title: str
     folders: tuple[str, ...] = ()
@@ -108,10 +108,12 @@ def _fetched(on_the_hub: tuple[str, str], may_fetch: bool) -> Path | None:
     """
     folder = cache_folder("texts") / on_the_hub[1]
     if may_fetch:
-        with alone_in(folder):
+        with locked(folder):
             for part in layouts.NAMES:
                 if not (folder / f"{part}.txt").is_file():
-                    _write_lines(folder / f"{part}.txt", _rows(on_the_hub, "validation" if part == "valid" else part))
+                    rows = _rows(on_the_hub, "validation" if part == "valid" else part)
+                    with atomic_file(folder / f"{part}.txt") as file:
+                        file.writelines((row if row.endswith("\n") else f"{row}\n").encode() for row in rows)
     return folder if (folder / "train.txt").is_file() else None
 
 
@@ -122,8 +124,3 @@ def _rows(on_the_hub: tuple[str, str], split: str) -> Iterable[str]:
     except Exception as error:  # the network, the hub and the library raise many types
         raise DataError(f"{'/'.join(on_the_hub)} cannot be downloaded ({error})") from error
     return rows
-
-
-def _write_lines(path: Path, rows: Iterable[str]) -> None:
-    with atomic_file(path) as file:
-        file.writelines((row if row.endswith("\n") else f"{row}\n").encode() for row in rows)

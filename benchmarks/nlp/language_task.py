@@ -25,9 +25,9 @@ from horovod_dpsgd.training import Batch, Order, Recipe, Score, Task
 EVALUATION_LOGITS = {"cpu": 2**24, "cuda": 2**28}  # in a held-out batch
 SYNTHETIC_VOCABULARY = 28_996  # if the recipe does not set data_options.vocabulary
 SYNTHETIC_BLOCKS = 20_000
-DIFFERENT = 500  # distinct ones among them
+DISTINCT = 500  # distinct ones among them
 SYNTHETIC_HELDOUT = 64
-HELD_OUT = 0.05  # of a text that has no other part than the training part
+HELD_OUT = 0.05  # share of the training text that is held out if there is no validation file
 
 
 class DataOptions(Options):
@@ -75,14 +75,16 @@ class LanguageTask(Task):
         self.entropy = unigram.entropy(train.counts)
         self.tokens_per_word = heldout.per_word
         self.samples = SYNTHETIC_BLOCKS if recipe.synthetic else len(self.train)
-        self.evaluated = self._evaluated()
-        self.heldout_samples = len(self.evaluated)
+        available = len(self.heldout)
+        self.heldout_samples = used = min(self.options.heldout_blocks or available, available)
+        self.evaluated = np.arange(used) * available // used  # indices of held-out blocks, evenly spread
         predicted = np.bincount(self.heldout[self.evaluated, 1:].ravel(), minlength=self.classes)
         self.unigram_loss = unigram.cross_entropy(predicted, train.counts)
         self.model = models.find(recipe.model, self.classes, self.options.block_size, recipe.model_options, may_fetch)
+        blocks = f"{available:,}" if used == available else f"{used:,} of {available:,}"
         self.data = (
             f"{title}, {len(train.numbers):,} tokens of {self.classes:,} different ones, unigram entropy "
-            f"{self.entropy:.4f}; {self._describe_heldout()}"
+            f"{self.entropy:.4f}; held out: {blocks} blocks of {self.options.block_size} of {self.heldout_part}"
         )
 
     def _text(self, may_fetch: bool) -> tuple[Tokens, Tokens, str]:
@@ -112,8 +114,8 @@ class LanguageTask(Task):
         if options.vocabulary and not options.tokenizer:
             if may_fetch and self.pretrained:
                 say(
-                    "the pretrained weights know other tokens than those of this text: use the model's own tokenizer "
-                    "by --set data_options.vocabulary=null"
+                    "the pretrained weights were trained with a different tokenizer: use the model's own tokenizer "
+                    "with --set data_options.vocabulary=null"
                 )
             return TrainedTokenizer(texts.train, options.vocabulary)
         if options.tokenizer and not options.vocabulary:
@@ -126,7 +128,7 @@ class LanguageTask(Task):
         vocabulary = self.options.vocabulary or SYNTHETIC_VOCABULARY
         train, heldout = (
             _random_tokens(blocks * self.options.block_size, vocabulary, seed)
-            for seed, blocks in enumerate((DIFFERENT, SYNTHETIC_HELDOUT))
+            for seed, blocks in enumerate((DISTINCT, SYNTHETIC_HELDOUT))
         )
         return train, heldout, "synthetic text"
 
@@ -137,17 +139,6 @@ class LanguageTask(Task):
         if not blocks:
             raise DataError(f"{title}: {len(tokens.numbers)} tokens are not enough for a block of {size}")
         return tokens.numbers[: blocks * size].reshape(blocks, size)
-
-    def _evaluated(self) -> np.ndarray:
-        """Return the numbers of the held-out blocks to evaluate on."""
-        available = len(self.heldout)
-        wanted = min(self.options.heldout_blocks or available, available)
-        return np.arange(wanted) * available // wanted
-
-    def _describe_heldout(self) -> str:
-        available, used = len(self.heldout), len(self.evaluated)
-        blocks = f"{available:,}" if used == available else f"{used:,} of {available:,}"
-        return f"held out: {blocks} blocks of {self.options.block_size} of {self.heldout_part}"
 
     # ---- model ----
 
@@ -220,5 +211,4 @@ def _random_tokens(length: int, vocabulary: int, seed: int) -> Tokens:
     p = 1 / np.arange(1, vocabulary + 1)
     drawn = rng.choice(vocabulary, size=length, p=p / p.sum())
     drawn[1::2] = (drawn[0::2][: len(drawn[1::2])] * 7 + 1) % vocabulary
-    words = len(drawn)
-    return Tokens(drawn, np.bincount(drawn, minlength=vocabulary), words, 0, "synthetic")
+    return Tokens(drawn, np.bincount(drawn, minlength=vocabulary), words=length, lines=0, tokenizer="synthetic")

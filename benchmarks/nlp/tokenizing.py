@@ -6,7 +6,6 @@ The library is imported only when there is text to tokenize. Learners that find 
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -15,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from benchmarks.cache import alone_in, cache_folder, fingerprint, key_of
+from benchmarks.cache import cache_folder, fingerprint, key_of, locked
 from benchmarks.nlp.texts import Part, Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
@@ -31,7 +30,7 @@ FILE = "tokenizer.json"
 UNKNOWN = "<unk>"  # stands for rare words in WikiText
 NEWLINE = "Ċ"  # "\n" in byte-level tokenizers
 LINE_ENDS = ("[SEP]", "</s>", "<|endoftext|>")  # used as line ends with tokenizers that drop or do not know "\n"
-UNKNOWN_LETTER = "\ue000"  # for private use: in no text, and in no vocabulary
+UNKNOWN_LETTER = "\ue000"  # a private-use code point, which no vocabulary has
 
 
 class Encoder:
@@ -91,10 +90,7 @@ class TrainedTokenizer:
 
     text: Text
     vocabulary: int
-
-    @property
-    def description(self) -> str:
-        return "byte-level BPE trained on it"
+    description = "byte-level BPE trained on it"
 
     def state(self) -> object:
         return "bpe", FORMAT, self.vocabulary, self.text.state()
@@ -102,7 +98,7 @@ class TrainedTokenizer:
     def encoder(self) -> Encoder:
         library = _library()
         folder = cache_folder("tokenizers") / f"bpe-{self.vocabulary}-{key_of(self.state())}"
-        with alone_in(folder):
+        with locked(folder):
             try:
                 return Encoder(_read(folder / FILE))
             except DataError:  # missing or damaged
@@ -119,7 +115,7 @@ class TrainedTokenizer:
             show_progress=False,
         )
         say(f"training a tokenizer on {self.text.characters:,} characters, once for all runs")
-        with ExitStack() as after_reading:  # the library continues for as long again, on a large text
+        with ExitStack() as after_reading:  # on a large text, merging takes as long as reading
             tokenizer.train_from_iterator(self._read(after_reading), trainer)
         write_whole(path, tokenizer.to_str())
         return tokenizer
@@ -189,13 +185,10 @@ def for_transformers(tokenizing: TokenizerSource) -> Any:
 
 def _read(path: Path) -> tokenizers.Tokenizer:
     """Read a tokenizer.json. Raises DataError if it is missing or damaged."""
-    content = text_files.read(path)
+    content, library = text_files.read(path), _library()
     try:
-        json.loads(content)
-        return _library().Tokenizer.from_str(content)
+        return library.Tokenizer.from_str(content)
     except Exception as error:  # the library raises plain Exception
-        if type(error) is not Exception and not isinstance(error, ValueError):
-            raise
         raise DataError(f"{path} is damaged or not a tokenizer of the tokenizers library ({error})") from error
 
 

@@ -58,7 +58,7 @@ def _predict(args: argparse.Namespace) -> None:
         late = predicting.predict(fitted.cluster, jittered, ways)
         parts += [f"## With random delays of {100 * args.jitter:g}% on average", predicting.markdown(late)]
         predictions += late
-    parts += ["## Numbers of the model", predicting.numbers(fitted), LIMITS]
+    parts += ["## Parameters of the model", predicting.numbers(fitted), LIMITS]
     _write(args.output, "prediction.md", "\n\n".join(parts))
     _write(args.output, "prediction.csv", predicting.as_csv(predictions), say=False)
     figures.save(plots.scaling(predictions, predicting.heading(question, link)), args.output / "prediction")
@@ -82,9 +82,8 @@ def _cluster(measured: list[Lines], args: argparse.Namespace) -> tuple[FittedClu
 
 
 def _validate(args: argparse.Namespace) -> None:
-    measured = _read(args.measurements)
-    compared = validate.compare(measured)
-    parts = ["# The model beside what was measured", HOW_COMPARED, documents.errors(compared)]
+    compared = validate.compare(_read(args.measurements))
+    parts = ["# The model compared with measurements", HOW_COMPARED, documents.errors(compared)]
     parts += ["## Steps", documents.steps(compared)]
     _write(args.output, "validation.md", "\n\n".join(parts))
     _write(args.output, "validation.csv", _as_csv(compared), say=False)
@@ -111,7 +110,7 @@ def _mixing(args: argparse.Namespace) -> None:
     lacking = [mixing_speed.missing(name, args.learners[-1], args.per_node) for name in names]
     parts += [f"Not shown: {reason}." for reason in lacking if reason]
     if rows := [row for lines in _read(args.measurements or []) for row in lines.rows if "distance" in row]:
-        parts += ["## Beside real training", CONSENSUS, documents.measured_agreement(rows)]
+        parts += ["## Compared with real training", CONSENSUS, documents.measured_agreement(rows)]
     _write(args.output, "mixing.md", "\n\n".join(parts))
     figures.save(plots.mixing_at_scale(names, args.learners, args.per_node), args.output / "mixing")
 
@@ -121,7 +120,7 @@ def _delays(args: argparse.Namespace) -> None:
     topologies = ["matching", "ring", "complete"]
     parts = ["# Delays and waiting", JITTER, documents.jitter(JITTERS, JITTERED, topologies)]
     if rows := [row for lines in _read(args.measurements or []) for row in lines.rows if "even_seconds" in row]:
-        parts += ["## Beside real learners", WAITING, documents.measured_waiting(rows)]
+        parts += ["## Compared with real learners", WAITING, documents.measured_waiting(rows)]
     parts += [f"## One of {n} learners is {late:g} computations late, once", DELAY]
     parts.append(documents.delay(n, late, STEPS_AFTER))
     _write(args.output, "delays.md", "\n\n".join(parts))
@@ -163,27 +162,23 @@ def _parser() -> RaisingParser:
     parser = RaisingParser(PROGRAM, description=__doc__)
     commands = parser.add_subparsers(required=True, metavar="predict | validate | mixing | delays")
     p = _command(commands, "predict", _predict, "step time and scaling efficiency of each algorithm")
-    _measurements(p)
     p.add_argument("--model-bytes", type=shared_options.weights_size, default="98MB", help="default: %(default)s")
     p.add_argument("--compute", type=_positive, required=True, metavar="SECONDS", help="step time of a single learner")
     p.add_argument("--learners", type=numbers_of_learners, default="2..4096", help="default: %(default)s")
     p.add_argument("--per-node", type=count, default=1, help="learners per node (default: %(default)s)")
     p.add_argument("--cores", type=count, help="cores or GPUs per node (default: as measured)")
     p.add_argument("--link", metavar="NAME_OR_RATE", help="a measured link, or a bandwidth such as 25gbit")
-    p.add_argument("--latency", type=amount, default=2e-5, metavar="SECONDS", help="its latency (%(default)s)")
+    p.add_argument("--latency", type=amount, default=2e-5, metavar="SECONDS", help="of the link (%(default)s)")
     p.add_argument("--jitter", type=amount, default=0.0, metavar="SIGMA", help="random delays, as in train.py")
     p.add_argument(
-        "--topology", choices=[way.method for way in OTHER_WAYS], nargs="+", default=[], help="also predict these"
+        "--topology", choices=[way.method for way in OTHER_WAYS], nargs="+", default=[], help="further topologies"
     )
-    p.add_argument("--spare-core", action="store_true", help="as with GPUs: communication slows no computation")
-    p = _command(commands, "validate", _validate, "compare the model with every measurement")
-    _measurements(p)
-    p = _command(commands, "mixing", _mixing, "spectral gap and consensus of each topology")
-    _measurements(p, required=False)
+    p.add_argument("--spare-core", action="store_true", help="assume that communication does not slow computation")
+    _command(commands, "validate", _validate, "compare the model with every measurement")
+    p = _command(commands, "mixing", _mixing, "spectral gap and consensus of each topology", needs_data=False)
     p.add_argument("--learners", type=numbers_of_learners, default="2..4096", help="default: %(default)s")
     p.add_argument("--per-node", type=count, default=8, help="for hierarchical (default: %(default)s)")
-    p = _command(commands, "delays", _delays, "waiting under jitter, and how one delay spreads")
-    _measurements(p, required=False)
+    _command(commands, "delays", _delays, "waiting under jitter, and how one delay spreads", needs_data=False)
     return parser
 
 
@@ -192,15 +187,13 @@ def _command(
     name: str,
     run: Callable[[argparse.Namespace], None],
     help_text: str,
+    needs_data: bool = True,
 ) -> RaisingParser:
     p = commands.add_parser(name, help=help_text, description=help_text)
     p.set_defaults(run=run)
     p.add_argument("--output", type=Path, default=Path("runs/runtime/results"), metavar="DIR", help="%(default)s")
+    p.add_argument("--measurements", type=Path, nargs="+", required=needs_data, metavar="DIR", help="with .jsonl files")
     return p
-
-
-def _measurements(p: argparse.ArgumentParser, required: bool = True) -> None:
-    p.add_argument("--measurements", type=Path, nargs="+", required=required, metavar="DIR", help="with .jsonl files")
 
 
 LIMITS = (
