@@ -65,7 +65,8 @@ def _cell(value: object) -> str:
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = OneLineParser(PROGRAM, description=__doc__)
-    parser.add_argument("--meet", type=options.addresses, required=True, metavar="HOST:PORT,...", help="job address")
+    help_text = "the job's rendezvous addresses"
+    parser.add_argument("--meet", type=options.addresses, required=True, metavar="HOST:PORT,...", help=help_text)
     parser.add_argument("--secret-file", type=Path, metavar="FILE", help="default: the secret is DPSGD_SECRET")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     args = parser.parse_args(argv)
