@@ -265,7 +265,7 @@ def test_a_bug_in_a_handler_is_raised_in_the_training_thread(job, caplog, bug, i
     assert not [line for line in caplog.messages if line.startswith("learner 0") and "is lost" in line]
 
 
-@pytest.mark.parametrize("where", ["_note_progress", "_meet", "_report", "the sender"])
+@pytest.mark.parametrize("where", ["_note_progress", "_accept_greeting", "_report", "the sender"])
 def test_a_bug_elsewhere_on_the_network_thread_is_raised_too(job, monkeypatch, where):
     if where == "the sender":
         job.add_training(1)[0].training()[1].post(Message({"tag": ["question"], "no JSON": {1}}))

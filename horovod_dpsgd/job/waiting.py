@@ -28,6 +28,22 @@ class PeerLost(RuntimeError):
     """A learner that is waited for has ended. `Learners.wait_for` adds the reason, if the learner has left one."""
 
 
+class Backoff:
+    """Call `pause()` after every unsuccessful poll. It first yields the core, then sleeps, from 20 us up to 1 ms."""
+
+    def __init__(self) -> None:
+        self.polls = 0
+        self.sleep = FIRST_SLEEP
+
+    def pause(self) -> None:
+        self.polls += 1
+        if self.polls <= YIELDS:
+            os.sched_yield()
+        else:
+            time.sleep(self.sleep)
+            self.sleep = min(2 * self.sleep, MAX_SLEEP)
+
+
 def wait_until(
     done: Callable[[], bool],
     describe: Callable[[], str],
@@ -48,14 +64,9 @@ def wait_until(
         return
     start = time.perf_counter()
     next_warning = FIRST_WARNING
-    yields, sleep = 0, FIRST_SLEEP
+    backoff = Backoff()
     while not done():
-        if yields < YIELDS:
-            yields += 1
-            os.sched_yield()
-        else:
-            time.sleep(sleep)
-            sleep = min(2 * sleep, MAX_SLEEP)
+        backoff.pause()
         waited = time.perf_counter() - start
         if 0 < stall_timeout <= min(waited, time.perf_counter() - busy_at()):
             if done():  # check again: this process itself may have been suspended
