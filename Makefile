@@ -36,7 +36,7 @@ help:
 	@echo "make check  make env, then the linters and the tests that start no learners"
 	@echo "make test   make env, then the linters and all tests"
 	@echo "make test-torch TORCH=2.4.0   the library's tests with this PyTorch (default: the newest), in .venv-torch"
-	@echo "make soak   the long form of the tests that have one; run it when the exchange has changed"
+	@echo "make soak   slow tests, and the long forms of others; run it when the exchange has changed"
 	@echo "make lint   ruff, mypy and import-linter"
 	@echo "make docs   build the site in build/site; a broken link is an error"
 	@echo "make dist   build and check the sdist and the wheel, in dist/"
@@ -78,7 +78,7 @@ test-torch:
 	$(IN_VENV) pip install -q --no-compile 'torch$(if $(TORCH),==$(TORCH))'
 	$(IN_VENV) pip freeze | grep '^torch==' > .venv-torch/kept.txt
 	$(IN_VENV) pip install -q -c .venv-torch/kept.txt '.[openmpi]' pytest pytest-xdist hypothesis psutil safetensors setuptools wheel
-	$(PYTEST) $(LIBRARY_TESTS) -k 'not training_programs and not compressed_gradients_learns'
+	$(PYTEST) $(LIBRARY_TESTS) -k 'not training_programs'
 
 soak: env
 	$(IN_VENV) python -m pytest --soak

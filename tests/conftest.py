@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import functools
+import gc
 import os
 import shutil
 import socket
@@ -34,7 +35,7 @@ Job = Callable[..., subprocess.CompletedProcess[str]]
 
 
 def pytest_addoption(parser):
-    parser.addoption("--soak", action="store_true", help="run the long form of the tests that have one, and only those")
+    parser.addoption("--soak", action="store_true", help="run only the slow tests, and the long forms of others")
 
 
 @pytest.fixture
@@ -44,16 +45,25 @@ def soak(pytestconfig):
 
 
 def pytest_collection_modifyitems(config, items):
-    """Puts MPI jobs first and tests marked `alone` last.
+    """Selects tests by --soak. Puts MPI jobs first and tests marked `alone` last.
 
     MPI jobs take longest. If they come first, all workers of `pytest -n` are done at about the same time, and the tests
     marked `alone` can begin.
     """
     items.sort(key=lambda item: ("alone" in item.keywords, "mpi" not in item.keywords))
-    if config.getoption("soak"):
-        others = [item for item in items if "soak" not in item.fixturenames]
-        config.hook.pytest_deselected(items=others)
-        items[:] = [item for item in items if "soak" in item.fixturenames]
+
+    def is_selected(item):
+        is_slow = item.get_closest_marker("slow") is not None
+        return (is_slow or "soak" in item.fixturenames) if config.getoption("soak") else not is_slow
+
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
+    items[:] = filter(is_selected, items)
+    gc.freeze()  # or every full garbage collection would traverse all that the test modules have imported
+
+
+def slow(*values, **options):
+    """A parameter set that runs only with --soak."""
+    return pytest.param(*values, marks=pytest.mark.slow, **options)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -133,6 +143,7 @@ def pytest_configure(config):
 
 
 def pytest_unconfigure():
+    gc.unfreeze()  # or Triton reports its objects as leaked
     session_resources.close()
 
 

@@ -300,6 +300,7 @@ def test_run_measures_what_is_missing_and_writes_tables(tmp_path):
 
 @pytest.mark.mpi
 @two_hosts
+@pytest.mark.slow
 def test_run_measures_time_and_bytes_between_the_hosts_it_is_given(tmp_path):
     """The hosts are emulated, but run.py treats them as real ones, since it is started on one of them."""
     world = [sys.executable, "-m", "benchmarks.two_hosts", "--timeout", str(HUNG)]

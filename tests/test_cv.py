@@ -563,18 +563,10 @@ def test_another_seed_augments_differently(folder):
     assert torch.equal(batches[0][0][0], batches[1][0][0]) and not torch.equal(batches[0][0][0], batches[2][0][0])
 
 
-@pytest.mark.parametrize("workers", [0, 2])
-def test_the_learners_own_random_numbers_are_left_alone(folder, workers):
-    """Dropout uses them. Its masks must be the same with and without workers, and in a resumed run."""
-    found = task("folder", folder, image_size=16, workers=workers)
-    before = torch.get_rng_state()
-    train_batches(found, *BATCHES)
-    all_of(found, "heldout")
-    assert torch.equal(torch.get_rng_state(), before)
-
-
 def test_workers_prepare_the_same_batches_in_the_same_order(folder):
+    """Neither way uses the learner's random numbers: dropout's masks must not depend on workers or on resuming."""
     without_workers, with_workers = (task("folder", folder, image_size=16, workers=workers) for workers in (0, 2))
+    random_state = torch.get_rng_state()
     expected = train_batches(without_workers, *BATCHES)
     for _ in range(2):  # the second time with the same workers
         assert_same(train_batches(with_workers, *BATCHES), expected)
@@ -587,6 +579,7 @@ def test_workers_prepare_the_same_batches_in_the_same_order(folder):
     # A loader that was left half way
     next(with_workers.train_batches(map(torch.tensor, BATCHES)))
     assert_same(train_batches(with_workers, *BATCHES), expected)
+    assert torch.equal(torch.get_rng_state(), random_state)
 
 
 def test_a_worker_that_dies_is_an_exception_that_says_so(folder):

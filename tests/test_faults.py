@@ -9,7 +9,7 @@ import math
 import shutil
 
 import pytest
-from conftest import REPOSITORY, mpi_library
+from conftest import REPOSITORY, mpi_library, slow
 from reliability import faults
 from reliability.faults import AT_STEP, EVERY, FAULTS, STALL_SECONDS
 
@@ -23,6 +23,7 @@ SOON = 120.0  # seconds; about ten on an idle machine
 SOAK = REPOSITORY / "tests/reliability/soak.py"
 # This tests how the launcher ends learners, so it must start them itself. Each of them imports PyTorch
 AFRESH = "stopped (SIGSTOP), DPSGD"
+SPINNING = "stopped (SIGSTOP), SSGD"  # Horovod's threads keep both cores busy until the job is aborted
 # Two are enough, as horovodrun becomes mpirun: one learner that is killed, and one that exits
 UNDER_HOROVODRUN = ("killed in the exchange, DPSGD", "an exception")
 
@@ -47,7 +48,7 @@ def check(fault: faults.Fault, outcome: faults.Outcome) -> None:
         assert "Traceback" not in outcome.output
 
 
-@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", [slow(f) if f.name == SPINNING else f for f in FAULTS], ids=lambda fault: fault.name)
 def test_under_mpirun(loaded_python, tmp_path, fault):
     options = {"learners": 2} if fault.name == AFRESH else {"python": loaded_python}
     check(fault, faults.inject(fault, tmp_path, **options))

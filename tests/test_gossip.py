@@ -31,6 +31,7 @@ def test_locks_are_neither_lost_nor_shared(mpirun):
     assert "kept" in mpirun(3, PROGRAMS / "locks_are_kept.py", 20_000).stdout
 
 
+@pytest.mark.slow
 def test_windows_may_be_larger_than_32_bits_can_say(mpirun):
     assert "right" in mpirun(2, PROGRAMS / "large_window.py").stdout
 

@@ -15,6 +15,7 @@ def test_replicas_of_a_sharded_model_train_by_equation_2(torchrun):
 
 
 @pytest.mark.mpi
+@pytest.mark.slow
 def test_the_example_of_a_sharded_model_learns(torchrun):
     done = torchrun(2, REPOSITORY / "examples/sharded_transformer.py")
     assert float(re.search(r"accuracy ([\d.]+) %", done.stdout).group(1)) > 95

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from conftest import HUNG, PROGRAMS, REPOSITORY, environment, mpi_library
+from conftest import HUNG, PROGRAMS, REPOSITORY, environment, mpi_library, slow
 
 from benchmarks import mpi
 from horovod_dpsgd.errors import DataError, UserError
@@ -408,7 +408,7 @@ def test_another_number_of_learners_goes_on_from_the_mean(mpirun, tmp_path):
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("algo", ["dpsgd", "ssgd", "adpsgd"])
+@pytest.mark.parametrize("algo", ["dpsgd", slow("ssgd"), "adpsgd"])
 def test_signals_save_and_end_a_run_that_goes_on_as_if_nothing_had_been(loaded_python, tmp_path, algo):
     """SIGUSR1 saves a checkpoint; SIGUSR2 saves one and ends the run.
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from conftest import HUNG, REPOSITORY, environment, mpi_library
+from conftest import HUNG, REPOSITORY, environment, mpi_library, slow
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.training import Recipe, consistency
@@ -64,7 +64,7 @@ def test_other_versions_are_named(monkeypatch):
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("change", ["library", "script"])
+@pytest.mark.parametrize("change", ["library", slow("script")])
 def test_other_code_on_one_learner_is_named_before_anything_is_trained(tmp_path, change):
     """Two learners of one job, started from two copies of the repository that differ in a comment."""
     if shutil.which("mpirun") is None:
