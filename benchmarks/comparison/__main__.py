@@ -1,6 +1,6 @@
 """Compare DPSGD with DDP and torchft: the time to DDP's held-out loss on MNIST. results/comparison has the method.
 
-    python -m benchmarks.comparison --jobs 5 --output runs/comparison
+    python -m benchmarks.comparison --jobs 3 --output runs/comparison
 
 run:    five methods on a fast network, on a slow link, with a straggler, and with all of that and deaths.
 report: the table and the figure of the runs that have finished. `run` ends with it.
@@ -71,7 +71,7 @@ def main() -> None:
     add("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")
     add("--seconds", type=count, metavar="N", help="the time limit of each run (default: that of its situation)")
     add("--torchft-timeout", type=count, metavar="SECONDS", help="of its all-reduce (default: torchft's, 60)")
-    add("--jobs", type=count, default=1, metavar="N", help="runs at the same time; two cores carry 5 (default: 1)")
+    add("--jobs", type=count, default=1, metavar="N", help="runs at the same time; two cores carry 3 (default: 1)")
     args = parser.parse_args()
     try:
         print(tune(args) if args.what == "tune" else compare(args))
