@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import select
 import socket
 
 import pytest
@@ -39,6 +40,18 @@ def read(server, data):
 def framed(header, payload):
     text = json.dumps(header).encode()
     return PREFIX.pack(PROTOCOL, len(text), len(payload)) + text + payload
+
+
+def test_the_reason_for_an_interruption_survives_a_reset(server):
+    """The kernel resets a connection if data arrives after its shutdown, such as a heartbeat."""
+    with socket.create_connection(server.getsockname()) as near, server.accept()[0] as far:
+        link, errors = Link(near), select.poll()
+        link.interrupt("silent for 10 s")
+        far.sendall(b"late")
+        errors.register(far, select.POLLERR)
+        errors.poll()
+        with pytest.raises(ConnectionError, match="silent for 10 s"):
+            asyncio.run(link.receive())
 
 
 @quick

@@ -26,6 +26,7 @@ LARGE = 2**20  # bytes. A worker thread does transfers of this size or more, in 
 TRANSFER_TIMEOUT = struct.pack("ll", 0, 250_000)  # a timeval, after which such a call returns a partial result
 PIECE = 2**20  # bytes that are encrypted or decrypted before other connections have their turn
 IP_BIND_ADDRESS_NO_PORT = 24  # in `socket` from Python 3.12
+CLOSED = "the connection was closed"
 
 Received = TypeVar("Received", int, bytes)
 
@@ -39,7 +40,7 @@ class Connection:
     """
 
     def __init__(self, connection: socket.socket) -> None:
-        self._socket, self._reason = connection, "the connection was closed"
+        self._socket, self._reason = connection, CLOSED
         self.silent = 0.0
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -93,7 +94,7 @@ class Connection:
     async def _receive_encrypted(self) -> None:
         await _until_ready(self._socket, is_reading=True)
         with suppress(BlockingIOError):
-            self._incoming.write(self._check_received(self._socket.recv(PIECE, socket.MSG_DONTWAIT)))
+            self._incoming.write(self._checked(partial(self._socket.recv, PIECE, socket.MSG_DONTWAIT)))
 
     def local_route(self) -> list[Any] | None:
         """Return the IP address and the two ports if both ends have that address, so that no network is between."""
@@ -116,13 +117,18 @@ class Connection:
             timer.cancel()
 
     def _receive(self, memory: memoryview, flags: int) -> int:
-        return self._check_received(self._socket.recv_into(memory, 0, flags))
+        return self._checked(partial(self._socket.recv_into, memory, 0, flags))
 
-    def _check_received(self, received: Received) -> Received:
-        if not received:
-            raise ConnectionError(self._reason)
-        self.silent = 0.0
-        return received
+    def _checked(self, receive: Callable[[], Received]) -> Received:
+        """Call `receive`. An interruption shows as the end of the stream, or as a reset if more data has arrived."""
+        try:
+            if received := receive():
+                self.silent = 0.0
+                return received
+        except ConnectionResetError:
+            if self._reason == CLOSED:
+                raise
+        raise ConnectionError(self._reason)
 
     async def _move(self, memory: memoryview, is_reading: bool) -> None:
         move: Callable[[memoryview, int], int] = self._receive if is_reading else self._socket.send
