@@ -118,7 +118,7 @@ class ElasticPairs(PairProtocol[Process]):
     def settle(self) -> None:
         """Finish the exchanges of all learners that make this call, and add them to the model's weights. Collective."""
         self._is_settling = True
-        self._ask_partner()  # if that is still due: a later request would be half done during the mean
+        self._ask_partner()  # now, or the background thread could begin an average during the mean
         self._wait_for_answers()
         meet(self._network)
         self._is_settling = False
@@ -169,7 +169,10 @@ class ElasticPairs(PairProtocol[Process]):
             self._network.note(link_kbits=rates)
 
     def _ask_partner(self) -> None:
-        """An average over a slow link arrives late or is skipped. A second one over a fast link makes up for that."""
+        """Send the request of the last step, unless it has been sent.
+
+        An average over a slow link arrives late or is skipped. A second one over a fast link makes up for that.
+        """
         with self._lock:
             place, self._due_partner, training = self._due_partner, None, self._network.training()
             if place not in training or not self._may_give():

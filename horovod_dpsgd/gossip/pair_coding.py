@@ -21,7 +21,9 @@ from horovod_dpsgd.topology import Topology
 TIER_FACTOR = 8  # between the speeds of two tiers
 UNMEASURED = -1  # the tier of a link before its first exchange
 PROBE_BYTES = 2**18  # more than the burst that a rate limiter usually lets through
-GROWTH = 2  # times the largest recent round trip on a link: the rate of small messages says little about large ones
+# A message has at most this many times the bytes of the largest recent request and answer together, because the rate of
+# small messages says little about large ones
+GROWTH = 2
 HISTORY = 32  # round trips. A message that was too large for a link is remembered this long
 ONE_WAY = 0.4  # of a step, for a message: its answer must also arrive in that step, or the next average is skipped
 EXACT, ROUNDED, SHARE = "exact", "rounded", "share"
@@ -49,9 +51,10 @@ class LinkRate:
         return self._rate(self.latency, 1 / 4) if self._trips else None
 
     def _rate(self, delay: float, least: float) -> float:
-        """Return the rate if this delay is a part of each round trip. At least the fraction `least` is transfer time.
+        """Return the mean bytes of the recent round trips over their mean time, from which `delay` is subtracted.
 
-        It is taken over all recent messages together, since a single one may pass within a rate limiter's burst.
+        The delay is uncertain, so at least the fraction `least` of the time counts. Means are used because a single
+        message may pass within a rate limiter's burst, and look far faster than the link is.
         """
         nbytes, seconds = map(statistics.fmean, zip(*self._trips, strict=True))
         return nbytes / max(seconds - delay, least * seconds)
@@ -60,7 +63,8 @@ class LinkRate:
         """Return the size of a message whose answer arrives within a step of this many seconds, if latency allows it.
 
         A queue or a busy host delays messages of any size. That looks like a low rate, which would shrink the messages
-        without end. So they get at least half of the rate that remains without the delay of the empty probes.
+        without end. Empty probes measure that delay, so the rate is also estimated without it, and half of this second
+        estimate is a lower bound.
         """
         if not (shared := self.bytes_per_second):
             return 0
