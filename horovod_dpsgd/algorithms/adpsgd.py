@@ -11,8 +11,6 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 
-import torch
-
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.gossip import PairAveraging
 from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
@@ -40,7 +38,7 @@ class ADPSGD(Decentralized):
     def make_exchange(self) -> PairAveraging | ElasticPairs:
         learners, is_auto = self.learners, self.settings.compressed == "auto"
         # Whatever the topology, a learner has one partner in a step
-        make_codec = partial(self.make_codec, Matching(2), torch.device("cpu"))
+        make_codec = partial(self.make_codec, Matching(2))
         coding = PairCoding(self.parameters, make_codec, is_auto, self.topology, learners.rank)
         if isinstance(learners, ElasticLearners):
             return ElasticPairs(learners, self.parameters, coding, self.topology)

@@ -72,12 +72,12 @@ class Decentralized(Adaptable):
         """Count 1 with `compression=N`: each weight is averaged rarely, but the full factor gave a lower loss."""
         return 1 if self.settings.compression_ratio else self.topology.local_steps
 
-    def make_codec(self, topology: Topology | None = None, device: torch.device | None = None) -> Codec:
+    def make_codec(self, topology: Topology | None = None) -> Codec:
         """Return the codec for `parameters` that `settings.compressed` asks for. Arguments: see `ModuloCodec`."""
         if not (ratio := self.settings.compression_ratio):
             return CopyCodec(self.parameters, bool(self.settings.compressed))
         groups = self._groups_of(self.parameters.parameters)
-        return ModuloCodec(self.parameters, ratio, topology or self.topology, groups, device)
+        return ModuloCodec(self.parameters, ratio, topology or self.topology, groups)
 
     def _groups_of(self, parameters: Iterable[torch.Tensor]) -> list[int]:
         """Return the index of each parameter's group in the optimizer. A master copy has that of its parameter."""

@@ -61,67 +61,62 @@ class ModuloCodec(Codec):
     """Sends at most 1/`ratio` of the weights' float32 size to all partners together, but at least one chunk to each.
 
     groups: the optimizer's group of each parameter. No chunk spans two, since all its weights get the same noise.
-    device: where it codes, if not on the parameters' device.
+    chunks: reads and changes the weights. The codec never touches them in another way.
     """
 
     dtype = torch.uint8
 
-    def __init__(
-        self,
-        parameters: FlatParameters,
-        ratio: float,
-        topology: Topology,
-        groups: Sequence[int],
-        device: torch.device | None = None,
-    ) -> None:
-        graph, device = topology.graph, device or parameters.device
+    def __init__(self, parameters: FlatParameters, ratio: float, topology: Topology, groups: Sequence[int]) -> None:
+        graph, device = topology.graph, parameters.device
         partners = max(len(graph.partners(t, rank)) for t in range(graph.period) for rank in range(graph.size))
         weights = sum(p.numel() for p in parameters.parameters)
         budget = 4 * weights / ratio / max(1, partners) - HEADER_BYTES
         budget = max(ALIGNMENT, budget // ALIGNMENT * ALIGNMENT)
         length = min(MAX_LENGTH, max(MIN_LENGTH, 2 ** int(math.log2(budget / 4))))
         stride = min(MAX_STRIDE, round(weights / (2 * budget)) | 1)  # odd: an even one may stay in one column
-        self._chunks = Chunks(parameters, groups, length, stride)
-        self._resize(budget)
+        self.chunks = Chunks(parameters, groups, length, stride)
+        self._resize(int(budget // (length // 2 + CHUNK_HEADER)))
         self._first, self._advance = 0, self._count  # in chunks: where the first share begins, and how far the next
         # Otherwise a chunk could always go to the same partner of a periodic topology
         self._exchanges_per_share = graph.period
         signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SIGN_PATTERNS, length))
         self._signs = torch.from_numpy(signs).to(device)
-        self._scales = torch.full((len(self._chunks), 1), FIRST_SCALE, dtype=torch.uint8, device=device)
-        shares = len(self._chunks) / self._count
+        self._scales = torch.full((len(self.chunks), 1), FIRST_SCALE, dtype=torch.uint8, device=device)
+        shares = len(self.chunks) / self._count
         self.observed_updates = 2 if shares >= MIN_SHARES else 0
         self._extrapolation = Extrapolation(horizon=shares * topology.local_steps)
 
-    def _resize(self, budget: float) -> None:
-        chunk_bytes = self._chunks.length // 2 + CHUNK_HEADER
-        self._count = max(1, min(len(self._chunks), int(budget // chunk_bytes)))  # in a message
-        self.numel = -(-self._count * chunk_bytes // ALIGNMENT) * ALIGNMENT
+    def _resize(self, count: int) -> None:
+        self._count = max(1, min(len(self.chunks), count))  # chunks in a message
+        self.numel = -(-self._count * (self.chunks.length // 2 + CHUNK_HEADER) // ALIGNMENT) * ALIGNMENT
 
-    def part(self, position: float, budget: float) -> ModuloCodec:
-        """Return a codec with the same grids, whose share begins at this fraction of the weights in every exchange."""
+    def part(self, position: float, fraction: float) -> ModuloCodec:
+        """Return a codec with the same grids, whose share always covers this `fraction` of the weights from `position`.
+
+        Both are relative, so that they mean the same for ranks whose shards have different sizes.
+        """
         part = copy.copy(self)
-        part._resize(budget)
-        part._first, part._advance = round(position * len(self._chunks)), 0
+        part._resize(math.ceil(round(fraction * len(self.chunks), 6)))
+        part._first, part._advance = round(position * len(self.chunks)), 0
         return part
 
     @property
-    def end(self) -> float:
-        """The fraction of the weights at which the first share ends."""
-        return (self._first + self._count) / len(self._chunks) % 1
+    def fraction(self) -> float:
+        """The fraction of the weights that a message holds."""
+        return self._count / len(self.chunks)
 
     @torch.no_grad()
     def observe(self, exchange: int, updates_before: int, weights: list[Tensor]) -> None:
-        share = self._signs.new_empty(self._count, self._chunks.length)
+        share = self._signs.new_empty(self._count, self.chunks.length)
         for chunks, rows in self._share(exchange):
-            share[rows] = self._chunks.read(weights, chunks)
+            share[rows] = self.chunks.read(weights, chunks)
         self._extrapolation.note(exchange, updates_before, share)
 
     @torch.no_grad()
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
         for chunks, rows in self._share(exchange):
             message, exponents = self._parts(out).rows(rows), self._scales[chunks] >> 2
-            values = self._chunks.read(weights, chunks)
+            values = self.chunks.read(weights, chunks)
             self._extrapolation.apply(exchange, rows, values)
             values.masked_fill_(values <= MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
             values = _fourier(values)
@@ -142,7 +137,7 @@ class ModuloCodec(Codec):
                 received = self._parts(message).rows(rows)
                 difference, distance = _compare(sent, received)
                 difference = _fourier(difference, inverse=True).mul_(self._signs[exchange % SIGN_PATTERNS])
-                self._chunks.add(weights, chunks, difference, share)
+                self.chunks.add(weights, chunks, difference, share)
                 scales.append(_next_scales(torch.maximum(sent.scales, received.scales), distance))
             self._scales[chunks] = torch.stack(scales).amax(0)
 
@@ -150,15 +145,15 @@ class ModuloCodec(Codec):
         """Yield the chunks of an exchange in runs, each with its rows in the message."""
         first, row = self._first + exchange // self._exchanges_per_share * self._advance, 0
         while row < self._count:
-            start = (first + row) % len(self._chunks)
-            count = min(self._count - row, len(self._chunks) - start, self._chunks.at_once)
+            start = (first + row) % len(self.chunks)
+            count = min(self._count - row, len(self.chunks) - start, self.chunks.at_once)
             yield slice(start, start + count), slice(row, row + count)
             row += count
 
     def _parts(self, message: Tensor) -> Message:
         count = self._count
         probes, scales, codes = message[: 4 * count], message[4 * count : 5 * count], message[5 * count :]
-        codes = codes[: count * self._chunks.length // 2]
+        codes = codes[: count * self.chunks.length // 2]
         return Message(probes.view(torch.float32).view(count, 1), scales.view(count, 1), codes.view(count, -1))
 
     def state_dict(self) -> dict[str, Any]:

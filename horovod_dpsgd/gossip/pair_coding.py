@@ -116,12 +116,13 @@ class PairCoding:
             if copy.nbytes <= nbytes if self.is_auto else copy.dtype == codec.dtype:
                 self.nbytes = copy.nbytes
                 return {"kind": kind}
-        coding = {"kind": SHARE, "tier": tier, "position": self._positions[tier], "bytes": nbytes}
-        share = self._share(coding)
+        assert isinstance(codec, ModuloCodec)
+        share = codec.part(0, codec.fraction * nbytes / codec.nbytes)
+        coding = {"kind": SHARE, "tier": tier, "position": self._positions[tier], "fraction": share.fraction}
         self.nbytes = share.nbytes
         self._requests[tier] += 1
         if self._requests[tier] % self._topology.graph.period == 0:  # or a share could always go to the same partner
-            self._positions[tier] = share.end
+            self._positions[tier] = (self._positions[tier] + share.fraction) % 1
         return coding
 
     def codec(self, coding: dict[str, Any]) -> Codec:
@@ -130,4 +131,4 @@ class PairCoding:
     def _share(self, coding: dict[str, Any]) -> ModuloCodec:
         codec = self._codecs[coding["tier"]]
         assert isinstance(codec, ModuloCodec)
-        return codec.part(coding["position"], coding["bytes"])
+        return codec.part(coding["position"], coding["fraction"])
