@@ -1,8 +1,7 @@
 """The names that released versions had here. Their code is in `horovod_dpsgd.job`."""
 
 from horovod_dpsgd.job.connecting import connect as start
-from horovod_dpsgd.job.connecting import describe
-from horovod_dpsgd.job.learners import STALL_TIMEOUT, CallError, Learners
+from horovod_dpsgd.job.learners import STALL_TIMEOUT, CallError, Learners, describe
 from horovod_dpsgd.job.seeds import generator, seed_everything, seed_for
 from horovod_dpsgd.job.shutdown import abort, refuse
 

@@ -3,6 +3,7 @@
 Weight i of a learner counts the batches of the i-th learner that was ever started. The other weights drift at random.
 """
 
+import copy
 import heapq
 import itertools
 import json
@@ -18,14 +19,32 @@ from horovod_dpsgd.gossip import elastic_pairs, pair_coding, pair_protocol
 from horovod_dpsgd.gossip.codec import CopyCodec
 from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.job.elastic.count import BatchCount
+from horovod_dpsgd.job.elastic.learners import Leader
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Stage, Status
+from horovod_dpsgd.job.elastic.ranks import Ranks
+from horovod_dpsgd.job.groups.alone import Alone
+from horovod_dpsgd.job.learners import describe
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.script.asynchronous_run import AsynchronousRun
 from horovod_dpsgd.topology import Matching
 
 NUMEL, COUNTERS = 8192, 32
+
+
+def learner_of_one_rank(network, count, health):
+    """Returns what an exchange needs of `ElasticLearners`."""
+    membership = SimpleNamespace(network=network, count=count, health=health, place=network.status.place, options=None)
+    return SimpleNamespace(membership=membership, leader=Leader(Ranks(describe(Alone())), lambda: membership))
+
+
+def published(exchange):
+    """Returns x_j: the weights with the corrections that the next step will add."""
+    corrections, weights = copy.copy(exchange._weights._corrections), exchange.parameters.gather()
+    corrections._shares = list(corrections._shares)
+    corrections.move_to(exchange.parameters.views(weights))
+    return weights
 
 
 class Wire:
@@ -88,9 +107,7 @@ class Learner:
         self.count = BatchCount(self.network)
         self.count.restart(0)
         self.signals = SimpleNamespace(wants_save=False)
-        self.run = SimpleNamespace(_network=self.network, _count=self.count, _saved_for=job.saved_for)
-        self._requests = AsynchronousRun.requests(self.run, self.signals)
-        self._asked = self._requests.__enter__()
+        self.run = SimpleNamespace(_saved_for=job.saved_for)
         self.build_exchange()
         job.at(job.now + seconds, self._step)
 
@@ -101,21 +118,22 @@ class Learner:
         if compression not in ("none", "bfloat16"):
             make_codec = partial(ModuloCodec, parameters, 2 if compression == "auto" else compression, topology, [0])
         coding = pair_coding.PairCoding(parameters, make_codec, compression == "auto", topology, self.place)
-        health = SimpleNamespace(check=lambda _: True)
-        membership = SimpleNamespace(network=self.network, count=self.count, health=health)
-        self.exchange = elastic_pairs.ElasticPairs(SimpleNamespace(membership=membership), parameters, coding, topology)
+        learners = learner_of_one_rank(self.network, self.count, SimpleNamespace(check=lambda _: True))
+        self.exchange = elastic_pairs.ElasticPairs(learners, parameters, coding, topology)
+        self.exchange._weights._lock = threading.RLock()  # here a single thread does everything
 
     def receive(self, sender, message):
-        before, is_new = self.exchange.weights.clone(), self.exchange._outdated is not None
+        before, is_new = published(self.exchange), self.exchange._links._outdated is not None
         self.network.handlers["pair"](self.network.peers[sender.number], message)
-        (self.taken if is_new else self.gained[sender]).add_(self.exchange.weights - before)
+        (self.taken if is_new else self.gained[sender]).add_(published(self.exchange) - before)
 
     def _step(self):
         job = self.job
         if not self.is_alive:
             return
         job.at(job.now + self.seconds * job.random.uniform(0.8, 1.2), self._step)
-        if not self.is_waiting and self._asked(0, self.network.status.step):
+        membership, step = self.exchange.learners.membership, self.network.status.step
+        if not self.is_waiting and AsynchronousRun._is_save_due(self.run, membership, 0, step, self.signals.wants_save):
             self.is_waiting, self.signals.wants_save, job.saved_for = True, False, self.run._saved_for
         if self.is_waiting:
             return

@@ -4,14 +4,12 @@ import random
 import statistics
 import threading
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 import torch
 from elastic_jobs import PATIENCE
-from elastic_networks import Networks, in_thread, together, until
-from simulated_pairs import COUNTERS, NUMEL, Job
-from torch.overrides import TorchFunctionMode
+from elastic_networks import Networks, in_thread, until
+from simulated_pairs import COUNTERS, NUMEL, Job, learner_of_one_rank, published
 
 from horovod_dpsgd.gossip import elastic_pairs
 from horovod_dpsgd.gossip.codec import CopyCodec
@@ -190,10 +188,10 @@ def test_status_shows_the_rates_of_links():
 def exchange_of(network, value):
     network.has_reunited = False  # as after its first step
     weights = torch.nn.ParameterList([torch.full((16,), value)])
-    membership = SimpleNamespace(network=network, health=Health(network), count=BatchCount(network))
+    learners = learner_of_one_rank(network, BatchCount(network), Health(network))
     parameters = FlatParameters(weights)
     coding = PairCoding(parameters, partial(CopyCodec, parameters), False, Matching(2), 0)
-    exchange = ElasticPairs(SimpleNamespace(membership=membership), parameters, coding, Matching(2))
+    exchange = ElasticPairs(learners, parameters, coding, Matching(2))
     step(exchange)
     return exchange, weights[0]
 
@@ -214,7 +212,7 @@ def test_coding_does_not_delay_a_status_and_its_errors_are_raised():
             may_end.wait(2 * PATIENCE)
             raise ZeroDivisionError
 
-        busy._encode = encode
+        busy._links._encode = encode
         step(partner, 0)
         try:
             assert has_begun.wait(PATIENCE)
@@ -226,26 +224,28 @@ def test_coding_does_not_delay_a_status_and_its_errors_are_raised():
             until(networks[0].note)
 
 
-def test_a_learner_answers_while_it_waits_for_its_device():
+def test_a_learner_answers_while_it_computes_and_its_model_changes_only_in_its_step():
     with Networks(2) as networks:
         (busy, weights), (partner, others) = map(exchange_of, networks.add_training(2), (0.0, 8.0))
-
-        def ask(mean):
+        for own, mean in (8, 4), (6, 5):  # the second answer has the first correction in it
+            others.data.fill_(own)
             step(partner, 0)
-            until(lambda: step(partner) or others[0] == mean)
-
-        class SlowCopy(TorchFunctionMode):
-            """A copy to a GPU returns when the queued kernels have run. This one, when the partner has its answer."""
-
-            def __torch_function__(self, function, types, args=(), kwargs=None):
-                if function is torch.Tensor.to and others[0] == 4:
-                    others.data.fill_(6)
-                    in_thread(ask, 5).result(PATIENCE)
-                return function(*args, **(kwargs or {}))
-
-        ask(4)
-        until(lambda: busy.weights[0] == 4)
-        with SlowCopy():
-            step(busy)
-        together(ElasticPairs.settle, [busy, partner])
+            until(lambda mean=mean: published(partner)[0] == published(busy)[0] == mean)
+            step(partner)
+        assert weights.tolist() == [0] * 16
+        step(busy)
         assert weights.tolist() == others.tolist() == [5] * 16
+
+
+@pytest.mark.parametrize(
+    "coding", [{}, {"kind": "share"}, {"kind": "share", "tier": 0, "position": 0, "fraction": 1}, {"kind": "exact"}]
+)
+def test_a_malformed_request_ends_its_link_and_not_the_learner(coding, caplog):
+    with Networks(2) as networks:
+        (_, weights), (sender, _) = exchanges = list(map(exchange_of, networks.add_training(2), (0.0, 8.0)))
+        peer, links = networks[1].training()[0], sender._links
+        request = {"kind": "request", "number": 0, "is_one_way": False, "coding": coding} | links._about()
+        links._send(links._process(peer), request, torch.zeros(4, dtype=torch.uint8))
+        until(lambda: peer.is_lost)
+        step(exchanges[0][0])
+        assert not weights.any() and "a message has" in caplog.text

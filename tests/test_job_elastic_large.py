@@ -40,7 +40,10 @@ def test_what_a_learner_sends_and_its_threads_do_not_grow_with_the_job(monkeypat
         membership = Membership(own)
         state = membership.first_state(7 if membership.place == 5 else 0, "whole")  # learner 5 has a checkpoint
         state = weights if state is None else state
-        membership.begin_job(7, lambda _: state)
+        membership.begin_job(7)
+        while membership.wait_for_request():
+            for request in membership.requests():
+                membership.hand_over(request, state)
         return mean(own, lambda: state * membership.place)
 
     # One thread does the work of all learners here

@@ -12,7 +12,7 @@ from elastic_networks import Networks, in_thread, together, until
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import membership, mesh
-from horovod_dpsgd.job.elastic.health import Health
+from horovod_dpsgd.job.elastic.health import Health, Survey, survey
 from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Stage
@@ -35,12 +35,12 @@ def test_one_bad_number_is_noticed_beside_a_mask(values, buffer, is_healthy, cap
     weights[:10] = -math.inf
     with Networks(2) as networks:
         health, other = map(Health, networks.add_training(2))
-        other.check([weights[10:]])
-        health.accept([weights], [torch.zeros(2)])
+        other.check(survey([weights[10:]]))
+        health.accept(survey([weights]), survey([torch.zeros(2)]))
         for weights[54_321] in values:
-            health.check([weights], [torch.tensor([0.0, buffer])])
-        assert networks[0].status.is_healthy == is_healthy == health.check([weights[:100]])
-        health.accept([weights], [])
+            health.check(survey([weights]), survey([torch.tensor([0.0, buffer])]))
+        assert networks[0].status.is_healthy == is_healthy == health.check(survey([weights[:100]]))
+        health.accept(survey([weights]), Survey())
         assert networks[0].status.is_healthy != math.isnan(values[-1])
     assert caplog.text.count("left out of averages") == 1 - is_healthy
 
@@ -53,11 +53,11 @@ def test_a_jump_is_judged_by_the_other_learners_weights_at_the_same_step(largest
     with Networks(len(largest)) as networks:
         first, *others = everyone = list(map(Health, networks.add_training(len(largest))))
         for health in everyone:
-            health.accept([torch.ones(2)], [])
-            health.check([torch.ones(2)], [])  # a mean before the update
-        checks = [in_thread(first.check, [torch.tensor([float(largest[0])])])]
+            health.accept(Survey(1), Survey())
+            health.check(Survey(1), Survey())  # a mean before the update
+        checks = [in_thread(first.check, Survey(largest[0]))]
         until(lambda: all(health._questions for health in others))
-        checks += [in_thread(everyone[k].check, [torch.tensor([float(largest[k])])]) for k in range(1, len(largest))]
+        checks += [in_thread(everyone[k].check, Survey(largest[k])) for k in range(1, len(largest))]
         assert [place for place, check in enumerate(checks) if not check.result(PATIENCE)] == broken
     assert caplog.text.count("have jumped") == len(broken)
 

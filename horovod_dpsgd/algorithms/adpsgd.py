@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 
+import torch
+
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.gossip import PairAveraging
 from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
@@ -36,14 +38,15 @@ class ADPSGD(Decentralized):
     exchange: PairAveraging | ElasticPairs
 
     def make_exchange(self) -> PairAveraging | ElasticPairs:
-        learners, is_auto = self.learners, self.settings.compressed == "auto"
+        learners, topology, is_auto = self.counterparts, self.topology_of_learners, self.settings.compressed == "auto"
+        is_elastic = isinstance(learners, ElasticLearners)  # under MPI the weights that are coded are in host memory
         # Whatever the topology, a learner has one partner in a step
-        make_codec = partial(self.make_codec, Matching(2))
-        coding = PairCoding(self.parameters, make_codec, is_auto, self.topology, learners.rank)
+        make_codec = partial(self.make_codec, Matching(2), None if is_elastic else torch.device("cpu"))
+        coding = PairCoding(self.part, make_codec, is_auto, topology, learners.rank, self.replica.size)
         if isinstance(learners, ElasticLearners):
-            return ElasticPairs(learners, self.parameters, coding, self.topology)
+            return ElasticPairs(learners, self.part, coding, topology)
         learners.check_mpi("AD-PSGD")
-        return PairAveraging(learners, self.parameters, self.settings.ahead, coding)
+        return PairAveraging(learners, self.part, self.settings.ahead, coding)
 
     @property
     def staleness(self) -> Counter[int] | None:
@@ -54,28 +57,28 @@ class ADPSGD(Decentralized):
         return self.exchange.skipped
 
     def begin_step(self) -> None:
-        rank, step = self.learners.rank, self.exchange.step
-        if isinstance(self.learners, ElasticLearners):
-            restrict(self.topology, {rank, *self.learners.membership.network.training()})
-        partner = self.topology.partner(step, rank)
-        round_ = step // self.topology.period  # every pair averages at most once in a round
+        rank, step, topology = self.counterparts.rank, self.exchange.step, self.topology_of_learners
+        restrict(topology, self.counterparts.training())
+        partner = topology.partner(step, rank)
+        round_ = step // topology.period  # every pair averages at most once in a round
         self.exchange.begin(partner if partner is not None and initiates(rank, partner, round_) else None)
 
     def end_step(self, update: bool = True) -> None:
+        update = self.has_updated = self.replica.agree_on_update(update)
         if update:
             self.clip_gradients()
+        self.replica.read()
         with self.exchange.mixed():  # x_j <- (x_j + x_k) / 2
-            if update:
-                with self.rescaled():
-                    self.update()  # x_j <- x_j - alpha grad L_j(w_j)
-            if isinstance(self.learners, ElasticLearners):  # in the block, so that this step's request reports it
-                self.step = self.learners.membership.count.add_batch(self.step)
-            else:
-                self.step += 1
+            self.replica.write_back()
+            self._update(update)  # x_j <- x_j - alpha grad L_j(w_j)
+            self.replica.read()
+            self.step = self.learners.count_batch(self.step)  # in the block, so that this step's request reports it
         self.exposed_seconds = self.exchange.exposed_seconds
 
     def settle(self) -> None:
+        self.replica.read()
         self.exchange.settle()
+        self.replica.write_back()
         self.masters.write_back(updated=False)
 
     def _settle_exchanges(self) -> None:
@@ -87,8 +90,8 @@ class ADPSGD(Decentralized):
 
         With several possible partners this is the expected value, since each draws its own partner.
         """
-        partners = self.topology.partners(step, self.learners.rank)
-        distant = len(self.learners.on_other_nodes(partners))
+        partners = self.topology_of_learners.partners(step, self.counterparts.rank)
+        distant = len(self.counterparts.on_other_nodes(partners))
         near = 0 if between_nodes else len(partners) - distant
         return (self.parameters.nbytes * near + self.exchange.coding.nbytes * distant) // max(1, len(partners))
 

@@ -10,9 +10,10 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.gossip.buckets import in_buckets
 from horovod_dpsgd.job.groups import Group, nccl
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import copy_by_dtype, difference, running_statistics, scratch_elements
+from horovod_dpsgd.parameters import difference, running_statistics, scratch_elements
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.tensors import is_wrapper
 
@@ -85,37 +86,16 @@ def average_(tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype =
 def _average_on_gpus(tensors: Sequence[Tensor], learners: Learners, gpus: Group, dtype: torch.dtype) -> None:
     """Average by NCCL, in buckets that are small next to the tensors."""
     limit = scratch_elements(sum(t.nbytes for t in tensors) // 2, dtype)  # a saved copy is held, too
-    buckets: list[list[Tensor]] = []
-    free = -1
-    for piece in (piece for t in tensors for piece in _pieces(t, limit)):
-        if piece.numel() > free:
-            buckets.append([])
-            free = limit
-        buckets[-1].append(piece)
-        free -= piece.numel()
-    scratch = torch.empty(limit, dtype=dtype, device=gpus.device)
-    for pieces in buckets:
-        sizes = [piece.numel() for piece in pieces]
-        total = scratch[: sum(sizes)]
-        views = [part.view(piece.shape) for part, piece in zip(total.split(sizes), pieces, strict=True)]
-        torch._foreach_copy_(views, pieces)
+    for total in in_buckets(tensors, limit, dtype, gpus.device):
         learners.wait_until(gpus.all_reduce(total), "a mean")
         total.div_(learners.size)
-        copy_by_dtype(pieces, views)
 
 
-def _pieces(tensor: Tensor, limit: int) -> list[Tensor]:
-    """Cut a tensor of any strides into views of at most `limit` elements."""
-    if tensor.numel() <= limit:
-        return [tensor]
-    return [piece for half in tensor.squeeze(0).chunk(2) for piece in _pieces(half, limit)]
-
-
-def consensus_distance(algorithm: Algorithm) -> float:
+def consensus_distance(algorithm: Algorithm, is_sharded: bool = False) -> float:
     """Return the root mean square over learners of |w_j - w_a|. Collective."""
-    learners = algorithm.learners
-    squares = 0.0
-    for piece in algorithm.parameters.gather().split(AT_ONCE):
+    learners, squares = algorithm.learners, 0.0
+    pieces = max(learners.in_member(-(-algorithm.parameters.numel // AT_ONCE)))  # shards differ in size
+    for piece in algorithm.parameters.gather().tensor_split(pieces or 1):
         piece = piece.double()
         squares += float(difference(piece, learners.mean(piece)).square().sum())
-    return learners.mean_of(squares) ** 0.5
+    return learners.mean_of(sum(learners.in_member(squares)) if is_sharded else squares) ** 0.5

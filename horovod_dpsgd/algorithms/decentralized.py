@@ -6,6 +6,7 @@ import hashlib
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.aliases import find_aliases
 from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.algorithms.rescaling.partners import Sketches
 from horovod_dpsgd.gossip import Exchange, PairAveraging
@@ -25,59 +27,68 @@ from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
 from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
-from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.topology import Topology
 
 
 class Decentralized(Adaptable):
     """The base of DPSGD and AD-PSGD.
 
-    exchange: mixes the weights, as the topology says.
+    exchange: mixes this rank's `part` of the weights with its `counterparts`, as `settings.topology` says.
+    replica: the ranks of this learner, if it has several.
+    has_updated: whether the last step has applied its update. A learner leaves it out if one of its ranks does.
     Raises ValueError without a topology, and if the learners' topologies differ.
     """
 
     topology: Topology
     exchange: Exchange | PairAveraging | ElasticPairs
+    has_updated = True
 
     def __init__(
-        self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners, settings: Settings
+        self,
+        optimizer: torch.optim.Optimizer,
+        model: nn.Module,
+        learners: Learners,
+        settings: Settings,
+        replica: Replica | None = None,
     ) -> None:
         if settings.topology is None:
             raise ValueError(f"{self.name} needs a topology")
-        check_agreement(settings.topology, learners)
+        self.replica = replica or Replica(optimizer, model, learners)
+        self.counterparts = replace(self.replica.counterparts, while_waiting=learners.while_waiting)
+        self.topology_of_learners, self.topology = settings.topology, self.replica.of_ranks(settings.topology)
+        check_agreement(self.topology, learners)
         super().__init__(optimizer, model, learners, settings)
-        self.topology = settings.topology
-        whole = getattr(optimizer, "of_whole_tensors", optimizer)  # see `script.sharded`
         is_enabled, step = bool(settings.rescale_updates), None if self.asynchronous else lambda: self.step
-        make_rescaler = getattr(optimizer, "make_rescaler", Rescaler)  # the ranks of an elastic learner share one
-        self.rescaler: Rescaler = make_rescaler(
-            whole, model, self._averaged_learners, is_enabled, step, learners.rank == 0
-        )
+        whole, may_warn = self.replica.script_optimizer, self.counterparts.rank == self.replica.rank == 0
+        self.rescaler = Rescaler(whole, model, self._averaged_learners, is_enabled, step, may_warn)
         # Comparing sketches needs common steps and waits for a recent message, which `mixing_delay` is meant to avoid
         is_in_step = not (self.asynchronous or settings.mixing_delay)
-        compares = is_in_step and self.rescaler.is_active and self._max_learners() > self._steps_per_average()
+        compares = is_in_step and self.rescaler.is_active and self.counterparts.size > self._steps_per_average()
         all_compare = all(learners.permanent.gather(compares))
-        self._sketches = Sketches(self.rescaler, learners, self.topology) if all_compare else None
-        self.exchange = self.make_exchange()
+        self._sketches = Sketches(self.rescaler, self.counterparts, settings.topology) if all_compare else None
+        self._make_exchange_of_part()
 
-    def _max_learners(self) -> int:
-        """Return the number of learners if none is missing."""
-        return self.learners.size
+    def _make_exchange_of_part(self) -> None:
+        self.part, self._origins = self.replica.own_part(self.parameters)
+        self.exchange = self.make_exchange()
 
     def _averaged_learners(self) -> float:
         """Return the n of `rescaling`: the number of learners over which the noise of an update is averaged."""
         return self.count_learners() / self._steps_per_average()
 
     def _steps_per_average(self) -> int:
-        """Count 1 with `compression=N`: each weight is averaged rarely, but the full factor gave a lower loss."""
-        return 1 if self.settings.compression_ratio else self.topology.local_steps
+        """Count 1 with `compression=N`: each weight is averaged rarely, but the full factor gave a lower loss.
 
-    def make_codec(self, topology: Topology | None = None) -> Codec:
-        """Return the codec for `parameters` that `settings.compressed` asks for. Arguments: see `ModuloCodec`."""
+        Not with "auto", which may send exact weights.
+        """
+        is_number = self.settings.compression_ratio and self.settings.compressed != "auto"
+        return 1 if is_number else self.topology.local_steps
+
+    def make_codec(self, topology: Topology | None = None, device: torch.device | None = None) -> Codec:
+        """Return the codec for `part` that `settings.compressed` asks for. Arguments: see `ModuloCodec`."""
         if not (ratio := self.settings.compression_ratio):
-            return CopyCodec(self.parameters, bool(self.settings.compressed))
-        groups = self._groups_of(self.parameters.parameters)
-        return ModuloCodec(self.parameters, ratio, topology or self.topology, groups)
+            return CopyCodec(self.part, bool(self.settings.compressed))
+        return ModuloCodec(self.part, ratio, topology or self.topology_of_learners, self._groups_of(self._origins))
 
     def _groups_of(self, parameters: Iterable[torch.Tensor]) -> list[int]:
         """Return the index of each parameter's group in the optimizer. A master copy has that of its parameter."""
@@ -87,7 +98,7 @@ class Decentralized(Adaptable):
 
     def count_learners(self) -> int:
         """Return the number of learners that are training."""
-        return self.learners.count_training()
+        return len(self.counterparts.training())
 
     def suggest_rescaling(self) -> None:
         """Log a hint if the script has not chosen whether to rescale updates, and would gain by it."""
@@ -96,6 +107,15 @@ class Decentralized(Adaptable):
 
     def rescaled(self, closure: Callable[[], Any] | None = None) -> AbstractContextManager[Any]:
         return self.rescaler.applied(closure)
+
+    def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+        return self.replica.closure(closure)
+
+    def _update(self, update: bool) -> None:
+        if update:
+            with self.rescaled():
+                self.update()
+        self.replica.after_update(self.rescaler)
 
     def compare_gradients(self) -> None:
         """Let `rescale_updates` see the noise that learners share. Call it in each step, when `step` has advanced."""
@@ -107,6 +127,7 @@ class Decentralized(Adaptable):
         return self.rescaler.state_dict()
 
     def load_own_state(self, state: dict[str, Any]) -> None:
+        self.replica.check_loaded_weights()
         self.rescaler.load_state_dict(state)
         if self._sketches:
             self._sketches.send(self.step)
@@ -143,18 +164,21 @@ class Decentralized(Adaptable):
             p.data = data.new_zeros(shape)
             self._broadcast.pop(id(p), None)  # new rows differ between learners, so all take rank 0's
         try:
+            self.replica.read()
             self.exchange.close()
+            if self.asynchronous:  # the last averages have just been added
+                self.replica.write_back()
         finally:
             for p, data, _ in resized:
                 p.data = data
 
     def _open_exchange(self) -> None:
-        self.exchange = self.make_exchange()
+        self._make_exchange_of_part()
         self.exchange.restart(self.step)
 
     @abstractmethod
     def make_exchange(self) -> Exchange | PairAveraging | ElasticPairs:
-        """Return the exchange for `parameters`. All other attributes are set before. Collective."""
+        """Return the exchange for `part`. All other attributes are set before. Collective."""
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
@@ -163,7 +187,7 @@ class Decentralized(Adaptable):
             yield
 
     def take_ddp(self, models: Sequence[DistributedDataParallel], is_uneven: bool = True) -> None:
-        ddp.stop_synchronizing(models)
+        self.replica.take_ddp(models)
 
     def go_on(self, step: int) -> None:
         with averaging.restored(self.parameters.parameters if self.asynchronous else ()):

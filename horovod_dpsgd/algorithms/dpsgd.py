@@ -21,6 +21,7 @@ from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.moments import MixedMoments
 from horovod_dpsgd.algorithms.outer import OuterUpdate
+from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 
@@ -39,9 +40,14 @@ class DPSGD(Decentralized):
     exchange: gossip.Exchange
 
     def __init__(
-        self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners, settings: Settings
+        self,
+        optimizer: torch.optim.Optimizer,
+        model: nn.Module,
+        learners: Learners,
+        settings: Settings,
+        replica: Replica | None = None,
     ) -> None:
-        super().__init__(optimizer, model, learners, settings)
+        super().__init__(optimizer, model, learners, settings, replica)
         self.moments = MixedMoments(optimizer, self._exchange_of) if settings.mix_moments else None
         self.outer = OuterUpdate(settings.outer) if settings.outer else None
         self._loaded: list[torch.Tensor] = []
@@ -49,10 +55,10 @@ class DPSGD(Decentralized):
             self.outer.restart(self.parameters)
 
     def make_exchange(self) -> gossip.Exchange:
-        settings = self.settings
+        settings, topology = self.settings, self.topology_of_learners
         codec = self.make_codec() if settings.compressed else False
-        ahead = settings.ahead and not settings.mix_after_update
-        return gossip.create(self.learners, self.parameters, self.topology, codec, ahead, settings.mixing_delay)
+        ahead = settings.ahead and not settings.mix_after_update and self.replica.size == 1
+        return gossip.create(self.counterparts, self.part, topology, codec, ahead, settings.mixing_delay)
 
     def _exchange_of(self, moments: FlatParameters) -> gossip.Exchange:
         return gossip.create(self.learners, moments, self.topology, bool(self.settings.compressed))
@@ -65,11 +71,13 @@ class DPSGD(Decentralized):
             self._publish()  # w_j(t)
 
     def _publish(self) -> None:
+        self.replica.read()
         self.exchange.publish()
         if self.moments:
             self.moments.publish()
 
     def keep_restored_weights(self) -> bool:
+        self.replica.read()
         return self.exchange.keep_changed_weights()
 
     def keep_loaded_weights(self, loaded: list[torch.Tensor], are_published: bool) -> None:
@@ -82,9 +90,12 @@ class DPSGD(Decentralized):
 
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         self.exchange.is_unchanged = False  # the update comes first, and is added to the average
-        return closure
+        return super().closure(closure)
 
     def end_step(self, update: bool = True) -> None:
+        update = self.has_updated = self.replica.agree_on_update(update)
+        if update:
+            self.clip_gradients()
         if self.settings.mix_after_update:
             self._update(update)
             self._publish()
@@ -108,17 +119,16 @@ class DPSGD(Decentralized):
     def _mix(self) -> None:
         if self.moments:
             self.moments.mix()
+        self.replica.read()
+        is_due = self.exchange._exchanges_at(self.step)
         self.exchange.mix()
+        if is_due:
+            self.replica.write_back()
         self.exposed_seconds = sum(exchange.exposed_seconds for exchange in self._exchanges())
 
-    def _update(self, update: bool) -> None:
-        if update:
-            self.clip_gradients()
-            with self.rescaled():
-                self.update()
-
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
-        return sum(exchange.bytes_sent(step, between_nodes) for exchange in self._exchanges())
+        own = sum(exchange.bytes_sent(step, between_nodes) for exchange in self._exchanges())
+        return own + self.replica.bytes_sent(self.exchange._exchanges_at(step), between_nodes)
 
     def _settle_exchanges(self) -> None:
         for exchange in self._exchanges():
@@ -137,18 +147,21 @@ class DPSGD(Decentralized):
             self.outer.restart(self.parameters)
 
     def own_state(self) -> dict[str, Any]:
-        in_flight = self.exchange.in_flight()
-        state = super().own_state() | self.exchange.codec.state_dict()
+        in_flight, key = self.exchange.in_flight(), self.replica.state_key
+        of_exchange = self.exchange.codec.state_dict()
         if in_flight is not None:
-            state["published"] = in_flight.detach().to("cpu", copy=True)
+            of_exchange["published"] = in_flight.detach().to("cpu", copy=True)
+        state = super().own_state() | ({key: of_exchange} if key else of_exchange)
         return state | {"outer": self.outer.state_dict()} if self.outer else state
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         super().load_own_state(state)
-        codec = self.exchange.codec
-        codec.load_state_dict(state)
-        if "published" in state and state["published"].shape == (codec.numel,):  # else `compression` has changed
-            self.exchange.publish(state["published"])
+        codec, key = self.exchange.codec, self.replica.state_key
+        of_exchange = state.get(key, {}) if key else state
+        codec.load_state_dict(of_exchange)
+        published = of_exchange.get("published")
+        if published is not None and published.shape == (codec.numel,):  # else `compression` has changed
+            self.exchange.publish(published)
         if self.outer and "outer" in state:  # it was saved with an outer optimizer
             self.outer.load_state_dict(state["outer"])
 

@@ -12,8 +12,10 @@ from torch.distributed.algorithms.join import Join, Joinable
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.gossip.buckets import in_buckets
 from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.job.groups.nccl import duplicate_for
+from horovod_dpsgd.parameters import scratch_elements
 from horovod_dpsgd.pytorch import ddp
 
 
@@ -113,21 +115,18 @@ def average_gradients(
 
     A gradient that no rank has becomes None, and one that is sparse on all that have it stays sparse.
     """
-    count = len(parameters)
-    wide = torch.float64 if any(p.dtype == torch.float64 for p in parameters) else torch.float32
     own = [p.grad if has_own else None for p in parameters]
-    numbers = [torch.zeros_like(p) if g is None else g.to_dense() for p, g in zip(parameters, own, strict=True)]
-    kinds = torch.tensor([(g is not None, g is not None and g.is_sparse) for g in own], device="cpu")
-    total = torch.cat([t.reshape(-1).to(group.device, wide) for t in (*numbers, kinds)])
-    wait(group.all_reduce(total))
-    *sums, counts = total.split([*(p.numel() for p in parameters), 2 * count])
-    for p, part, (given, sparse) in zip(parameters, sums, counts.view(count, 2).tolist(), strict=True):
-        mean = (part / divisor).view(p.shape)
-        if not given:
-            p.grad = None
-        elif sparse == given:
-            p.grad = mean.to(p).to_sparse(1)
-        elif p.grad is None or p.grad.is_sparse:
-            p.grad = torch.empty_like(p).copy_(mean)
-        else:
-            p.grad.data.copy_(mean)  # a write that autograd counts would look like clipping to `script.passes`
+    kinds = torch.tensor([(g is not None, g is not None and g.is_sparse) for g in own], dtype=torch.int32, device="cpu")
+    wait(group.on_host.all_reduce(kinds))
+    dense: list[tuple[Tensor, Tensor, bool]] = []
+    for p, g, (given, sparse) in zip(parameters, own, kinds.tolist(), strict=True):
+        p.grad = None
+        if given:
+            dense.append((p, torch.zeros_like(p) if g is None else g.to_dense(), sparse == given))
+    wide = torch.float64 if any(p.dtype == torch.float64 for p in parameters) else torch.float32
+    limit = scratch_elements(sum(p.nbytes for p in parameters), wide)
+    for total in in_buckets([g for _, g, _ in dense], limit, wide, group.device):
+        wait(group.all_reduce(total))
+        total.div_(divisor)
+    for p, g, is_sparse in dense:
+        p.grad = g.to_sparse(1) if is_sparse else g

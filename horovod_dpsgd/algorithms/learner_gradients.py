@@ -26,6 +26,7 @@ from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.groups.nccl import duplicate_for
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.pytorch import backward, ddp, hooks
+from horovod_dpsgd.system import processes
 
 Optimizer = torch.optim.Optimizer
 
@@ -62,11 +63,14 @@ class LearnerGradients:
         self._has_joined = self._is_paused = False
         self._models: dict[Optimizer, nn.Module] = {}
         self._ddp: dict[ddp.InSubgroup, set[int]] = {}  # with the ids of the parameters in its buckets
+        self._left_out: set[int] = set()  # ids of the parameters that a DDP of the learner's own averages
         self._hooks: dict[Tensor, RemovableHandle] = {}
         self._fresh: set[int] = set()  # ids of the parameters that this backward pass has given gradients
         self._averaged: set[int] = set()  # of those whose gradients are averaged
         self._consumed: set[int] = set()  # and of those whose gradients a step has used
         self._pass, self._loss = -1, 0.0
+        if self.group is not self.group.on_host:  # NCCL warns of a communicator that is left open
+            processes.at_orderly_exit(self.group.free)
 
     def add(self, optimizer: Optimizer, model: nn.Module) -> None:
         """Average their gradients in `synchronize`. All ranks must add the same ones, in the same order."""
@@ -78,13 +82,23 @@ class LearnerGradients:
             self._hooks.pop(p).remove()
         self._ddp = {model: ids for model, ids in self._ddp.items() if ids & set(map(id, self._hooks))}
 
-    def watch(self, models: Sequence[DistributedDataParallel] = ()) -> None:
-        """Average in every backward pass, not only in `synchronize`. models: those under DDP, which does it itself."""
+    def confine(self, models: Sequence[DistributedDataParallel]) -> None:
+        """Let these models average within the learner. From now on every backward pass averages what they leave."""
+        self._add_hooks()
+        for model in (model for model in models if model not in self._ddp):
+            self._ddp[ddp.keep_within(model, self._process_group, self._are_all_in_forward)] = ddp.in_buckets(model)
+
+    def leave_to(self, models: Sequence[DistributedDataParallel]) -> None:
+        """Like `confine`, for models whose process group is the learner already. They stay as they are."""
+        self._left_out |= {id(p) for model in models for p in model.parameters()}
+        for p in [p for p in self._hooks if id(p) in self._left_out]:
+            self._hooks.pop(p).remove()
+        self._add_hooks()
+
+    def _add_hooks(self) -> None:
         for p in self._parameters():
             if p.requires_grad and p not in self._hooks:
                 self._hooks[p] = hooks.after_gradient(p, partial(self._note_gradient, id(p)))
-        for model in (model for model in models if model not in self._ddp):
-            self._ddp[ddp.keep_within(model, self._process_group, self._are_all_in_forward)] = ddp.in_buckets(model)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -106,7 +120,7 @@ class LearnerGradients:
 
     def _parameters(self) -> list[Tensor]:
         """Return all parameters, in the same order on all ranks. Clipping also counts those without an optimizer."""
-        ignored = {key for model in self._models.values() for key in ddp.ignored(model)}
+        ignored = self._left_out | {key for model in self._models.values() for key in ddp.ignored(model)}
         everything = (p for it, model in self._models.items() for p in (*model.parameters(), *_held_by(it)))
         return [p for p in dict.fromkeys(everything) if id(p) not in ignored]
 
@@ -130,7 +144,9 @@ class LearnerGradients:
         for model in (model for model in used if model.is_reducing):
             self._averaged |= self._ddp[model]
             model.is_reducing = backward.is_nested()
-        is_due = fresh and not any(model.is_accumulating for model in used)  # a nested pass may have left nothing
+        is_due = fresh and all(model.expects_mean for model in used)  # a nested pass may have left nothing
+        for model in used:
+            model.expects_mean &= backward.is_nested()
         if is_due and (local := self._unaveraged(self._parameters()) - self._consumed):
             self._sync(Phase.BACKWARD, local)
 
@@ -204,7 +220,7 @@ class LearnerGradients:
         for p in chosen if self._has_joined else ():
             p.grad = None  # or the script's next backward pass might add to them
         if self._hooks and not all(p in self._hooks for p in chosen):
-            self.watch()  # they have been unfrozen or added
+            self._add_hooks()  # they have been unfrozen or added
 
     def wait(self, done: Done) -> None:
         """Wait for an operation among the learner's ranks. Stall messages use the ranks of the whole job."""

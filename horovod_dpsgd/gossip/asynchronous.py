@@ -28,7 +28,7 @@ from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.exchange import looks_finite, mix_into
 from horovod_dpsgd.gossip.messages import IDLE, MOVING, Job, MPIMessages, completion
 from horovod_dpsgd.gossip.pair_coding import PairCoding
-from horovod_dpsgd.gossip.pair_protocol import NOTHING, Header, PairProtocol, can_average
+from horovod_dpsgd.gossip.pair_protocol import NOTHING, Header, PairProtocol, Sent, can_average
 from horovod_dpsgd.gossip.window import Window
 from horovod_dpsgd.job.groups.mpi import all_done
 from horovod_dpsgd.job.learners import Learners
@@ -56,7 +56,7 @@ class PairAveraging(PairProtocol[int]):
         super().__init__(parameters, coding or PairCoding(parameters, exact, False, Matching(learners.size), 0))
         self.learners = learners
         self.window = Window(learners, lambda _: [parameters.numel], parameters.dtype)
-        self.shared = self.weights = self.window.areas[0].zero_()  # copies skip the padding
+        self.shared = self.window.areas[0].zero_()  # copies skip the padding
         self._last: Tensor | None = None if ahead else parameters.zeros()  # w_j at the end of the last step
         self.staleness: Counter[int] = Counter()
         self.exposed_seconds = 0.0
@@ -195,8 +195,17 @@ class PairAveraging(PairProtocol[int]):
     def _name_awaited(self) -> str:
         return f"{self._here()}: no answer from learner {' or '.join(map(str, {*self._requests, *self._probes}))}"
 
-    def _before_change(self) -> None:
-        self._count(self.learners.rank)
+    def _encode(self, header: Header) -> Sent:
+        codec, weights = self.coding.codec(header["coding"]), self.parameters.views(self.shared)
+        own = codec.encode(header["number"], weights, torch.zeros(codec.numel, dtype=codec.dtype, device="cpu"))
+
+        def correct(payload: Tensor, share: float) -> None:
+            other = payload.view(codec.dtype)
+            self._count(self.learners.rank)
+            if not codec.is_whole or can_average(own, other):
+                codec.correct(header["number"], weights, own, [(other, share)])
+
+        return Sent(own.view(torch.uint8), correct)
 
     def _send(self, partner: int, header: Header, payload: Tensor = NOTHING) -> None:
         request = self._messages.world.isend((header, len(payload)), partner, HEADER)

@@ -11,12 +11,15 @@ import statistics
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import cast
 
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.partners import PartnerExchange
 from horovod_dpsgd.gossip.staging import staging
+from horovod_dpsgd.job.elastic.health import Survey, start_survey
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer
@@ -30,20 +33,25 @@ SLOWER, LATER = 1.5, 0.02  # the factor, and the seconds, by which a straggler's
 
 
 class ElasticExchange(PartnerExchange):
-    """The exchange with partners that may be absent, or die in it. Weights on a GPU go through host memory."""
+    """The exchange with partners that may be absent, or die in it. Messages of a GPU go through host memory.
+
+    The leader sends the messages of all its learner's ranks as one, and gives each rank its part of those that come.
+    """
 
     learners: ElasticLearners
 
     def _allocate(self) -> None:
-        self._staging = staging(self.parameters.device)
+        self._staging, self._ranks = staging(self.parameters.device), self.learners.leader.ranks
         is_pinned = not self._staging.at_once
         self._message = torch.zeros(self._size_with_header, dtype=self.codec.dtype, device="cpu", pin_memory=is_pinned)
-        self._sender = ThreadPoolExecutor(1, "horovod_dpsgd-sender")  # its thread starts only for a GPU
-        self._network, self._health = self.learners.membership.network, self.learners.membership.health
-        self._swap: Callable[[], Swap] | None = None  # returns the swap, once it has started
+        self._sender = ThreadPoolExecutor(1, "horovod_dpsgd-sender")  # its thread starts only if it is used
+        self._swap: Callable[[], Swap | None] | None = None  # returns the leader's swap, once it has started
         self._received: dict[int, Tensor] = {}
-        self._peers: dict[int, Peer] = {}
-        self._stragglers = StragglerCheck(self._network, self.topology.local_steps)
+        if self._ranks.is_leader:
+            self._network, self._health = self.learners.membership.network, self.learners.membership.health
+            self._peers: dict[int, Peer] = {}
+            self._whole: dict[int, Tensor] = {}  # the messages that `_received` are parts of
+            self._stragglers = StragglerCheck(self._network, self.topology.local_steps)
 
     def _exchanges_at(self, step: int) -> bool:
         return self.topology.exchange(step) is not None  # also without a partner: others may take this one for theirs
@@ -52,38 +60,63 @@ class ElasticExchange(PartnerExchange):
         return self._message[: self.codec.numel]
 
     def _start(self) -> None:
+        """It must not wait for the learner's other ranks: one alone may run a forward pass, which publishes."""
+        if self._ranks.is_leader:
+            self._choose_partners()
+        self._write_rate(self._message)
+        send = partial(self._send, start_survey(self.parameters.parameters))
+        if self._staging.at_once and self._ranks.size == 1:
+            swap = send()
+            self._swap = lambda: swap
+        else:  # the GPU computes while the message is copied and checked
+            self._swap = self._sender.submit(send).result
+
+    def _choose_partners(self) -> None:
         # One that has left counts for the steps that it took part in, as it did for the learners that were quicker
         peers = (self._peers | self._network.training()).items()
         self._peers = {k: peer for k, peer in peers if peer.trains or peer.status.sent.get(WEIGHTS, []) >= [self._due]}
         restrict(self.topology, {self.learners.rank, *self._peers})
         self._row = dict(self.topology.row(self._due, self.learners.rank))
-        self._write_rate(self._message)
-        if not self.codec.is_whole:  # its message does not show whether the weights are broken
-            self._health.check(self.parameters.parameters)
-        if self._staging.at_once:
-            swap = self._send()
-            self._swap = lambda: swap
-        else:  # the GPU computes while the weights are copied and checked
-            self._swap = self._sender.submit(self._send).result
 
-    def _send(self) -> Swap:
+    def _send(self, survey: Callable[[], Survey]) -> Swap | None:
         self._staging.finish_copy_out()
-        if self.codec.is_whole:
-            self._health.check([self._buffer(self._due)])
-        partners = self._row if self._network.status.is_healthy else {}
-        return Swap(self._network, WEIGHTS, [self._due], self._message, partners)
+        own = self._message.view(torch.uint8), survey()
+        if not self._ranks.is_leader:
+            self._ranks.background.send([own])
+            return None
+        messages, surveys = zip(own, *self._ranks.background.receive(), strict=True)
+        self._sizes = [len(message) for message in messages]
+        partners = self._row if self._health.check(Survey.of_all(surveys)) else {}
+        return Swap(self._network, WEIGHTS, [self._due], torch.cat(messages) if surveys[1:] else own[0], partners)
 
     def settle(self) -> None:
+        if any(self.learners.in_member(self._published == self.step and self._swap is not None)):
+            self.publish()  # the leader sends nothing without the messages of all ranks
+        self._receive()
+
+    def _receive(self) -> None:
         if self._swap:
-            self._received, self._swap = self._swap().wait(), None
+            if not self._ranks.is_leader:
+                self._swap()  # it may raise, and then the leader would wait in vain
+            self._row, places, received = self._ranks.scatter(self._wait_for_partners)
+            restrict(self.topology, places)
+            self._received, self._swap = {k: part.view(self.codec.dtype) for k, part in received.items()}, None
+
+    def _wait_for_partners(self, _: object) -> list[tuple[dict[int, float], list[int], dict[int, Tensor]]]:
+        assert self._swap
+        self._stragglers.begin_wait(may_warn=self.learners.membership.is_first)
+        self._whole = cast(Swap, self._swap()).wait()
+        self._stragglers.end_wait()
+        parts, places = {k: message.split(self._sizes) for k, message in self._whole.items()}, list(self._peers)
+        by_rank = ({k: parts[k][rank] for k in parts} for rank in range(self._ranks.size))
+        return [(self._row, [self.learners.rank, *places], received) for received in by_rank]
 
     def _wait_for_others(self) -> None:
-        self._stragglers.begin_wait(may_warn=self.learners.membership.is_first)
-        self.settle()
-        self._stragglers.end_wait()
+        self._receive()
         numel, device = self.codec.numel, self.parameters.device
         self._partner_weights = {k: message[:numel].to(device) for k, message in self._received.items()}
-        self._observe(self._received)
+        if self._ranks.is_leader:
+            self._observe(self._received)
         self._row[self.learners.rank] = sum(share for k, share in self._row.items() if k not in self._received)
 
     def _mix_arrived(self) -> None:
@@ -94,9 +127,10 @@ class ElasticExchange(PartnerExchange):
         self._sender.shutdown()
 
     def _end(self) -> None:
-        with self._network.changed:
-            self._network.spare.extend(weights.view(torch.uint8) for weights in self._received.values())
-        self._received = {}
+        if self._ranks.is_leader and self._received:
+            with self._network.changed:
+                self._network.spare.extend(self._whole.values())
+        self._received, self._whole = {}, {}
 
 
 class StragglerCheck:

@@ -12,20 +12,34 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
+from typing import cast
 from weakref import WeakKeyDictionary
 
-import torch
 from torch import Tensor
 
+from horovod_dpsgd.gossip.learner_messages import LearnerMessages
 from horovod_dpsgd.gossip.pair_coding import EXACT, SHARE, PairCoding
-from horovod_dpsgd.gossip.pair_protocol import ANSWER, ECHO, NOTHING, PROBE, REQUEST, Header, PairProtocol, Request
+from horovod_dpsgd.gossip.pair_protocol import (
+    ANSWER,
+    ECHO,
+    NOTHING,
+    PROBE,
+    REQUEST,
+    Header,
+    PairProtocol,
+    Request,
+    Sent,
+)  # fmt: skip
+from horovod_dpsgd.gossip.pending import PendingWeights
+from horovod_dpsgd.job.elastic.health import Survey, survey
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.job.elastic.mean import meet
+from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
 from horovod_dpsgd.parameters import FlatParameters
@@ -45,44 +59,47 @@ Process = tuple[int | None, int]  # a learner's place and start time, which outl
 
 # The answers that may not have arrived, with their numbers. They outlast an exchange that is rebuilt for new parameters
 _unconfirmed: WeakKeyDictionary[Network, dict[Process, tuple[int, Tensor]]] = WeakKeyDictionary()
+_messages_of = cache(LearnerMessages)
 
 
-class ElasticPairs(PairProtocol[Process]):
-    """Holds x_j in host memory: the weights that were published last, plus what averages have added since.
+class ElasticPairs:
+    """One rank's part in the exchange. Its methods are collective among the learner's ranks, except `begin`.
 
-    It has its own lock, so that coding does not delay heartbeats. That lock is taken before the network's.
-    step: counts this learner's steps.
+    learners: this rank's counterparts. step: counts this learner's steps.
     """
 
     staleness = None
     exposed_seconds = 0.0
-    _is_settling = _is_continuing = False
+    _is_continuing = False
 
     def __init__(
         self, learners: ElasticLearners, parameters: FlatParameters, coding: PairCoding, topology: Topology
     ) -> None:
-        super().__init__(parameters, coding)
-        self.learners, self._topology, membership = learners, topology, learners.membership
-        self._network, self._health, self._count = membership.network, membership.health, membership.count
-        self.weights = torch.zeros(parameters.numel, dtype=parameters.dtype, device="cpu")
-        self._lock = threading.RLock()
-        self._peers: dict[Process, Peer] = {}
-        self._neighbor: int | None = None  # the last partner over a fast link
-        self._due_partner: int | None = None  # whom the background thread has yet to ask
-        self._answers = _unconfirmed.setdefault(self._network, {})
-        self.restart(0)
-        self._network.handlers[PAIR] = self._enqueue
+        self.learners, self.parameters, self.coding, self._topology = learners, parameters, coding, topology
+        self._leader, self._weights = learners.leader, PendingWeights(parameters)
+        self._messages = _messages_of(self._leader.ranks)
+        self._messages.encode_own = self._encode_own
+        self._links: PairLinks | None = None
+        if self._leader.ranks.is_leader:
+            self._links = PairLinks(learners.membership, parameters, coding, topology, self._messages.encode)
+        self.step = 0
+
+    @property
+    def skipped(self) -> int:
+        return self._links.skipped if self._links else 0
+
+    def _encode_own(self, header: Header) -> Sent | None:
+        return self._weights.encode(self.coding.codec(header["coding"]), header["number"])
+
+    def _on_leader(self, work: Callable[[PairLinks], None]) -> None:
+        self._leader.call(lambda _: work(cast(PairLinks, self._links)))
 
     def restart(self, step: int) -> None:
         """Forget the averages so far. None take place until the end of the next step."""
-        if self._is_continuing:
-            return
-        with self._lock:
-            self.step, self._is_published = step, False
-            self._unmixed: Tensor | None = None  # x_j without the averages that the model does not have yet
-            self._outdated: Tensor | None = None  # the weights that `renew` replaces
-            for request in self._requests.values():
-                request.message = None
+        if not self._is_continuing:
+            self._on_leader(PairLinks.restart)
+            self._weights.restart()
+            self.step = step
 
     @contextmanager
     def continuing(self) -> Iterator[None]:
@@ -95,78 +112,120 @@ class ElasticPairs(PairProtocol[Process]):
 
     def renew(self) -> None:
         """Replace the model's weights by a partner's, and give none until then. Updates in the meantime are kept."""
-        outdated = self.parameters.gather().cpu()
-        with self._lock:
-            self._outdated, self._tried = outdated, set[Process]()
-            self.weights.copy_(outdated)
-            self._ask_for_weights()
+        self._on_leader(PairLinks.renew)
 
     def begin(self, partner: int | None) -> None:
         """Set the partner whom this learner asks at the end of this step, or None."""
         self._partner = partner
+        if self._links:
+            self._links.is_paused = False
 
     @contextmanager
     def mixed(self) -> Iterator[None]:
         """Inside the block the model has the averages so far, and is to be updated. Afterwards x_j has the update."""
-        self._add_averages()
-        yield
-        self.coding.note_step()
-        if self._topology.exchange(self.step) is not None:
-            self._publish()
+        if self._messages.failure:
+            raise self._messages.failure
+        with self._weights.corrected():
+            yield
+            self._weights.is_open = self._leader.gather(survey(self.parameters.parameters), self._publish)
         self.step += 1
 
+    def _publish(self, membership: Membership, surveys: list[Survey]) -> bool:
+        is_healthy, is_due = membership.health.check(Survey.of_all(surveys)), self._topology.exchange(self.step)
+        self.coding.note_step()
+        cast(PairLinks, self._links).publish(is_healthy, None if is_due is None else self._partner)
+        return is_healthy
+
     def settle(self) -> None:
-        """Finish the exchanges of all learners that make this call, and add them to the model's weights. Collective."""
-        self._is_settling = True
-        self._ask_partner()  # now, or the background thread could begin an average during the mean
-        self._wait_for_answers()
-        meet(self._network)
-        self._is_settling = False
-        self._add_averages()
+        """Finish the exchanges of all learners that make this call, and add them to the model's weights. Collective.
+
+        No partner is answered until the next step begins, since the model may hold the mean meanwhile.
+        """
+        self._on_leader(PairLinks.settle)
+        with self._weights.corrected():
+            pass
 
     def close(self) -> None:
         """Finish this learner's exchanges, and decline further ones."""
+        self._on_leader(PairLinks.close)
+        with self._weights.corrected():
+            self._weights.is_open = False
+
+    def finish_messages(self) -> None:
+        """Stop coding before this process ends: PyTorch aborts if a thread returns to Python after that."""
+        with self._messages.busy:
+            self._weights.close()
+
+
+class PairLinks(PairProtocol[Process]):
+    """The leader's side of the exchanges with other learners. encode: returns the message of all its ranks.
+
+    It has its own lock, so that coding does not delay heartbeats. That lock is taken before the network's, and never
+    within a step.
+    """
+
+    is_paused = _is_published = _is_settling = False
+
+    def __init__(
+        self,
+        membership: Membership,
+        parameters: FlatParameters,
+        coding: PairCoding,
+        topology: Topology,
+        encode: Callable[[Header], Sent | None],
+    ) -> None:
+        super().__init__(parameters, coding)
+        self._network, self._count, self._topology = membership.network, membership.count, topology
+        self._encode_all, self._lock = encode, threading.RLock()
+        self._peers: dict[Process, Peer] = {}
+        self._neighbor: int | None = None  # the last partner over a fast link
+        self._due_partner: int | None = None  # whom the background thread has yet to ask
+        self._outdated: Sent | None = None  # the weights that `renew` replaces
+        self._answers = _unconfirmed.setdefault(self._network, {})
+        self._network.handlers[PAIR] = self._enqueue
+
+    def _encode(self, header: Header) -> Sent | None:
+        return self._encode_all(header)
+
+    def restart(self) -> None:
         with self._lock:
-            self._is_published = False
-        self._wait_for_answers()
-        self._add_averages()
+            self._is_published, self._outdated = False, None
+            for request in self._requests.values():
+                request.message = None
 
-    @torch.no_grad()
-    def _add_averages(self) -> None:
+    def renew(self) -> None:
         with self._lock:
-            added = self._take_averages()
-        # Without the lock: a copy to a GPU waits for the backward pass, and partners need their answers meanwhile
-        if added is not None:
-            torch._foreach_add_(self.parameters.parameters, self.parameters.views(added.to(self.parameters.device)))
+            self._outdated, self._tried = self._encode({"coding": {"kind": EXACT}, "number": 0}), set[Process]()
+            self._ask_for_weights()
 
-    def _take_averages(self) -> Tensor | None:
-        unmixed, self._unmixed = self._unmixed, None
-        return None if unmixed is None else torch.sub(self.weights, unmixed, out=unmixed).nan_to_num_(0, 0, 0)
+    def publish(self, is_healthy: bool, partner: int | None) -> None:
+        """Let partners have the updated weights, and ask one. The next step need not wait for that."""
+        self._is_published, self.is_paused = is_healthy, False
+        if partner is not None:
+            self._due_partner = partner
+        self._network.in_worker(self._after_step)
 
-    def _before_change(self) -> None:
-        if self._unmixed is None:
-            self._unmixed = self.weights.clone()
-
-    def _publish(self) -> None:
-        """Give x_j the model's updates, and ask this step's partner."""
-        on_gpu = None if self.weights.device == self.parameters.device else self.parameters.gather().cpu()
-        # Without the lock, because the check may have to ask other learners
-        is_healthy = self._health.check(self.parameters.parameters if on_gpu is None else [on_gpu])
+    def _after_step(self) -> None:
         with self._lock:
-            added = self._take_averages()
-            self.weights = self.parameters.gather(out=self.weights) if on_gpu is None else on_gpu
-            if added is not None:  # they have arrived during the update
-                self._before_change()
-                self.weights += added
-            self._is_published = is_healthy
             self._follow_links()
-            if self._partner is not None:  # the next step need not wait for the message to be encoded
-                self._due_partner = self._partner
-                self._network.in_worker(self._ask_partner)
+            self._ask_partner()
             rates = [0] * self._topology.size
             for place, peer in self._network.training().items():
                 rates[place] = round((self._links[place, peer.status.born].bytes_per_second or 0) / 125)
             self._network.note(link_kbits=rates)
+
+    def settle(self) -> None:
+        self._is_settling = True
+        self._ask_partner()  # now, or the background thread could begin an average during the mean
+        self._wait_for_answers()
+        meet(self._network)
+        with self._lock:  # an answer is sent before its own correction is made
+            self._is_settling, self.is_paused = False, True
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_published = False
+        self._wait_for_answers()
 
     def _ask_partner(self) -> None:
         """Send the request of the last step, unless it has been sent.
@@ -191,7 +250,7 @@ class ElasticPairs(PairProtocol[Process]):
     def _may_give(self) -> bool:
         """Return False if the weights may be outdated or broken."""
         is_training = self._network.status.stage == Stage.TRAINING and not self._network.has_reunited
-        return is_training and self._is_published and self._outdated is None
+        return is_training and self._is_published and not self.is_paused and self._outdated is None
 
     def _wait_for_answers(self) -> None:
         late: list[Peer] = []
@@ -254,7 +313,7 @@ class ElasticPairs(PairProtocol[Process]):
         news = {"batches": self._network.status.batches, "answered": self._answers.get(partner, (None,))[0]}
         self._peers[partner].post(Message(header | news | {"tag": [PAIR]}, payload))
 
-    def _request(self, partner: Process, header: Header, base: Tensor | None = None) -> None:
+    def _request(self, partner: Process, header: Header, base: Sent | None = None) -> None:
         is_whole = base is None and header["coding"]["kind"] != SHARE
         if is_whole and not self.coding.is_auto and (tier := self._tier(partner)):
             header = header | {"kind": INVITATION, "number": next(self._numbers), "is_one_way": False}
@@ -284,13 +343,20 @@ class ElasticPairs(PairProtocol[Process]):
             raise Malformed("a message has no valid 'kind'")
         for name, kind in (FIELDS[header["kind"]] | {"batches": list[int], "answered": int | None}).items():
             field(header, name, kind)
+        if "held" in header:
+            field(header, "held", float)
         self._count.hear(header["batches"], self._network.status.step)
         self._network.in_worker(partial(self._handle, peer, message, time.monotonic()))
 
     def _handle(self, peer: Peer, message: Message, arrived_at: float) -> None:
         with self._lock:
             if self._network.peers.get(peer.address) is peer:  # else the link has broken since
-                self._dispatch(self._process(peer), message.header, message.payload, arrived_at)
+                try:
+                    if "coding" in message.header:
+                        self.coding.codec(message.header["coding"])
+                    self._dispatch(self._process(peer), message.header, message.payload, arrived_at)
+                except Malformed as error:
+                    peer.link.interrupt(str(error))
 
     def _dispatch(self, partner: Process, header: Header, payload: Tensor, arrived_at: float) -> None:
         number, answer = self._answers.get(partner, (None, NOTHING))
@@ -311,7 +377,7 @@ class ElasticPairs(PairProtocol[Process]):
     def _answer(self, partner: Process, header: Header, payload: Tensor, arrived_at: float) -> None:
         own = self._requests.get(partner)
         if own and _cross(own.header, header):
-            self._answers[partner] = header["number"], NOTHING if own.message is None else own.message.view(torch.uint8)
+            self._answers[partner] = header["number"], NOTHING if own.message is None else own.message.payload
             self._complete(partner, payload)
             self._send(partner, {"kind": RECEIPT, "number": own.header["number"]})
         elif self._may_give() and header["about"] == self._about()["about"]:

@@ -11,10 +11,11 @@ import statistics
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from horovod_dpsgd.gossip.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Topology
 
@@ -26,7 +27,10 @@ PROBE_BYTES = 2**18  # more than the burst that a rate limiter usually lets thro
 GROWTH = 2
 HISTORY = 32  # round trips. A message that was too large for a link is remembered this long
 ONE_WAY = 0.4  # of a step, for a message: its answer must also arrive in that step, or the next average is skipped
+SIZES_PER_OCTAVE = 4  # of the shares that "auto" chooses: on a GPU each size needs a plan for the FFT
+MAX_TIER = 16
 EXACT, ROUNDED, SHARE = "exact", "rounded", "share"
+SHARE_FIELDS = {"tier": int, "position": float, "fraction": float}
 
 
 class LinkRate:
@@ -36,6 +40,7 @@ class LinkRate:
         self.latency = math.inf
         self._trips: deque[tuple[int, float]] = deque(maxlen=HISTORY)
         self._delays: deque[float] = deque(maxlen=HISTORY)  # the round trips of empty probes
+        self._codings: deque[tuple[bool, float]] = deque(maxlen=4 * HISTORY)
 
     def note(self, nbytes: int, seconds: float) -> None:
         """Note a round trip. nbytes: of both directions together."""
@@ -44,6 +49,10 @@ class LinkRate:
             self._trips.append((nbytes, seconds))
         else:
             self._delays.append(seconds)
+
+    def note_coding(self, is_share: bool, seconds_per_byte: float) -> None:
+        """Note what both hosts have taken to make, copy and apply a message."""
+        self._codings.append((is_share, seconds_per_byte))
 
     @property
     def bytes_per_second(self) -> float | None:
@@ -59,7 +68,7 @@ class LinkRate:
         nbytes, seconds = map(statistics.fmean, zip(*self._trips, strict=True))
         return nbytes / max(seconds - delay, least * seconds)
 
-    def message_bytes(self, step: float) -> float:
+    def carried_bytes(self, step: float) -> float:
         """Return the size of a message whose answer arrives within a step of this many seconds, if latency allows it.
 
         A queue or a busy host delays messages of any size. That looks like a low rate, which would shrink the messages
@@ -69,25 +78,44 @@ class LinkRate:
         if not (shared := self.bytes_per_second):
             return 0
         alone = self._rate(statistics.fmean(self._delays or [0]), 1 / 16)
-        return min(max(shared, alone / 2) * max(ONE_WAY * step, self.latency), GROWTH * max(self._trips)[0])
+        return max(shared, alone / 2) * max(ONE_WAY * step, self.latency)
+
+    @property
+    def trusted_bytes(self) -> int:
+        """The size of a message up to which the measured rate is trusted."""
+        return GROWTH * max(self._trips, default=(0,))[0]
+
+    def message_bytes(self, step: float, is_share: bool = True) -> float:
+        """Like `carried_bytes`, but the hosts' time for a share, or for a copy, counts as part of the link."""
+        carried = self.carried_bytes(step)
+        # The least, since a host also pauses for other reasons
+        cost = min((seconds for of_share, seconds in self._codings if of_share == is_share), default=0.0)
+        return min(carried / (1 + carried * cost / (2 * ONE_WAY * step)), self.trusted_bytes)
 
 
 class PairCoding:
     """Chooses the codec of each request. The choice travels in its header, from which both partners get the codec.
 
-    make_codec: returns a new codec for weights in host memory.
+    make_codec: returns a new codec for `parameters`.
     is_auto: whether an exchange should fit into a step, with exact weights, rounded ones, or a share of that codec's.
-    nbytes: of the last request.
+    ranks: those of the learner, each of which adds about as much to a message as this one.
+    nbytes: this rank's part of the last request.
     """
 
     def __init__(
-        self, parameters: FlatParameters, make_codec: Callable[[], Codec], is_auto: bool, topology: Topology, rank: int
+        self,
+        parameters: FlatParameters,
+        make_codec: Callable[[], Codec],
+        is_auto: bool,
+        topology: Topology,
+        rank: int,
+        ranks: int = 1,
     ) -> None:
         self._codecs: defaultdict[int, Codec] = defaultdict(make_codec)
         self._copies = {EXACT: CopyCodec(parameters), ROUNDED: CopyCodec(parameters, is_rounded=True)}
-        self.is_auto, self._topology = is_auto, topology
+        self.is_auto, self._topology, self._ranks = is_auto, topology, ranks
         self.nbytes = self._codecs[UNMEASURED].nbytes
-        self._largest = parameters.nbytes if is_auto else self.nbytes
+        self._largest = ranks * (parameters.nbytes if is_auto else self.nbytes)
         self.probe_bytes = min(PROBE_BYTES, self._largest)
         # Learners begin in different places, or simultaneous exchanges between two sites would correct the same weights
         self._positions: defaultdict[int, float] = defaultdict(lambda: rank / topology.size)
@@ -105,19 +133,22 @@ class PairCoding:
         if (rate := link.bytes_per_second) is None:
             return UNMEASURED
         steps = (link.latency + self._largest / rate) / self._seconds
-        return math.ceil(math.log(max(1, steps), TIER_FACTOR))
+        return min(MAX_TIER, math.ceil(math.log(max(1, steps), TIER_FACTOR)))
 
     def choose(self, link: LinkRate) -> dict[str, Any]:
         """Return the coding of the next request over this link."""
         tier = self.tier(link)
         codec = self._codecs[tier]
-        nbytes = link.message_bytes(self._seconds) if self.is_auto else codec.nbytes
+        nbytes = link.message_bytes(self._seconds, is_share=False) / self._ranks
         for kind, copy in self._copies.items():
             if copy.nbytes <= nbytes if self.is_auto else copy.dtype == codec.dtype:
                 self.nbytes = copy.nbytes
                 return {"kind": kind}
-        assert isinstance(codec, ModuloCodec)
-        share = codec.part(0, codec.fraction * nbytes / codec.nbytes)
+        share = cast(ModuloCodec, codec)
+        if self.is_auto:
+            octaves = math.log2(max(1, link.message_bytes(self._seconds) / self._ranks) / share.nbytes)
+            fraction = share.fraction * 2 ** (math.floor(SIZES_PER_OCTAVE * octaves) / SIZES_PER_OCTAVE)
+            share = share.part(0, math.floor(fraction * len(share.chunks)) / len(share.chunks))
         coding = {"kind": SHARE, "tier": tier, "position": self._positions[tier], "fraction": share.fraction}
         self.nbytes = share.nbytes
         self._requests[tier] += 1
@@ -125,10 +156,21 @@ class PairCoding:
             self._positions[tier] = (self._positions[tier] + share.fraction) % 1
         return coding
 
-    def codec(self, coding: dict[str, Any]) -> Codec:
-        return self._share(coding) if coding["kind"] == SHARE else self._copies[coding["kind"]]
+    def larger_probe(self, link: LinkRate) -> int:
+        """Return the bytes of a probe that may show that copies fit into a step; 0 if messages will show it themselves.
 
-    def _share(self, coding: dict[str, Any]) -> ModuloCodec:
-        codec = self._codecs[coding["tier"]]
-        assert isinstance(codec, ModuloCodec)
-        return codec.part(coding["position"], coding["fraction"])
+        Shares take longer to code than copies. On a slow host they would stay too small to measure a fast link.
+        """
+        copy = self._ranks * self._copies[ROUNDED].nbytes
+        is_unknown = self.is_auto and link.trusted_bytes < copy <= link.carried_bytes(self._seconds)
+        return link.trusted_bytes if is_unknown and link.message_bytes(self._seconds) < link.trusted_bytes / 2 else 0
+
+    def codec(self, coding: dict[str, Any]) -> Codec:
+        """Return the codec of a result of `choose`. Raises Malformed if a partner has sent anything else."""
+        if (kind := field(coding, "kind", str)) in self._copies:
+            return self._copies[kind]
+        tier, position, fraction = (field(coding, *pair) for pair in SHARE_FIELDS.items())
+        is_valid = kind == SHARE and UNMEASURED <= tier <= MAX_TIER and 0 <= position <= 1 and 0 < fraction <= 1
+        if not (is_valid and isinstance(codec := self._codecs[tier], ModuloCodec)):
+            raise Malformed("a message has no valid 'coding'")
+        return codec.part(position, fraction)

@@ -11,16 +11,16 @@ import itertools
 import time
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.codec import Codec
 from horovod_dpsgd.gossip.exchange import looks_finite
-from horovod_dpsgd.gossip.pair_coding import UNMEASURED, LinkRate, PairCoding
+from horovod_dpsgd.gossip.pair_coding import SHARE, UNMEASURED, LinkRate, PairCoding
+from horovod_dpsgd.job.elastic.malformed import Malformed
 from horovod_dpsgd.parameters import FlatParameters
 
 REQUEST, ANSWER, PROBE, ECHO = "request", "answer", "probe", "echo"
@@ -30,24 +30,33 @@ Header = dict[str, Any]
 Partner = TypeVar("Partner", bound=Hashable)
 
 
+class Sent(NamedTuple):
+    """A message of this learner. payload: its bytes, in host memory.
+
+    correct: given the partner's bytes and a share, adds that share of the difference to this learner's weights.
+    """
+
+    payload: Tensor
+    correct: Callable[[Tensor, float], None]
+
+
 @dataclass
 class Request:
     """A request whose answer is awaited. message: this learner's, or None if the answer is no longer wanted."""
 
     header: Header
-    message: Tensor | None
+    message: Sent | None
     tier: int
     sent_at: float
+    encoding_seconds: float = 0.0
 
 
 class PairProtocol(ABC, Generic[Partner]):
     """One learner's side of all its exchanges. A subclass moves the messages, and holds a lock during each call.
 
-    weights: x_j, flat and in host memory.
     skipped: averages that were not begun, because an earlier one over a similar link was still in progress.
     """
 
-    weights: Tensor
     _numbers = itertools.count()  # of all requests of a process: an answer may arrive after an exchange is rebuilt
 
     def __init__(self, parameters: FlatParameters, coding: PairCoding) -> None:
@@ -62,8 +71,8 @@ class PairProtocol(ABC, Generic[Partner]):
         """Start to send a message. payload: bytes [n], which do not change afterwards."""
 
     @abstractmethod
-    def _before_change(self) -> None:
-        """Called before a correction is added to `weights`."""
+    def _encode(self, header: Header) -> Sent | None:
+        """Return x_j as the message of this request, or None if it cannot be given now."""
 
     def _awaited(self) -> dict[Partner, Request]:
         return self._requests
@@ -87,6 +96,8 @@ class PairProtocol(ABC, Generic[Partner]):
         if tier > 0:  # earlier probes may have queued behind other messages
             self._probe(partner, 0)
         self._request(partner, header | {"coding": self.coding.choose(self._links[partner])})
+        if not self._probes[partner] and (size := self.coding.larger_probe(self._links[partner])):
+            self._probe(partner, size)
 
     def _probe(self, partner: Partner, size: int) -> None:
         """Time a message of this many bytes. An empty one measures the latency."""
@@ -94,12 +105,14 @@ class PairProtocol(ABC, Generic[Partner]):
         payload = torch.zeros(size, dtype=torch.uint8, device="cpu")
         self._send(partner, {"kind": PROBE, "sent_at": time.monotonic()}, payload)
 
-    def _request(self, partner: Partner, header: Header, base: Tensor | None = None) -> None:
+    def _request(self, partner: Partner, header: Header, base: Sent | None = None) -> None:
         """base: send no weights, and add the whole difference between the partner's and these."""
         header = header | {"kind": REQUEST, "number": next(self._numbers), "is_one_way": base is not None}
-        message = self._encode(header) if base is None else base
-        self._requests[partner] = Request(header, message, self._tier(partner), time.monotonic())
-        self._send(partner, header, message.view(torch.uint8) if base is None else NOTHING)
+        start = time.monotonic()
+        if message := base or self._encode(header):
+            now = time.monotonic()
+            self._requests[partner] = Request(header, message, self._tier(partner), now, now - start)
+            self._send(partner, header, NOTHING if base else message.payload)
 
     def _receive(self, partner: Partner, header: Header, payload: Tensor, arrived_at: float) -> None:
         if header["kind"] == REQUEST:
@@ -110,36 +123,35 @@ class PairProtocol(ABC, Generic[Partner]):
             self._links[partner].note(header["bytes"], max(1e-6, arrived_at - header["sent_at"] - header["held"]))
             self._probes -= Counter([partner])
         elif (request := self._requests.get(partner)) and request.header["number"] == header["number"]:
-            if len(payload) and "held" in header:  # the time for coding is no property of the link
-                nbytes = len(payload) * (1 if request.header["is_one_way"] else 2)
-                self._links[partner].note(nbytes, max(1e-6, arrived_at - request.sent_at - header["held"]))
+            start = time.monotonic()
             self._complete(partner, payload)
+            if len(payload) and "held" in header:
+                link, nbytes = self._links[partner], len(payload) * (1 if request.header["is_one_way"] else 2)
+                link.note(nbytes, max(1e-6, arrived_at - request.sent_at - header["held"]))
+                coding_seconds = request.encoding_seconds + header["held"] + time.monotonic() - start
+                link.note_coding(request.header["coding"]["kind"] == SHARE, coding_seconds / len(payload))
 
     def _answer(self, partner: Partner, header: Header, payload: Tensor, arrived_at: float) -> None:
-        message = self._encode(header)
-        answer = {"kind": ANSWER, "number": header["number"], "held": time.monotonic() - arrived_at}
-        self._send(partner, answer, message.view(torch.uint8))
+        message, answer = self._encode(header), {"kind": ANSWER, "number": header["number"]}
+        if message is None:
+            self._send(partner, answer)
+            return
+        self._send(partner, answer | {"held": time.monotonic() - arrived_at}, message.payload)
         if not header["is_one_way"]:
-            self._correct(header, message, payload)
+            _correct(message, payload, 0.5)
 
     def _complete(self, partner: Partner, payload: Tensor) -> None:
         """Finish the request to `partner` with its message, which is empty if it has declined."""
         request = self._requests[partner]
         if len(payload) and request.message is not None:
-            self._correct(request.header, request.message, payload, 1.0 if request.header["is_one_way"] else 0.5)
+            _correct(request.message, payload, 1.0 if request.header["is_one_way"] else 0.5)
         del self._requests[partner]
 
-    def _encode(self, header: Header) -> Tensor:
-        codec = self.coding.codec(header["coding"])
-        message = torch.zeros(codec.numel, dtype=codec.dtype, device="cpu")
-        return codec.encode(header["number"], self.parameters.views(self.weights), message)
 
-    def _correct(self, header: Header, own: Tensor, payload: Tensor, share: float = 0.5) -> None:
-        codec: Codec = self.coding.codec(header["coding"])
-        other = payload.view(codec.dtype)
-        self._before_change()
-        if not codec.is_whole or can_average(own, other):
-            codec.correct(header["number"], self.parameters.views(self.weights), own, [(other, share)])
+def _correct(own: Sent, payload: Tensor, share: float) -> None:
+    if len(payload) != len(own.payload):
+        raise Malformed(f"a message has {len(payload)} bytes instead of {len(own.payload)}")
+    own.correct(payload, share)
 
 
 def can_average(one: Tensor, other: Tensor) -> bool:

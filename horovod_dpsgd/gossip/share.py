@@ -2,43 +2,71 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.gossip.blocks import has_strides
-from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
+from horovod_dpsgd.gossip.buckets import in_buckets
+from horovod_dpsgd.job.groups import Done, Group
+from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters, scratch_elements
 
 
 class Share:
-    """A flat copy of the weights, cut into `count` equal rows, of which this rank exchanges the one at `local_rank`.
+    """Cuts the weights into an equal row for each rank of `group`, of which this rank exchanges its own.
 
-    parameters: the pieces of the model's parameters that lie in this row. They are views of it, for an exchange to mix.
+    parameters: the pieces of the model's parameters that lie in this row. They are views, for an exchange to mix.
     origins: for each piece, the parameter that it is a part of.
     """
 
-    def __init__(self, whole: FlatParameters, local_rank: int, count: int) -> None:
+    def __init__(self, whole: FlatParameters, group: Group, wait: Callable[[Done], None]) -> None:
+        self._whole, self._group, self._wait = whole, group, wait
         line = ALIGNMENT // whole.dtype.itemsize
-        length = -(-whole.numel // (count * line)) * line
-        self._whole, self.flat = whole, torch.zeros(count * length, dtype=whole.dtype, device=whole.device)
-        self.name, self.rows = f"share {local_rank} of {count}", self.flat.split(length)
-        self._cuts: list[tuple[int, slice]] = []  # the index of a parameter, and its elements in the order of memory
-        pieces = []
+        length = -(-whole.numel // (group.size * line)) * line
+        self.name = f"share {group.rank} of {group.size}"
+        # By rank: the index of a parameter, and its elements in the order of memory
+        self._cuts: list[list[tuple[int, slice]]] = [[] for _ in range(group.size)]
         for index, (p, offset) in enumerate(zip(whole.parameters, whole.offsets, strict=True)):
-            start, stop = max(offset, local_rank * length), min(offset + p.numel(), (local_rank + 1) * length)
-            if start < stop:
-                self._cuts.append((index, slice(start - offset, stop - offset)))
-                pieces.append(self.flat[start:stop])
-        # A tiny model may leave nothing but padding for this rank
-        self.parameters = FlatParameters(nn.Module(), pieces or [self.rows[local_rank]])
-        self.origins = [whole.parameters[index] for index, _ in self._cuts] or whole.parameters[:1]
+            for rank in range(offset // length, -(-(offset + p.numel()) // length)):
+                self._cuts[rank].append((index, slice(max(0, rank * length - offset), (rank + 1) * length - offset)))
+        self._find_memory()
+        # A tiny model may leave nothing for this rank
+        pieces = self._row(group.rank) or [torch.zeros(length, dtype=whole.dtype, device=whole.device)]
+        self.parameters = FlatParameters(nn.Module(), pieces)
+        self.origins = [whole.parameters[index] for index, _ in self._cuts[group.rank]] or whole.parameters[:1]
+
+    def _find_memory(self) -> None:
+        """A parameter that has gaps, or whose memory format the script has changed, is copied."""
+        pairs = zip(self._whole.parameters, self._whole.strides, strict=True)
+        self._dense = [
+            p.detach() if has_strides(p, strides) else p.new_empty_strided(p.shape, strides).copy_(p.detach())
+            for p, strides in pairs
+        ]
+
+    def _moved(self) -> list[tuple[Tensor, Tensor]]:
+        pairs = zip(self._whole.parameters, self._dense, strict=True)
+        return [(p, dense) for p, dense in pairs if p.data_ptr() != dense.data_ptr()]
+
+    def _row(self, rank: int) -> list[Tensor]:
+        return [self._dense[i].as_strided((self._dense[i].numel(),), (1,))[part] for i, part in self._cuts[rank]]
 
     def read(self) -> None:
-        """Copy the model's current weights into this rank's row."""
-        if self._cuts:
-            torch._foreach_copy_(self.parameters.parameters, [self._elements(i)[part] for i, part in self._cuts])
+        """Let `parameters` show the model's current weights."""
+        if self._moved():
+            self._find_memory()
+            for piece, view in zip(self.parameters.parameters, self._row(self._group.rank), strict=False):
+                piece.data = view
 
-    def _elements(self, index: int) -> Tensor:
-        p, strides = self._whole.parameters[index].detach(), self._whole.strides[index]
-        if not has_strides(p, strides):  # it has gaps, or the script has changed its memory format
-            p = p.new_empty_strided(p.shape, strides).copy_(p)
-        return p.as_strided((p.numel(),), (1,))
+    def write_back(self) -> None:
+        """Give the model every rank's row. Collective. Call `read` before the row is changed."""
+        for root in range(self._group.size):
+            self.broadcast(self._row(root), root)
+        for p, copy in self._moved():
+            p.detach().copy_(copy)
+
+    def broadcast(self, tensors: list[Tensor], root: int) -> None:
+        """Overwrite these parts of the weights with those of rank `root`. Collective."""
+        whole = self._whole
+        for flat in in_buckets(tensors, scratch_elements(whole.nbytes, whole.dtype), whole.dtype, self._group.device):
+            self._wait(self._group.broadcast(flat, root))

@@ -100,6 +100,14 @@ class DecentralizedAccelerator(Accelerator):
         """
         return self.mean.on(*others)
 
+    def no_sync(self, model: nn.Module) -> AbstractContextManager[None]:
+        """As in `Accelerator`: inside the block the ranks of a learner do not average their gradients.
+
+        Args:
+            model: Ignored, since it applies to all prepared models.
+        """
+        return self.mean.no_sync()
+
     # Preparing
 
     def prepare(self, *args: Any, device_placement: list[bool] | None = None) -> Any:

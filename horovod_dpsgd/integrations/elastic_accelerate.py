@@ -14,9 +14,7 @@ from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType
 from torch.utils.data import IterableDataset
 
-from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic.learners import connect
-from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.script.warnings import log
 
@@ -24,20 +22,18 @@ PLAIN_SKIP = FunctionType(skip_first_batches.__code__, skip_first_batches.__glob
 
 
 def isolate(accelerator: Any) -> None:
-    """Set the world size to the number of places, and disable gathering. The main process is the `is_first` learner."""
-    if ranks_per_learner() > 1:
-        raise MachineError("Trainer and accelerate need elastic learners of one rank: omit --ranks-per-learner")
+    """Set the world size to the ranks of all places, and disable gathering. The main process is that of `is_first`."""
     learners = connect()
 
     def index(_state: object) -> int:
-        if learners.membership.network.status.stage == Stage.STARTING:
+        if learners.leader.stage == Stage.STARTING:
             return learners.rank
-        return 0 if learners.membership.lifecycle.is_first() else learners.rank or learners.size
+        return 0 if learners.leader.is_first() else learners.rank or learners.size
 
     def wait_for_everyone(_state: object) -> None:
         if not accelerator.mean.is_pinned:  # else only the learner that writes a checkpoint makes this call
             # Means before the first step are replayed for late joiners. An empty one cannot be confused with a real one
-            learners.mean(torch.zeros(int(learners.membership.network.status.stage != Stage.STARTING), device="cpu"))
+            learners.mean(torch.zeros(int(learners.leader.stage != Stage.STARTING), device="cpu"))
 
     # The classes are patched, not these objects: accelerate, Trainer and scripts create new `PartialState()` objects
     # wherever they need one, and accelerate has no backend whose main process can change. A process has only one job

@@ -128,6 +128,10 @@ class DecentralizedStrategy(DDPStrategy):
     def configure_ddp(self) -> None:
         """Do not wrap the model in DistributedDataParallel."""
 
+    def block_backward_sync(self) -> Any:
+        """The ranks of a learner do not average gradients that are only accumulated."""
+        return self.mean.no_sync()
+
     def setup_optimizers(self, trainer: Trainer) -> None:
         super().setup_optimizers(trainer)
         self._begin()

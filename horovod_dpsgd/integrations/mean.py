@@ -91,6 +91,10 @@ class Mean:
         if was_on:
             self.turn_on(keeps_changes)
 
+    def no_sync(self) -> AbstractContextManager[None]:
+        """See `DecentralizedOptimizer.no_sync`. One call covers all optimizers of a learner."""
+        return self.optimizers[0].no_sync() if self.optimizers else nullcontext()
+
     def leave_training_weights(self) -> None:
         """Set the models of schedule-free optimizers to their evaluation weights, where `eval()` changes nothing."""
         for optimizer in self.optimizers:

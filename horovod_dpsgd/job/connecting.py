@@ -9,23 +9,15 @@ import sys
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import hardware, shutdown
 from horovod_dpsgd.job.elastic import learners as elastic
-from horovod_dpsgd.job.elastic import ranks
-from horovod_dpsgd.job.elastic.options import ranks_per_learner
-from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.job.groups.find import TORCHRUN, find
-from horovod_dpsgd.job.groups.group import packed
-from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
+from horovod_dpsgd.job.learners import Learners, describe
 from horovod_dpsgd.job.shutdown import abort
-from horovod_dpsgd.job.waiting import wait_until
-from horovod_dpsgd.job.whereabouts import Whereabouts
 from horovod_dpsgd.system import processes
 
 
 def connect_any() -> Learners:
     """Return the learners of this job, whether it is elastic or a fixed group."""
-    if not processes.is_elastic() or sys.platform != "linux":
-        return connect()
-    return ranks.connect() if ranks_per_learner() > 1 else elastic.connect()
+    return elastic.connect() if processes.is_elastic() and sys.platform == "linux" else connect()
 
 
 def connect() -> Learners:
@@ -68,18 +60,6 @@ def _connect() -> Learners:
         place = processes.Place(learners.rank, learners.size, learners.local_rank, learners.local_size)
         processes.export_place(place)
     return learners
-
-
-def describe(group: Group, stall_timeout: float = STALL_TIMEOUT) -> Learners:
-    """Return the learners of a group. Collective."""
-
-    def wait(done: Done) -> None:
-        wait_until(done, lambda: f"learner {group.rank} waits for the others to start", 0)
-
-    nodes, hosts = zip(*group.gather(packed((group.node, group.host)), wait), strict=True)
-    number = {node: index for index, node in enumerate(dict.fromkeys(nodes))}
-    node_of = tuple(number[node] for node in nodes)
-    return Learners(group.rank, node_of, hosts, group, Whereabouts(group.mailbox(), group.rank, hosts), stall_timeout)
 
 
 def _end(learners: Learners) -> None:

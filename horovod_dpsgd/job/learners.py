@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import torch
 
 from horovod_dpsgd.errors import MachineError, UserError
-from horovod_dpsgd.job.groups import Group
+from horovod_dpsgd.job.groups import Done, Group, Mailbox
 from horovod_dpsgd.job.groups.group import packed, unpacked
 from horovod_dpsgd.job.placement import Placement
-from horovod_dpsgd.job.waiting import UNEQUAL, PeerLost
+from horovod_dpsgd.job.waiting import UNEQUAL, PeerLost, wait_until
 from horovod_dpsgd.job.whereabouts import Whereabouts, in_calls
 
 if TYPE_CHECKING:
@@ -68,12 +68,37 @@ class Learners(Placement):
 
     @property
     def permanent(self) -> Learners:
-        """The learners that cannot leave, for calls that need an answer from each. In an elastic job: this one."""
+        """Those that cannot leave, for calls that need an answer from each. In an elastic job: this one's ranks."""
         return self
 
-    def count_training(self) -> int:
-        """Return the number of learners that are training now."""
-        return self.size
+    def among(self, ranks: Sequence[int]) -> Learners:
+        """Return this rank and some others as a group, in this order. Collective: each names its own group."""
+        group = describe(self.group.among(ranks), self.stall_timeout)
+        group.whereabouts.of_job = self.whereabouts
+        return group
+
+    def counterparts(self, ranks: Sequence[int]) -> Learners:
+        """Like `among`, for the ranks that have the same part of the model, one in each learner."""
+        return self.among(ranks)
+
+    def training(self) -> Sequence[int]:
+        """Return the ranks that are training, in order. In an elastic job: the places."""
+        return range(self.size)
+
+    def count_batch(self, step: int) -> int:
+        """Return the step of an asynchronous learner after a batch that it began at `step`."""
+        return step + 1
+
+    def in_member(self, thing: Any) -> list[Any]:
+        """Return the `thing` of each rank that is one member of the job with this one. Collective among these.
+
+        The ranks of an elastic learner join and leave together. In a fixed group every rank is a member by itself.
+        """
+        return [thing]
+
+    def mailbox(self, tag: str, fields: dict[str, Any]) -> Mailbox:
+        """Return a new mailbox for dictionaries. Collective. fields: their keys and types, for untrusted links."""
+        return self.group.mailbox()
 
     def patient(self) -> Learners:
         """Return the same learners without a stall timeout, for work of any duration, such as reading files.
@@ -231,6 +256,18 @@ class Learners(Placement):
             self._begin_collective(what)
             self.wait_until(self.group.broadcast(host, root), what)
         tensor.detach().copy_(host)
+
+
+def describe(group: Group, stall_timeout: float = STALL_TIMEOUT) -> Learners:
+    """Return the learners of a group. Collective."""
+
+    def wait(done: Done) -> None:
+        wait_until(done, lambda: f"learner {group.rank} waits for the others to start", 0)
+
+    nodes, hosts = zip(*group.gather(packed((group.node, group.host)), wait), strict=True)
+    number = {node: index for index, node in enumerate(dict.fromkeys(nodes))}
+    node_of = tuple(number[node] for node in nodes)
+    return Learners(group.rank, node_of, hosts, group, Whereabouts(group.mailbox(), group.rank, hosts), stall_timeout)
 
 
 def _described(tensor: torch.Tensor) -> str:

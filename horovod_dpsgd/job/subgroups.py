@@ -1,8 +1,4 @@
-"""Divide a job's ranks among learners of several ranks each.
-
-The ranks with the same local rank in their learners are *counterparts*. They exchange their part of the model
-among themselves: a shard under `fully_shard`, or a share of the weights with `ranks_per_learner`.
-"""
+"""Divide a job's ranks among learners of several ranks each."""
 
 from __future__ import annotations
 
@@ -12,19 +8,11 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Literal, TypeAlias
 
-from horovod_dpsgd.job.connecting import describe
 from horovod_dpsgd.job.learners import Learners
 
 log = logging.getLogger(__name__)
 
 RanksPerLearner: TypeAlias = int | Literal["host"] | None
-
-
-def among(job: Learners, ranks: Sequence[int]) -> Learners:
-    """Return this rank and some others as a group, numbered in this order. Collective: each names its own group."""
-    group = describe(job.group.among(ranks), job.stall_timeout)
-    group.whereabouts.of_job = job.whereabouts
-    return group
 
 
 def members(node_of: Sequence[int], ranks_per_learner: RanksPerLearner) -> list[list[int]]:

@@ -123,7 +123,7 @@ class Whereabouts:
 
     @property
     def _call(self) -> str:
-        return self.call_or("a call of horovod_dpsgd")
+        return self.call_or(self.of_job.call_or("a call of horovod_dpsgd"))
 
     def call_or(self, other: str) -> str:
         """Return the call that this learner is in; `other` if it is in none."""

@@ -64,11 +64,12 @@ class Unsynchronized(DistributedDataParallel):
 class InSubgroup(Unsynchronized):
     """DDP whose buckets are all-reduced in a subgroup, in the passes for which `may_reduce` allows it.
 
-    is_reducing: whether the next backward pass does that. is_accumulating: whether it is one of `no_sync()`.
+    is_reducing: whether the next backward pass does that.
+    expects_mean: whether plain DDP would average in it. Not inside `no_sync()`, nor after a pass through `module`.
     """
 
     may_reduce: Callable[[], bool] | None = None
-    is_reducing = is_accumulating = False
+    is_reducing = expects_mean = False
 
     @property
     def require_backward_grad_sync(self) -> bool:
@@ -87,12 +88,12 @@ class InSubgroup(Unsynchronized):
     def _decide(self) -> None:
         # A communication hook has a process group of its own. A pass in evaluation mode may be that of a single rank
         is_plain = self.training and not (vars(self).get("_comm_hooks") or vars(self).get("_use_python_reducer"))
-        self.is_accumulating = not self.would_synchronize
+        self.expects_mean = self.would_synchronize
         self.is_reducing = bool(is_plain and self.would_synchronize and self.may_reduce and self.may_reduce())
 
     def end_step(self) -> None:
         """Collective. DDP reorders its buckets once, in the next forward pass, which some ranks may never run."""
-        self.is_reducing = self.is_accumulating = False
+        self.is_reducing = self.expects_mean = False
         if self.may_reduce:
             private(self.reducer, "_rebuild_buckets", REGROUP)()
 
@@ -112,6 +113,7 @@ def keep_within(
     stop_synchronizing([model])
     confined: Any = model
     confined.__class__ = _derived(InSubgroup, confined.original)
+    confined.expects_mean = active() is model and vars(model)["require_backward_grad_sync"]  # found in a forward pass
     count = private(model, "_get_ddp_logging_data", REGROUP)()["num_parameter_tensors"]
     if group is not None and not vars(model)["static_graph"] and count == len(in_buckets(model)):
         private(model.reducer, "_update_process_group", REGROUP)(group)

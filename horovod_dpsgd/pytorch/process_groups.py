@@ -57,6 +57,13 @@ def default_store() -> distributed.Store:
     return private(distributed_c10d, "_get_default_store", "reach the ranks of the script's process group")()
 
 
+def default_timeout() -> timedelta | None:
+    """Return the timeout that the script has given its default process group. A subgroup does not inherit it."""
+    world: Any = distributed.group.WORLD
+    backends = (world._get_backend(device) for device in private(world, "_device_types", "find a group's timeout"))
+    return max((backend.options._timeout for backend in backends if hasattr(backend, "options")), default=None)
+
+
 def forget_addresses() -> None:
     """Remove this process's addresses in the script's groups from torchrun's store. All must have made these groups.
 

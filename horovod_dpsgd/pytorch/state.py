@@ -14,6 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+WRAPPERS = ("_orig_mod", "module", "_checkpoint_wrapped_module")  # in the names of tensors
+
 
 def is_called_by_dcp() -> bool:
     """Return whether `torch.distributed.checkpoint` (DCP) is among the callers. It has no hook that would say so."""
@@ -34,10 +36,10 @@ def wait_for_staging() -> None:
 
 
 def own_names(saved: Iterable[str], own: Iterable[str]) -> dict[str, str]:
-    """Map saved names of tensors to a model's own, which torch.compile and DistributedDataParallel add prefixes to."""
+    """Map saved names of tensors to a model's own, to which torch.compile, DDP and checkpoint_wrapper add words."""
 
     def bare(name: str) -> tuple[str, ...]:
-        return tuple(word for word in name.split(".") if word not in ("_orig_mod", "module"))
+        return tuple(word for word in name.split(".") if word not in WRAPPERS)
 
     known = set(own)
     by_bare = {bare(name): name for name in known}

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from typing import Any, cast
 
 from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.job.elastic.swap import MEAN
-from horovod_dpsgd.job.signals import Asked, DeferredSignals
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.script.elastic_run import NOTICE, ElasticRun
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.schedules import SchedulerCorrection, schedulers_among
@@ -24,41 +22,40 @@ WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: others' ba
 
 
 class AsynchronousRun(ElasticRun):
-    def __init__(self, participant: Participant) -> None:
-        super().__init__(participant)
-        self._membership.mean_index = self._mean_index
-        self._count, self._shares = self._membership.count, BatchShareCheck(self._membership)
+    def __init__(self, participant: Participant, everyone: Learners) -> None:
+        super().__init__(participant, everyone)
+        if self._membership:
+            self._membership.mean_index = self._mean_index
+        self._shares = self._membership and BatchShareCheck(self._membership)
         self._schedules: dict[int, SchedulerCorrection] = {}  # by the id of the scheduler
         self._began_at = self._saved_for = 0
         self._lag = self._stale  # after a short partition the counts add up
 
     def stop_at(self, step: int) -> None:
-        self._count.stops.add(step)
+        if self._membership:
+            self._membership.count.stops.add(step)
 
     def note_ends(self, ends: int) -> None:
         for schedule in self._schedules.values():
             schedule.note_ends(ends)
 
-    @contextmanager
-    def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
+    def _is_save_due(self, membership: Membership, last: int, step: int, wants_save: bool) -> bool:
         """A learner that gets a signal announces a step. One that is already beyond that step saves at once."""
-
-        def asked(_last: int, step: int) -> Asked:
-            named = [self._network.status.save_at, *(peer.status.save_at for peer in self._network.training().values())]
-            soonest = min((at for at in named if at > self._saved_for), default=None)
-            if signals.wants_save and named[0] <= self._saved_for:
-                self._network.announce(save_at=soonest or max(step, self._count.furthest()) + NOTICE)
-            if soonest is None or step < soonest:
-                return Asked.NOTHING
-            self._saved_for = soonest
-            return Asked.SAVE
-
-        yield asked
+        network = membership.network
+        named = [network.status.save_at, *(peer.status.save_at for peer in network.training().values())]
+        soonest = min((at for at in named if at > self._saved_for), default=None)
+        if wants_save and named[0] <= self._saved_for:
+            network.announce(save_at=soonest or max(step, membership.count.furthest()) + NOTICE)
+        if soonest is None or step < soonest:
+            return False
+        self._saved_for = soonest
+        return True
 
     def prepare_step(self) -> bool:
         step = self.algorithm.step
+        is_at_stop = bool(self._schedules) and self._leader.call(lambda membership: step in membership.count.stops)
         for schedule in self._schedules.values():
-            schedule.correct(is_at_stop=step in self._count.stops)
+            schedule.correct(is_at_stop)
         keeps_weights = super().prepare_step()
         self._began_at = self.algorithm.step
         if self._began_at != step:  # it has caught up: the schedulers are another learner's, and the stops outdated
@@ -67,7 +64,7 @@ class AsynchronousRun(ElasticRun):
         return keeps_weights
 
     def _batches_of_step(self) -> int:
-        return self.algorithm.learners.size
+        return self._leader.options.places
 
     def end_step(self) -> None:
         super().end_step()
@@ -75,7 +72,8 @@ class AsynchronousRun(ElasticRun):
         for each in schedulers_among(self.registered):
             correction = self._schedules.setdefault(id(each), SchedulerCorrection(each))
             correction.note_step(self.algorithm.step - self._began_at)
-        self._shares.check()
+        if self._shares:
+            self._shares.check()
 
     def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
         """A learner that was cut off keeps its weights, which hold its batches since then, and its exchanges.
@@ -83,7 +81,8 @@ class AsynchronousRun(ElasticRun):
         Those of a new or suspended learner would only set the job back. A partner's replace them in a later step.
         """
         exchange = cast(ElasticPairs, self.algorithm.exchange)
-        if is_new or (is_stale and self.algorithm.step <= self._network.suspended_at + self._stale):
+        suspended_at = self._leader.call(lambda membership: membership.network.suspended_at)
+        if is_new or (is_stale and self.algorithm.step <= suspended_at + self._stale):
             self._go_to(progress)
             exchange.renew()
         else:
@@ -92,11 +91,13 @@ class AsynchronousRun(ElasticRun):
         return True
 
     def _state(self, request: dict[str, Any]) -> dict[str, Any]:
-        return super()._state(request) | {"counts": self._network.status.batches, "saved_for": self._saved_for}
+        counts = self._membership.network.status.batches if self._membership else ()
+        return super()._state(request) | {"counts": counts, "saved_for": self._saved_for}
 
     def _go_to(self, state: dict[str, Any]) -> None:
         super()._go_to(state)
-        self._count.hear(state["counts"], state["step"])
+        if self._membership:
+            self._membership.count.hear(state["counts"], state["step"])
         self._saved_for = state["saved_for"]
 
     def _mean_index(self, _step: int) -> int:
@@ -104,8 +105,9 @@ class AsynchronousRun(ElasticRun):
 
         A learner skips an index if it trains on although it has passed the step at which others wait.
         """
-        index, own = 0, self._network.status
-        for status in (own, *(peer.status for peer in self._network.training().values())):
+        network = self._leader.membership.network
+        index, own = 0, network.status
+        for status in (own, *(peer.status for peer in network.training().values())):
             last, calls, *_ = status.sent.get(MEAN, [0, 0])
             is_over = status is own or status.step < self.algorithm.step
             index = max(index, last + (calls > 0 and is_over))

@@ -23,7 +23,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
 from horovod_dpsgd.script.checkpoint_folder import CheckpointFolder
 from horovod_dpsgd.script.run import Run
-from horovod_dpsgd.script.state_sync import DECENTRALIZED, from_root
+from horovod_dpsgd.script.state_sync import DECENTRALIZED
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 
 log = logging.getLogger(__name__)
@@ -52,14 +52,15 @@ def _largest(learners: Learners, number: int) -> int:
 class Checkpoint:
     """See `DecentralizedOptimizer.checkpointing`."""
 
-    def __init__(self, run: Run, folder: Path, every: int, signals: DeferredSignals | None = None) -> None:
+    def __init__(self, run: Run, folder: Path, every: int) -> None:
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"every is a number of steps, 1 or more, not {every!r}")
         self._run, self._every = run, every
-        self._learners, self._signals = run.everyone.patient(), signals or DeferredSignals()
-        job = self._learners.membership.options.job if isinstance(self._learners, ElasticLearners) else uuid.uuid4().hex
+        self._learners, self._signals = run.everyone.patient(), DeferredSignals()
+        job = self._learners.leader.options.job if isinstance(self._learners, ElasticLearners) else uuid.uuid4().hex
         self._folder = CheckpointFolder(folder.expanduser().absolute(), job)
         self._writer: threading.Thread | None = None
+        self._state: dict[str, Any] | None = None  # from `_take_snapshot`, until it is written
         self._problem: str | None = None  # why this learner's last write has failed
         self._left_to_other = 0  # the batch count of the last checkpoint, if another learner was to write it
         self._saved_classes: list[str] = []
@@ -70,7 +71,8 @@ class Checkpoint:
     def kept(self) -> Iterator[None]:
         run = self._run
         run.on_step = None
-        is_resumed, first_step = self._resume(), run.step
+        with self._learners.inside("checkpointing()"):
+            is_resumed, first_step = self._resume(), run.step
         run.stop_at((first_step // self._every + 1) * self._every)
         self._at_start = survey(self._trained_tensors())  # infinities that belong to the model, as in a mask
         with self._signals.listening(), run.requests(self._signals) as self._asked:
@@ -91,22 +93,12 @@ class Checkpoint:
             if not self._save():
                 problem = self._problem or "see the warning of the first learner"
                 raise MachineError(f"the final checkpoint could not be saved in {self._folder.path}: {problem}")
+        self._signals.received.update(*self._learners.in_member(self._signals.received))
         self._signals.deliver()
 
     def _resume(self) -> bool:
         """Return whether a checkpoint was loaded. Collective."""
-        readers = self._learners.permanent  # in a fixed group only rank 0 needs to see the folder
-        state: Any = None
-
-        def read() -> bool:
-            nonlocal state
-            state = self._folder.load(self._run.progress.batches)
-            return bool(state)
-
-        if readers.size == 1:
-            read()
-        elif readers.by_first(read):
-            state = from_root(state and state | {"model": None}, readers)  # the optimizer's state has the weights too
+        state = self._run.read_checkpoint(lambda: self._folder.load(self._run.progress.batches))
         self._saved_classes = state.get("registered_classes", []) if state else []
         self._check_registered()
         if state:
@@ -142,15 +134,23 @@ class Checkpoint:
         with run.averaged(*self._modules()):
             # After a partition the counts differ. All take the largest, so that no later save seems to be older
             self._left_to_other = run.progress.batches = _largest(learners, run.progress.batches)
-            run.prepare_checkpoint()
-            return write_once(learners, lambda: run.is_first, lambda: self._start_writing(in_background))
+            return write_once(learners, self._take_snapshot, lambda: self._start_writing(in_background))
+
+    def _take_snapshot(self) -> bool:
+        """Return whether this process is to write. Collective."""
+        if self._run.is_first:
+            self._finish_writing()  # or copies of the state would pile up behind a slow disk
+        self._state = self._run.checkpoint()
+        is_finite = self._state is None and not self._run.replica.is_sharded
+        is_finite = is_finite or survey(self._trained_tensors()).is_as_finite_as(self._at_start)
+        self._is_finite = all(self._learners.in_member(is_finite))
+        return self._state is not None
 
     def _start_writing(self, in_background: bool) -> bool:
-        self._finish_writing()  # or copies of the state would pile up behind a slow disk
-        self._left_to_other = 0
-        if not survey(self._trained_tensors()).is_as_finite_as(self._at_start):
+        state, self._state, self._left_to_other = self._state, None, 0
+        if not (state and self._is_finite):
             return self._fail(self._run.step, "the model is not finite")
-        state, batches = self._snapshot(), self._run.progress.batches
+        state, batches = self._labelled(state), self._run.progress.batches
         if not in_background:
             return self._write(state, batches)
         self._writer = threading.Thread(target=self._write, args=[state, batches], name="horovod_dpsgd-checkpoint")
@@ -161,9 +161,8 @@ class Checkpoint:
         if self._writer is not None:
             self._writer.join()
 
-    def _snapshot(self) -> dict[str, Any]:
-        """Return a copy of the state that later steps do not modify."""
-        state = self._run.checkpoint()
+    def _labelled(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return the contents of the file, which later steps do not modify."""
         optimizer = state["optimizer"]  # its tensors are copies, but not those inside tuples or other objects
         optimizer["state"] = map_state(lambda x: x if torch.is_tensor(x) else copy.deepcopy(x), optimizer["state"])
         about = {"step": self._run.step, "model": optimizer[DECENTRALIZED]["model"]}

@@ -4,6 +4,8 @@ A new learner joins in two stages, so that nobody waits while it downloads the s
 state when the script first reads the step. In its first `step()` it fetches only the job's progress, a small message,
 and from then on the others wait for it. If the job has advanced a lot in between, the learner's stale weights would
 harm the average. It then fetches current weights, and the job waits for that one transfer.
+
+All ranks of a learner run this code together. What depends on other learners is decided inside `Leader.call`.
 """
 
 from __future__ import annotations
@@ -12,28 +14,34 @@ import logging
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import fields
+from enum import Enum, auto
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.utils.data import DistributedSampler
 
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
+from horovod_dpsgd.algorithms.base import map_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.errors import DataError, MachineError, ModelError
-from horovod_dpsgd.job.elastic.learners import connect, refuse
+from horovod_dpsgd.job.elastic.health import Survey, survey
+from horovod_dpsgd.job.elastic.learners import ElasticLearners, refuse
+from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.job.elastic.state import pack
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
 from horovod_dpsgd.parameters import checksum
-from horovod_dpsgd.pytorch import samplers
-from horovod_dpsgd.script import mean
+from horovod_dpsgd.pytorch import dtensor, samplers
+from horovod_dpsgd.script import mean, rank_states, registered
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.progress import progress_in
-from horovod_dpsgd.script.run import Run
+from horovod_dpsgd.script.run import Run, stateful
 from horovod_dpsgd.script.state_sync import DECENTRALIZED
 
 log = logging.getLogger(__name__)
@@ -43,23 +51,36 @@ STALE = 20  # exchanges: weights that have missed more would set the job back, a
 NOTICE = 2  # steps from a signal to its checkpoint: a partner may have begun the next step already
 
 
+class Repair(Enum):
+    """What a learner has to do before a step."""
+
+    ACCEPT_WEIGHTS = auto()  # they are broken, but no learner has better ones
+    FETCH_STATE = auto()
+    CATCH_UP = auto()
+
+
 class ElasticRun(Run):
-    """Joins the job when the script first needs its state, and hands that state over to later learners."""
+    """Joins the job when the script first needs its state, and hands that state over to later learners.
+
+    _membership: None on a follower.
+    """
 
     algorithm: Decentralized
     exists = False
 
-    def __init__(self, participant: Participant) -> None:
-        super().__init__(participant)
+    def __init__(self, participant: Participant, everyone: Learners) -> None:
+        super().__init__(participant, everyone)
         ElasticRun.exists = True
-        self._membership = connect().membership
-        self._network = self._membership.network
-        self._network.stall_timeout = self.algorithm.learners.stall_timeout
-        self._lifecycle, self._health = self._membership.lifecycle, self._membership.health
-        self._lifecycle.slack = self._stale = STALE * self.algorithm.topology.local_steps
+        self._leader = leader = cast(ElasticLearners, everyone).leader
+        self._ranks, self._membership = leader.ranks, leader.membership if leader.ranks.is_leader else None
+        self._ranks.stall_timeout = everyone.stall_timeout
+        self._stale = STALE * self.algorithm.topology.local_steps
         self._lag = self.algorithm.topology.local_steps  # steps behind the job that a learner makes up by itself
         self._layout = _layout(self.algorithm)
         self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
+        if self._membership:
+            self._membership.network.stall_timeout = everyone.stall_timeout
+            self._membership.lifecycle.slack = self._stale
 
     @property
     def step(self) -> int:
@@ -69,21 +90,42 @@ class ElasticRun(Run):
     @property
     def is_first(self) -> bool:
         self._enter()
-        return self._lifecycle.is_first()
+        return self._leader.is_first()
 
     @contextmanager
     def averaged(self, *others: mean.Weights) -> Iterator[None]:
         self._enter()
-        self._health.check(*self._tensors())
-        with super().averaged(*others), self._network.busy():
+        with self.everyone.inside("averaged()"):
+            self._judge_health(lambda membership: membership.health.check)
+        with super().averaged(*others), self._membership.network.busy() if self._membership else nullcontext():
             yield
 
     def require_fixed_group(self, what: str, instead: str) -> None:
         refuse(what, instead)
 
+    # States
+
+    def register(self, thing: Any) -> None:
+        if not isinstance(thing, torch.nn.Module) and registered.has_shards(stateful(thing).state_dict()):
+            raise TypeError(f"a {type(thing).__name__} with sharded tensors cannot be registered: use an nn.Module")
+        super().register(thing)
+
+    def state_for_script(self) -> dict[str, Any]:
+        """Any learner may load any state, so a rank's shards of the weights must not be in it."""
+        return self.replica.script_optimizer.state_dict() if self.replica.is_sharded else super().state_for_script()
+
+    def load_from_script(self, state: dict[str, Any]) -> None:
+        if self.replica.is_sharded and registered.has_shards(state):
+            self.replica.script_optimizer.load_state_dict(state)
+            return
+        are_complete = self.everyone.in_member(DECENTRALIZED in (state or ()))
+        if are_complete[0] and not all(are_complete):  # up to version 0.3 only a leader's state had weights and step
+            state = self._ranks.share(lambda: state)
+        self.load_optimizer(self.replica.own_state(state))
+
     def load_optimizer(self, state: dict[str, Any], is_for_all: bool = False) -> None:
         """After joining, keep the job's step, unless the script loads a later checkpoint before its first step."""
-        stage, saved = self._network.status.stage, state.get(DECENTRALIZED)
+        stage, saved = self._leader.stage, state.get(DECENTRALIZED)
         if stage == Stage.STARTING or saved is None:
             super().load_optimizer(state)
             return
@@ -92,134 +134,202 @@ class ElasticRun(Run):
         if self.progress.own_steps == 0 and _is_ahead(saved["step"], progress_in(saved)["batches"], job, slack):
             super().load_optimizer(state)
             self._start_from_own()
-            self._membership.resume_job(self.algorithm.step)
-            self._lifecycle.note_present()
+            self._leader.call(lambda membership: membership.resume_job(self.algorithm.step))
+            self._note_present()
         else:
             super().load_optimizer(state | {DECENTRALIZED: saved | job})
 
+    def checkpoint(self) -> dict[str, Any] | None:
+        """It keeps a frozen base, since users may load all of its "model"."""
+        if not self._leader.call(lambda membership: membership.lifecycle.is_first()):
+            return None
+        return self._checkpoint(self._ranks.is_leader, {}, partial(rank_states.combined, ranks=self._ranks))
+
+    def read_checkpoint(self, read: Callable[[], dict[str, Any] | None]) -> dict[str, Any] | None:
+        return self._own(self._ranks.share(read))
+
+    def _own(self, state: dict[str, Any] | None) -> Any:
+        return state and rank_states.own(state, self._ranks)
+
     def note_checkpoint(self, path: Path, step: int) -> None:
-        self._network.note(checkpoint={"step": step, "path": str(path), "time": time.time()})
-        self._network.events.write("saved", self._network.status, step=step, path=str(path))
+        network = self._leader.membership.network
+        network.note(checkpoint={"step": step, "path": str(path), "time": time.time()})
+        network.events.write("saved", network.status, step=step, path=str(path))
 
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
-        """A learner that gets a signal announces a step. One that learns of it too late is left out of that mean."""
+        """A signal to any rank of this learner counts for all of them."""
 
         def asked(last: int, step: int) -> Asked:
-            named = [self._network.status.save_at, *(peer.status.save_at for peer in self._network.training().values())]
-            soonest = min((at for at in named if at > last), default=None)
-            if signals.wants_save and named[0] <= last:
-                self._network.announce(save_at=soonest or step + NOTICE)
-            return Asked.SAVE if soonest and soonest <= step else Asked.NOTHING
+            def decide(membership: Membership, by_rank: list[Any]) -> tuple[bool, set[Any]]:
+                received = set().union(*by_rank)
+                return self._is_save_due(membership, last, step, signals.wants_save or bool(received)), received
+
+            is_due, received = self._leader.gather(set(signals.received), decide)
+            signals.received |= received
+            return Asked.SAVE if is_due else Asked.NOTHING
 
         yield asked
+
+    def _is_save_due(self, membership: Membership, last: int, step: int, wants_save: bool) -> bool:
+        """A learner that gets a signal announces a step. One that learns of it too late is left out of that mean."""
+        network = membership.network
+        named = [network.status.save_at, *(peer.status.save_at for peer in network.training().values())]
+        soonest = min((at for at in named if at > last), default=None)
+        if wants_save and named[0] <= last:
+            network.announce(save_at=soonest or step + NOTICE)
+        return soonest is not None and soonest <= step
 
     # Around each step
 
     def prepare_step(self) -> bool:
-        membership = self._membership
         keeps_weights = not self._enter()
-        if not keeps_weights and self._network.status.stage == Stage.JOINING:
+        if not keeps_weights and self._leader.stage == Stage.JOINING:
             log.warning("the script counts its own steps: use optimizer.steps_taken or optimizer.epochs()")
         if self.progress.own_steps == 0:
             self._check_registered()
-            _check_sampler(self.algorithm.learners.size)
+            _check_sampler(self._leader.options.places)
         keeps_weights &= super().prepare_step()
-        membership.check_place()
-        self._lifecycle.check()
-        if not (self._network.status.is_healthy or any(p.status.is_healthy for p in self._network.training().values())):
-            self._health.accept(*self._tensors())  # there is no better state
-        elif (needs_state := self._needs_state()) or self._is_behind():
-            keeps_weights &= self._catch_up(needs_state)
+        # A new learner's script may have loaded its old checkpoint over the weights that it got from the job
+        taken, self._weights_taken = self._weights_taken, None
+        has_loaded = taken is not None and taken != checksum(self.algorithm.parameters.parameters)
+        repair = self._leader.gather(has_loaded, self._choose_repair)
+        if repair is Repair.ACCEPT_WEIGHTS:
+            self._accept_weights()
+        elif repair:
+            keeps_weights &= self._catch_up(needs_state=repair is Repair.FETCH_STATE)
         return keeps_weights
+
+    def _choose_repair(self, membership: Membership, have_loaded: list[bool]) -> Repair | None:
+        network = membership.network
+        membership.check_place()
+        membership.lifecycle.check()
+        if not (network.status.is_healthy or any(peer.status.is_healthy for peer in network.training().values())):
+            return Repair.ACCEPT_WEIGHTS
+        if any(have_loaded) or not network.status.is_healthy or membership.is_outdated():
+            return Repair.FETCH_STATE
+        return Repair.CATCH_UP if network.status.stage == Stage.JOINING or membership.is_behind(self._lag) else None
 
     def begin_step(self) -> None:
         super().begin_step()
-        self._membership.begin_step(self.algorithm.step)
-        self._membership.hand_over(self._state)
+        self._hand_over(lambda membership: membership.begin_step(self.algorithm.step))
 
     def end_step(self) -> None:
         super().end_step()
-        self._network.note(step=self.algorithm.step)
-        self._lifecycle.note_present()
+        if self._membership:
+            self._membership.network.note(step=self.algorithm.step)
+        self._note_present()
+
+    def _note_present(self) -> None:
+        if self._membership:
+            self._membership.lifecycle.note_present()
+
+    def _judge_health(self, method: Callable[[Membership], Callable[[Survey, Survey], object]]) -> None:
+        """Call a method of `Health` with the weights and the buffers of all ranks."""
+        self.replica.refresh()
+        self.replica.read()
+        own = survey(self.algorithm.part.parameters), survey(self.algorithm.model.buffers())
+
+        def judge(membership: Membership, by_rank: list[tuple[Survey, Survey]]) -> None:
+            weights, buffers = map(Survey.of_all, zip(*by_rank, strict=True))
+            method(membership)(weights, buffers)
+
+        self._leader.gather(own, judge)
+
+    def _accept_weights(self) -> None:
+        self._judge_health(lambda membership: membership.health.accept)
 
     # Joining
 
     def _enter(self) -> bool:
         """Join the job on first use, after the script's own resume. Returns whether the weights were replaced."""
-        if self._network.status.stage != Stage.STARTING:
+        if self._leader.stage != Stage.STARTING:
             return False
-        membership, step = self._membership, super().step
-        state = membership.first_state(step, WHOLE, known=self.participant.state_sync.saved_weights.frozen())
-        keeps_own = state is None or _is_ahead(step, self.progress.batches, state, self._stale)
-        if keeps_own:
-            self._check_layout(state)
-            self._start_from_own()
-        else:
-            if step > state["step"] + self._stale:
-                log.warning("the checkpoint of step %d is not used: the job has seen more training", step)
-            self._take_over(state)
+        with self.everyone.inside("the first use of steps_taken, epochs() or is_first"):
+            self.replica.refresh()
+            step, known = self.everyone.in_member(super().step)[0], self._known()
+            state = self._own(self._ranks.share(lambda: self._leader.membership.first_state(step, WHOLE, known=known)))
+            keeps_own = state is None or self._leader.call(
+                lambda _: _is_ahead(step, self.progress.batches, state, self._stale)
+            )
+            if keeps_own:
+                self._check_layout(state)
+                self._start_from_own()
+            else:
+                if step > state["step"] + self._stale:
+                    log.warning("the checkpoint of step %d is not used: the job has seen more training", step)
+                self._take_over(state)
+            self._announce_arrival(state, keeps_own)
+        return not keeps_own
+
+    def _announce_arrival(self, state: dict[str, Any] | None, keeps_own: bool) -> None:
+        call, step = self._leader.call, self.algorithm.step
         if state is not None and keeps_own:
-            membership.resume_job(self.algorithm.step)
+            call(lambda membership: membership.resume_job(step))
         elif state is None or state.get("is_beginning"):
-            membership.begin_job(self.algorithm.step, lambda request: self._state(request) | {"is_beginning": True})
+            call(lambda membership: membership.begin_job(step))
+            while call(Membership.wait_for_request):
+                self._hand_over(is_beginning=True)
         else:
             self._weights_taken = checksum(self.algorithm.parameters.parameters)
-            self._network.announce(stage=Stage.JOINING, step=self.algorithm.step)
-        self._lifecycle.note_present()
-        return not keeps_own
+            call(lambda membership: membership.network.announce(stage=Stage.JOINING, step=step))
+        self._note_present()
 
     def _start_from_own(self) -> None:
         self.participant.agree()
-        self._health.accept(*self._tensors())
+        self._accept_weights()
         self._weights_taken = None
-
-    def _is_behind(self) -> bool:
-        is_joining = self._network.status.stage == Stage.JOINING
-        return is_joining or self._membership.is_behind(self._lag)
-
-    def _needs_state(self) -> bool:
-        """A new learner's script may have loaded its old checkpoint over the weights that it got from the job."""
-        taken, self._weights_taken = self._weights_taken, None
-        has_loaded = taken is not None and taken != checksum(self.algorithm.parameters.parameters)
-        return has_loaded or not self._network.status.is_healthy or self._membership.is_outdated()
 
     def _catch_up(self, needs_state: bool) -> bool:
         """Go to the job's step, or stay if all others have died. Returns whether this learner has kept its weights."""
-        is_new = self._network.status.stage == Stage.JOINING
-        self._network.announce(stage=Stage.JOINING)
-        algorithm, fetch = self.algorithm, self._membership.fetch
-        progress = fetch(PROGRESS)
+        is_new, algorithm = self._leader.stage == Stage.JOINING, self.algorithm
+        self._leader.call(lambda membership: membership.network.announce(stage=Stage.JOINING))
+        progress = self._fetch(PROGRESS)
         while needs_state and progress and progress["step"] < algorithm.step:  # no learner's step may go back
-            progress = fetch(PROGRESS)
+            progress = self._fetch(PROGRESS)
         keeps_weights = True
-        if progress and needs_state and (state := self._fetch_whole()) and state["step"] >= algorithm.step:
+        if progress and needs_state and (state := self._fetch(WHOLE)) and state["step"] >= algorithm.step:
             self._take_over(state)
-            keeps_weights, progress = False, fetch(PROGRESS)
+            keeps_weights, progress = False, self._fetch(PROGRESS)
         if progress and progress["step"] >= algorithm.step:
             is_stale = progress["step"] > algorithm.step + self._stale
             keeps_weights &= self._join_at(progress, is_stale, is_new or needs_state)
-        log.warning("learner %d joins the job at step %d", self._membership.place, algorithm.step)
+        if self._membership:
+            log.warning("learner %d joins the job at step %d", self._leader.place, algorithm.step)
         self._has_jumped = True  # it is too late for a checkpoint at this step
-        self._membership.begin_step(algorithm.step)
+        self._leader.call(lambda membership: membership.begin_step(algorithm.step))
         return keeps_weights
 
-    def _fetch_whole(self, hold: bool = False) -> Any:
-        return self._membership.fetch(WHOLE, known=self.participant.state_sync.saved_weights.frozen(), hold=hold)
+    def _known(self) -> list[dict[str, int]]:
+        """Return the frozen weights that each rank has, which need not be sent."""
+        return self.everyone.in_member(self.participant.state_sync.saved_weights.frozen())
+
+    def _fetch(self, part: str, hold: bool = False) -> Any:
+        """Return a part of the state of this rank's counterpart in another learner; see `Membership.fetch`."""
+        known = self._known() if part == WHOLE else []
+        return self._own(self._ranks.share(lambda: self._leader.membership.fetch(part, known=known, hold=hold)))
 
     def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
         """Go to the job's step, with its weights if this learner's are stale. Returns whether it has kept its own."""
         if is_stale:  # optimizers that are not PyTorch's may hold weights in their state
-            is_plain = is_of_pytorch(self.script_optimizer)
-            state = self._membership.fetch(WEIGHTS, hold=True) if is_plain else self._fetch_whole(hold=True)
+            is_plain = is_of_pytorch(self.replica.script_optimizer)
+            state = self._fetch(WEIGHTS if is_plain else WHOLE, hold=True)
             if state and state["step"] >= self.algorithm.step:
                 self._go_to(state) if is_plain else self._take_over(state)
                 return False
         self._go_to(progress)
         return True
 
-    def _tensors(self) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-        return list(self.algorithm.parameters.parameters), list(self.algorithm.model.buffers())
+    def _hand_over(self, first: Callable[[Membership], None] = lambda _: None, **more: Any) -> None:
+        """Answer the learners that have asked for a state. first: what the leader does before it looks for them."""
+
+        def requests(membership: Membership) -> list[dict[str, Any]]:
+            first(membership)
+            return membership.requests()
+
+        for request in self._leader.call(requests):
+            state = rank_states.combined(self._state(request) | more, self._ranks)
+            self._leader.call(partial(Membership.hand_over, request=request, state=state))
 
     def _state(self, request: dict[str, Any]) -> dict[str, Any]:
         groups = self.algorithm.optimizer.param_groups
@@ -230,19 +340,23 @@ class ElasticRun(Run):
             **self.registered_states(),
         }
         if request["part"] == WHOLE:
-            state |= {"layout": self._layout, "optimizer": self.optimizer_state(request["known"])}
+            known = dict(enumerate(request["known"])).get(self._ranks.rank, {})  # it may have fewer ranks, by mistake
+            state |= {"layout": self._layout, "optimizer": self.optimizer_state(known)}
         elif request["part"] == WEIGHTS:
-            state |= {"weights": self.algorithm.parameters.named(), "own": self._own_state()}
+            state |= {"weights": map_state(dtensor.local, self.algorithm.parameters.named()), "own": self._own_state()}
         return state
 
     def _own_state(self) -> dict[str, Any]:
-        return {key: value for key, value in self.algorithm.own_state().items() if key != "published"}
+        """Return the algorithm's state without a message in flight, which would be outdated."""
+        state = self.algorithm.own_state()
+        state.get(self.replica.state_key or "", state).pop("published", None)
+        return state
 
     def _check_layout(self, state: dict[str, Any] | None) -> None:
         for what, own in self._layout.items():
             if state is not None and (its := state["layout"][what]) != own:
-                values = "" if what == "model" else f": {own!r} instead of {its!r}"
-                raise ModelError(f"the {what} of learner {self._membership.place} is not that of the job{values}")
+                values = {"model": "", "memory format": " (channels_last)"}.get(what, f": {own!r} instead of {its!r}")
+                raise ModelError(f"the {what} of learner {self._leader.place} is not that of the job{values}")
 
     @torch.inference_mode(False)  # the first use may be in an evaluation, whose tensors cannot be trained
     def _take_over(self, state: dict[str, Any]) -> None:
@@ -258,20 +372,21 @@ class ElasticRun(Run):
             for name in weights.keys() & state["weights"]:  # the job may have unfrozen more since
                 weights[name].detach().copy_(state["weights"][name])
             self.algorithm.masters.write_back(updated=False)
-            self._health.accept(*self._tensors())
+            self._accept_weights()
         self.algorithm.go_on(state["step"])
         self.algorithm.load_own_state(own)
         self.participant.note_new_exchange()
         self.progress.load_state_dict(state["progress"])
-        for group, values in zip(self.script_optimizer.param_groups, state["groups"], strict=True):
-            group.update(values)
+        for group, values in zip(self.replica.script_optimizer.param_groups, state["groups"], strict=True):
+            for key, value in values.items():  # a tensor stays the script's, and on its device
+                group[key] = group[key].copy_(value) if all(map(torch.is_tensor, (group.get(key), value))) else value
         self.load_registered(state)
 
     def _check_registered(self) -> None:
         """Find mistakes in the first step that would otherwise show after the first death."""
         pack(self._state({"part": PROGRESS}))
         has_schedule = "initial_lr" in self.algorithm.optimizer.param_groups[0]
-        if has_schedule and not any(hasattr(thing, "optimizer") for thing in self.registered):
+        if has_schedule and self._membership and not any(hasattr(thing, "optimizer") for thing in self.registered):
             log.warning("a new learner would restart the LR schedule: call optimizer.register_state(scheduler)")
 
 
@@ -311,8 +426,12 @@ def _layout(algorithm: Decentralized) -> dict[str, Any]:
     options = {field.name: getattr(settings.mixing, field.name) for field in fields(settings.mixing)}
     options |= {"asynchronous": algorithm.asynchronous, "rescale_updates": bool(settings.rescale_updates)}
     model = [(name, tuple(p.shape), p.dtype) for name, p in algorithm.named_weights().items()]
-    layout = {"model": zlib.crc32(repr(model).encode()), "topology": f"{topology.name} with seed {topology.seed}"}
-    layout["number of ranks"] = ranks_per_learner()
+    layout = {
+        "number of ranks": ranks_per_learner(),
+        "model": zlib.crc32(repr(model).encode()),
+        "memory format": zlib.crc32(repr(algorithm.parameters.strides).encode()),  # messages are in the order of memory
+        "topology": f"{topology.name} with seed {topology.seed}",
+    }
     for key, value in options.items():
         layout[f"option {key}"] = [float(value(step)) for step in range(4)] if callable(value) else value
     return layout

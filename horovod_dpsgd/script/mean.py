@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from typing import TypeAlias
 
 import torch
@@ -25,9 +25,9 @@ def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[No
     model, learners = algorithm.model, algorithm.learners
     modules, tensors = modules_and_tensors(others)
     together = dict.fromkeys([participant, *participant.of_model()])
-    participant.refresh()
+    participant.replica.refresh()
     with ExitStack() as until_done:
-        until_done.callback(participant.refresh)
+        until_done.callback(participant.replica.refresh)
         with learners.inside("averaged()"):
             if not participant.is_closed:
                 participant.agree()
@@ -36,7 +36,7 @@ def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[No
                 until_done.enter_context(schedule_free.evaluating(other.algorithm.optimizer))
                 until_done.enter_context(other.usage.averaging())
                 until_done.enter_context(other.skips.passes.paused())
-                until_done.enter_context(other.gradients.paused() if other.gradients else nullcontext())
+                until_done.enter_context(other.replica.no_sync())
             exchanged = {id(p) for other in together for p in other.algorithm.exchanged()}  # some may be frozen now
             trained = [p for p in model.parameters() if p.requires_grad or id(p) in exchanged]
             moving = moving_averages(model, modules, trained, learners.permanent)

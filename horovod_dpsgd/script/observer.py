@@ -28,5 +28,8 @@ class StepObserver:
     def end_step(self) -> None:
         """Called when the weights are final, and the algorithm's step has advanced."""
 
+    def finish(self) -> None:
+        """Called after the last step, also if the script ends without `close()`. It must not wait for others."""
+
     def close(self) -> None:
         """Called on all learners at once."""

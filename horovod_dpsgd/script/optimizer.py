@@ -19,22 +19,20 @@ from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import Settings, averaging
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.base import copy_state
-from horovod_dpsgd.algorithms.ssgd import SSGD
+from horovod_dpsgd.algorithms.multi_rank import Replicated
+from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import connecting, subgroups
-from horovod_dpsgd.job.elastic.learners import ElasticLearners, connect
-from horovod_dpsgd.job.learners import STALL_TIMEOUT
+from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.pytorch import ddp, devices, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
-from horovod_dpsgd.script import elastic_run, lifetime, mean, state_sync
+from horovod_dpsgd.script import choice, elastic_run, lifetime, mean, state_sync
 from horovod_dpsgd.script.asynchronous_run import AsynchronousRun
 from horovod_dpsgd.script.checkpoint import Checkpoint
-from horovod_dpsgd.script.choice import ALGO, choose_algorithm, choose_topology
 from horovod_dpsgd.script.epochs import Epochs
 from horovod_dpsgd.script.participant import Participant, attend
 from horovod_dpsgd.script.run import Run
-from horovod_dpsgd.script.sharded_run import ShardedRun
 from horovod_dpsgd.script.validation import LocalUpdates, check_arguments
 from horovod_dpsgd.script.wrapper import Wrapper
 from horovod_dpsgd.system import processes
@@ -105,57 +103,51 @@ class DecentralizedOptimizer(Wrapper):
         rescale_updates: bool | None = None,
         ranks_per_learner: subgroups.RanksPerLearner = None,
     ) -> None:
-        options = {key: value for key, value in locals().items() if key in KEYWORDS}
-        mixing = Mixing.among(options)
+        mixing = Mixing(
+            compression, local_steps, mixing_strength, mixing_delay, mix_after_update, outer_lr, outer_momentum
+        )
         if is_elastic := processes.is_elastic():
-            elastic_run.check_ranks(options.pop("ranks_per_learner"))
-            ranks_per_learner = None
+            elastic_run.check_ranks(ranks_per_learner)
+            ranks_per_learner = mesh = None
         name, has_mesh = str(getattr(topology, "name", topology)), mesh is not None
         refused = partial(refusal, mixing, name, asynchronous, mesh=has_mesh, ranks_per_learner=ranks_per_learner)
         if reason := refused():
             raise ValueError(reason)
         if rescale_updates not in (None, True, False):
             raise ValueError(f"rescale_updates must be True or False, not {rescale_updates!r}")
-        is_copy = hasattr(optimizer, "of_whole_tensors")  # of the leader of several ranks: see `elastic_ranks`
-        job = learners = replace(connect() if is_copy else connecting.connect_any(), stall_timeout=stall_timeout)
+        job = replace(connecting.connect_any(), stall_timeout=stall_timeout)
         if is_elastic:
             if reason := refused(elastic=True):
                 raise MachineError(reason)
-            elastic_run.check_options(os.environ.get(ALGO))
+            elastic_run.check_options(os.environ.get(choice.ALGO))
         is_sharded = check_arguments(optimizer, model, may_be_sharded=has_mesh or is_elastic)
         super().__init__(optimizer)
         scaler.ask_for_every_step(self)
-        if is_elastic and (is_sharded or has_mesh or not isinstance(job, ElasticLearners)):
-            from horovod_dpsgd.script.elastic_optimizer import MultiRankOptimizer  # a subclass of this one
-
-            MultiRankOptimizer.adopt(self, model, options)
-            return
         module = model.module if isinstance(model, DistributedDataParallel) else model
-        refresh: Callable[[], None] = _nothing
-        if mesh is not None:
-            from horovod_dpsgd.script import sharded  # loads much of PyTorch
+        with job.inside("DecentralizedOptimizer()"):
+            kind = "ssgd" if choice.wants_ssgd(job) else "adpsgd" if asynchronous else "dpsgd"
+            members = choice.choose_members(job, job.permanent.size if is_elastic else ranks_per_learner)
+            if is_sharded or has_mesh:
+                from horovod_dpsgd.script.sharded import Sharded  # loads much of PyTorch
 
-            learners, optimizer, module = sharded.replica(job, optimizer, module, mesh)
-            refresh = module.refresh
-        with job.inside("DecentralizedOptimizer()"), learners.inside("DecentralizedOptimizer()"):
-            lifetime.before_new_optimizer(job, module)
-            make, ranks = choose_algorithm(job.permanent, asynchronous, ranks_per_learner)
-            learners = replace(learners, while_waiting=partial(attend, job.group))
-            was_trained = state_sync.start_from_mean(module, learners.permanent)
-            graph = choose_topology(topology, learners, seed, ranks)
+                replica: Replica = Sharded(optimizer, module, job, mesh)
+            elif kind == "ssgd" or len(members) == job.size:
+                replica = Replica(optimizer, module, job)
+            else:
+                replica = Replicated(optimizer, module, job, members)
+            lifetime.before_new_optimizer(job, replica.model)
+            graph = choice.choose_topology(topology, replica, seed)
             settings = Settings.of(graph, mixing, ahead=False, rescale_updates=rescale_updates)
-            self.algorithm = make(optimizer, module, learners, settings)
-            if not was_trained:
-                state_sync.broadcast_state(self.algorithm)
-            self.participant = Participant(self.algorithm, model, job.group, refresh)
+            self.participant = _join_exchange(replica, job, settings, kind, model)
+        self.algorithm = self.participant.algorithm
         if ranks_per_learner is None and self.algorithm.topology and not refused(ranks_per_learner="host"):
             subgroups.suggest(job.permanent)
-        elastic = AsynchronousRun if asynchronous else elastic_run.ElasticRun
-        of_fixed_group = Run if mesh is None else partial(ShardedRun, job=job, model=model)
-        self._run: Run = (elastic if is_elastic else of_fixed_group)(self.participant)
+        make_run = (AsynchronousRun if asynchronous else elastic_run.ElasticRun) if is_elastic else Run
+        self._run: Run = make_run(self.participant, job)
         processes.at_orderly_exit(partial(lifetime.close_at_exit, job.group))
         process_groups.forget_addresses()  # of groups that the script has made since the learners were connected
-        may_send = has_mesh or is_copy or learners.size == 1 or isinstance(self.algorithm, SSGD)
+        # In an elastic job the process group is the learner, and each of its ranks keeps its own optimizer state
+        may_send = is_elastic or replica.is_sharded or job.size == 1 or kind == "ssgd"
         self._updates = LocalUpdates(optimizer, is_trusted=may_send or is_of_pytorch(optimizer))
         self.has_overflowed = False  # in the last step, under GradScaler
 
@@ -173,18 +165,25 @@ class DecentralizedOptimizer(Wrapper):
         with self._inside("step()"):
             if devices.is_capturing():
                 raise RuntimeError("step() cannot be captured in a CUDA graph: capture only forward and backward")
-            self.participant.make_up_for_skips(is_in_step=True)
-            scaler.prefetch(self)
-            if self.participant.skips.begin_step():
-                has_gradients = self.participant.follow() & self._unscale()
-                self.participant.begin_step()  # publish w_j(t), unless the forward pass has done it
-                with self._updates.checked():  # mix, update: sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))
-                    self.participant.step_with(has_gradients, *args, **kwargs)
-                self.participant.end_step(has_gradients)
-            else:
-                self.participant.update_only(self._unscale(), *args, **kwargs)
-        self.participant.note_gradients_used()
+            self._step(partial(self.optimizer.step, *args, **kwargs))
         return None
+
+    def _step(self, update: Callable[[], object]) -> None:
+        """w_j(t+1) = sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))        (eq. 2)"""
+        participant = self.participant
+        participant.make_up_for_skips(is_in_step=True)
+        scaler.prefetch(self)
+        if participant.skips.begin_step():
+            has_gradients = participant.follow() & self._unscale()  # grad L_j(w_j(t)), unless w_j was just replaced
+            participant.begin_step()  # send w_j(t), unless the forward pass has done it
+            with self._updates.checked():
+                is_updated = participant.average_and_update(update if has_gradients else None)
+            self.has_overflowed |= has_gradients and not is_updated  # on another rank of this learner
+            participant.end_step(is_updated)
+        elif self._unscale():  # this step has averaged already, because it was wrongly presumed to be skipped
+            with self.algorithm.rescaled():
+                update()
+        participant.note_gradients_used()
 
     def _step_with_closure(self, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
         """Take a step whose gradients a closure computes.
@@ -194,7 +193,7 @@ class DecentralizedOptimizer(Wrapper):
         """
         if is_of_pytorch(self.optimizer) and type(self.optimizer) is not torch.optim.LBFGS:
             with self._inside("step()"):
-                self.participant.refresh()
+                self.participant.replica.refresh()
                 self.participant.follow_parameters()
             with torch.enable_grad():
                 loss = closure()
@@ -238,6 +237,13 @@ class DecentralizedOptimizer(Wrapper):
         overlaps with the backward pass. If weights change after they were published, it is ignored for 20 exchanges.
         """
         self.participant.publish_if_safe()
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Inside the block the ranks of a learner accumulate gradients without averaging them, as in DDP's `no_sync()`.
+
+        It is for `ranks_per_learner` with a model that has no DDP. The next backward pass outside the block averages.
+        """
+        return self.participant.replica.no_sync()
 
     def join(self) -> None:
         """Keep averaging with the learners that still have batches, and return when all are done. Collective.
@@ -316,11 +322,11 @@ class DecentralizedOptimizer(Wrapper):
     def consensus_distance(self) -> float:
         """Return the root mean square distance of the learners' weights from their mean. Collective.
 
-        It costs an all-reduce of this optimizer's weights. For a sharded model it covers only this process's shards.
+        It costs an all-reduce of this optimizer's weights. With `mesh` it covers only this process's shards.
         """
-        self.participant.refresh()
+        self.participant.replica.refresh()
         with self.algorithm.learners.inside("consensus_distance()"):
-            return averaging.consensus_distance(self.algorithm)
+            return averaging.consensus_distance(self.algorithm, self.participant.replica.is_sharded)
 
     def close(self) -> None:
         """Stop averaging and free the buffers. The model keeps this learner's weights. Collective; runs at exit."""
@@ -341,7 +347,7 @@ class DecentralizedOptimizer(Wrapper):
         Its call is collective, unless only rank 0 makes it.
         """
         participant = self.participant
-        participant.refresh()
+        participant.replica.refresh()
         if is_called_by_dcp():
             with self.algorithm.learners.inside("get_state_dict()"):
                 if not participant.callers.are_all(self.algorithm.step):
@@ -350,7 +356,7 @@ class DecentralizedOptimizer(Wrapper):
             participant.job.make_default()  # or each rank would write the same files
             participant.usage.warn("saved")
             return getattr(self.algorithm.optimizer, "as_sharded", dict)(state)
-        return self._run.optimizer_state()
+        return self._run.state_for_script()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a `state_dict` from this class, with its weights, or from a plain optimizer.
@@ -359,7 +365,7 @@ class DecentralizedOptimizer(Wrapper):
         before the first step, all resume from rank 0's. Any other combination raises `ValueError` at the next step.
         """
         with self._inside("load_state_dict()"):
-            self._run.load_optimizer(state_dict)
+            self._run.load_from_script(state_dict)
 
     def _inside(self, call: str) -> AbstractContextManager[None]:
         """Name a call for stall messages. Raises RuntimeError after `close`."""
@@ -368,8 +374,12 @@ class DecentralizedOptimizer(Wrapper):
         return self.algorithm.learners.inside(call)
 
 
-KEYWORDS = list(inspect.signature(DecentralizedOptimizer).parameters)[2:]  # those after the optimizer and the model
-
-
-def _nothing() -> None:
-    """Replaces `Shards.refresh` for a model that is not sharded."""
+def _join_exchange(replica: Replica, job: Learners, settings: Settings, kind: str, model: nn.Module) -> Participant:
+    """Bring the learners to a common state, and connect them. Collective."""
+    learners = replace(replica.learners, while_waiting=partial(attend, job.group))
+    with learners.inside("DecentralizedOptimizer()"):
+        was_trained = state_sync.start_from_mean(replica.model, learners.permanent)
+        algorithm = choice.make_algorithm(replica, learners, settings, kind)
+        if not was_trained:
+            state_sync.broadcast_state(algorithm)
+        return Participant(algorithm, model, job.group, replica)

@@ -16,8 +16,9 @@ from torch.nn.parallel import DistributedDataParallel
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
-from horovod_dpsgd.algorithms.multi_rank import MultiRankDPSGD
+from horovod_dpsgd.algorithms.learner_gradients import Phase
+from horovod_dpsgd.algorithms.multi_rank import Replicated
+from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
@@ -30,7 +31,7 @@ from horovod_dpsgd.script.publishing import PublishTiming
 from horovod_dpsgd.script.skipped_steps import AloneInStep, SkipDetector
 from horovod_dpsgd.script.state_sync import StateSync, broadcast_state, catch_up
 from horovod_dpsgd.script.uneven_inputs import Joining
-from horovod_dpsgd.system import interrupts
+from horovod_dpsgd.system import interrupts, processes
 
 open_in: defaultdict[Group, list[Participant]] = defaultdict(list)  # by job, in the same order on all learners
 
@@ -46,24 +47,22 @@ class StepHooks(Protocol):
 class Participant:
     """What a `DecentralizedOptimizer` shares with other learners and optimizers. Creating one is collective.
 
-    job: all processes. refresh: call it before and after the weights of a sharded model are used.
+    job: all processes. replica: the ranks of this learner.
     run: returns the optimizer's hooks, or None once the script has dropped the optimizer (see `lifetime`).
     is_published: whether the algorithm has begun its current step. is_stepping: whether the script has, too.
     shares_parameters: whether another optimizer also averages some parameters, so that an early copy would be stale.
-    gradients: averages the gradients among this learner's ranks, if it has several.
     """
 
-    def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, refresh: Callable[[], None]) -> None:
-        self.algorithm, self.job, self.refresh = algorithm, job, refresh
-        self.gradients = algorithm.gradients if isinstance(algorithm, MultiRankDPSGD) else None
+    def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, replica: Replica) -> None:
+        self.algorithm, self.job, self.replica = algorithm, job, replica
         self.run: Callable[[], StepHooks | None] = lambda: None
         self.usage = ModelUsage(algorithm, model, self._before_training_pass)
         self.timing = PublishTiming(algorithm)
-        self.skips = SkipDetector(algorithm)
+        self.skips = SkipDetector(algorithm, is_enabled=replica.size == 1 or not processes.is_elastic())
         is_in_training = any(other.state_sync.weights_may_differ for other in self.of_model())
         self.state_sync: StateSync = StateSync(algorithm, is_in_training)
         self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
-        self.callers = StateDictCallers(algorithm.learners)
+        self.callers = StateDictCallers(algorithm.learners.permanent)
         is_first = not self.of_model()
         self.usage.may_warn &= is_first  # one warning for a model is enough
         self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.joining.refuse, is_first, job.rank)
@@ -115,9 +114,8 @@ class Participant:
 
     def follow(self) -> bool:
         """Bring the exchange up to date. Collective. Returns False if the gradients are those of replaced weights."""
-        self.refresh()
-        if self.gradients:  # ranks without batches learn of the step, and take part in what follows
-            self.gradients.synchronize(Phase.STEP, self.algorithm.optimizer)
+        self.replica.refresh()
+        self.replica.begin_step()
         has_changed = self.timing.observe()  # before the weights may be replaced
         keeps_weights = self.follow_parameters()
         self._follow_weights(has_changed)
@@ -180,7 +178,7 @@ class Participant:
 
     def join(self) -> None:
         """Take the others' steps, with all optimizers of the model, until no learner has batches left. Collective."""
-        self.refresh()
+        self.replica.refresh()
         algorithm, together = self.algorithm, self.of_model()
         if isinstance(algorithm, SSGD) and algorithm.gradients.uneven:
             self.agree()
@@ -191,9 +189,9 @@ class Participant:
         with ExitStack() as stack:
             for other in together:
                 stack.enter_context(other.skips.joined())
-            if self.gradients:
-                stack.enter_context(self.gradients.joined())
-                self._follow_own_ranks(self.gradients, together)
+            if isinstance(self.replica, Replicated):
+                stack.enter_context(self.replica.gradients.joined())
+                self._follow_own_ranks(together)
             self.agree()
             for most in self.joining.join():
                 behind = [pair for pair in zip(together, most, strict=True) if pair[0].algorithm.step < pair[1]]
@@ -203,19 +201,21 @@ class Participant:
         for other in together:
             other._joined_at = other.algorithm.step
 
-    def _follow_own_ranks(self, gradients: LearnerGradients, together: list[Participant]) -> None:
+    def _follow_own_ranks(self, together: list[Participant]) -> None:
         """Take the steps of this learner's other ranks until all have joined, and then their optimizer state."""
         while due := self._stepping(Phase.JOIN):
             due.agree()
             due._step_in_join(together)
-        for algorithm in (cast(MultiRankDPSGD, other.algorithm) for other in together if other.gradients):
-            if algorithm.updated_by is not None:
-                broadcast_state(algorithm, algorithm.updated_by, among=gradients.ranks)
-                algorithm.updated_by = None
+        for other in together:
+            if isinstance(replica := other.replica, Replicated) and replica.updated_by is not None:
+                broadcast_state(other.algorithm, replica.updated_by, among=replica.gradients.ranks)
+                replica.updated_by = None
 
     def _stepping(self, phase: Phase, proposed: torch.optim.Optimizer | None = None) -> Participant | None:
         """Return the participant whose step the ranks of this learner take next, if it has several."""
-        optimizer = self.gradients and self.gradients.optimizer_of(self.gradients.synchronize(phase, proposed))
+        if not isinstance(self.replica, Replicated):
+            return None
+        optimizer = self.replica.gradients.optimizer_of(self.replica.gradients.synchronize(phase, proposed))
         return next((other for other in open_in[self.job] if other.algorithm.optimizer is optimizer), None)
 
     def _fraction_done(self, goal: int) -> tuple[float, int]:
@@ -290,30 +290,24 @@ class Participant:
             observer.begin_step()
         self.publish()
 
-    def step_with(self, has_gradients: bool, *args: Any, **kwargs: Any) -> None:
-        """Average, and let the optimizer update with these arguments."""
-        algorithm = self.algorithm
+    def average_and_update(self, update: Callable[[], object] | None) -> bool:
+        """Return whether the learner has applied the update. update: None if this rank has no usable gradients."""
+        algorithm, is_average_first = self.algorithm, not self.algorithm.settings.mix_after_update
 
-        def update() -> None:
-            with self.updating(algorithm.settings.mix_after_update):
-                algorithm.optimizer.step(*args, **kwargs)
+        def observed_update() -> None:
+            with self.updating(average_follows=not is_average_first):
+                update and update()
 
-        if not algorithm.settings.mix_after_update:
-            for observer in self._observers:
-                observer.before_average()
-        algorithm.update = update
+        for observer in self._observers if is_average_first else ():
+            observer.before_average()
+        algorithm.update = observed_update
         try:
             with self.skips.watching_partners():
-                algorithm.end_step(has_gradients)
+                algorithm.end_step(update is not None)
         except AloneInStep:
-            cast(DPSGD, algorithm).postpone_average(has_gradients)
+            cast(DPSGD, algorithm).postpone_average(update is not None)
             algorithm.learners.whereabouts.steps -= 1
-
-    def update_only(self, has_gradients: bool, *args: Any, **kwargs: Any) -> None:
-        """Update without averaging. This step has already averaged, because it was wrongly presumed to be skipped."""
-        if has_gradients:
-            with self.algorithm.rescaled():
-                self.algorithm.optimizer.step(*args, **kwargs)
+        return algorithm.has_updated if isinstance(algorithm, Decentralized) else update is not None
 
     @contextmanager
     def updating(self, average_follows: bool) -> Iterator[None]:
@@ -364,21 +358,22 @@ class Participant:
         open_in[self.job].remove(self)
         _note_shared_parameters(self.job)
         self.usage.end()
-        if self.gradients:
-            self.gradients.remove(self.algorithm.optimizer)
+        self.replica.close()
         together &= not self.job.has_ended  # by hvd.shutdown() or dist.destroy_process_group()
         with self.algorithm.learners.inside("close()"):
             if together and self.skips.was_ahead():  # nobody would receive the weights of its next step
                 cast(DPSGD, self.algorithm).exchange.postpone()
             self.skips.stop()
+            for observer in self._observers if not self.job.has_ended else ():
+                observer.finish()
             if together:
                 self.algorithm.close()
                 for part in (self.joining, self.timing, self.callers, self.skips.reports):
                     part.close()
                 for observer in self._observers:
                     observer.close()
-            elif isinstance(self.algorithm, DPSGD) and not self.job.uses_mpi:
-                self.algorithm.exchange.finish_messages()
+            elif isinstance(self.algorithm, Decentralized) and not self.job.uses_mpi:
+                cast(DPSGD, self.algorithm).exchange.finish_messages()
 
 
 def of_model(model: nn.Module, job: Group) -> list[Participant]:

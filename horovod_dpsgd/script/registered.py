@@ -9,11 +9,13 @@ from contextlib import contextmanager, suppress
 from typing import Any
 from weakref import WeakSet
 
-from torch import Tensor, device
+from torch import Tensor, device, nn
 from torch.utils.data import DataLoader
 
 from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.parameters import checksum
+from horovod_dpsgd.pytorch.dtensor import is_sharded, sharded_like
+from horovod_dpsgd.pytorch.state import own_names
 from horovod_dpsgd.script.warnings import listed, log
 
 Keys = tuple[Any, ...]  # the keys and indices that lead to a tensor in a state
@@ -84,12 +86,23 @@ def tensors_in(state: Any, keys: Keys = ()) -> Iterator[tuple[Keys, Tensor]]:
             yield from tensors_in(value, (*keys, key))
 
 
+def has_shards(state: Any) -> bool:
+    return any(is_sharded(t) for _, t in tensors_in(state))
+
+
+def sharded_for(own: dict[str, Any], state: dict[str, Any]) -> dict[str, Any]:
+    """Return a module's `state`, of whole tensors or of this rank's parts, sharded like its `own` state dict."""
+    return {name: sharded_like(own.get(name), state[saved]) for saved, name in own_names(state, own).items()}
+
+
 def load(thing: Any, state: Any, on_gpu: list[Keys], gpu: device) -> None:
     """Load a state whose tensors are in host memory. An object may keep them, so they are moved to its devices first.
 
     on_gpu: the tensors that were on a GPU when they were saved. It decides for those that the object has yet to make.
     """
-    if gpu.type != "cpu" and (tensors := dict(tensors_in(state))):
+    if isinstance(thing, nn.Module) and has_shards(own := thing.state_dict()):
+        state = sharded_for(own, state)
+    elif gpu.type != "cpu" and (tensors := dict(tensors_in(state))):
         devices = dict.fromkeys(on_gpu, gpu) | {keys: t.device for keys, t in tensors_in(thing.state_dict())}
         for keys, t in tensors.items():
             t.data = t.to(devices.get(keys, t.device))

@@ -8,21 +8,23 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from horovod_dpsgd.algorithms.base import copy_state, map_state
 from horovod_dpsgd.job.elastic.state import pack, unpack
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals, Rounds
+from horovod_dpsgd.pytorch import dtensor
 from horovod_dpsgd.script import mean, registered, schedule_free
 from horovod_dpsgd.script.asynchronous_requests import Reservations
 from horovod_dpsgd.script.participant import Participant
-from horovod_dpsgd.script.state_sync import DECENTRALIZED
+from horovod_dpsgd.script.state_sync import DECENTRALIZED, from_root
 from horovod_dpsgd.script.warnings import log
-from horovod_dpsgd.system import processes
 
 
 def stateful(thing: Any) -> Any:
@@ -35,24 +37,19 @@ def stateful(thing: Any) -> Any:
 class Run:
     """The state of a run beyond the optimizer's, and the hooks that `Participant` calls in every step.
 
-    everyone: the processes that save a checkpoint together.
-    script_optimizer: the one that the script has wrapped. The algorithm's may hold shards or a copy instead.
-    device: where the script's model is, if the algorithm has a copy of it elsewhere.
+    everyone: all processes of the job.
     registered: the objects given to `register_state`.
-    loads: how often a state was loaded, or taken over from another learner.
     on_step: if set, it is called when a step begins, with the job's step at the last call and now.
     """
 
-    def __init__(self, participant: Participant) -> None:
-        self.participant, self.algorithm = participant, participant.algorithm
-        self.everyone = self.algorithm.learners
-        self.script_optimizer = getattr(self.algorithm.optimizer, "of_whole_tensors", self.algorithm.optimizer)
-        self.progress = participant.state_sync.progress
-        self.device: torch.device | None = None
+    def __init__(self, participant: Participant, everyone: Learners) -> None:
+        self.participant, self.algorithm, self.replica = participant, participant.algorithm, participant.replica
+        self.everyone, self.progress = everyone, participant.state_sync.progress
+        self.progress.count_ranks(everyone.size)
         self.registered: list[Any] = []
         self.on_step: Callable[[int, int], None] | None = None
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
-        self._last_step = self.loads = 0
+        self._last_step = 0
         self._has_jumped = True  # whether the step was set, by a load or a join, instead of incremented
         participant.run = weakref.ref(self)
 
@@ -82,8 +79,10 @@ class Run:
         self.registered.append(stateful(thing))
         self._claim(self.registered[-1:])
 
-    def registered_states(self) -> dict[str, list[Any]]:
+    def registered_states(self, of_shards: Callable[[Any], Any] = dtensor.local) -> dict[str, list[Any]]:
+        """of_shards: converts the values of a state that has sharded tensors."""
         states = [thing.state_dict() for thing in self.registered]
+        states = [map_state(of_shards, state) if registered.has_shards(state) else state for state in states]
         on_gpu = [[keys for keys, t in registered.tensors_in(state) if not t.is_cpu] for state in states]
         return {"registered": states, "on_gpu": on_gpu}
 
@@ -94,42 +93,70 @@ class Run:
 
     def _claim(self, things: list[Any]) -> None:
         for thing, (state, on_gpu) in zip(things, self._unclaimed, strict=False):
-            self._load(thing, state, on_gpu)
+            registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
         del self._unclaimed[: len(things)]
-        self.loads += 1
-
-    def _load(self, thing: Any, state: Any, on_gpu: list[registered.Keys]) -> None:
-        registered.load(thing, state, on_gpu, self.device or self.algorithm.parameters.device)
 
     def optimizer_state(self, known: dict[str, int] | None = None) -> dict[str, Any]:
+        """Return the optimizer's state, with the tensors that training changes. known: see `StateSync.state_dict`."""
         self.participant.usage.note_checkpoint()
         state = self.participant.state_sync.state_dict(known)
         state[DECENTRALIZED]["changes"] = self.participant.timing.state()
         return state
 
+    def state_for_script(self) -> dict[str, Any]:
+        """Return the result of `DecentralizedOptimizer.state_dict`."""
+        return dict(copy_state(self.optimizer_state()))
+
+    def load_from_script(self, state: dict[str, Any]) -> None:
+        self.load_optimizer(state)
+
     def load_optimizer(self, state: dict[str, Any], is_for_all: bool = False) -> None:
-        self.participant.refresh()
+        self.replica.refresh()
         self.participant.state_sync.load_state_dict(state, is_for_all)
-        self._has_jumped, self.loads = True, self.loads + 1
+        self._has_jumped = True
         if "changes" in (own := state.get(DECENTRALIZED, {})):
             self.participant.timing.load_state(own["changes"])
 
     # For `checkpoint.Checkpoint`
 
-    def prepare_checkpoint(self) -> None:
-        """Called on all processes, before one of them calls `checkpoint`."""
+    def checkpoint(self) -> dict[str, Any] | None:
+        """Return a copy of the state, with whole tensors, on the process that is to write it. Collective."""
+        is_needed = self.is_first or self.replica.is_sharded
+        return self._checkpoint(self.is_first, None, lambda state: state) if is_needed else None
 
-    def checkpoint(self) -> dict[str, Any]:
-        """Return the state, without NumPy's numbers, which schedulers leave and `weights_only` cannot load."""
-        state = self.optimizer_state({} if processes.is_elastic() else None)  # there users may load all of its "model"
-        state["param_groups"], others = unpack(pack([state["param_groups"], self.registered_states()]))
-        return {"optimizer": state, **others}
+    def _checkpoint(
+        self, keep: bool, known: dict[str, int] | None, combine: Callable[[dict[str, Any]], dict[str, Any]]
+    ) -> dict[str, Any] | None:
+        """combine: adds the states of the learner's other ranks."""
+        gather = partial(dtensor.whole, keep=keep)
+        optimizer = self.replica.whole_state(self.optimizer_state(known))
+        others = combine({"optimizer": optimizer, **self.registered_states(lambda value: value)})
+        others |= {"optimizer": None, **self.registered_states(gather)}
+        optimizer = map_state(gather, optimizer)
+        if not keep:
+            return None
+        optimizer = copy_state(optimizer)
+        # Schedulers leave NumPy's numbers, which `weights_only` cannot load
+        optimizer["param_groups"], others = unpack(pack([optimizer["param_groups"], others]))
+        return others | {"optimizer": optimizer}
+
+    def read_checkpoint(self, read: Callable[[], dict[str, Any] | None]) -> dict[str, Any] | None:
+        """Return this process's state from a checkpoint. Only rank 0 needs to see the folder. Collective."""
+        readers, found = self.everyone.patient(), list[Any]()
+
+        def read_first() -> bool:
+            found.append(read())
+            return bool(found[0])
+
+        if not readers.by_first(read_first) or readers.size == 1:
+            return found[0] if found else None
+        return dict(from_root(found and found[0] | {"model": None}, readers))  # the optimizer's state has the weights
 
     def load_checkpoint(self, state: dict[str, Any]) -> None:
         """Collective."""
         optimizer: Any = self.algorithm.optimizer
         was_training = schedule_free.is_training(optimizer)
-        self.load_optimizer(state["optimizer"], is_for_all=True)
+        self.load_optimizer(self.replica.own_state(state["optimizer"]), is_for_all=True)
         self.load_registered(state)
         if was_training:  # it was saved at its evaluation weights
             optimizer.train()
@@ -161,7 +188,7 @@ class Run:
             self.on_step(last, self.algorithm.step)
 
     def _batches_of_step(self) -> int:
-        return self.algorithm.learners.count_training()
+        return len(self.algorithm.learners.training())
 
     def end_step(self) -> None:
         self.progress.note_step((self.algorithm.step - self._last_step) * self._batches_of_step())

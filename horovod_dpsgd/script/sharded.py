@@ -11,17 +11,22 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.job import subgroups
+from horovod_dpsgd.algorithms.base import map_state
+from horovod_dpsgd.algorithms.replica import Replica, State
+from horovod_dpsgd.errors import MachineError, ModelError
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.pytorch.state import by_number
+from horovod_dpsgd.pytorch.dtensor import local, local_like, sharded_like
+from horovod_dpsgd.pytorch.state import by_number, own_names
+from horovod_dpsgd.script.registered import sharded_for
+from horovod_dpsgd.script.state_sync import DECENTRALIZED
 
 try:
     from torch.distributed.fsdp import FSDPModule
@@ -29,25 +34,81 @@ try:
 except ImportError as error:
     raise MachineError(f"sharded models need PyTorch 2.6 or newer; with {torch.__version__}: {error}") from error
 
-_shards: weakref.WeakKeyDictionary[nn.Module, Shards] = weakref.WeakKeyDictionary()
+# The rest of an optimizer's own state is laid out by shards: the scales of compression, and a message in flight
+PORTABLE = ("step", "saved_by", "progress", "rescaling")
+
+_shards: weakref.WeakKeyDictionary[nn.Module, Shards] = weakref.WeakKeyDictionary()  # optimizers can share a model
 
 
-def replica(
-    learners: Learners, optimizer: torch.optim.Optimizer, model: nn.Module, mesh: DeviceMesh
-) -> tuple[Learners, ShardOptimizer, Shards]:
-    """Return what algorithms see of this process's shards, and of the processes that hold the same ones. Collective.
+class Sharded(Replica):
+    """job: all processes. mesh: over the replicas, with one dimension. None in an elastic job, where a learner is one.
 
-    mesh: over the replicas, with one dimension. Raises MachineError under MPI, and ValueError if gradients are averaged
-    over replicas, too, because the model was sharded by the whole mesh.
+    Raises MachineError under MPI, and ValueError if the model is not sharded over the ranks of one learner.
     """
-    others = set(mesh.mesh.flatten().tolist()) - {learners.rank}
-    meshes = {p.device_mesh for p in model.parameters() if isinstance(p, DTensor)}
-    if mesh.ndim == 1 and any(others & set(own.mesh.flatten().tolist()) for own in meshes):
-        raise ValueError('the model is sharded by the whole mesh: give fully_shard mesh=mesh["shard"]')
-    if model not in _shards:  # several optimizers can share a model
-        _shards[model] = Shards(model)
-    shards = _shards[model]
-    return replicas(learners, mesh), ShardOptimizer(optimizer, shards), shards
+
+    is_sharded = True
+    model: Shards
+
+    def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, job: Learners, mesh: DeviceMesh | None):
+        meshes = {p.device_mesh for p in model.parameters() if isinstance(p, DTensor)}
+        if mesh is None:
+            self.rank, self.size = job.permanent.rank, job.permanent.size
+            if any(own.size() != self.size for own in meshes):
+                raise ModelError(f"an elastic learner is one replica: shard the model over all {self.size} ranks")
+            counterparts = job.counterparts(range(self.rank, job.size, self.size))
+        else:
+            others = set(mesh.mesh.flatten().tolist()) - {job.rank}
+            if mesh.ndim == 1 and any(others & set(own.mesh.flatten().tolist()) for own in meshes):
+                raise ValueError('the model is sharded by the whole mesh: give fully_shard mesh=mesh["shard"]')
+            counterparts = replicas(job, mesh)
+        if model not in _shards:
+            _shards[model] = Shards(model)
+        super().__init__(ShardOptimizer(optimizer, _shards[model]), _shards[model], counterparts)
+        self.script_optimizer, self._script_model = optimizer, model
+
+    def refresh(self) -> None:
+        self.model.refresh()
+
+    def agree_on_update(self, update: bool) -> bool:
+        return all(self.learners.in_member(update))
+
+    def whole_state(self, state: State) -> State:
+        own = state[DECENTRALIZED]
+        whole = self._portable(own, sharded_like) | {"model": self._script_model.state_dict(), "beside": self._beside()}
+        return state | {"state": self.script_optimizer.state_dict()["state"], DECENTRALIZED: whole}
+
+    def own_state(self, state: State) -> State:
+        """It also loads the weights into the script's model, which knows their names."""
+        parameters = by_number(self.script_optimizer, state)
+        parts = {k: map_state(partial(local_like, parameters.get(k)), values) for k, values in state["state"].items()}
+        state = state | {"state": parts}
+        if saved := state.get(DECENTRALIZED):
+            model = self._script_model
+            model.load_state_dict(sharded_for(model.state_dict(), saved["model"]), strict=not saved.get("left_out"))
+            self.refresh()
+            beside = list(map(local_like, self._beside(), saved.get("beside", ())))
+            own = self._portable(saved, local_like, "/") | {"model": self.model.state_dict(), "beside": beside}
+            state[DECENTRALIZED] = own
+        return state
+
+    def _beside(self) -> list[Tensor]:
+        of_model, groups = set(self._script_model.parameters()), self.script_optimizer.param_groups
+        return [p.detach() for group in groups for p in group["params"] if p not in of_model]
+
+    def _portable(self, own: State, convert: Callable[[Any, Any], Any], separator: str = ".") -> State:
+        """Return the entries that do not depend on the shards, and an outer optimizer's with `convert`ed tensors."""
+        portable = {key: own[key] for key in PORTABLE if key in own}
+        if outer := own.get("outer"):
+            named = dict(self._script_model.named_parameters())
+            names = list(own_names([name.replace("/", ".") for name in outer["names"]], named).values())
+            like = [partial(convert, named.get(name)) for name in names]
+            momenta = {k: map_state(like[k], values) for k, values in outer["optimizer"]["state"].items()}
+            portable["outer"] = {
+                "names": [name.replace(".", separator) for name in names],
+                "starts": [change(start) for change, start in zip(like, outer["starts"], strict=True)],
+                "optimizer": outer["optimizer"] | {"state": momenta},
+            }
+        return portable
 
 
 def replicas(learners: Learners, mesh: DeviceMesh) -> Learners:
@@ -55,7 +116,7 @@ def replicas(learners: Learners, mesh: DeviceMesh) -> Learners:
         raise ValueError(f'the mesh has {mesh.ndim} dimensions: give the one over the replicas, as mesh["replicate"]')
     if not isinstance(learners.group, TorchGroup):
         raise MachineError("shards are averaged by torch.distributed: start the script with torchrun")
-    return subgroups.among(learners, mesh.mesh.tolist())
+    return learners.counterparts(mesh.mesh.tolist())
 
 
 class Shards(nn.Module):
@@ -67,10 +128,14 @@ class Shards(nn.Module):
         self._reshard()
         self.of: dict[Tensor, nn.Parameter] = {}
         for name, p in model.named_parameters():
-            self.of[p] = nn.Parameter(_local(p), p.requires_grad)
-            self.register_parameter(name.replace(".", "/"), self.of[p])  # these names must not contain dots
-        for name, buffer in model.named_buffers():
-            self.register_buffer(name.replace(".", "/"), buffer)
+            self.register_parameter(name.replace(".", "/"), self.shard_of(p))  # these names must not contain dots
+        self.refresh()
+
+    def shard_of(self, p: Tensor) -> nn.Parameter:
+        """Return the plain parameter for one of the model, or for one that an optimizer holds beside it."""
+        if p not in self.of:
+            self.of[p] = nn.Parameter(local(p), p.requires_grad)
+        return self.of[p]
 
     def _reshard(self) -> None:
         """Free the all-gathered weights, so that the next forward pass gathers current ones."""
@@ -84,9 +149,11 @@ class Shards(nn.Module):
         """Point to the current memory of the shards and their gradients, which PyTorch may have reallocated."""
         self._reshard()
         for p, shard in self.of.items():
-            shard.data = _local(p)
+            shard.data = local(p)
             shard.requires_grad_(p.requires_grad)
-            shard.grad = None if p.grad is None else _local(p.grad)
+            shard.grad = None if p.grad is None else local(p.grad)
+        if (model := self._model()) is not None:  # a forward pass may replace buffers
+            self._buffers.update({name.replace(".", "/"): buffer for name, buffer in model.named_buffers()})
 
 
 class ShardOptimizer(torch.optim.Optimizer):
@@ -98,8 +165,8 @@ class ShardOptimizer(torch.optim.Optimizer):
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
-        shards = self._shards.of
-        return [group | {"params": [shards[p] for p in group["params"]]} for group in self._optimizer.param_groups]
+        shard_of = self._shards.shard_of
+        return [group | {"params": list(map(shard_of, group["params"]))} for group in self._optimizer.param_groups]
 
     @property
     def state(self) -> Any:  # type: ignore[override]
@@ -110,7 +177,7 @@ class ShardOptimizer(torch.optim.Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         state = self._optimizer.state_dict()
-        shards = {index: {k: _local(v) for k, v in values.items()} for index, values in state["state"].items()}
+        shards = {index: {k: local(v) for k, v in values.items()} for index, values in state["state"].items()}
         return state | {"state": shards}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -120,23 +187,7 @@ class ShardOptimizer(torch.optim.Optimizer):
         """Return a state dict as the optimizer inside has it: each tensor knows which shard of the whole it is."""
         parameters = by_number(self._optimizer, state_dict)
         state = {
-            number: {key: _like(_local(value), parameters[number]) for key, value in values.items()}
+            number: {key: sharded_like(parameters[number], value) for key, value in values.items()}
             for number, values in state_dict["state"].items()
         }
         return state_dict | {"state": state}
-
-
-def _local(value: Any) -> Any:
-    """Return this process's part of a sharded tensor, and anything else as it is."""
-    if isinstance(value, DTensor):
-        value = value.to_local()
-    return value.detach() if isinstance(value, Tensor) else value
-
-
-def _like(value: Any, p: Tensor) -> Any:
-    """Undo `_local` for a tensor of an optimizer's state that is sharded as its parameter is."""
-    if isinstance(p, DTensor) and isinstance(value, Tensor) and value.shape == p.to_local().shape and value.dim():
-        return DTensor.from_local(
-            value.to(p.device), p.device_mesh, p.placements, run_check=False, shape=p.shape, stride=p.stride()
-        )
-    return value

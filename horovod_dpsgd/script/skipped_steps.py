@@ -37,12 +37,14 @@ class AloneInStep(Exception):
 class SkipDetector:
     """Decides which steps of one optimizer were skipped. Creating and closing one is collective.
 
+    is_enabled: False for the ranks of an elastic learner, which would have to agree on each guess. Such a learner
+        takes another batch instead, while its partner waits.
     is_polled: whether the script has read `steps_taken` since the previous step. Its loop may depend on that number.
     """
 
-    def __init__(self, algorithm: Adaptable) -> None:
+    def __init__(self, algorithm: Adaptable, is_enabled: bool = True) -> None:
         self._algorithm, self._learners = algorithm, algorithm.learners
-        parameters = algorithm.held_parameters if isinstance(algorithm, DPSGD) else tuple
+        parameters = algorithm.held_parameters if is_enabled and isinstance(algorithm, DPSGD) else tuple
         self.passes = PassCounter(parameters, self._learners.whereabouts)
         self._presumed = self._uncounted = self._collectives_at_presumption = 0
         self.is_polled = self._is_presumed_now = self._is_taken_back = self._has_joined = self._has_ended = False

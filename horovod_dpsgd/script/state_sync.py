@@ -115,7 +115,7 @@ class StateSync:
         return self.algorithm.step if self._loaded.step is None else self._loaded.step
 
     def state_dict(self, known: dict[str, int] | None = None) -> dict[str, Any]:
-        """Return the optimizer's state dict, with this learner's weights and step under the key `DECENTRALIZED`.
+        """Return the optimizer's state dict, with this learner's weights and step under `DECENTRALIZED`. No copy.
 
         known: the part of a large frozen base to leave out (see `SavedWeights.save`). By default all of it.
         """
@@ -124,7 +124,7 @@ class StateSync:
         state |= {"beside": self._beside_the_model(), "progress": self.progress.state_dict()}
         plain = algorithm.optimizer.state_dict()
         state["fingerprint"] = _fingerprint(plain)
-        return copy_state(plain | {DECENTRALIZED: state | algorithm.own_state()})
+        return plain | {DECENTRALIZED: state | algorithm.own_state()}
 
     def _beside_the_model(self) -> list[Tensor]:
         """Return the optimizer's parameters that are not the model's: a loss function's, for instance."""

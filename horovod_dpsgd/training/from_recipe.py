@@ -9,7 +9,8 @@ import torch
 
 from horovod_dpsgd import algorithms, topology
 from horovod_dpsgd.algorithms import Settings
-from horovod_dpsgd.algorithms.multi_rank import MultiRankDPSGD
+from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.algorithms.multi_rank import Replicated
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.learners import Learners
@@ -50,7 +51,9 @@ def make_algorithm(recipe: Recipe, samples: int, model: torch.nn.Module, learner
     arguments = make_optimizer(recipe, model), model, learners, settings
     if recipe.ranks_per_learner is None and recipe.may_have_several_ranks:
         subgroups.suggest(learners, "--set ranks_per_learner=host")
-    return MultiRankDPSGD(*arguments, ranks) if len(ranks[0]) > 1 else algorithms.find(recipe.algo)(*arguments)
+    if len(ranks[0]) > 1:
+        return DPSGD(*arguments, Replicated(*arguments[:3], ranks))
+    return algorithms.find(recipe.algo)(*arguments)
 
 
 def make_settings(recipe: Recipe, samples: int, size: int, node_of: Sequence[int]) -> Settings:

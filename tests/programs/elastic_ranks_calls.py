@@ -73,7 +73,6 @@ assert model[3].bias.tolist() == [7] * 3 and model[1].weight.min() > 50
 
 step()  # a round has just ended, after which learners are equal
 own, statistics = weights(), model[1].running_mean.clone()
-dist.broadcast(statistics, 0)
 mean, mean_statistics = dpsgd.init().mean(own), dpsgd.init().mean(statistics)
 assert optimizer.consensus_distance() > 0
 with pytest.raises(KeyError), optimizer.averaged():  # noqa: PT012

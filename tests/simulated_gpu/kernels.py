@@ -7,6 +7,7 @@ queued on the current stream, as its kernel would. Other streams, such as NCCL's
 import ctypes
 import runpy
 import sys
+import threading
 from pathlib import Path
 
 import torch
@@ -77,6 +78,11 @@ class ComputeOnCPU(TorchDispatchMode):
         return tree_map_only(Tensor, result, operator(*args, **kwargs))
 
 
+def run_computing(thread, run=threading.Thread.run):
+    with ComputeOnCPU():  # each thread has its own modes
+        run(thread)
+
+
 if __name__ == "__main__":
     # Otherwise PyTorch chooses operators that exist for GPUs only
     torch.backends.cudnn.enabled = False
@@ -85,6 +91,7 @@ if __name__ == "__main__":
     torch.backends.cuda.enable_cudnn_sdp(False)
     ctypes.c_bool.in_dll(ctypes.CDLL(None), "simulated_has_values").value = True
     ComputeOnCPU().__enter__()  # for good: exit handlers compute, too
+    threading.Thread.run = run_computing
     # Started by its path, this file would hide the package `kernels`, which transformers imports
     sys.path[:] = [path for path in sys.path if Path(path).resolve() != Path(__file__).resolve().parent]
     del sys.argv[0]

@@ -12,16 +12,12 @@ from torch import Tensor
 
 from horovod_dpsgd.algorithms.rescaling.rescaler import FIRST, Rescaler
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
-from horovod_dpsgd.job.elastic.learners import ElasticLearners
-from horovod_dpsgd.job.elastic.link import Message
-from horovod_dpsgd.job.elastic.malformed import field
-from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import Topology
 
 EARLY, LATER = 100, 50  # sketches are compared every WINDOW steps in the first EARLY steps, and then every LATER steps
 MPI_EAGER_BYTES = 3000  # MPI delivers messages up to this size without further calls by the sender
-SKETCH = "sketch"
+FIELDS = {"step": int, "piece": bytes, "is_last": bool}  # of a message
 
 
 def is_due(topology: Topology, step: int) -> bool:
@@ -40,13 +36,10 @@ class Sketches:
 
     def __init__(self, rescaler: Rescaler, learners: Learners, topology: Topology) -> None:
         self._rescaler, self._learners, self._topology = rescaler, learners, topology
-        self._mailbox = learners.group.mailbox()
+        self._mailbox = learners.mailbox("sketch", FIELDS)
         self._sent: tuple[int, Tensor] | None = None  # for which step, and this learner's sketch
         self._pieces: dict[int, bytes] = {}  # of incomplete sketches, by sender
         self._arrived: dict[int, bytes] = {}  # by step
-        self._network = learners.membership.network if isinstance(learners, ElasticLearners) else None
-        if self._network:
-            self._network.handlers[SKETCH] = self._take
 
     def send(self, step: int) -> None:
         """Send the sketch for `step`, if one is due and has not been sent."""
@@ -56,12 +49,9 @@ class Sketches:
         self._sent = step, self._rescaler.sketch
         payload = rounded(self._rescaler.sketch).flatten().view(torch.uint8)
         for k in (k for k in topology.partners(step, rank) if topology.partner(step, k) == rank):
-            if self._network is None:
-                pieces = payload.split(MPI_EAGER_BYTES) if self._learners.group.uses_mpi else [payload]
-                for i, piece in enumerate(pieces, 1):
-                    self._mailbox.send((step, piece.numpy().tobytes(), i == len(pieces)), k)
-            elif peer := self._network.training().get(k):
-                peer.post(Message({"tag": [SKETCH], "step": step}, payload))
+            pieces = payload.split(MPI_EAGER_BYTES) if self._learners.group.uses_mpi else [payload]
+            for i, piece in enumerate(pieces, 1):
+                self._mailbox.send({"step": step, "piece": piece.numpy().tobytes(), "is_last": i == len(pieces)}, k)
 
     def compare(self, step: int) -> None:
         """After the weights of `step` were mixed: let the rescaler compare the sketches, if that is due."""
@@ -70,23 +60,21 @@ class Sketches:
             return
         (_, own), self._sent, rank = self._sent, None, self._learners.rank
         partner = self._topology.partner(step, rank)
-        if partner is not None and self._network is None:
+        if partner is not None:
             line = f"learner {rank} waits for the gradient sketch of learner {partner}"
-            self._learners.wait_for(lambda: self._has_arrived(step), lambda: line)
-        other = self._arrived.pop(step, b"")
+            self._learners.wait_for(lambda: self._has_arrived(step) or not self._mailbox.is_reliable, lambda: line)
+        other = self._learners.in_member(self._arrived.get(step, b""))[0]  # all ranks must choose the same factors
+        self._arrived = {due: sketch for due, sketch in self._arrived.items() if due > step}
         if other and len(other) == own.numel():
             self._rescaler.compare(own, torch.frombuffer(bytearray(other), dtype=torch.int8).view(own.shape))
 
     def _has_arrived(self, step: int) -> bool:
         while step not in self._arrived and (message := self._mailbox.receive()):
-            sender, (due, piece, is_last) = message
+            sender, (due, piece, is_last) = message[0], map(message[1].get, FIELDS)
             self._pieces[sender] = self._pieces.get(sender, b"") + piece
             if is_last:
                 self._arrived[due] = self._pieces.pop(sender)
         return step in self._arrived or self._mailbox.is_lost
-
-    def _take(self, _: Peer, message: Message) -> None:
-        self._arrived = {field(message.header, "step", int): message.payload.numpy().tobytes()}
 
     def close(self) -> None:
         while self._learners.group.uses_mpi and self._mailbox.receive():

@@ -18,6 +18,7 @@ state        a state dict as a message
 health       detect weights that are not finite, or have exploded
 lifecycle    who writes the result; the quorum; the end of the job
 membership   take a place; start a job, or fetch the state of a running one
+mailbox      small messages of the runtime checks and of the rescaler
+ranks        the processes of a learner, of which one is the member of the job
 learners     the interface of a fixed group
-ranks        a learner of several processes, of which one is the member of the job
 """

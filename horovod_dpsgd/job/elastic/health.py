@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import statistics
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import filterfalse
 from typing import NamedTuple
 
@@ -21,6 +21,7 @@ from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.malformed import field
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer
+from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.pytorch.tensors import is_wrapper
 
 log = logging.getLogger(__name__)
@@ -39,18 +40,44 @@ class Survey(NamedTuple):
     def is_as_finite_as(self, other: Survey) -> bool:
         return self.infinite <= other.infinite and self.nan <= other.nan
 
+    @classmethod
+    def of_all(cls, parts: Iterable[Survey]) -> Survey:
+        largest, infinite, nan = zip(cls(), *parts, strict=True)
+        return cls(max(largest), sum(infinite), sum(nan))
+
+
+def start_survey(tensors: Iterable[Tensor]) -> Callable[[], Survey]:
+    """Reduce the tensors on their devices. Returns a function that waits for the result, on any thread."""
+    by_device: dict[torch.device, list[Tensor]] = {}
+    for t in filterfalse(is_wrapper, tensors):
+        if t.is_floating_point() and t.itemsize > 1 and t.numel() and not t.is_sparse:
+            by_device.setdefault(t.device, []).append(t.detach())
+    started = [(group, Readback(_largest(group))) for group in by_device.values()]
+
+    def result() -> Survey:
+        parts = []
+        for group, readback in started:
+            sizes = readback.result().tolist()
+            parts.append(Survey(max(filter(math.isfinite, sizes), default=0.0)))
+            if odd := [t for t, size in zip(group, sizes, strict=True) if not math.isfinite(size)]:
+                rows = [torch.stack([t.nan_to_num(0, 0, 0).abs().max().double(), t.isinf().sum(), t.isnan().sum()])
+                        for t in odd]  # fmt: skip
+                parts += [Survey(size, int(inf), int(nan)) for size, inf, nan in torch.stack(rows).tolist()]
+        return Survey.of_all(parts)
+
+    return result
+
+
+def _largest(tensors: list[Tensor]) -> Tensor:
+    """Return the largest absolute value of each tensor; NaN if it has one."""
+    if not tensors[0].is_cpu:
+        return torch.stack(torch._foreach_norm(tensors, math.inf))
+    bounds = torch.stack([bound for t in tensors for bound in torch.aminmax(t)])  # on a CPU the norm is far slower
+    return bounds.abs_().view(-1, 2).amax(1)
+
 
 def survey(tensors: Iterable[Tensor]) -> Survey:
-    """Takes one pass over the tensors if they are finite."""
-    largest, infinite, nan = 0.0, 0, 0
-    for tensor in filterfalse(is_wrapper, tensors):
-        if tensor.is_floating_point() and tensor.itemsize > 1 and tensor.numel() and not tensor.is_sparse:
-            low, high = map(float, torch.aminmax(tensor.detach()))
-            if not math.isfinite(high - low):
-                infinite, nan = infinite + int(tensor.isinf().sum()), nan + int(tensor.isnan().sum())
-                low, high = map(float, torch.aminmax(tensor.detach().nan_to_num(0, 0, 0)))
-            largest = max(largest, -low, high)
-    return Survey(largest, infinite, nan)
+    return start_survey(tensors)()
 
 
 class Health:
@@ -65,19 +92,18 @@ class Health:
         self._answers: dict[Peer, float] = {}
         network.handlers[LARGEST] = self._receive
 
-    def accept(self, weights: Iterable[Tensor], buffers: Iterable[Tensor]) -> None:
+    def accept(self, weights: Survey, buffers: Survey) -> None:
         """Accept these values as normal, including infinities such as a mask's. NaN weights are never accepted."""
-        self._weights, self._buffers = survey(weights), survey(buffers)
+        self._weights, self._buffers = weights, buffers
         if self._network.status.is_healthy == bool(self._weights.nan):
             self._network.announce(is_healthy=not self._weights.nan)
 
-    def check(self, weights: Iterable[Tensor], buffers: Iterable[Tensor] | None = None) -> bool:
+    def check(self, now: Survey, buffers: Survey | None = None) -> bool:
         """Return whether the weights may be sent. buffers: are given for a mean, which precedes the step's exchange."""
         status, usual = self._network.status, max(self._weights.largest, 1)
         if not status.is_healthy:
             return False
-        now = survey(weights)
-        is_finite = now.is_as_finite_as(self._weights) and survey(buffers or ()).is_as_finite_as(self._buffers)
+        is_finite = now.is_as_finite_as(self._weights) and (buffers or Survey()).is_as_finite_as(self._buffers)
         if is_finite:
             with self._network.changed:
                 self._checked_at = max(self._checked_at, [status.step, int(buffers is None)])

@@ -5,36 +5,87 @@ from __future__ import annotations
 import functools
 import logging
 import os
-from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import NoReturn
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, NoReturn, TypeVar
 
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic.mailbox import PeerMailbox
 from horovod_dpsgd.job.elastic.mean import mean
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.options import Options, ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
+from horovod_dpsgd.job.elastic.ranks import Ranks
+from horovod_dpsgd.job.groups import Mailbox, torch_distributed
 from horovod_dpsgd.job.groups.alone import Alone
-from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.job.whereabouts import Whereabouts
+from horovod_dpsgd.job.learners import Learners, describe
 from horovod_dpsgd.system import processes
 
 log = logging.getLogger(__name__)
+
+Result = TypeVar("Result")
 
 
 def refuse(what: str, instead: str = "see docs/elastic.md") -> NoReturn:
     raise MachineError(f"{what} cannot work in an elastic job, whose learners come and go: {instead}")
 
 
+class Leader:
+    """A rank's access to the job, through the leader of its learner. Creating it and `call` are collective.
+
+    membership: exists only on the leader itself.
+    stage, training: this learner's stage, and the places of all that train, as of the last `call`. Unlike the
+        network's, they are equal on all ranks.
+    """
+
+    membership: Membership
+
+    def __init__(self, ranks: Ranks, join: Callable[[], Membership]) -> None:
+        self.ranks = ranks
+
+        def start(_: object) -> list[tuple[int, Options]]:
+            self.membership = join()
+            return [(self.membership.place, self.membership.options)] * ranks.size
+
+        self.place, self.options = ranks.scatter(start)
+        self.stage, self.training = int(Stage.STARTING), [self.place]
+
+    def call(self, work: Callable[[Membership], Result]) -> Result:
+        """Return the leader's result of `work` on all ranks."""
+        return self.gather(None, lambda membership, _: work(membership))
+
+    def gather(self, report: Any, work: Callable[[Membership, list[Any]], Result]) -> Result:
+        """Like `call`, but `work` also gets the `report` of every rank."""
+
+        def with_view(reports: list[Any]) -> list[tuple[Result, int, list[int]]]:
+            result, network = work(self.membership, reports), self.membership.network
+            return [(result, network.status.stage, sorted({self.place, *network.training()}))] * len(reports)
+
+        result, self.stage, self.training = self.ranks.scatter(with_view, report)
+        return result
+
+    def is_first(self) -> bool:
+        """Return whether this process may write results now. Not collective."""
+        return self.ranks.is_leader and self.membership.lifecycle.is_first()
+
+
 @dataclass(frozen=True)
 class ElasticLearners(Learners):
-    """`rank` is this learner's place, and `size` the number of places, of which any may be empty."""
+    """All ranks of all places, of which any may be empty. Rank k of a learner has the number place * K + k.
 
-    membership: Membership = field(kw_only=True)
+    are_counterparts: whether these are only the ranks with this one's k. Their numbers are then the places.
+    """
+
+    leader: Leader = field(kw_only=True)
+    are_counterparts: bool = field(default=False, kw_only=True)
+
+    @property
+    def membership(self) -> Membership:
+        return self.leader.membership
 
     @property
     def local_rank(self) -> int:
@@ -46,20 +97,53 @@ class ElasticLearners(Learners):
 
     @property
     def permanent(self) -> Learners:
-        return Learners(0, (0,), (self.group.host,), self.group, self.whereabouts)
+        if self.are_counterparts:
+            return Learners(0, (0,), (self.group.host,), self.group, self.whereabouts)
+        ranks = self.leader.ranks
+        return replace(ranks.group, stall_timeout=self.stall_timeout if ranks.is_leader else 0)
 
-    def count_training(self) -> int:
-        return 1 + len(self.membership.network.training())
+    def counterparts(self, ranks: Sequence[int]) -> Learners:
+        places, hosts = tuple(range(len(ranks))), tuple(self.hosts[rank] for rank in ranks)
+        return replace(self, _rank=self.leader.place, node_of=places, hosts=hosts, are_counterparts=True)
+
+    def training(self) -> Sequence[int]:
+        return self.leader.training
+
+    def count_batch(self, step: int) -> int:
+        return self.leader.call(lambda membership: membership.count.add_batch(step))
+
+    def in_member(self, thing: Any) -> list[Any]:
+        return self.leader.gather(thing, lambda _, things: things)
+
+    def mailbox(self, tag: str, fields: dict[str, Any]) -> Mailbox:
+        return PeerMailbox(self.membership.network if self.leader.ranks.is_leader else None, tag, fields)
 
     def mean(self, tensor: Tensor) -> Tensor:
         """Return the mean over the training learners that make the same call after the same step."""
         dtype = tensor.dtype if tensor.is_floating_point() else torch.float64
-        return self.flat_mean([tensor.detach()], dtype).view(tensor.shape).to(tensor.device)
+        with self.inside(f"mean() of {tensor.numel()} numbers"):
+            return self.flat_mean([tensor.detach()], dtype).view(tensor.shape).to(tensor.device)
 
     def flat_mean(self, tensors: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
-        membership, status = self.membership, self.membership.network.status
+        ranks, tensors = self.leader.ranks, [t.detach() for t in tensors]
         if all(t.is_floating_point() for t in tensors):  # sums are in float64 anyway, so 16-bit weights travel as such
             dtype = functools.reduce(torch.promote_types, (t.dtype for t in tensors))
+
+        def mean_of_shards(by_rank: list[Sequence[Tensor]]) -> Sequence[Tensor]:
+            together = self._mean_of_places([t for shards in by_rank for t in shards], dtype)
+            return together.split([sum(t.numel() for t in shards) for shards in by_rank])
+
+        def mean_of_ranks(copies: list[Tensor]) -> list[Any]:
+            total = sum(copy.to("cpu", torch.float64) for copy in copies)
+            return [torch.div(total, ranks.size).to(dtype), *[None] * (ranks.size - 1)]
+
+        if self.are_counterparts or ranks.size == 1:
+            return ranks.scatter(mean_of_shards, tensors)
+        means = [ranks.scatter(mean_of_ranks, t) for t in tensors]  # one by one, or the leader would hold K models
+        return ranks.share(lambda: self._mean_of_places(means, dtype))
+
+    def _mean_of_places(self, tensors: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
+        membership, status = self.membership, self.membership.network.status
 
         def flatten() -> Tensor:
             return torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors])
@@ -79,7 +163,7 @@ class ElasticLearners(Learners):
         refuse("MPI")
 
 
-def check_process() -> None:
+def _check_process() -> None:
     """Raise MachineError unless this process can be a rank of a learner."""
     if processes.learner_above() is not None:
         raise MachineError('a worker of a learner cannot train: put the training under `if __name__ == "__main__":`')
@@ -90,10 +174,7 @@ def check_process() -> None:
         )
 
 
-@functools.cache
-def connect() -> ElasticLearners:
-    """Find the job that the environment names, and take a place in it. Returns the same object every time."""
-    check_process()
+def _join() -> Membership:
     options = Options.from_environment()
     if not options.secret and os.environ.get("LOCAL_RANK", "0") == "0":
         log.warning(
@@ -104,9 +185,20 @@ def connect() -> ElasticLearners:
     membership = Membership(Network(options))
     membership.lifecycle.watch_exit()
     processes.at_orderly_exit(membership.lifecycle.leave)
-    group, nodes = Alone(), tuple(range(options.places))  # no two learners share memory
-    whereabouts = Whereabouts(group.mailbox(), 0, [group.host])
-    hosts = tuple(group.host if place == membership.place else "unknown" for place in nodes)
-    learners = ElasticLearners(membership.place, nodes, hosts, group, whereabouts, membership=membership)
-    processes.export_place(processes.Place(learners.rank, learners.size, learners.local_rank, learners.local_size))
-    return learners
+    return membership
+
+
+@functools.cache
+def connect() -> ElasticLearners:
+    """Find the job that the environment names, and take a place in it. Returns the same object every time."""
+    _check_process()
+    size, alone = ranks_per_learner(), Alone()
+    if size > 1:
+        processes.end_with_parent()  # a torchrun that is killed cannot end its workers
+    own = describe(torch_distributed.everyone() if size > 1 else alone)
+    leader = Leader(Ranks(own), _join)
+    nodes = tuple(rank // size for rank in range(leader.options.places * size))  # no two learners share memory
+    hosts = tuple(alone.host if node == leader.place else "unknown" for node in nodes)
+    job = ElasticLearners(leader.place * size + own.rank, nodes, hosts, alone, own.whereabouts, leader=leader)
+    processes.export_place(processes.Place(job.rank, job.size, job.local_rank, job.local_size))
+    return job

@@ -190,24 +190,25 @@ class Membership:
         first = min(placed, key=lambda status: (-status.step, status.place))
         return self._why_not_connected() if first is self.network.status else f"learner {first.place} begins the job"
 
-    def begin_job(self, step: int, state_of: Callable[[dict[str, Any]], Any]) -> None:
-        """Send the initial state until all ready learners have it, so that they start together."""
+    def begin_job(self, step: int) -> None:
+        """Train from this learner's own state. The others fetch it."""
+        self.count.restart(step)
+        self._train_from(step)
+
+    def wait_for_request(self) -> bool:
+        """Return False as soon as all ready learners have the initial state, so that they start together."""
 
         def have_all() -> bool:
             return all(other.stage != Stage.READY for other in self._others())
 
-        self.count.restart(step)
-        self._train_from(step)
-        while not have_all():
-            self.network.wait_for(lambda: have_all() or self._asking(), lambda: "others take over the first weights")
-            self.hand_over(state_of)
+        self.network.wait_for(lambda: have_all() or self._asking(), lambda: "others take over the first weights")
+        return not have_all()
 
     def resume_job(self, step: int) -> None:
         """Train from a checkpoint that is ahead of the job. The others fetch this learner's state."""
         log.warning("learner %d has a checkpoint that is ahead of the job: all resume from step %d", self.place, step)
         self.network.note(resumed=step)
-        self.count.restart(step)
-        self._train_from(step)
+        self.begin_job(step)
 
     def _resumed(self) -> int:
         return max((peer.status.resumed for peer in self.network.training().values()), default=0)
@@ -265,22 +266,25 @@ class Membership:
             self.network.wait_for(lambda: tag in peer.inbox or not peer.trains, lambda: f"no state yet from {peer}")
             return peer.inbox.pop(tag, None)
 
-    def hand_over(self, state_of: Callable[[dict[str, Any]], Any]) -> None:
-        """Send `state_of(request)` to the learners that have asked for a state. This usually does not block."""
-        packed: dict[str, Message] = {}
-        held_by = []
-        for peer in self._asking():
-            with self.network.changed:
-                request = peer.inbox.pop(REQUEST).header
-            if (key := repr(request)) not in packed:
-                packed[key] = pack(state_of(request))
-            peer.post(Message({"tag": (*REPLY, request["part"]), "state": packed[key].header}, packed[key].payload))
-            held_by += [peer] if request.get("hold") else []
+    def requests(self) -> list[dict[str, Any]]:
+        """Return the different calls of `fetch` that other learners wait in. Those that `hold` this one come last."""
+        with self.network.changed:
+            requests = {repr(request): request for request in (peer.inbox[REQUEST].header for peer in self._asking())}
+        return sorted(requests.values(), key=lambda request: bool(request.get("hold")))
+
+    def hand_over(self, request: dict[str, Any], state: Any) -> None:
+        """Send `state` to all learners that have made this request. This usually does not block."""
+        packed = pack(state)
+        with self.network.changed:
+            asking = [peer for peer in self._asking() if peer.inbox[REQUEST].header == request]
+            for peer in asking:
+                del peer.inbox[REQUEST]
+                peer.post(Message({"tag": (*REPLY, request["part"]), "state": packed.header}, packed.payload))
 
         def joining() -> list[Peer]:
-            return [p for p in held_by if p.status.stage == Stage.JOINING and not (p.is_lost or REQUEST in p.inbox)]
+            return [p for p in asking if p.status.stage == Stage.JOINING and not (p.is_lost or REQUEST in p.inbox)]
 
-        if held_by:
+        if request.get("hold"):
             self.network.wait_for(lambda: not joining(), lambda: f"{joining()[0]} receives the weights", late=joining)
 
     def _asking(self) -> list[Peer]:

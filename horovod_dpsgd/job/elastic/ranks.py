@@ -1,148 +1,163 @@
-"""The ranks of one learner. Its rank 0, the leader, is the member of the job. The followers run its commands.
+"""The ranks of one learner. Its rank 0, the leader, is the member of the job, and the other ranks are its followers.
 
-Only the leader communicates with other learners, so the ranks cannot disagree on the state of the job.
+All ranks run the same code. Whatever depends on other learners is decided by the leader and sent to the followers, so
+the ranks cannot disagree on the state of the job. They are on one host, and talk through pipes: unlike a process group,
+these open no port, may block in a daemon thread, and outlast the script's `destroy_process_group()`.
 """
 
 from __future__ import annotations
 
-import functools
-import logging
+import fcntl
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from typing import Any, NoReturn, TypeVar
+import pickle
+import select
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, BinaryIO, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.job.elastic import learners as elastic
+from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job.elastic.lifecycle import LeftOver
-from horovod_dpsgd.job.elastic.options import ranks_per_learner
-from horovod_dpsgd.job.groups import Done, Group, torch_distributed
-from horovod_dpsgd.job.groups.alone import Alone
-from horovod_dpsgd.job.groups.group import packed
-from horovod_dpsgd.job.learners import STALL_TIMEOUT, CallError, Learners
+from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.waiting import wait_until
-from horovod_dpsgd.job.whereabouts import Whereabouts
-from horovod_dpsgd.system import processes
-
-log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
-RETURN, EXIT = "return", "exit"  # the commands that end a call
+PIPE_BYTES = 2**20  # the most that Linux grants by default
+
+
+class Pipes:
+    """Carries picklable objects between the leader and each follower. Creating one is collective.
+
+    Only one thread of a rank may use it at a time. Raises EOFError or BrokenPipeError if the other side has ended.
+    """
+
+    def __init__(self, ranks: Learners) -> None:
+        self.is_leader = ranks.rank == 0
+        self._readers: list[BinaryIO] = []
+        self._writers: list[BinaryIO] = []
+        if self.is_leader:
+            for reader, writer in ranks.gather(None)[1:]:
+                self._open(reader, writer)
+            ranks.barrier()
+            return
+        (up_reader, up_writer), (down_reader, down_writer) = os.pipe(), os.pipe()
+        self._open(down_reader, up_writer)
+        ranks.gather((_path(up_reader), _path(down_writer)))
+        ranks.barrier()
+        os.close(up_reader)
+        os.close(down_writer)
+
+    def _open(self, reader: int | str, writer: int | str) -> None:
+        self._readers.append(open(reader, "rb"))  # noqa: SIM115
+        self._writers.append(open(writer, "wb"))  # noqa: SIM115
+        with suppress(PermissionError):  # beyond the user's quota. A small pipe is only slower
+            fcntl.fcntl(self._writers[-1], fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+
+    def send(self, things: Sequence[Any]) -> None:
+        """Send one object to each follower, or from a follower to the leader."""
+        for writer, thing in zip(self._writers, things, strict=True):
+            _Pickler(writer, pickle.HIGHEST_PROTOCOL).dump(thing)
+            writer.flush()
+
+    def receive(self) -> list[Any]:
+        """Return one object of each follower, or on a follower that of the leader."""
+        return [pickle.load(reader) for reader in self._readers]
+
+    def are_ready(self) -> bool:
+        """Return whether all have begun to send. It waits a moment for that."""
+        poll = select.poll()
+        for reader in self._readers:
+            poll.register(reader, select.POLLIN)
+            if not poll.poll(100):
+                return False
+            poll.unregister(reader)
+        return True
+
+
+def _path(descriptor: int) -> str:
+    return f"/proc/{os.getpid()}/fd/{descriptor}"
+
+
+class _Pickler(pickle.Pickler):
+    def reducer_override(self, thing: Any) -> Any:
+        """Write only a tensor's own bytes. PyTorch would copy all of its storage twice, and keep its device."""
+        if type(thing) is not Tensor or thing.layout != torch.strided:
+            return NotImplemented
+        # `numpy()` makes a storage unresizable, so anything but a message is copied
+        host = thing.detach().to("cpu", copy=thing.dtype != torch.uint8).contiguous()
+        return _tensor, (host.view(-1).view(torch.uint8).numpy(), thing.dtype, tuple(thing.shape))
+
+
+def _tensor(data: np.ndarray, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
+    return (torch.from_numpy(data).view(dtype) if data.size else torch.empty(0, dtype=dtype, device="cpu")).view(shape)
 
 
 class Ranks:
-    """The ranks of this learner. All methods are collective among them, except `send_command`.
+    """The ranks of this learner. Creating it is collective among them, and so are its methods.
 
-    stall_timeout: seconds for which the leader waits for another rank. The others wait for the leader without a limit,
+    group: their connection by `torch.distributed`. background: the pipes for the threads of the exchange.
+    stall_timeout: seconds for which the leader waits for a follower. Followers wait for the leader without a limit,
         because it may be waiting for other learners.
     """
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: Learners) -> None:
         self.group, self.rank, self.size, self.is_leader = group, group.rank, group.size, group.rank == 0
-        self.stall_timeout, self._call = STALL_TIMEOUT, "init()"
+        self._pipes, self.background = Pipes(group), Pipes(group)
+        self.stall_timeout = group.stall_timeout
 
-    def wait(self, done: Done) -> None:
-        line = f"rank {self.rank} of a learner waits in {self._call} for its other ranks, which must make the same call"
-        timeout, warn = (self.stall_timeout, log.warning) if self.is_leader else (0, log.debug)
-        wait_until(done, lambda: line, timeout, warn=warn)
+    def scatter(self, work: Callable[[list[Any]], Sequence[Result]], report: Any = None) -> Result:
+        """Let the leader call `work` with every rank's `report`. It returns a result for each rank.
 
-    def gather(self, obj: Any = None) -> list[Any]:
-        """Return every rank's `obj`, which must be small and picklable."""
-        return self.group.gather(packed(obj), self.wait)
-
-    def barrier(self) -> None:
-        self.wait(self.group.all_reduce(torch.zeros(1, device="cpu")))
-
-    def begin_call(self, call: str, report: Any = None) -> list[Any]:
-        """Begin a call of the script, and return every rank's `report`. Raises CallError if their calls differ."""
-        self._call = call
-        calls, reports = zip(*self.gather((call, report)), strict=True)
-        if len(set(calls)) > 1:
-            where = ", ".join(f"rank {rank} is in {call}" for rank, call in enumerate(calls))
-            raise CallError(f"all ranks of a learner must make the same calls, in the same order: {where}")
-        return list(reports)
-
-    def run_on_leader(self, work: Callable[[], Result], follower: object = None) -> Result:
-        """Call `work` on the leader, and return its result on all ranks. `follower` runs the leader's commands."""
-        if self.is_leader:
-            try:
-                result = work()
-            except LeftOver as end:  # its status may be 0, after which torchrun would not end the other ranks
-                self.send_command(EXIT, end.code)
-                raise
-            self.send_command(RETURN, result)
-            return result
-        while True:
-            name, *arguments = self.gather()[0]
-            if name == RETURN:
-                return arguments[0]
-            if name == EXIT:
-                raise LeftOver(*arguments)
-            getattr(follower, name)(*arguments)
-
-    def send_command(self, name: str, *arguments: Any) -> None:
-        """On the leader, inside `run_on_leader`: let the other ranks call their `follower`'s method `name`."""
-        self.gather((name, *arguments))
-
-    @contextmanager
-    def shared_file(self, fill: Callable[[str], object]) -> Iterator[str]:
-        """Yield the path of a file in host memory, after the leader has called `fill` with it. Mappings outlive it.
-
-        Unlike a file in /dev/shm it is not limited to 64 MB in a container, and a killed learner leaves nothing behind.
+        Raises CallError on all ranks if they are in different calls of the library.
         """
+        if self.size == 1:
+            return work([report])[0]
+        call = self.group.whereabouts.call_or("a call of horovod_dpsgd")
+        if not self.is_leader:
+            self._connected(self._pipes.send, [(call, report)])
+            ((result, error),) = self._connected(self._pipes.receive)
+            if error:
+                raise error
+            return result
+        line = f"rank 0 of a learner waits in {call} for its other ranks, which must make the same call"
+        wait_until(self._pipes.are_ready, lambda: line, self.stall_timeout)
+        calls, reports = zip((call, report), *self._connected(self._pipes.receive), strict=True)
+        try:
+            if len(set(calls)) > 1:
+                where = ", ".join(f"rank {rank} is in {call}" for rank, call in enumerate(calls))
+                raise CallError(f"all ranks of a learner must make the same calls, in the same order: {where}")
+            own, *others = work(list(reports))
+        except (UserError, CallError, LeftOver) as error:  # LeftOver's status may be 0, which ends no other rank
+            self._connected(self._pipes.send, [(None, error)] * (self.size - 1))
+            raise
+        self._connected(self._pipes.send, [(result, None) for result in others])
+        return own
+
+    def share(self, work: Callable[[], Result]) -> Result:
+        """Return the leader's result of `work`, which may be large: the followers map one copy of its tensors.
+
+        Unlike a file in /dev/shm that copy is not limited to 64 MB in a container, and ends with the processes.
+        """
+        if self.size == 1:
+            return work()
         with open(os.memfd_create("horovod_dpsgd"), "rb") as file:
-            path = f"/proc/{os.getpid()}/fd/{file.fileno()}"
-            if self.is_leader:
-                fill(path)
-            yield self.gather(path)[0]
-            self.barrier()
 
+            def save(_: object) -> list[Any]:
+                torch.save(result := work(), path := _path(file.fileno()))
+                return [result, *[path] * (self.size - 1)]
 
-@dataclass(frozen=True)
-class ElasticRanks(Learners):
-    """All processes of an elastic job whose learners have several ranks. `rank` and `size` count processes."""
+            result = self.scatter(save)
+            if not self.is_leader:
+                result = torch.load(result, "cpu", weights_only=False, mmap=True)
+            self.scatter(lambda reports: reports)  # the leader keeps the file open until all have mapped it
+        return result
 
-    ranks: Ranks = field(kw_only=True)
-
-    @property
-    def local_rank(self) -> int:
-        return self.ranks.rank
-
-    @property
-    def local_size(self) -> int:
-        return self.ranks.size
-
-    def mean(self, tensor: Tensor) -> Tensor:
-        """Return the mean over all ranks of the training learners that make the same call after the same step."""
-        ranks, dtype = self.ranks, tensor.dtype if tensor.is_floating_point() else torch.float64
-        ranks.begin_call(f"mean() of {tensor.numel()} numbers")
-        total = tensor.detach().to("cpu", torch.float64, copy=True).contiguous()
-        ranks.wait(ranks.group.all_reduce(total))
-        return ranks.run_on_leader(lambda: elastic.connect().mean(total.div(ranks.size).to(dtype))).to(tensor.device)
-
-    def _begin_collective(self, what: str, number: int = 0) -> NoReturn:
-        elastic.refuse(what, "use mean(), mean_of() or optimizer.averaged()")
-
-    def check_mpi(self, what: str) -> NoReturn:
-        elastic.refuse("MPI")
-
-
-@functools.cache
-def connect() -> ElasticRanks:
-    """Connect the ranks of this learner, and its leader with the job. Returns the same object every time."""
-    elastic.check_process()
-    if ranks_per_learner() > 1:
-        processes.end_with_parent()  # torchrun cannot end its workers if it is killed
-    ranks = Ranks(torch_distributed.everyone() if ranks_per_learner() > 1 else Alone())
-    place, places = ranks.run_on_leader(lambda: (elastic.connect().rank, elastic.connect().size))
-    nodes, alone = tuple(rank // ranks.size for rank in range(places * ranks.size)), Alone()
-    hosts = tuple(alone.host if node == place else "unknown" for node in nodes)
-    whereabouts = Whereabouts(alone.mailbox(), 0, [alone.host])
-    job = ElasticRanks(place * ranks.size + ranks.rank, nodes, hosts, alone, whereabouts, ranks=ranks)
-    if ranks.size > 1:
-        processes.export_place(processes.Place(job.rank, job.size, job.local_rank, job.local_size))
-    return job
+    def _connected(self, transfer: Callable[..., Result], *arguments: Any) -> Result:
+        try:
+            return transfer(*arguments)
+        except (EOFError, BrokenPipeError, pickle.UnpicklingError) as error:
+            raise self.group.group.lost(RuntimeError("a rank of this learner has ended")) from error

@@ -21,6 +21,7 @@ class Mailbox(ABC):
     """Small messages to single learners. Those of one sender arrive in the order in which they were sent."""
 
     is_lost = False  # whether the process that kept the messages has ended: no more arrive
+    is_reliable = True  # whether every message arrives, so that a learner may wait for one
 
     @abstractmethod
     def send(self, thing: Any, rank: int) -> None:
@@ -78,6 +79,11 @@ class Group(ABC):
     @abstractmethod
     def duplicate(self) -> Group:
         """Return a group of the same learners whose operations may be started in another order. Collective."""
+
+    @property
+    def on_host(self) -> Group:
+        """The same learners, for tensors in host memory."""
+        return self
 
     def among(self, ranks: Sequence[int]) -> Group:
         """Return a group of this learner and some others, in this order. Collective: each names its own group."""

@@ -32,6 +32,10 @@ class NcclGroup(TorchGroup):
         parent.on_gpus.append(group)
         return group
 
+    @property
+    def on_host(self) -> Group:
+        return self._parent
+
     def all_reduce(self, out: Tensor, own: Tensor | None = None, largest: bool = False) -> Done:
         self._started.update(range(self.size))
         self._last = super().all_reduce(out, own, largest)

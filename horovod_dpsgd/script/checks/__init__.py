@@ -32,14 +32,16 @@ class RuntimeChecks:
         is_first: bool,
         job_rank: int,
     ) -> None:
-        needs_reports = isinstance(algorithm, Decentralized) and not isinstance(algorithm.exchange, PartnerExchange)
-        self.partners = (ReportedPartnerCheck if needs_reports else PartnerCheck)(algorithm)
+        if isinstance(algorithm, Decentralized) and not isinstance(algorithm.exchange, PartnerExchange):
+            self.partners: PartnerCheck = ReportedPartnerCheck(algorithm)
+        else:
+            self.partners = PartnerCheck(algorithm)
         self.unaveraged = UnaveragedCheck(algorithm, exchanged)
         self.observers: list[StepObserver] = [self.unaveraged]
         if isinstance(algorithm, Decentralized):
             self.observers += [self.partners, ErasedAverageCheck(algorithm, refuse)]
             self.observers.append(DriftCheck(algorithm, exchanged, is_first))
-            if is_first and job_rank == 0 and algorithm.learners.size > 1:
+            if is_first and job_rank == algorithm.replica.rank == 0 and algorithm.learners.size > 1:
                 self.observers.append(RescalingHint(algorithm))
 
 

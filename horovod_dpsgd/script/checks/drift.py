@@ -3,8 +3,7 @@
 Exchanged weights stay together as long as their averages persist, however far apart a large learning rate or
 weak mixing keeps them. So their distance is not checked. It only serves as a bound for their moving averages.
 
-Now and then the last rank sends rank 0 a sample of some unexchanged weights that have changed. Neither waits. Rank 1
-would not do, as it may belong to the same learner.
+Now and then the last learner sends the first a sample of some unexchanged weights that have changed. Neither waits.
 """
 
 from __future__ import annotations
@@ -15,12 +14,15 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms import samples
-from horovod_dpsgd.algorithms.adaptable import Adaptable
+from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.warnings import listed, log
 
 EVERY, LATER = 32, 256  # steps between two samples: at first, and from step LATER on
+READ_EVERY = 4  # steps between two reads of the mailbox, which under torchrun take a round trip
+KEPT = 4  # samples of the first learner. The other one may be that far behind
+MESSAGE = {"step": int, "pairs": list[dict[str, list[float]]]}
 MAX_TENSORS = 4  # tensors in a message, so that MPI delivers it without the sender's help
 MIN_ELEMENTS = 8  # numbers in a sample: the distance of fewer is a matter of chance
 GROWTH = 3  # a distance counts as drift only after it has grown by this factor
@@ -33,31 +35,46 @@ class DriftCheck(StepObserver):
     exchanged: returns the parameters of all optimizers.
     """
 
-    def __init__(self, algorithm: Adaptable, exchanged: Callable[[], Iterable[Tensor]], is_enabled: bool) -> None:
-        group = algorithm.learners.group
-        self._algorithm, self._exchanged, self._mailbox = algorithm, exchanged, group.mailbox()
-        self._is_enabled = is_enabled and group.size > 1 and group.rank in (0, group.size - 1)
-        self._taken: dict[int, dict[str, Tensor]] = {}  # samples by step: the sender keeps its first, rank 0 its last
+    def __init__(self, algorithm: Decentralized, exchanged: Callable[[], Iterable[Tensor]], is_enabled: bool) -> None:
+        self._algorithm, self._exchanged, self._learners = algorithm, exchanged, algorithm.counterparts
+        self._mailbox = self._learners.mailbox("drift", MESSAGE)
+        self._is_enabled = is_enabled and self._learners.size > 1 and algorithm.replica.rank == 0
+        self._due = 0  # the step of the last sample. An asynchronous learner may have jumped over it
+        self._initial: dict[str, Tensor] = {}  # the sender's first sample
+        self._taken: dict[int, dict[str, Tensor]] = {}  # the first learner's last samples, by step
+        self._arrived: dict[int, list[dict[str, list[float]]]] = {}  # the sender's, until the own one is taken
         self._first: dict[str, float] = {}
         self._references: dict[str, float] = {}  # the largest distance of the most similar exchanged tensor
 
     def end_step(self) -> None:
-        model, step = self._algorithm.model, self._algorithm.step
-        if not self._is_enabled or step % (EVERY if step < LATER else LATER):
+        step = self._algorithm.step
+        due = step - step % (EVERY if step < LATER else LATER)
+        if self._is_enabled and due != self._due:
+            self._due = due
+            self._take_sample()
+        if self._taken and step % READ_EVERY == 0:
+            self.finish()
+
+    def finish(self) -> None:
+        if self._taken:
+            self._arrived |= {message["step"]: message["pairs"] for _, message in iter(self._mailbox.receive, None)}
+        for step in [step for step in self._arrived if step <= self._due]:
+            self._compare(self._taken.get(step, {}), self._arrived.pop(step))
+
+    def _take_sample(self) -> None:
+        model, rank, training = self._algorithm.model, self._learners.rank, self._learners.training()
+        if len(training) < 2 or rank not in (training[0], training[-1]):
             return
         known, named = set(map(id, self._exchanged())), dict(model.named_parameters())
         own = known | ddp.ignored(model)
         others = [name for name, p in named.items() if id(p) not in own]
         if not others:
             return
-        self._taken[step] = now = _samples(named)
-        if self._algorithm.learners.rank == 0:
-            for _, (sent_at, pairs) in iter(self._mailbox.receive, None):
-                self._compare(self._taken.get(sent_at, {}), pairs)
-            self._taken = dict(list(self._taken.items())[-2:])
+        now = _samples(named)
+        if rank == training[0]:
+            self._taken = dict([*self._taken.items(), (self._due, now)][-KEPT:])
             return
-        self._taken = dict(list(self._taken.items())[:1])
-        (first,) = self._taken.values()
+        first = self._initial = self._initial or now
         changed = [name for name in others if name in now and not torch.equal(now[name], first.get(name, now[name]))]
         pairs = []
         for name in changed[:: -(-len(changed) // MAX_TENSORS) or 1]:
@@ -65,12 +82,13 @@ class DriftCheck(StepObserver):
             closest = min(similar, key=lambda k: float(now[k].dist(now[name])), default=None)
             pairs.append({k: now[k].tolist() for k in (name, closest) if k})
         if pairs:
-            self._mailbox.send((step, pairs), 0)
+            self._mailbox.send({"step": self._due, "pairs": pairs}, training[0])
 
     def _compare(self, own: dict[str, Tensor], pairs: list[dict[str, list[float]]]) -> None:
         """pairs: the sender's samples of an unexchanged tensor and, if there is one, of the most similar exchanged."""
         named, drifting = dict(self._algorithm.model.named_parameters()), []
-        for pair in (pair for pair in pairs if pair.keys() <= own.keys() & named.keys()):
+        sizes = {name: len(sample) for name, sample in own.items() if name in named}
+        for pair in (pair for pair in pairs if pair and all(sizes.get(k) == len(pair[k]) for k in pair)):
             name = next(iter(pair))
             distance, *closest = [float(own[k].dist(own[k].new_tensor(pair[k]))) for k in pair]
             self._references[name] = max([self._references.get(name, 0.0), *closest])

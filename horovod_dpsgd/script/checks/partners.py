@@ -10,18 +10,17 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.algorithms.moving import fingerprints
 from horovod_dpsgd.gossip import PartnerExchange
-from horovod_dpsgd.job.elastic.learners import ElasticLearners
-from horovod_dpsgd.job.elastic.link import Message
-from horovod_dpsgd.job.elastic.malformed import field
-from horovod_dpsgd.job.elastic.peer import Peer
-from horovod_dpsgd.parameters import checksum
+from horovod_dpsgd.script.frozen_weights import is_plain
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.warnings import log
 
 EQUAL_UPDATES = 3  # after which weights must be equal: Adam's first update has only the signs of the gradient
 UNEQUAL_STEPS = 3  # for which learning rates must differ: schedulers of several learners may be a step apart
-REPORT, REPORT_EVERY = "report", 10  # the tag of a report, and the steps between two. Each of the first steps has one
+REPORT_EVERY = 10  # steps between two reports. Each of the first steps has one
+REPORT = {"step": int, "rate": float, "checksums": list[int]}
 KEPT = 1024  # the most steps and reports that are remembered
 
 
@@ -33,7 +32,7 @@ class PartnerCheck(StepObserver):
         self.rate = 0.0
         # Checksums of the messages that were equal to a partner's, and of the weights at those times. Rounded messages
         # can stay the same while the weights change, and a share of the weights differs even if they do not
-        self._equal: tuple[set[int], set[int]] = set(), set()
+        self._equal: tuple[set[object], set[object]] = set(), set()
         self._weights_checked = self.rates_may_differ = False
         self._last_rates: tuple[float, float, int] | None = None  # learner 0's, a partner's, and the partner's rank
         self._steps_apart = 0
@@ -57,11 +56,13 @@ class PartnerCheck(StepObserver):
             return
         if self._weights_checked or self._optimizer.param_groups[0].get("lr") == 0:  # a warm-up may begin with 0
             return
-        if not all(map(torch.equal, weights.chunk(8), partner_weights.chunk(8))):  # a GPU needs a byte for each number
+        tensors = [weights, partner_weights, *filter(is_plain, self._algorithm.parameters.parameters)]
+        own, partners, *of_weights = fingerprints(tensors).tolist()  # the host waits for a GPU only once
+        if own != partners:
             self._weights_checked = True
             return
-        self._equal[0].add(checksum([weights]))
-        self._equal[1].add(checksum(self._algorithm.parameters.parameters))
+        self._equal[0].add(own)
+        self._equal[1].add(tuple(of_weights))
         if min(map(len, self._equal)) > EQUAL_UPDATES:
             self._warn_about_batches(0, partner, "weights after an update")
 
@@ -104,20 +105,19 @@ class ReportedPartnerCheck(PartnerCheck):
     These are taken at the common initial weights, so they are equal if the batches are. Nobody waits for a report.
     """
 
-    def __init__(self, algorithm: Algorithm) -> None:
+    def __init__(self, algorithm: Decentralized) -> None:
         super().__init__(algorithm)
-        learners = self._learners = algorithm.learners
-        self._mailbox, self._steps, self._in_flight = learners.group.mailbox(), 0, 0
-        self._network = learners.membership.network if isinstance(learners, ElasticLearners) else None
+        self._learners, self._is_enabled = algorithm.counterparts, algorithm.replica.rank == 0
+        self._mailbox, self._steps, self._in_flight = self._learners.mailbox("report", REPORT), 0, 0
         self._checksums: list[int] = []
         self._owners: dict[int, int] = {}  # the first learner that has reported each checksum
         self._history = deque[tuple[int, float]](maxlen=KEPT)  # this learner's steps and learning rates
         self._reports = deque[tuple[int, dict[str, Any]]](maxlen=KEPT)  # that are still to be compared, with senders
         self._apart: dict[int, int] = {}  # by learner, its successive reports with another learning rate
-        if self._network:
-            self._network.handlers[REPORT] = self._receive
 
     def begin_step(self) -> None:
+        if not self._is_enabled:
+            return
         step, rank, self._steps = self._algorithm.step, self._learners.rank, self._steps + 1
         self.note_rate()
         while self._history and self._history[-1][0] > step:  # the script has loaded an earlier state
@@ -126,23 +126,17 @@ class ReportedPartnerCheck(PartnerCheck):
         if self._steps <= 2:
             gradients = [p.grad for p in self._algorithm.parameters.parameters if type(p.grad) is Tensor]
             gradients = [gradient.to_dense() for gradient in gradients]
-            self._checksums += [checksum(gradients)] if any(map(torch.any, gradients)) else []
+            if any(map(torch.any, gradients)):
+                self._checksums.append(hash(tuple(fingerprints(gradients).tolist())))
         if self._steps > REPORT_EVERY and self._steps % REPORT_EVERY:
             return
         report = {"step": step, "rate": self.rate, "checksums": self._checksums.copy()}
-        peers = self._network.training() if self._network else {}
-        if (first := min([rank, *peers]) if self._network else 0) == rank:
+        if (first := self._learners.training()[0]) == rank:
             self._reports.append((rank, report))
             self._compare()
-        elif self._network:
-            peers[first].post_urgent(report | {"tag": [REPORT]})
         else:
             self._mailbox.send(report, first)
             self._in_flight += 1
-
-    def _receive(self, peer: Peer, message: Message) -> None:
-        kinds = {"step": int, "rate": float, "checksums": list[int]}
-        self._reports.append((peer.status.place or 0, {key: field(message.header, key, kinds[key]) for key in kinds}))
 
     def _compare(self) -> None:
         for message in iter(self._mailbox.receive, None):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from horovod_dpsgd.script.whole_copy import part_of
+from horovod_dpsgd.pytorch.dtensor import part_of
 
 placements = pytest.importorskip("torch.distributed.tensor.placement_types")
 

@@ -1,0 +1,107 @@
+"""The ranks that hold one learner's model, as the algorithms see them.
+
+Every rank runs the ordinary optimizer, and exchanges its own part of the weights with its *counterparts*: the ranks
+that have the same part in other learners. That is so in fixed groups and in elastic jobs alike.
+
+| class | the ranks of a learner | a rank's part |
+|---|---|---|
+| `Replica` | one | all weights |
+| `multi_rank.Replicated` | have equal weights, as under DDP | one of k rows, which it then gives to the others |
+| `script.sharded.Sharded` | have different shards, as under FSDP2 | its shards |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.topology import Topology
+
+State = dict[str, Any]
+
+
+class Replica:
+    """A learner of one rank, and the base class of the others. Their methods are collective among a learner's ranks.
+
+    optimizer, model, learners: the arguments for the algorithm. script_optimizer: the one that the script has wrapped.
+    counterparts: the ranks with which this one exchanges its part. rank, size: among those that exchange together.
+    state_key: the entry of a state dict for the state of this rank's exchange, if that fits no other rank.
+    """
+
+    rank, size, is_sharded = 0, 1, False
+    state_key: str | None = None
+
+    def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners) -> None:
+        self.optimizer = self.script_optimizer = optimizer
+        self.model, self.learners, self.counterparts = model, learners, learners
+
+    # The weights
+
+    def of_ranks(self, topology: Topology) -> Topology:
+        """Return the topology among `learners` that one among `counterparts` amounts to."""
+        return topology
+
+    def own_part(self, parameters: FlatParameters) -> tuple[FlatParameters, list[Tensor]]:
+        """Return what this rank exchanges, and for each of these tensors the parameter that it is a part of."""
+        return parameters, parameters.parameters
+
+    def refresh(self) -> None:
+        """Bring `model` up to date with the script's model. Not collective."""
+
+    def read(self) -> None:
+        """Bring the own part up to date with `model`. Not collective."""
+
+    def write_back(self) -> None:
+        """Give the model what the exchanges have made of the parts."""
+
+    def bytes_sent(self, has_exchanged: bool, between_nodes: bool) -> int:
+        """Return what this rank sends to its learner's other ranks in a step, beside what the script sends."""
+        return 0
+
+    # The gradients and the update
+
+    def take_ddp(self, models: Sequence[DistributedDataParallel]) -> None:
+        """Let the script's DistributedDataParallel average gradients only within the learner."""
+        ddp.stop_synchronizing(models)
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Backward passes inside the block only accumulate gradients, and one rank may run them alone."""
+        return nullcontext()
+
+    def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+        """Return a closure that gives the same loss on all ranks."""
+        return closure
+
+    def begin_step(self) -> None:
+        """Called first in the script's `step()`."""
+
+    def agree_on_update(self, update: bool) -> bool:
+        """Return whether the learner applies this step's update. update: whether this rank could."""
+        return update
+
+    def after_update(self, rescaler: Any) -> None:
+        """Called in every step, also if it has left out the update."""
+
+    def close(self) -> None:
+        """Called when the script's optimizer is closed. Not collective."""
+
+    # States
+
+    def check_loaded_weights(self) -> None:
+        """Raise ModelError if the ranks have loaded weights that do not belong together."""
+
+    def whole_state(self, state: State) -> State:
+        """Return the optimizer's state in a form that fits any number of ranks, once its shards are gathered."""
+        return state
+
+    def own_state(self, state: State) -> State:
+        """Undo `whole_state`, and the gathering. Not collective."""
+        return state

@@ -1,0 +1,38 @@
+"""Collective operations on many tensors, in buckets that are small next to them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.parameters import copy_by_dtype
+
+
+def in_buckets(tensors: Sequence[Tensor], limit: int, dtype: torch.dtype, device: torch.device) -> Iterator[Tensor]:
+    """Yield copies of the tensors' elements, at most `limit` at a time, and write back what the caller leaves there."""
+    buckets: list[list[Tensor]] = []
+    free = -1
+    # `data`, because a write that autograd counts would look like clipping to `script.passes`
+    for piece in (piece for t in tensors for piece in _pieces(t.data, limit)):
+        if piece.numel() > free:
+            buckets.append([])
+            free = limit
+        buckets[-1].append(piece)
+        free -= piece.numel()
+    scratch = torch.empty(min(limit, sum(t.numel() for t in tensors)), dtype=dtype, device=device)
+    for pieces in buckets:
+        sizes = [piece.numel() for piece in pieces]
+        flat = scratch[: sum(sizes)]
+        views = [part.view(piece.shape) for part, piece in zip(flat.split(sizes), pieces, strict=True)]
+        torch._foreach_copy_(views, pieces)
+        yield flat
+        copy_by_dtype(pieces, views)
+
+
+def _pieces(tensor: Tensor, limit: int) -> list[Tensor]:
+    """Cut a tensor of any strides into views of at most `limit` elements."""
+    if tensor.numel() <= limit:
+        return [tensor]
+    return [piece for half in tensor.squeeze(0).chunk(2) for piece in _pieces(half, limit)]

@@ -1,0 +1,183 @@
+"""The weights of an asynchronous learner: they stay on their device, and averages wait there for the next step.
+
+Partners are answered at any time, but the model must not change while it computes a gradient. So a message is made from
+the model's weights plus the corrections so far, and its own correction joins these. A message that is made while the
+script changes the weights does no harm: whatever two messages hold, their corrections are exactly opposite.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS
+from horovod_dpsgd.gossip.chunks import Chunks
+from horovod_dpsgd.gossip.codec import Codec
+from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.gossip.pair_protocol import Sent, can_average
+from horovod_dpsgd.parameters import FlatParameters, scratch_elements
+
+
+class Corrections:
+    """What averages have added to the weights since the last step. For a codec it stands in for its `Chunks`.
+
+    The corrections of shares are kept as such, so their memory follows the messages, not the model.
+    """
+
+    def __init__(self, parameters: FlatParameters) -> None:
+        self._parameters = parameters
+        self._chunks: Chunks | None = None
+        self.clear()
+
+    def clear(self) -> None:
+        self._shares: list[tuple[slice, Tensor]] = []
+        self._whole: Tensor | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self._shares) or self._whole is not None
+
+    def defer(self, codec: ModuloCodec) -> None:
+        """Let the codec leave its corrections here. All codecs must cut the weights into the same chunks."""
+        if not isinstance(codec.chunks, _Deferred):
+            self._chunks, codec.chunks = codec.chunks, cast(Chunks, _Deferred(codec.chunks, self))
+
+    def whole(self) -> Tensor:
+        """Return all corrections as one flat tensor, to which more may be added."""
+        if self._whole is None:
+            self._whole = self._parameters.zeros()
+        self._add_shares_to(self._parameters.views(self._whole))
+        return self._whole
+
+    def keep(self, chunks: slice, rows: Tensor) -> None:
+        self._shares.append((chunks, rows))
+        if 2 * sum(rows.numel() for _, rows in self._shares) > self._parameters.numel:  # a straggler collects many
+            self.whole()
+
+    def add_to_rows(self, chunks: slice, rows: Tensor) -> Tensor:
+        if self._chunks and self._whole is not None:
+            rows += self._chunks.read(self._parameters.views(self._whole), chunks)
+        for kept, values in self._shares:
+            if (start := max(chunks.start, kept.start)) < (stop := min(chunks.stop, kept.stop)):
+                rows[start - chunks.start : stop - chunks.start] += values[start - kept.start : stop - kept.start]
+        return rows
+
+    def move_to(self, weights: list[Tensor]) -> None:
+        """Add all corrections to the weights, and forget them."""
+        self._add_shares_to(weights)
+        if self._whole is not None:
+            torch._foreach_add_(weights, self._parameters.views(self._whole))
+        self.clear()
+
+    def _add_shares_to(self, weights: list[Tensor]) -> None:
+        while self._shares and self._chunks:
+            self._chunks.add(weights, *self._shares.pop(), 1.0)
+
+
+class _Deferred:
+    def __init__(self, chunks: Chunks, corrections: Corrections) -> None:
+        self._chunks, self._corrections = chunks, corrections
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._chunks, name)
+
+    def __len__(self) -> int:
+        return len(self._chunks)
+
+    def read(self, weights: list[Tensor], chunks: slice) -> Tensor:
+        return self._corrections.add_to_rows(chunks, self._chunks.read(weights, chunks))
+
+    def add(self, _weights: list[Tensor], chunks: slice, rows: Tensor, alpha: float) -> None:
+        self._corrections.keep(chunks, rows * alpha)
+
+
+class PendingWeights:
+    """This rank's part of x_j. A background thread codes it, on a GPU in a stream of its own.
+
+    is_open: whether it gives messages.
+    """
+
+    def __init__(self, parameters: FlatParameters) -> None:
+        self._parameters, self._corrections, self._lock = parameters, Corrections(parameters), threading.Lock()
+        self._stream = torch.cuda.Stream(parameters.device) if parameters.device.type == "cuda" else None
+        self._restarts = 0
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget the corrections so far, and those of the messages in flight."""
+        with self._lock:
+            self._corrections.clear()
+            self._restarts, self.is_open = self._restarts + 1, True
+            self._follow_model()
+
+    def close(self) -> None:
+        with self._lock:
+            self.is_open = False
+
+    def _follow_model(self) -> None:
+        self._weights = [p.detach() for p in self._parameters.parameters]  # valid even if the script moves the model
+        if self._stream:
+            self._stream.wait_stream(torch.cuda.current_stream(self._stream.device))
+
+    @contextmanager
+    def corrected(self) -> Iterator[None]:
+        """Add the corrections to the model's weights. No message is made until the end of the block."""
+        computing = self._stream and torch.cuda.current_stream(self._stream.device)
+        if computing and not computing.query():  # before the lock, or answers would wait for the backward pass
+            computing.synchronize()
+        with self._lock:
+            with torch.no_grad(), self._coding():
+                self._corrections.move_to(self._parameters.parameters)
+            if computing and self._stream:
+                computing.wait_stream(self._stream)
+            yield
+            self._follow_model()
+
+    def _coding(self) -> Any:
+        return torch.cuda.stream(self._stream) if self._stream else torch.no_grad()
+
+    @torch.no_grad()
+    def encode(self, codec: Codec, number: int) -> Sent | None:
+        """Return the message of exchange `number`, or None if it is closed."""
+        device = self._parameters.device
+        with self._coding():
+            with self._lock:
+                if not self.is_open:
+                    return None
+                restarts = self._restarts
+                if isinstance(codec, ModuloCodec):
+                    self._corrections.defer(codec)
+                own = codec.encode(number, self._weights, torch.zeros(codec.numel, dtype=codec.dtype, device=device))
+                if codec.is_whole and self._corrections:
+                    own += self._corrections.whole()
+            on_host = own.cpu()
+        own = on_host if codec.is_whole else own  # a GPU should not hold another model while the answer is awaited
+
+        @torch.no_grad()
+        def correct(payload: Tensor, share: float) -> None:
+            other = payload.view(codec.dtype)
+            with self._coding():
+                if not codec.is_whole:
+                    other = other.to(device)
+                    with self._lock:
+                        if restarts == self._restarts:
+                            codec.correct(number, self._weights, own, [(other, share)])
+                elif can_average(own, other):
+                    self._correct_whole(own, other, share, restarts)
+
+        return Sent(on_host.view(torch.uint8), correct)
+
+    def _correct_whole(self, own: Tensor, other: Tensor, share: float, restarts: int) -> None:
+        """Give the result of `CopyCodec.correct`. A step waits for one block at most, and takes the rest next time."""
+        device, dtype = self._parameters.device, self._parameters.dtype
+        size = BLOCK_ELEMENTS if device.type == "cpu" else scratch_elements(self._parameters.nbytes // 2, dtype)
+        for start in range(0, len(own), size):
+            mine, theirs = (message[start : start + size].to(device).to(dtype) for message in (own, other))
+            difference = (theirs - mine).nan_to_num_(0, 0, 0)
+            with self._lock:
+                if restarts == self._restarts:
+                    self._corrections.whole()[start : start + size].add_(difference, alpha=share)

@@ -1,0 +1,58 @@
+"""Convert between a sharded tensor (DTensor), this rank's part of it, and the whole tensor."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+
+def is_sharded(value: object) -> bool:
+    """Return whether it is a DTensor, whose module is slow to import."""
+    return hasattr(value, "placements")
+
+
+def local(value: Any) -> Any:
+    """Return this rank's part of a sharded tensor, another tensor detached, and anything else as it is."""
+    if not isinstance(value, Tensor):
+        return value
+    tensor: Any = value.detach()
+    return tensor.to_local() if is_sharded(tensor) else tensor
+
+
+def whole(value: Any, keep: bool) -> Any:
+    """Gather a sharded tensor in host memory, if this rank is to `keep` it. Collective."""
+    if not is_sharded(value):
+        return value
+    value = value.detach().to(value.device_mesh.device_type).full_tensor()  # shards may be offloaded to the CPU
+    return value.cpu() if keep else None
+
+
+def part_of(whole: Tensor, like: Any) -> Tensor:
+    """Return the view of `whole` that this rank would hold if it were sharded as `like` is."""
+    placements = enumerate(like.placements if is_sharded(like) else ())
+    # Where tensor parallelism and FSDP2 cut the same dimension, the latter cuts last. Its placement shows that
+    for axis, placement in sorted(placements, key=lambda pair: hasattr(pair[1], "split_factor")):
+        if hasattr(placement, "dim"):
+            mesh, length = like.device_mesh, whole.size(placement.dim)
+            width = -(-length // mesh.size(axis))  # as in torch.chunk: the last shards are short, or empty
+            start = min(length, width * mesh.get_local_rank(axis))
+            whole = whole.narrow(placement.dim, start, min(width, length - start))
+    return whole
+
+
+def local_like(like: Any, value: Any) -> Any:
+    """Return this rank's part of `value` if that is the whole of a tensor like `like`, and else `local(value)`."""
+    is_whole = is_sharded(like) and type(value) is Tensor and value.dim() and value.shape == like.shape
+    return part_of(value, like) if is_whole else local(value)
+
+
+def sharded_like(like: Any, value: Any) -> Any:
+    """Return a copy of a whole tensor, or of this rank's part of one, that is sharded as `like` is if it fits."""
+    value = local_like(like, value)
+    if not (is_sharded(like) and isinstance(value, Tensor) and value.dim() and value.shape == local(like).shape):
+        return value.clone() if isinstance(value, Tensor) else value
+    shard = torch.empty_like(like, dtype=value.dtype)
+    local(shard).copy_(value)
+    return shard
