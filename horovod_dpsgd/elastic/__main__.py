@@ -15,144 +15,138 @@ SIGUSR1, it then waits until they have saved a checkpoint and exited.
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import random
 import secrets
 import signal
 import socket
-import subprocess
 import sys
 import tempfile
 import time
 import uuid
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
+from horovod_dpsgd.elastic.learner import SIGNALS, Learner, divide_gpus
 from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.elastic import options
 from horovod_dpsgd.system import cgroups
-from horovod_dpsgd.system.processes import end_with_parent
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount, count, count_from_zero
 
 PROGRAM = "horovod-dpsgd elastic"
 PORTS = range(15000, 30000)  # below those that Linux gives to outgoing connections
 KILLED = (-signal.SIGKILL, -signal.SIGTERM)
 HEALTHY_AFTER = 600.0  # seconds of uptime, after which earlier failures are forgotten
+FIRST_PAUSE, LONGEST_PAUSE = 0.5, 60.0  # seconds before the replacement of a learner that was killed as it started
+POLL_INTERVAL = 0.05  # seconds
 STOPPING = {signal.SIGTERM: signal.SIGTERM, signal.SIGINT: signal.SIGTERM, signal.SIGUSR2: signal.SIGUSR2}  # sent as
 
 
 class Slot:
-    """One learner process on this host, and its replacements after restarts.
+    """One learner on this host, and its replacements. restart_at: when the next one starts, while there is none."""
 
-    record: a file that the learner creates when it joins the job. Its exit status is written there. Next to it, the
-        learner creates *.trains once it has the job's state, and *.finished once all have agreed that the job is done.
-    """
+    def __init__(self, start: Callable[[bool], Learner], needs_store: bool) -> None:
+        self._start, self.learner = start, start(needs_store)
+        self._failures, self._pause = 0, 0.0
+        self.restart_at: float | None = None
 
-    def __init__(self, command: list[str], environment: dict[str, str], folder: Path) -> None:
-        self._command, self._environment, self._folder = command, environment, folder
-        self._failures = 0
-        self.start()
+    def poll(self) -> bool:
+        """Start the next learner if its time has come. Returns whether a learner has just ended."""
+        if self.restart_at is not None and time.monotonic() >= self.restart_at:
+            self.learner, self.restart_at = self._start(self.learner.needs_store), None
+        return self.restart_at is None and self.learner.poll()
 
-    def start(self) -> None:
-        self._started, self._was_warned, self.record = time.monotonic(), False, self._folder / uuid.uuid4().hex
-        environment = self._environment | {"DPSGD_RECORD": str(self.record)}
-        self.process = subprocess.Popen(self._command, env=environment, preexec_fn=_prepare_learner)
-
-    def warn(self) -> None:
-        self._was_warned = True
-        self.process.send_signal(signal.SIGUSR1)
-
-    def has_trained(self) -> bool:
-        return self.record.with_suffix(".trains").exists()
-
-    def may_restart(self, max_restarts: int) -> bool:
-        """Record that the process has exited, and return whether to restart it."""
-        status = self.process.returncode
-        if time.monotonic() - self._started > HEALTHY_AFTER:
-            self._failures = 0
-        self._failures += status not in KILLED
-        has_obeyed = self._was_warned and status > 128  # its own handler has saved, and exited as if by a signal
-        return status not in (BAD_INPUT, options.CUT_OFF) and not has_obeyed and self._failures <= max_restarts
-
-
-def _prepare_learner() -> None:
-    end_with_parent()
-    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # or it would kill a learner that has no handler yet
+    def replace(self, max_restarts: int) -> str | None:
+        """Plan a replacement for the learner that has ended, if it may have one. Returns the plan in words."""
+        learner, status = self.learner, self.learner.status
+        is_young = time.monotonic() - learner.started < HEALTHY_AFTER
+        self._failures = (self._failures if is_young else 0) + (status not in KILLED)
+        if status in (BAD_INPUT, options.CUT_OFF) or learner.has_obeyed() or self._failures > max_restarts:
+            return None
+        # Kills do not count as failures, so only a pause keeps a learner that never fits from restarting in a loop
+        is_early = status in KILLED and is_young and not learner.has_trained()
+        self._pause = min(max(2 * self._pause, FIRST_PAUSE), LONGEST_PAUSE) if is_early else 0
+        self.restart_at = time.monotonic() + self._pause
+        cause = ". Too little memory is a likely cause" if status == -signal.SIGKILL else ""
+        return "a new learner starts" + f" in {self._pause:g} s, as this one had not begun to train{cause}" * is_early
 
 
 def main() -> int:
-    args, received = _arguments(), []
-    for number in (*STOPPING, signal.SIGUSR1):
+    received: list[signal.Signals] = []
+    for number in SIGNALS:
         signal.signal(number, lambda number, _frame: received.append(signal.Signals(number)))
+    args = _arguments()
+    command = [sys.executable, *["-m"] * args.module, str(args.script), *args.arguments]
     with tempfile.TemporaryDirectory(prefix="dpsgd-elastic-") as folder:
-        done, ranks = args.done or Path(folder) / "done", args.ranks_per_learner
-        torchrun = ["-m", "horovod_dpsgd.pytorch.torchrun", str(ranks)] if ranks > 1 else []
-        command = [sys.executable, *torchrun, str(args.script), *args.arguments]
-        slots = [Slot(command, _environment(args, index, done), Path(folder)) for index in range(args.learners)]
+        done, size, slots = args.done or Path(folder) / "done", args.ranks_per_learner, []
+        for index, gpus in enumerate(args.gpus):
+            ranks = [_environment(args, index, done, rank) | gpus for rank in range(size)]
+            slots.append(Slot(partial(Learner, command, ranks, Path(folder)), needs_store=size > 1))
         return supervise(slots, done, received, args)
 
 
 def supervise(slots: list[Slot], done: Path, received: list[signal.Signals], args: argparse.Namespace) -> int:
     """Replace learners until the job has ended, or none is left. received: signals. Returns the exit status."""
-    running, failure, has_finished = list(slots), 0, False
+    failure, has_finished = 0, False
     needed = max(args.min_learners or args.learners, args.quorum or 1) if args.places == args.learners else 0
-    while running:
-        time.sleep(0.05)
+    while slots:
+        time.sleep(POLL_INTERVAL)
         while received:
             if (number := received.pop(0)) in STOPPING:
-                _stop(running, STOPPING[number], args.grace)
+                _stop(slots, STOPPING[number], args.grace)
                 return 128 + number
-            for slot in running:
-                slot.warn()
-        for slot in [slot for slot in running if slot.process.poll() is not None]:
-            pid, status, has_joined = slot.process.pid, slot.process.returncode, slot.record.exists()
-            slot.record.write_text(str(status))
+            for slot in slots:
+                slot.learner.send_signal(number)
+        slots = [slot for slot in slots if slot.restart_at is None or not done.exists()]
+        for slot in [slot for slot in slots if slot.poll()]:
+            pid, status, record = slot.learner.pid, slot.learner.status, slot.learner.record
+            if status == 0 and not record.exists():
+                failure = 1
+                _say(f"process {pid} ended without joining the job: it has not trained with DecentralizedOptimizer")
+            record.write_text(str(status))
             if status == 0:
                 done.touch()
-                running.remove(slot)
-                has_finished |= slot.record.with_suffix(".finished").exists()  # not after os._exit(0)
-                if not has_joined:
-                    failure = 1
-                    _say(f"process {pid} ended without joining the job: it has not trained with DecentralizedOptimizer")
+                slots.remove(slot)
+                has_finished |= record.with_suffix(".finished").exists()  # not after os._exit(0)
                 continue
-            restarts = not done.exists() and slot.may_restart(args.max_restarts)
+            plan = None if done.exists() else slot.replace(args.max_restarts)
             how = f"by signal {-status}" if status < 0 else f"with status {status}"
-            _say(f"process {pid} ended {how}: {'a new learner starts' if restarts else 'it is not replaced'}")
-            if restarts:
-                slot.start()
-                continue
-            running.remove(slot)
-            if status not in KILLED or not has_finished:
-                failure = status if status > 0 else 128 - status
-        can_begin = len(running) >= needed
-        if running and not (can_begin or done.exists() or any(slot.has_trained() for slot in running)):
+            _say(f"process {pid} ended {how}: {plan or 'it is not replaced'}")
+            if not plan:
+                slots.remove(slot)
+                if status not in KILLED or not has_finished:
+                    failure = status if status > 0 else 128 - status
+        if 0 < len(slots) < needed and not (done.exists() or any(slot.learner.has_trained() for slot in slots)):
             _say("too few learners are left to begin the job (--min-learners)")
-            _stop(running, signal.SIGTERM, args.grace)
+            _stop(slots, signal.SIGTERM, args.grace)
             break
     return failure
 
 
 def _stop(slots: list[Slot], number: int, grace: float) -> None:
-    deadline = time.monotonic() + grace
-    for slot in slots:
-        slot.record.write_text(str(128 + number))  # if its handler exits with 0, other hosts must still train on
-        slot.process.send_signal(number)
-        slot.process.send_signal(signal.SIGCONT)  # a suspended one would never end
-    for process in (slot.process for slot in slots):
-        try:
-            process.wait(deadline - time.monotonic() if grace else None)
-        except subprocess.TimeoutExpired:
-            _say(f"process {process.pid} is killed: it has not ended within --grace")
-            process.kill()
+    learners = [slot.learner for slot in slots if slot.restart_at is None]
+    deadline = time.monotonic() + (grace or math.inf)
+    for learner in learners:
+        learner.record.write_text(str(128 + number))  # if its handler exits with 0, other hosts must still train on
+        learner.send_signal(number)
+        learner.send_signal(signal.SIGCONT)  # a suspended one would never end
+    while (learners := [learner for learner in learners if not learner.poll()]) and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL)
+    for learner in learners:
+        _say(f"the learner of process {learner.pid} is killed: it has not ended within --grace")
+        learner.kill()
 
 
 def _say(line: str) -> None:
     print(f"{PROGRAM}: {line}", file=sys.stderr, flush=True)
 
 
-def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, str]:
+def _environment(args: argparse.Namespace, index: int, done: Path, rank: int = 0) -> dict[str, str]:
     cpus = min([len(os.sched_getaffinity(0)), *cgroups.cpu_quotas().values()])
-    processes = args.learners * args.ranks_per_learner
+    size = args.ranks_per_learner
     variables = {
         "DPSGD_MEET": ",".join(map(str, args.meet)),
         "DPSGD_LISTEN": args.listen,
@@ -168,15 +162,17 @@ def _environment(args: argparse.Namespace, index: int, done: Path) -> dict[str, 
         "DPSGD_SILENCE": args.silence,
         "DPSGD_DONE": done,
         "DPSGD_EVENTS": args.events or os.environ.get("DPSGD_EVENTS", ""),
-        "DPSGD_RANKS_PER_LEARNER": args.ranks_per_learner,
-        # A single rank needs no torchrun for its process group. With more, torchrun replaces these six
-        "RANK": 0,
-        "WORLD_SIZE": 1,
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": 0,  # any free one
-        "LOCAL_RANK": index,
-        "LOCAL_WORLD_SIZE": args.learners,
-        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or max(1, int(cpus / processes)),
+        "DPSGD_RANKS_PER_LEARNER": size,
+        # What `torchrun --standalone` sets. Learners of one rank share the host's GPUs, and choose by LOCAL_RANK
+        "LOCAL_RANK": rank if size > 1 else index,
+        "LOCAL_WORLD_SIZE": size if size > 1 else args.learners,
+        **dict.fromkeys(["RANK", "ROLE_RANK"], rank),
+        **dict.fromkeys(["WORLD_SIZE", "ROLE_WORLD_SIZE"], size),
+        **dict.fromkeys(["GROUP_RANK", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS"], 0),
+        "GROUP_WORLD_SIZE": 1,
+        "ROLE_NAME": "default",
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
+        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or max(1, int(cpus / (args.learners * size))),
     }
     return os.environ | {name: str(value) for name, value in variables.items()}
 
@@ -212,6 +208,7 @@ def _arguments() -> argparse.Namespace:
         help="how often in a row a learner is restarted after an error (default: %(default)s)")  # fmt: skip
     add("--grace", type=amount, default=0, metavar="SECONDS", help="time from SIGTERM to SIGKILL (default: no limit)")
     add("--events", type=Path, metavar="FILE", help="append joins, lost learners and saves to FILE, as JSON lines")
+    add("-m", "--module", action="store_true", help="the script is the name of a module, as with `python -m`")
     add("script", type=Path, help="the training script")
     add("arguments", nargs=argparse.REMAINDER, help="the arguments of the script").required = False
     args = p.parse_args()
@@ -222,7 +219,7 @@ def _arguments() -> argparse.Namespace:
         p.error(f"{most} learners do not fit into {args.places} places")
     if not args.meet and (args.listen or args.advertise or args.places > args.learners):
         p.error("--listen, --advertise and more --places than --learners are for several hosts, which need --meet")
-    if not args.script.exists():
+    if not (args.module or args.script.exists()):
         p.error(f"there is no script {args.script}")
     if args.events and (args.events.is_dir() or not os.access(args.events.parent, os.W_OK)):
         p.error(f"--events: {args.events} cannot be written")
@@ -235,6 +232,7 @@ def _arguments() -> argparse.Namespace:
             args.meet, args.job, args.secret = [free_address()], uuid.uuid4().hex, args.secret or secrets.token_hex()
         args.listen = options.own_address(args.meet, args.listen, args.advertise)
         options.check_ports(args.ports or options.ANY_PORT, args.meet, args.learners)
+        args.gpus = divide_gpus(args.learners, args.ranks_per_learner)
     except UserError as error:
         p.error(str(error))
     if args.places > args.learners:  # on Debian a host's own name stands for 127.0.1.1

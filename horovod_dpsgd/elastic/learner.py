@@ -1,0 +1,114 @@
+"""The processes of one learner: its ranks, which get torchrun's variables, and the store of their process group."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import time
+import uuid
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.system.processes import end_with_parent
+
+# Schedulers send these to every process of a job. The store must outlive the handlers of the ranks
+SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
+
+
+class Learner:
+    """Starts a learner, whose process group can be reached only from this host.
+
+    ranks: the environment of each. record: a file in `folder` that the learner creates when it has found the job. Its
+    exit status is written there. Next to it, the learner creates *.trains once it has the job's state, and *.finished
+    once all have agreed that the job is done.
+    needs_store: whether to start the store at once. It loads PyTorch, so otherwise it starts when a rank connects.
+    status, pid: those of the process that failed first; else 0, and the ID of rank 0.
+    """
+
+    def __init__(self, command: list[str], ranks: list[dict[str, str]], folder: Path, needs_store: bool) -> None:
+        self.started, self.record, self.needs_store = time.monotonic(), folder / uuid.uuid4().hex, needs_store
+        self._listener = socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
+        variables = {
+            "DPSGD_RECORD": str(self.record),
+            "TORCHELASTIC_RUN_ID": self.record.name,
+            "TORCHELASTIC_USE_AGENT_STORE": "True",  # otherwise rank 0 would open a store on all interfaces
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(self._listener.getsockname()[1]),
+        }
+        # SIGUSR1 would kill a rank that has no handler yet. A single rank keeps the terminal, for a debugger
+        start = partial(_start, command, (signal.SIGUSR1,), start_new_session=len(ranks) > 1)
+        self._ranks = [start(env=environment | variables) for environment in ranks]
+        self._processes, self._signals = list(self._ranks), set[int]()
+        self.status, self.pid = 0, self._ranks[0].pid
+
+    def send_signal(self, number: int) -> None:
+        self._signals.add(number)
+        for rank in self._ranks:
+            rank.send_signal(number)
+
+    def has_trained(self) -> bool:
+        return self.record.with_suffix(".trains").exists()
+
+    def has_obeyed(self) -> bool:
+        """Return whether it was told to stop, or has exited as if by a signal after it was told to save."""
+        return self.status > 128 if self._signals == {signal.SIGUSR1} else bool(self._signals)
+
+    def poll(self) -> bool:
+        """Start the store if it is needed, and end the learner if a rank has failed. Returns whether it has ended."""
+        if self._listener.fileno() >= 0 and (self.needs_store or select.select([self._listener], [], [], 0)[0]):
+            with self._listener:
+                command = [sys.executable, "-m", "horovod_dpsgd.elastic.store"]
+                self._processes.append(_start(command, SIGNALS, stdin=self._listener, start_new_session=True))
+            self.needs_store = True
+        if (failed := [process for process in self._processes if process.poll()]) and not self.status:
+            first = min(failed, key=lambda process: process.returncode == 1)  # 1 may follow from another rank's exit
+            self.status, self.pid = first.returncode, first.pid
+        if all(rank.returncode is not None for rank in self._ranks) or (self.status and not self.has_obeyed()):
+            self.kill()  # at once, because other learners wait for this one
+            return True
+        return False
+
+    def kill(self) -> None:
+        """End all processes, and wait until they have freed their GPUs."""
+        self._listener.close()
+        for process in self._processes:
+            if process.poll() is None:  # with its children, if it has a group of its own
+                (os.killpg if os.getpgid(process.pid) == process.pid else os.kill)(process.pid, signal.SIGKILL)
+        for process in self._processes:
+            process.wait()
+
+
+def _start(command: list[str], ignored: tuple[int, ...], **options: Any) -> subprocess.Popen[bytes]:
+    """Start a process that ends with this one, and ignores some signals until it sets handlers."""
+
+    def prepare(parent: int) -> None:
+        end_with_parent()
+        if os.getppid() != parent:  # it has ended already
+            os._exit(1)
+        for number in ignored:
+            signal.signal(number, signal.SIG_IGN)
+
+    return subprocess.Popen(command, preexec_fn=partial(prepare, os.getpid()), **options)
+
+
+def divide_gpus(learners: int, ranks: int) -> list[dict[str, str]]:
+    """Return the variables that give each learner its own GPUs, if there are enough. LOCAL_RANK starts at 0 in each."""
+    if learners == 1 or ranks == 1:
+        return [{}] * learners
+    code = "import torch; print(torch.cuda.device_count(), int(bool(torch.version.hip)))"
+    with _start([sys.executable, "-c", code], SIGNALS, stdout=subprocess.PIPE) as process:
+        printed = process.communicate()[0]
+    if process.returncode:
+        raise MachineError(f"PyTorch could not count the GPUs (status {process.returncode})")
+    count, is_rocm = map(int, printed.split()[-2:])
+    if count < learners * ranks:
+        return [{}] * learners
+    names = ["HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"] if is_rocm else ["CUDA_VISIBLE_DEVICES"]  # by priority
+    gpus = next((os.environ[name].split(",") for name in names if name in os.environ), list(map(str, range(count))))
+    return [dict.fromkeys(names, ",".join(gpus[k * ranks : (k + 1) * ranks])) for k in range(learners)]

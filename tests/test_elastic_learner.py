@@ -1,0 +1,117 @@
+"""How `horovod-dpsgd elastic` starts, signals and ends the processes of a learner."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+
+import psutil
+import pytest
+from conftest import HUNG
+
+from horovod_dpsgd.elastic.learner import divide_gpus
+from horovod_dpsgd.system import launching
+
+
+@contextmanager
+def started(folder, script, options, python=sys.executable, before=(), **variables):
+    """Runs the command in `folder`. A module `torch` there stands in for PyTorch, unless `python` has loaded it."""
+    (folder / "torch.py").write_text("__version__ = ''\nclass distributed: TCPStore = lambda *_, **__: None")
+    (folder / "train.py").write_text(f"import json, os, signal, sys\n{script}")
+    words = [*before, python, "-m", "horovod_dpsgd.elastic", *options.split(), "train.py"]
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    env = launching.environment() | variables
+    with subprocess.Popen(words, cwd=folder, env=env, text=True, start_new_session=True, **pipes) as command:
+        try:
+            yield command
+        finally:
+            command.kill()
+
+
+def processes_in(folder):
+    """The processes of a job, also if a server has forked them."""
+    return [process for process in psutil.process_iter(["cwd"]) if process.info["cwd"] == str(folder)]
+
+
+TWO_RANKS = "--learners 1 --ranks-per-learner 2"
+
+
+def test_ranks_get_torchruns_variables_and_end_with_the_command(tmp_path):
+    script = "os.write(1, json.dumps(dict(os.environ)).encode() + b'\\n'); signal.pause()"
+    with started(tmp_path, script, TWO_RANKS, PET_NNODES="2", RANK="7", GROUP_RANK="3") as command:
+        ranks = sorted((json.loads(command.stdout.readline()) for _ in range(2)), key=lambda seen: seen["RANK"])
+        command.kill()
+        command.communicate(timeout=HUNG)  # until no process has the pipes open
+    for rank, seen in enumerate(ranks):
+        assert {seen[name] for name in ("RANK", "LOCAL_RANK", "ROLE_RANK")} == {str(rank)}
+        assert {seen[name] for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE", "ROLE_WORLD_SIZE")} == {"2"}
+        assert (seen["GROUP_RANK"], seen["MASTER_PORT"]) == ("0", ranks[0]["MASTER_PORT"])
+
+
+HANDLES_SLOWLY = """
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGUSR1})
+signal.signal(signal.SIGUSR1, print)
+assert signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+os.write(1, b"ready\\n")
+signal.sigwait({signal.SIGTERM, signal.SIGUSR1})
+if os.environ["RANK"] == "0":
+    print(input())
+sys.exit(143)
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
+def test_a_rank_survives_a_hangup_under_nohup_and_finishes_its_handler(tmp_path, number):
+    with started(tmp_path, HANDLES_SLOWLY, TWO_RANKS, before=["nohup"]) as command:
+        assert command.stdout.readline() == command.stdout.readline() == "ready\n"
+        os.killpg(command.pid, signal.SIGHUP)
+        command.send_signal(number)
+        deadline = time.monotonic() + HUNG
+        while len(processes_in(tmp_path)) > 3:  # until the command has only rank 0 and the store
+            assert time.monotonic() < deadline
+        with pytest.raises(subprocess.TimeoutExpired):
+            command.wait(0.3)
+        assert command.communicate("uploaded\n", HUNG)[0] == "uploaded\n" and command.returncode == 143
+
+
+KILLED = """
+record, start = os.environ["DPSGD_RECORD"], len(os.listdir("starts"))
+os.mkdir(f"starts/{start}")
+if start == 2:
+    open(f"{record}.trains", "w").close()
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_a_learner_that_is_killed_before_it_trains_is_replaced_later_each_time(tmp_path):
+    (tmp_path / "starts").mkdir()
+    with started(tmp_path, KILLED, "--learners 1") as command:
+        lines = [command.stderr.readline() for _ in range(4)]
+        command.terminate()
+        assert command.wait(HUNG) == 143
+    assert [re.findall(r"starts in ([\d.]+) s.*memory", line) for line in lines] == [["0.5"], ["1"], [], ["0.5"]]
+    first, third = ((tmp_path / "starts" / name).stat().st_mtime for name in "02")
+    assert third - first > 1.4
+
+
+@pytest.mark.parametrize(
+    ("gpus", "hip", "variables", "expected"),
+    [
+        (4, None, {}, {"CUDA": "2,3"}),
+        (3, None, {}, {}),
+        (5, None, {"CUDA": "7,6,5,4,3", "HIP": "0"}, {"CUDA": "5,4"}),
+        (4, "6.2", {"HIP": "4,5,6,7", "CUDA": "0"}, {"HIP": "6,7", "CUDA": "6,7"}),
+        (4, "6.2", {"CUDA": "4,5,6,7"}, {"HIP": "6,7", "CUDA": "6,7"}),
+    ],
+)
+def test_each_learner_gets_its_own_gpus_if_there_are_enough(tmp_path, monkeypatch, gpus, hip, variables, expected):
+    (tmp_path / "torch.py").write_text(f"class cuda: device_count = lambda: {gpus}\nclass version: hip = {hip!r}")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    for name, value in variables.items():
+        monkeypatch.setenv(f"{name}_VISIBLE_DEVICES", value)
+    assert divide_gpus(2, 2)[1] == {f"{name}_VISIBLE_DEVICES": value for name, value in expected.items()}
