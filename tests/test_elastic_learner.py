@@ -115,3 +115,37 @@ def test_each_learner_gets_its_own_gpus_if_there_are_enough(tmp_path, monkeypatc
     for name, value in variables.items():
         monkeypatch.setenv(f"{name}_VISIBLE_DEVICES", value)
     assert divide_gpus(2, 2)[1] == {f"{name}_VISIBLE_DEVICES": value for name, value in expected.items()}
+
+
+TRAINS = """
+import torch
+from torch import distributed
+if {when!r} == "before":
+    distributed.init_process_group("gloo")
+import horovod_dpsgd as dpsgd
+model = torch.nn.Linear(4, 1)
+dpsgd.init()
+if {when!r} == "after":
+    distributed.init_process_group("gloo")
+optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model)
+model(torch.ones(4)).backward()
+optimizer.step()
+if optimizer.is_first:
+    print(os.environ["NCCL_SOCKET_IFNAME"], os.environ.get("NCCL_COMM_ID"), flush=True)
+    input()
+with optimizer.averaged():
+    pass
+"""
+
+
+@pytest.mark.parametrize(("ranks", "when"), [(1, "before"), (1, "never"), (2, "after"), (2, "never")])
+def test_a_job_on_one_host_listens_only_on_the_loopback_interface(tmp_path, loaded_python, ranks, when):
+    cluster = {"GLOO_SOCKET_IFNAME": "cluster0", "NCCL_SOCKET_IFNAME": "cluster0", "NCCL_COMM_ID": "cluster:1"}
+    options = f"--learners 1 --ranks-per-learner {ranks} --max-restarts 0"
+    with started(tmp_path, TRAINS.format(when=when), options, loaded_python, **cluster) as command:
+        assert command.stdout.readline() == "=lo None\n", command.communicate("\n", HUNG)[1]
+        sockets = [each for process in processes_in(tmp_path) for each in process.net_connections()]  # from /proc
+        said = command.communicate("\n", HUNG)[1]
+    listening = [each.laddr for each in sockets if not each.raddr]
+    assert {address.ip for address in listening} == {"127.0.0.1"} and command.returncode == 0, said
+    assert len(listening) >= 3  # the learner, the rendezvous and the store

@@ -40,7 +40,11 @@ class Learner:
             "TORCHELASTIC_USE_AGENT_STORE": "True",  # otherwise rank 0 would open a store on all interfaces
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(self._listener.getsockname()[1]),
+            "GLOO_SOCKET_IFNAME": "lo",
+            "NCCL_SOCKET_IFNAME": "=lo",  # without "=" it is a prefix
         }
+        for environment in ranks:
+            environment.pop("NCCL_COMM_ID", None)  # NCCL would listen at that address instead
         # SIGUSR1 would kill a rank that has no handler yet. A single rank keeps the terminal, for a debugger
         start = partial(_start, command, (signal.SIGUSR1,), start_new_session=len(ranks) > 1)
         self._ranks = [start(env=environment | variables) for environment in ranks]
