@@ -372,6 +372,11 @@ def test_a_connection_within_a_host_is_not_encrypted_unless_it_is_a_tunnel(job):
         assert asyncio.run(is_encrypted(entrance)) and not asyncio.run(is_encrypted(job.rendezvous))
 
 
+def test_a_connection_between_hosts_that_see_the_same_ports_is_encrypted(job, monkeypatch):
+    monkeypatch.setattr("horovod_dpsgd.job.elastic.connection.boot_id", lambda: threading.current_thread().name)
+    assert asyncio.run(is_encrypted(job.rendezvous))
+
+
 @pytest.mark.parametrize("is_urgent", [False, True])
 def test_a_changed_byte_ends_the_link(caplog, is_urgent):
     def change(data):

@@ -11,10 +11,12 @@ import os
 import socket
 import ssl
 import struct
+import uuid
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
 from horovod_dpsgd.errors import MachineError
@@ -97,9 +99,9 @@ class Connection:
             self._incoming.write(self._checked(partial(self._socket.recv, PIECE, socket.MSG_DONTWAIT)))
 
     def local_route(self) -> list[Any] | None:
-        """Return the IP address and the two ports if both ends have that address, so that no network is between."""
+        """If both ends have one IP address, return what both see alike unless a tunnel or a network is between."""
         (own, own_port, *_), (other, other_port, *_) = self._socket.getsockname(), self._socket.getpeername()
-        return [own, *sorted([own_port, other_port])] if own == other else None
+        return [boot_id(), own, *sorted([own_port, other_port])] if own == other else None
 
     def interrupt(self, reason: str | None = None) -> None:
         """Break the connection, and wake the coroutines that use it. The one that reads raises `reason`."""
@@ -139,6 +141,12 @@ class Connection:
             if memory:
                 await _until_ready(self._socket, is_reading)
                 worker = in_idle_worker(partial(move, memory, socket.MSG_WAITALL)) if len(memory) >= LARGE else None
+
+
+def boot_id() -> str:
+    """Return a name of the running kernel. Two hosts at the ends of a tunnel may see the same address and ports."""
+    path = Path("/proc/sys/kernel/random/boot_id")
+    return path.read_text() if os.access(path, os.R_OK) else uuid.uuid4().hex  # without it every link is encrypted
 
 
 async def _until_ready(connection: socket.socket, is_reading: bool) -> None:
