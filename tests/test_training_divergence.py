@@ -23,7 +23,7 @@ def diverged_at(losses, warmup=0, total=TOTAL, chunk=10_000):
     for first in range(0, len(losses), chunk):
         watch.see(first, losses[first : first + chunk])
     if len(losses) == total:
-        watch.end(total)
+        watch.end(total, heldout_loss=1.0)
     assert watch.diverged == (watch.at_step is not None)
     return watch.at_step
 

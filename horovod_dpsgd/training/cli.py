@@ -6,6 +6,7 @@ import argparse
 import fcntl
 import json
 import logging
+import math
 import os
 import secrets
 import sys
@@ -286,7 +287,7 @@ def _interruption(trainer: Trainer) -> str:
 def _summary(result: dict[str, Any]) -> str:
     heldout = result["heldout"]
     end = f"{result['steps']} steps"
-    if result["ended"] == "diverged":
+    if result["ended"] == "diverged" or not math.isfinite(heldout["loss"]):
         end = f"diverged at step {result['diverged_at_step']}"
     elif result["diverged"]:
         end += f", no better than guessing since step {result['diverged_at_step']} (counts as diverged)"

@@ -1,8 +1,8 @@
 """Divergence is a result: it ends a run early, and is recorded.
 
-A run has diverged if its loss is not finite, or if the loss fell and then stays at chance (ln K, unless the task says
-otherwise). A run whose loss never fell may only be slow. It continues, and has diverged if it ends at chance. The
-median of the last steps decides, because single batches scatter around a limit.
+A run has diverged if its training loss or final held-out loss is not finite, or if the loss fell and then stays at
+chance (ln K, unless the task says otherwise). A run whose loss never fell may only be slow. It continues, and has
+diverged if it ends at chance. The median of the last steps decides, because single batches scatter around a limit.
 """
 
 import math
@@ -45,10 +45,12 @@ class DivergenceWatch:
         self._left_chance = state["left_chance"]
         self._last.extend(state["last"])
 
-    def end(self, steps: int) -> None:
+    def end(self, steps: int, heldout_loss: float) -> None:
         """Note the end of the run: it has diverged if it was at chance for the last MIN_PATIENCE steps."""
         if self._chance_since is not None and steps - self._chance_since >= MIN_PATIENCE and not self.diverged:
             self.at_step = self._chance_since
+        if not (math.isfinite(heldout_loss) or self.diverged):  # no training loss shows what the last update did
+            self.at_step = steps
 
     def see(self, first_step: int, losses: list[float]) -> None:
         """Add the losses from `first_step` on. Sets `at_step` to the step at which the run diverged."""

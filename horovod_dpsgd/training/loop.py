@@ -100,7 +100,6 @@ class Trainer:
         if self.interrupted:
             self.log.interrupted(self.step, self.interrupted)
             return None
-        self.divergence.end(self.step)
         result = self._result()
         self.log.result(result)
         return result
@@ -308,6 +307,7 @@ class Trainer:
     def _result(self) -> dict[str, Any]:
         """Evaluate the run, which has ended, and return its result."""
         seconds, heldout = self._seconds(), self._evaluate()
+        self.divergence.end(self.step, heldout.loss)
         by_learner = self._evaluate_own(heldout) if self.recipe.eval_own else None
         result = result_of(
             self.recipe, self.task, self.algorithm, self.measured, self.divergence, self.step, heldout, by_learner

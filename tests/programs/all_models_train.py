@@ -30,9 +30,9 @@ def train(name: str, algo: str) -> None:
     else:
         task = {"task": "cifar10", "model": name, "model_options": {"width": 0.25}, "data_options": {"image_size": 16}}
     task["eval_own"] = name in BY_ALL
-    recipe = Recipe(
-        **task, algo=algo, lr=1e-3, batch_size=2 * learners.size, max_steps=STEPS, synthetic=True, checkpoint_every=0
-    )
+    # BatchNorm over two samples gives huge gradients, which depend on rounding. Clipping bounds each update
+    steps = {"lr": 1e-3, "clip_norm": 1.0, "batch_size": 2 * learners.size, "max_steps": STEPS}
+    recipe = Recipe(**task, **steps, algo=algo, synthetic=True, checkpoint_every=0)
     run = folder / f"{name}-{algo}"
     run.mkdir(exist_ok=True)
     learners.barrier()
@@ -41,7 +41,7 @@ def train(name: str, algo: str) -> None:
     trainer.close()
     assert result is not None
     assert (result["steps"], sum(result["steps_by_learner"])) == (STEPS, STEPS * learners.size)
-    assert math.isfinite(result["heldout"]["loss"]), name
+    assert math.isfinite(result["heldout"]["loss"]) and not result["diverged"], name
     top5 = result["heldout"].get("top5_error_percent")
     assert (top5 is None) == (task["task"] == "cifar10"), name
     assert top5 is None or 0 <= top5 <= result["heldout"]["error_percent"], name

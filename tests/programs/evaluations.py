@@ -56,5 +56,12 @@ for algo, batch_norm, shared_by in (("ssgd", False, [2]), ("ssgd", True, [2, 1])
     assert result["heldout_by_learner"]["error_percent"] == own, (algo, batch_norm)
     if learners.rank == 0:
         assert json.loads((run / "result.json").read_text())["heldout_by_learner"]["error_percent"] == own
+    assert not result["diverged"]
+
+task.score = lambda _model, batch: Score(float("nan"), 0, len(batch[0]))  # while the training loss is finite
+trainer = Trainer(recipe, task, learners, run)
+result = trainer.train()
+trainer.close()
+assert (result["diverged"], result["diverged_at_step"], result["ended"]) == (True, 5, "completed")
 if learners.rank == 0:
     print("as often as needed")
