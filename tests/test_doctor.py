@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from conftest import HUNG, REPOSITORY, mpi_library
+from conftest import HUNG, REPOSITORY, mpi_library, run
 
 from benchmarks.mpi import is_mpich
 from benchmarks.two_hosts.netns import run_on_host1, why_not
@@ -264,6 +264,7 @@ def test_a_missing_mpi_library_is_one_line(monkeypatch: pytest.MonkeyPatch, caps
 # Real jobs
 
 DOCTOR = ("-m", "horovod_dpsgd.doctor")
+UNCOMPRESSED = ("--compression", "1")  # which is faster
 
 
 def printed_findings(stdout: str) -> dict[str, tuple[str, str]]:
@@ -275,7 +276,7 @@ def printed_findings(stdout: str) -> dict[str, tuple[str, str]]:
 @pytest.mark.mpi
 @pytest.mark.parametrize("n", [1, 2, 3])
 def test_one_host(mpirun, n: int) -> None:
-    done = mpirun(n, *DOCTOR)
+    done = mpirun(n, *DOCTOR, *UNCOMPRESSED)
     found = printed_findings(done.stdout)
     assert not [line for line in found.items() if line[1][0] == "FAIL"]
     assert found["learners"][1].startswith(f"{n} on 1 host") and found["learners"][1].endswith(", 1 node")
@@ -297,6 +298,7 @@ def test_one_host(mpirun, n: int) -> None:
 def test_under_torchrun_weights_are_exchanged_and_compared(torchrun) -> None:
     found = printed_findings(torchrun(2, *DOCTOR, "--model-size", "1MB").stdout)
     assert found["exchange"] == ("ok", "by shared memory: 6 steps equal eq. 2") and " 1 MB in " in found["bandwidth"][1]
+    assert found["compression"][0] == found["two ranks"][0] == "ok" and "for 1 MB" in found["cost of a step"][1]
     spoilt = (
         "import sys; from horovod_dpsgd.doctor import __main__ as command; from horovod_dpsgd.gossip import staging\n"
         "staging.Staging.copy_in = lambda self, areas: [area.flip(0) for area in areas]\n"
@@ -306,9 +308,31 @@ def test_under_torchrun_weights_are_exchanged_and_compared(torchrun) -> None:
     assert found["exchange"] == ("FAIL", "by shared memory: the weights of learners [0, 1] differ from eq. 2")
 
 
+ELASTIC = ("-m", "horovod_dpsgd.elastic", "--learners", "2")
+SMALL = ("--model-size", "256KB")
+
+
+def test_an_elastic_job_keeps_the_mean_and_its_learners_come_closer(loaded_python) -> None:
+    done = run([loaded_python, *ELASTIC, "--ranks-per-learner", "2", *DOCTOR, *SMALL, "--asynchronous"], HUNG, 0)
+    found = printed_findings(done.stdout)
+    assert found["elastic job"][0] == found["cost of a step"][0] == "ok" and len(done.stdout.splitlines()) == 2
+
+
+@pytest.mark.parametrize("fault", [{"mixing_strength": 0.001}, {"weight_decay": 0.001}], ids=["apart", "another mean"])
+def test_an_elastic_job_that_trains_wrongly_fails_and_is_not_restarted(loaded_python, tmp_path, fault) -> None:
+    owner = "dpsgd.DecentralizedOptimizer" if "mixing_strength" in fault else "torch.optim.SGD"
+    (tmp_path / "spoilt.py").write_text(
+        "import functools, sys, torch, horovod_dpsgd as dpsgd; from horovod_dpsgd.doctor.__main__ import main\n"
+        f"{owner}.__init__ = functools.partialmethod({owner}.__init__, **{fault})\n"
+        "sys.exit(main())"
+    )
+    done = run([loaded_python, *ELASTIC, str(tmp_path / "spoilt.py"), *SMALL, *UNCOMPRESSED], HUNG, 2)
+    assert done.stdout.startswith("FAIL  elastic job") and "a new learner" not in done.stderr
+
+
 @pytest.mark.mpi
 def test_a_message_between_nodes_that_are_pretended(mpirun) -> None:
-    done = mpirun(2, *DOCTOR, "--pretend-nodes")
+    done = mpirun(2, *DOCTOR, *UNCOMPRESSED, "--pretend-nodes")
     found = printed_findings(done.stdout)
     assert found["AD-PSGD window"][0] == "ok"
     assert found["message"][0] == "ok"
@@ -366,7 +390,7 @@ def test_a_window_of_all_that_mpi_refuses_is_a_warning(mpirun, problem: str) -> 
         f"probes.check_counter = lambda us: [] if {problem} else []\n"
         "sys.exit(command.main())"
     )
-    done = mpirun(2, "-c", program, "--pretend-nodes", status=0)
+    done = mpirun(2, "-c", program, *UNCOMPRESSED, "--pretend-nodes", status=0)
     level, detail = printed_findings(done.stdout)["AD-PSGD window"]
     assert level == "warn" and "learner 0: ZeroDivisionError" in detail
     assert f"({1 if 'rank' in problem else 2} of 2 learners)" in detail
@@ -395,15 +419,15 @@ def test_two_hosts_and_the_flags_given_for_them(loaded_python) -> None:
     if "Open MPI) 4" in mpi_library():
         pytest.skip(f"{mpi_library()} cannot make a window over TCP (said in words: test_known_bad_libraries)")
     where = ["-hosts", "host1:2,host2:2"] if is_mpich() else ["-H", "host1:2,host2:2"]
-    run = ["mpirun", "-np", "4", *where, "python", *DOCTOR, "--seconds", "1"]
+    words = ["mpirun", "-np", "4", *where, "python", *DOCTOR, "--seconds", "1"]
     for _ in range(2):
-        run[run.index("python")] = loaded_python
-        done = run_on_host1(run, timeout=HUNG, env={"PYTHONPATH": str(REPOSITORY)}, cwd=REPOSITORY)
+        words[words.index("python")] = loaded_python
+        done = run_on_host1(words, timeout=HUNG, env={"PYTHONPATH": str(REPOSITORY)}, cwd=REPOSITORY)
         found = printed_findings(done.stdout)
         assert done.returncode == 0, done.stdout + done.stderr
         assert found["learners"][1] == "4 on 2 hosts (host1:2,host2:2), 2 nodes"
         assert found["exchange"][0] == found["window"][0] == found["AD-PSGD window"][0] == "ok"
         assert found["message"][0] == "ok", "over TCP it needs the progress engine"
         recommended = next(line for line in done.stdout.splitlines() if line.startswith("  mpirun "))
-        run = [*recommended.removesuffix(" TRAIN.py").split(), *DOCTOR, "--seconds", "1"]
+        words = [*recommended.removesuffix(" TRAIN.py").split(), *DOCTOR, *UNCOMPRESSED, "--seconds", "1"]
     assert "--mca" in recommended or "-hosts" in recommended

@@ -2,9 +2,11 @@
 
     torchrun --nproc-per-node 8 -m horovod_dpsgd.doctor               the whole job, on GPUs if there are any
     mpirun -np 16 -H host1:8,host2:8 python -m horovod_dpsgd.doctor   the same with MPI, or horovodrun or srun
+    horovod-dpsgd elastic --learners 2 -m horovod_dpsgd.doctor        an elastic job, also with --ranks-per-learner
     python -m horovod_dpsgd.doctor                                    this machine alone
 
-It prints one line per check. Exit status: 0; 1 if training cannot work (FAIL); 2 for an invalid argument.
+It prints one line per check. Exit status: 0; 1 if training cannot work (FAIL), but 2 in an elastic job; 2 for an
+invalid argument.
 """
 
 from __future__ import annotations
@@ -12,22 +14,29 @@ from __future__ import annotations
 import argparse
 import os
 import sys
+from functools import partial
 
+import torch
+
+import horovod_dpsgd as dpsgd
 from horovod_dpsgd.doctor import findings, probes
 from horovod_dpsgd.doctor.exchange import check_exchange
-from horovod_dpsgd.doctor.findings import MESSAGE_BYTES, WORLD_WINDOW, Facts, Finding
+from horovod_dpsgd.doctor.findings import MESSAGE_BYTES, WORLD_WINDOW, Finding
 from horovod_dpsgd.doctor.probes import HEAD_START, TIME_LIMIT, attempt
+from horovod_dpsgd.doctor.training import check_training
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.connecting import connect, describe
+from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.groups.mpi import MPIGroup
-from horovod_dpsgd.job.hardware import use_threads
+from horovod_dpsgd.job.hardware import use_device, use_threads
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
-from horovod_dpsgd.system.processes import environment_rank
-from horovod_dpsgd.terminal.command_line import OneLineParser, bytes_of
+from horovod_dpsgd.system.processes import environment_rank, is_elastic
+from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, bytes_of, count
 
 DEFAULT_MODEL = "507MB"  # VGG11, the largest of the paper's
 EXCHANGED = bytes_of("256MB")  # at most: enough to measure a bandwidth
+TRAINED = bytes_of("16MB")  # few enough for many steps over a slow link, and again on the CPU
 RDMA_DEVICES = ("/sys/class/infiniband", "/sys/class/cxi")
 
 
@@ -36,10 +45,15 @@ def arguments() -> argparse.Namespace:
     help_text = f"size of the weights; units are powers of 1024 (default: VGG11's {DEFAULT_MODEL}, never a FAIL)"
     p.add_argument("--model-size", type=bytes_of, metavar="SIZE", help=help_text)
     p.add_argument("--seconds", type=float, default=3.0, help="compute time during the test message (default: 3)")
+    p.add_argument("--compression", type=count, default=64, metavar="N", help="to try; 1 is none (default: 64)")
+    p.add_argument("--asynchronous", action="store_true", help="in an elastic job: try asynchronous=True")
+    p.add_argument("--against-cpu", action="store_true", help="in an elastic job: every second learner uses the CPU")
     p.add_argument("--pretend-nodes", action="store_true", help=argparse.SUPPRESS)  # treat each learner as a node
     args = p.parse_args()
     if not 2 * HEAD_START <= args.seconds <= 60:
         p.error(f"argument --seconds: {args.seconds:g} is not between {2 * HEAD_START:g} and 60")
+    if (args.asynchronous or args.against_cpu) and not is_elastic():
+        p.error("--asynchronous and --against-cpu are for an elastic job")
     return args
 
 
@@ -64,34 +78,52 @@ class Report:
             print(text, flush=True)
 
 
-def judge_hosts(everyone: list[Facts]) -> list[Finding]:
-    judges = findings.judge_launch, findings.judge_cores, findings.judge_gpus, findings.judge_versions
-    return [judge(everyone) for judge in judges]
+def examine_elastic(args: argparse.Namespace) -> int:
+    """Train in one mode, since an elastic learner has only one optimizer. Returns the exit status. Collective."""
+    os.environ.pop("DPSGD_MIN_LEARNERS", None)  # wait for all places: a latecomer's gradient would not count
+    job, ranks = dpsgd.init(), ranks_per_learner()
+    device = "cuda" if torch.cuda.is_available() and not (args.against_cpu and job.rank // ranks % 2) else "cpu"
+    use_device(job, device)
+    options = {"compression": args.compression if args.compression > 1 else "none", "asynchronous": args.asynchronous}
+    report, nbytes = Report(job.rank == 0), min(args.model_size or TRAINED, EXCHANGED)
+    report.add(*check_training("elastic job", nbytes, device, ranks, repeat=False, **options))
+    job.mean_of(0)  # a rank that fails would end rank 0 before it has printed
+    return BAD_INPUT if report.failed else 0  # after status 1 the learners would be restarted
 
 
-def examine_without_mpi(learners: Learners, args: argparse.Namespace, report: Report) -> None:
-    """Run the checks for learners that torch.distributed connects, or for a single one. Collective."""
-    everyone = learners.gather(probes.collect(learners, None))
-    report.add(*judge_hosts(everyone), Finding("skip", "MPI library", "not used: only mpirun and AD-PSGD need one"))
-    try_exchange(learners, args.model_size or EXCHANGED, report)
-
-
-def try_exchange(learners: Learners, nbytes: int, report: Report) -> None:
-    if not report.failed:
-        limit = TIME_LIMIT + 2 * learners.size  # NCCL connects one partner after the other
-        report.add(*attempt(learners, "exchange", lambda: check_exchange(learners, min(nbytes, EXCHANGED)), limit))
+def try_exchange(learners: Learners, nbytes: int, compression: int, report: Report) -> None:
+    """Exchange weights whole, compressed, and between learners of two ranks, until one of these fails. Collective."""
+    if learners.size == 1:
+        report.add(Finding("skip", "exchange", "one learner has no partner: start the doctor with torchrun or mpirun"))
+        return
+    device = "cuda" if all(learners.gather(torch.cuda.is_available())) else "cpu"
+    use_device(learners, device)
+    train = partial(check_training, nbytes=min(nbytes, TRAINED), device=device, repeat=device == "cuda")
+    checks = {"exchange": partial(check_exchange, learners, min(nbytes, EXCHANGED), device)}
+    if compression > 1:
+        checks["compression"] = partial(train, "compression", ranks=1, compression=compression)
+    if learners.size % 2 == 0 and learners.node_of[::2] == learners.node_of[1::2]:
+        checks["two ranks"] = partial(train, "two ranks", ranks=2)
+    for title, check in checks.items():
+        if not report.failed:  # NCCL connects one partner after the other
+            report.add(*attempt(learners, title, check, TIME_LIMIT + 2 * learners.size))
 
 
 def examine(learners: Learners, args: argparse.Namespace, report: Report) -> None:
-    """Run all checks, and print the flags to use. Collective."""
+    """Run all checks of a fixed group. Under MPI, print the flags to use. Collective."""
+    everyone = learners.gather(probes.collect(learners))
+    judges = findings.judge_launch, findings.judge_cores, findings.judge_gpus, findings.judge_versions
+    report.add(*(judge(everyone) for judge in judges))
+    if not learners.group.uses_mpi:
+        report.add(Finding("skip", "MPI library", "not used: only mpirun and AD-PSGD need one"))
+        try_exchange(learners, args.model_size or EXCHANGED, args.compression, report)
+        return
     from mpi4py import MPI
 
     library, rdma = MPI.Get_library_version(), any(map(os.path.exists, RDMA_DEVICES))
     levels = {MPI.THREAD_SINGLE: "single", MPI.THREAD_FUNNELED: "funneled", MPI.THREAD_SERIALIZED: "serialized"}
     level = levels.get(MPI.Query_thread(), "multiple")
-    everyone = learners.gather(probes.collect(learners, library))
     use_threads(learners)
-    report.add(*judge_hosts(everyone))
     if args.pretend_nodes:
         learners = describe(MPIGroup(learners.world, MPI.COMM_SELF.Dup()))
         report.add(Finding("warn", "nodes", "each learner is treated as a node, because of --pretend-nodes"))
@@ -105,7 +137,8 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
             report.add(Finding("skip", WORLD_WINDOW, "not tried: see the MPI library above"))
         elif not report.failed & {"window", "message"}:
             report.add(*probes.attempt_world_window(learners))
-        try_exchange(learners, args.model_size or MESSAGE_BYTES, report)  # containers have little shared memory
+        nbytes = args.model_size or MESSAGE_BYTES  # containers have little shared memory
+        try_exchange(learners, nbytes, args.compression, report)
     report.add(learners.broadcast(probes.check_horovod() if learners.rank == 0 else None))
     env = [name for name in ("PATH", "PYTHONPATH") if name in os.environ]
     cores = max(1, int(findings.cores_a_learner(everyone)))
@@ -126,6 +159,8 @@ def try_window_and_message(learners: Learners, args: argparse.Namespace, report:
 
 def main() -> int:
     args = arguments()
+    if is_elastic():
+        return examine_elastic(args)
     try:
         learners = connect()
     except (ImportError, RuntimeError) as error:
@@ -136,8 +171,8 @@ def main() -> int:
         Report(environment_rank() == 0).add(Finding("FAIL", "learners", str(error)))
         return 1
     report = Report(learners.rank == 0)
-    (examine if learners.group.uses_mpi else examine_without_mpi)(learners, args, report)
-    if report.failed & {"window", "message", "exchange"} and learners.rank == 0:
+    examine(learners, args, report)
+    if report.failed & {"window", "message", "exchange", "compression", "two ranks"} and learners.rank == 0:
         abort("after a failed check the learners may not exit cleanly")
     return 1 if report.failed else 0
 

@@ -10,7 +10,6 @@ from torch import nn
 
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.doctor.findings import Finding, human
-from horovod_dpsgd.job.hardware import use_device
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 
@@ -18,12 +17,8 @@ STEPS = 6
 TOLERANCE = 1e-5
 
 
-def check_exchange(learners: Learners, nbytes: int) -> list[Finding]:
+def check_exchange(learners: Learners, nbytes: int, device: str) -> list[Finding]:
     """Average `nbytes` of weights with random partners. Collective."""
-    if learners.size == 1:
-        return [Finding("skip", "exchange", "one learner has no partner: start the doctor with torchrun or mpirun")]
-    device = "cuda" if all(learners.gather(torch.cuda.is_available())) else "cpu"
-    use_device(learners, device)
     # Weights differ by learner and by position, so that neither a wrong partner nor a shifted message goes unnoticed
     pattern = torch.linspace(1, 2, max(1, nbytes // 4), device=device)
     factors = torch.linspace(1, 2, learners.size, dtype=torch.float64)

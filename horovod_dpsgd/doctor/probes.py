@@ -32,14 +32,13 @@ TIME_LIMIT = 60.0  # seconds for a check, without the time that it computes on p
 TAKEN = 10  # numbers that each learner takes from the counter
 
 
-def collect(learners: Learners, library: str | None) -> Facts:
-    """Return the facts of this learner. library: the result of MPI_Get_library_version, if MPI is used."""
+def collect(learners: Learners) -> Facts:
     versions = {"horovod_dpsgd": __version__, "python": platform.python_version()}
     for package in ("torch", "mpi4py", "numpy", "horovod"):
         with suppress(metadata.PackageNotFoundError):
             versions[package] = metadata.version(package)
-    if library is not None:
-        versions["MPI"] = " ".join(findings.parse_library(library))
+    if learners.group.uses_mpi:
+        versions["MPI"] = " ".join(findings.parse_library(learners.group.name))
     host, node = learners.hosts[learners.rank], learners.node_of[learners.rank]
     cores, quota = frozenset(os.sched_getaffinity(0)), min(cgroups.cpu_quotas().values(), default=math.inf)
     gpus = frozenset(map(gpu_name, range(torch.cuda.device_count())))
