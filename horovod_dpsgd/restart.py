@@ -27,7 +27,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
 
-from horovod_dpsgd.system.processes import end_with_parent
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.system import launching
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount, count, count_from_zero
 
 INTERRUPTED, NOT_STARTED, LOST = 143, 127, 1  # statuses
@@ -50,10 +51,9 @@ class Launcher:
     def run(self, command: Sequence[str]) -> int:
         """Run `command`, and return its status as shells do: 128 + N if signal N ended it, 127 if it cannot start."""
         try:
-            # In a session of its own, so that only this process sends it signals; it ends with this process.
-            job = subprocess.Popen(command, start_new_session=True, preexec_fn=end_with_parent)
-        except OSError as error:
-            say(f"{command[0]} cannot be started: {error.strerror}")
+            job = launching.start(command, start_new_session=True)  # so that only this process sends it signals
+        except MachineError as error:
+            say(str(error))
             return NOT_STARTED
         self._job = job  # from here on signals go to it
         while self._early:

@@ -1,7 +1,5 @@
 """The processes of one learner: its ranks, which get torchrun's variables, and the store of their process group."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal
@@ -12,10 +10,9 @@ import time
 import uuid
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.system.processes import end_with_parent
+from horovod_dpsgd.system import launching
 
 # Schedulers send these to every process of a job. The store must outlive the handlers of the ranks
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
@@ -46,7 +43,7 @@ class Learner:
         for environment in ranks:
             environment.pop("NCCL_COMM_ID", None)  # NCCL would listen at that address instead
         # SIGUSR1 would kill a rank that has no handler yet. A single rank keeps the terminal, for a debugger
-        start = partial(_start, command, (signal.SIGUSR1,), start_new_session=len(ranks) > 1)
+        start = partial(launching.start, command, (signal.SIGUSR1,), start_new_session=len(ranks) > 1)
         self._ranks = [start(env=environment | variables) for environment in ranks]
         self._processes, self._signals = list(self._ranks), set[int]()
         self.status, self.pid = 0, self._ranks[0].pid
@@ -68,7 +65,7 @@ class Learner:
         if self._listener.fileno() >= 0 and (self.needs_store or select.select([self._listener], [], [], 0)[0]):
             with self._listener:
                 command = [sys.executable, "-m", "horovod_dpsgd.elastic.store"]
-                self._processes.append(_start(command, SIGNALS, stdin=self._listener, start_new_session=True))
+                self._processes.append(launching.start(command, SIGNALS, stdin=self._listener, start_new_session=True))
             self.needs_store = True
         if (failed := [process for process in self._processes if process.poll()]) and not self.status:
             first = min(failed, key=lambda process: process.returncode == 1)  # 1 may follow from another rank's exit
@@ -88,25 +85,12 @@ class Learner:
             process.wait()
 
 
-def _start(command: list[str], ignored: tuple[int, ...], **options: Any) -> subprocess.Popen[bytes]:
-    """Start a process that ends with this one, and ignores some signals until it sets handlers."""
-
-    def prepare(parent: int) -> None:
-        end_with_parent()
-        if os.getppid() != parent:  # it has ended already
-            os._exit(1)
-        for number in ignored:
-            signal.signal(number, signal.SIG_IGN)
-
-    return subprocess.Popen(command, preexec_fn=partial(prepare, os.getpid()), **options)
-
-
 def divide_gpus(learners: int, ranks: int) -> list[dict[str, str]]:
     """Return the variables that give each learner its own GPUs, if there are enough. LOCAL_RANK starts at 0 in each."""
     if learners == 1 or ranks == 1:
         return [{}] * learners
     code = "import torch; print(torch.cuda.device_count(), int(bool(torch.version.hip)))"
-    with _start([sys.executable, "-c", code], SIGNALS, stdout=subprocess.PIPE) as process:
+    with launching.start([sys.executable, "-c", code], SIGNALS, stdout=subprocess.PIPE) as process:
         printed = process.communicate()[0]
     if process.returncode:
         raise MachineError(f"PyTorch could not count the GPUs (status {process.returncode})")

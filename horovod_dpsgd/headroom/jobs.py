@@ -17,8 +17,7 @@ from typing import Any, NoReturn
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom.judgement import Outcome
 from horovod_dpsgd.system.files import write_json
-from horovod_dpsgd.system.launching import environment
-from horovod_dpsgd.system.processes import end_with_parent
+from horovod_dpsgd.system.launching import environment, start
 
 ALGORITHMS = ("ssgd", "dpsgd")
 PYTHON_LAUNCHERS = ("torchrun", "accelerate", "python", "deepspeed")  # launchers that start Python themselves
@@ -133,19 +132,14 @@ class ShortRuns(ABC):
 def run(command: list[str], log: Path, variables: Mapping[str, str]) -> int:
     """Run a command until it ends; return its status. variables: for its environment."""
     with log.open("w") as output:
-        try:
-            job = subprocess.Popen(
-                command, env=environment() | dict(variables), stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-                preexec_fn=end_with_parent,
-            )  # fmt: skip
-        except OSError as error:
-            raise UserError(f"{command[0]} cannot be started: {error.strerror}") from error
-        try:
-            return job.wait()
-        except KeyboardInterrupt:  # its files can only be restored once it has stopped writing
-            job.terminate()
-            job.wait()
-            raise
+        env = environment() | dict(variables)
+        job = start(command, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+    try:
+        return job.wait()
+    except KeyboardInterrupt:  # its files can only be restored once it has stopped writing
+        job.terminate()
+        job.wait()
+        raise
 
 
 def last_lines(log: Path) -> str:

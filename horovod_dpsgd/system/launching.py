@@ -1,7 +1,14 @@
-"""The environment of learners that another program starts."""
+"""Start learners or their launcher from another program."""
 
 import os
+import signal
+import subprocess
+from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import Any
+
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.system.processes import end_with_parent
 
 ROOT = Path(__file__).resolve().parents[2]  # a clone, or site-packages
 
@@ -13,3 +20,20 @@ def environment() -> dict[str, str]:
         return os.environ | root
     paths = [str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
     return os.environ | root | {"PYTHONPATH": os.pathsep.join(paths)}
+
+
+def start(command: Sequence[str], ignored: Iterable[int] = (), **options: Any) -> subprocess.Popen[bytes]:
+    """Start a process that ends with this one, or raise MachineError. ignored: signals, until it sets handlers."""
+    parent = os.getpid()
+
+    def prepare() -> None:
+        end_with_parent()
+        if os.getppid() != parent:  # it has ended already
+            os._exit(1)
+        for number in ignored:
+            signal.signal(number, signal.SIG_IGN)
+
+    try:
+        return subprocess.Popen(command, preexec_fn=prepare, **options)
+    except OSError as error:
+        raise MachineError(f"{command[0]} cannot be started: {error.strerror}") from error
