@@ -22,9 +22,12 @@ parser.add_argument("--model", default="distilbert/distilgpt2", help="a name on 
 parser.add_argument("--output", default="runs/fine_tune", metavar="FOLDER")
 parser.add_argument("--steps", type=int, default=100)
 parser.add_argument("--block-size", type=int, default=64, help="tokens in a sample")
+parser.add_argument("--compression", type=int, default=0, metavar="N", help="send 1/N of the adapter in a step")
+parser.add_argument("--asynchronous", action="store_true", help="wait for no straggler; needs an elastic job")
 args = parser.parse_args()
 
-DecentralizedTrainer = decentralized(Trainer, rescale_updates=True)  # 2: before TrainingArguments are made
+options = {"compression": args.compression or "none", "asynchronous": args.asynchronous}
+DecentralizedTrainer = decentralized(Trainer, rescale_updates=True, **options)  # 2: before TrainingArguments
 
 tokenizer = AutoTokenizer.from_pretrained(args.model)
 tokens = torch.tensor(tokenizer(args.text.read_text(encoding="utf-8"), verbose=False).input_ids)
@@ -40,7 +43,7 @@ trainer = DecentralizedTrainer(  # 3: instead of Trainer
     args=TrainingArguments(
         output_dir=args.output,
         max_steps=args.steps,
-        per_device_train_batch_size=4,  # of each learner
+        per_device_train_batch_size=4,  # of each rank
         per_device_eval_batch_size=4,
         learning_rate=5e-4,
         logging_steps=10,

@@ -66,4 +66,8 @@ def local_size() -> int:
     return init().local_size
 
 
+if processes.is_elastic() and processes.size_by_pytorch() == 1:  # now, before the script's init_process_group()
+    from horovod_dpsgd.pytorch.process_groups import serve_no_store_alone
+
+    serve_no_store_alone()
 processes.call_import_hook()

@@ -93,17 +93,23 @@ def test_a_newcomer_with_old_weights_does_not_set_the_job_back(loaded_python, tm
     assert done.stdout == "True\n" * 2
 
 
+@pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize(("name", "way"), [("accelerate", []), ("transformers", ["asynchronous"])])
-def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_path, name, way):
+def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_path, soak, name, way, ranks):
+    if not soak and (name, ranks) not in (("accelerate", 1), ("transformers", 2)):
+        pytest.skip("the other combinations are for --soak")
     if not find_spec(name):
         pytest.skip(f"{name} is not installed")
-    elastic(loaded_python, 2, 2, "elastic_frameworks.py", name, tmp_path, *way, restarts=1)
-    new, old = written(tmp_path, 0, 1)
-    for learner in (new, old):
+    options = ["--ranks-per-learner", str(ranks)]
+    elastic(loaded_python, 2, 2, "elastic_frameworks.py", name, tmp_path, *way, restarts=1, options=options)
+    everyone = written(tmp_path, *range(2 * ranks))
+    new, old = everyone[::ranks]
+    for learner in everyone:
+        assert learner["weights"] == new["weights"] and learner["is_main"] == (learner is new)
         assert (learner["step"], learner["evaluated"]) == (60, 40) and learner["rate"] < 0.01
-    assert (new["is_main"], old["is_main"]) == (True, False)
-    assert 0 < len(new["samples"]) < 4 * 60 and len(set(old["samples"][:16])) == 16
-    assert new["weights"] == old["weights"] == load_file(tmp_path / "model.safetensors")["weight"].tolist()
+    first_samples = {sample for rank in everyone[ranks:] for sample in rank["samples"][: 16 // ranks]}
+    assert 0 < len(new["samples"]) * ranks < 4 * 60 and len(first_samples) == 16
+    assert old["weights"] == load_file(tmp_path / "model.safetensors")["weight"].tolist()
     torch.testing.assert_close(torch.tensor(new["weights"]), torch.ones(1, 4), atol=0.1, rtol=0)
     if name == "transformers":
         assert {path.parent.name for path in tmp_path.glob("*/optimizer.pt")} == {

@@ -72,7 +72,7 @@ def test_weights_are_staged_through_main_memory_under_mpirun(mpirun):
 
 
 def test_the_doctor_names_the_way_and_the_memory(torchrun):
-    printed = torchrun(2, *COMPUTING, "-m", "horovod_dpsgd.doctor", "--model-size", "15MB").stdout
+    printed = torchrun(2, *COMPUTING, "-m", "horovod_dpsgd.doctor", "--model-size", "15MB", "--compression", 1).stdout
     assert "by NCCL: 6 steps equal eq. 2" in printed
     assert 2 < float(re.search(r"([\d.]+) times the weights, on the GPU", printed)[1]) < 2.5
 

@@ -120,9 +120,12 @@ class LearnerGradients:
 
     def _parameters(self) -> list[Tensor]:
         """Return all parameters, in the same order on all ranks. Clipping also counts those without an optimizer."""
-        ignored = self._left_out | {key for model in self._models.values() for key in ddp.ignored(model)}
+        ignored = self._ignored()
         everything = (p for it, model in self._models.items() for p in (*model.parameters(), *_held_by(it)))
         return [p for p in dict.fromkeys(everything) if id(p) not in ignored]
+
+    def _ignored(self) -> set[int]:
+        return self._left_out.union(*map(ddp.ignored, self._models.values()))
 
     # Forward and backward passes
 
@@ -153,7 +156,7 @@ class LearnerGradients:
     def _unaveraged(self, parameters: Iterable[Tensor]) -> set[int]:
         """Return the ids of those parameters whose gradients have not been averaged yet."""
         ids = {id(p) for p in parameters if p.grad is not None} - self._averaged
-        return set() if self._has_joined or not ids else ids & set(map(id, self._parameters()))
+        return set() if self._has_joined or not ids else ids - self._ignored()
 
     # Synchronization
 

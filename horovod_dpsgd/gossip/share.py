@@ -32,7 +32,7 @@ class Share:
                 self._cuts[rank].append((index, slice(max(0, rank * length - offset), (rank + 1) * length - offset)))
         self._find_memory()
         # A tiny model may leave nothing for this rank
-        pieces = self._row(group.rank) or [torch.zeros(length, dtype=whole.dtype, device=whole.device)]
+        pieces = self._rows[group.rank] or [torch.zeros(length, dtype=whole.dtype, device=whole.device)]
         self.parameters = FlatParameters(nn.Module(), pieces)
         self.origins = [whole.parameters[index] for index, _ in self._cuts[group.rank]] or whole.parameters[:1]
 
@@ -43,25 +43,24 @@ class Share:
             p.detach() if has_strides(p, strides) else p.new_empty_strided(p.shape, strides).copy_(p.detach())
             for p, strides in pairs
         ]
+        flat = [dense.as_strided((dense.numel(),), (1,)) for dense in self._dense]
+        self._rows = [[flat[index][part] for index, part in cuts] for cuts in self._cuts]
 
     def _moved(self) -> list[tuple[Tensor, Tensor]]:
         pairs = zip(self._whole.parameters, self._dense, strict=True)
         return [(p, dense) for p, dense in pairs if p.data_ptr() != dense.data_ptr()]
 
-    def _row(self, rank: int) -> list[Tensor]:
-        return [self._dense[i].as_strided((self._dense[i].numel(),), (1,))[part] for i, part in self._cuts[rank]]
-
     def read(self) -> None:
         """Let `parameters` show the model's current weights."""
         if self._moved():
             self._find_memory()
-            for piece, view in zip(self.parameters.parameters, self._row(self._group.rank), strict=False):
+            for piece, view in zip(self.parameters.parameters, self._rows[self._group.rank], strict=False):
                 piece.data = view
 
     def write_back(self) -> None:
         """Give the model every rank's row. Collective. Call `read` before the row is changed."""
-        for root in range(self._group.size):
-            self.broadcast(self._row(root), root)
+        for root, row in enumerate(self._rows):
+            self.broadcast(row, root)
         for p, copy in self._moved():
             p.detach().copy_(copy)
 

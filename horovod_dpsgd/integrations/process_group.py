@@ -8,6 +8,7 @@ import torch
 from torch import distributed
 
 from horovod_dpsgd.job.connecting import connect_any
+from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
 from horovod_dpsgd.job.hardware import use_threads
 from horovod_dpsgd.job.learners import Learners
@@ -30,11 +31,11 @@ def imitate_torchrun() -> None:
     if not (torch.cuda.is_available() or other_accelerator()):
         os.environ["ACCELERATE_USE_CPU"] = "true"  # otherwise accelerate assumes that there is only one process
         os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # with "cpu:0", transformers 4 cannot load a checkpoint
-    if processes.is_elastic():
-        _start_group_of_one(learners)
-        return
     if not other_accelerator():  # this group would have no backend for it
-        learners.group.make_default()
+        learners.permanent.group.make_default()
+    if processes.is_elastic():
+        _start_group_of_learner(learners)
+        return
     if distributed.is_initialized():
         return
     host = learners.hosts[0] if learners.nodes > 1 else "127.0.0.1"
@@ -54,12 +55,13 @@ def imitate_torchrun() -> None:
     processes.at_orderly_exit(_end)
 
 
-def _start_group_of_one(learners: Learners) -> None:
-    """With such a group frameworks choose the GPU by LOCAL_RANK, and look for no other process."""
+def _start_group_of_learner(learners: Learners) -> None:
+    """With such a group frameworks choose the GPU by LOCAL_RANK, and look for no other learner."""
     os.environ |= {"LOCAL_RANK": str(learners.local_rank), "MASTER_ADDR": "127.0.0.1"}
     if not distributed.is_initialized():
         backend = "nccl" if torch.cuda.is_available() else _backend_without_nccl()
-        distributed.init_process_group(backend, store=distributed.HashStore(), rank=0, world_size=1)
+        alone = {"store": distributed.HashStore(), "rank": 0, "world_size": 1} if ranks_per_learner() == 1 else {}
+        distributed.init_process_group(backend, **alone)
         processes.at_orderly_exit(_end)
 
 

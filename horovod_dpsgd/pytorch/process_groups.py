@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from datetime import timedelta
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -55,6 +56,20 @@ def end(nccl: Any, how: str) -> None:
 
 def default_store() -> distributed.Store:
     return private(distributed_c10d, "_get_default_store", "reach the ranks of the script's process group")()
+
+
+def serve_no_store_alone() -> None:
+    """Let a process group of one rank keep its store in memory, whatever address the script gives it.
+
+    PyTorch would listen there on all interfaces, or wait for a launcher's store that is at another port.
+    """
+    module = import_module("torch.distributed.rendezvous")
+    create = private(module, "_create_c10d_store", "keep the process group of a learner off the network")
+
+    def create_store(host: str, port: int, rank: int, size: int, *args: Any, **kwargs: Any) -> Any:
+        return distributed.HashStore() if size == 1 else create(host, port, rank, size, *args, **kwargs)
+
+    vars(module)["_create_c10d_store"] = create_store
 
 
 def default_timeout() -> timedelta | None:

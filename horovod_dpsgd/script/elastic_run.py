@@ -43,11 +43,13 @@ from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.progress import progress_in
 from horovod_dpsgd.script.run import Run, stateful
 from horovod_dpsgd.script.state_sync import DECENTRALIZED
+from horovod_dpsgd.system import processes
 
 log = logging.getLogger(__name__)
 
 WHOLE, WEIGHTS, PROGRESS = "whole", "weights", "progress"  # the parts of a state that a learner can ask for
 STALE = 20  # exchanges: weights that have missed more would set the job back, and are replaced
+RELEASE_EVERY = 64  # steps between two releases of the host memory that handovers and saves have used
 NOTICE = 2  # steps from a signal to its checkpoint: a partner may have begun the next step already
 
 
@@ -219,6 +221,8 @@ class ElasticRun(Run):
         if self._membership:
             self._membership.network.note(step=self.algorithm.step)
         self._note_present()
+        if self.progress.own_steps % RELEASE_EVERY == 1 and self.algorithm.parameters.device.type != "cpu":
+            processes.release_free_memory()
 
     def _note_present(self) -> None:
         if self._membership:

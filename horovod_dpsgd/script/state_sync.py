@@ -160,7 +160,7 @@ class StateSync:
                 p.copy_(saved)
         if own_state:
             self.weights_may_differ = False
-        self._own_state = own_state
+        self._own_state = {key: value for key, value in own_state.items() if key not in ("model", "wrapped", "beside")}
         self._loaded = Loaded(self._loaded.name, True, own_state.get("saved_by"), own_state.get("step"))
         self.is_reached = False
 
@@ -189,6 +189,7 @@ class StateSync:
                     )
             algorithm.go_on(first.step or 0)
             algorithm.load_own_state(self._own_state)
+            self._own_state = {}  # an outer optimizer's is twice the model
             return True
         shares_state = any(peer.loaded for peer in everyone) and not all(
             peer.loaded and peer.saved_by is None for peer in everyone

@@ -106,6 +106,12 @@ def end_with_parent() -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
+def release_free_memory() -> None:
+    """Return the freed parts of the heap to the kernel. glibc keeps those of many tensors, such as a whole state's."""
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(0)
+
+
 @contextmanager
 def sparing_children() -> Iterator[None]:
     """Block SIGUSR1 and SIGUSR2 in this thread, and in the processes and threads that it starts inside the block.

@@ -16,7 +16,8 @@ from torch.utils.data import DataLoader
 import horovod_dpsgd as dpsgd
 
 name, folder, options = sys.argv[1], Path(sys.argv[2]), {"asynchronous": len(sys.argv) > 3}
-place, seen = dpsgd.rank(), {"samples": []}
+ranks, seen = dpsgd.size() // 2, {"samples": []}
+place, rank = divmod(dpsgd.rank(), ranks)
 torch.manual_seed(0)
 data = [{"x": x, "labels": x.sum(0, keepdim=True), "index": index} for index, x in enumerate(torch.randn(160, 4))]
 training, evaluation = data[:120], data[120:]  # 15 steps an epoch
@@ -25,7 +26,8 @@ training, evaluation = data[:120], data[120:]  # 15 steps an epoch
 class Model(torch.nn.Linear):
     def forward(self, x, labels, index):
         if torch.is_grad_enabled():
-            steer(dpsgd.init().membership.network)
+            if not rank:
+                steer(dpsgd.init().membership.network)
             seen["samples"] += index.tolist()
         return {"loss": (super().forward(x) - labels).square().mean(), "index": index}
 
@@ -46,8 +48,8 @@ def by_accelerate():
 
     accelerator = DecentralizedAccelerator(**options)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, total_iters=4 * 30)
-    loaders = DataLoader(evaluation, 16), DataLoader(training, 4, shuffle=True)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, total_iters=4 * 30 * ranks)
+    loaders = DataLoader(evaluation, 16), DataLoader(training, 4 // ranks, shuffle=True)
     _, optimizer, scheduler, heldout, loader = accelerator.prepare(model, optimizer, scheduler, *loaders)
     for _ in range(4):
         for batch in loader:
@@ -69,7 +71,8 @@ def by_trainer():
 
     make = decentralized(Trainer, **options)
     arguments = TrainingArguments(
-        folder, num_train_epochs=4, per_device_train_batch_size=2, gradient_accumulation_steps=2, learning_rate=0.1,
+        folder, num_train_epochs=4, per_device_train_batch_size=2 // ranks, gradient_accumulation_steps=2,
+        learning_rate=0.1,
         eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True, report_to="none", disable_tqdm=True,
     )  # fmt: skip
     trainer = make(model, arguments, train_dataset=training, eval_dataset=evaluation)
@@ -81,4 +84,4 @@ def by_trainer():
 
 model = Model(4, 1)
 seen["step"], seen["rate"], seen["is_main"] = {"accelerate": by_accelerate, "transformers": by_trainer}[name]()
-(folder / f"{place}.json").write_text(json.dumps(seen))
+(folder / f"{dpsgd.rank()}.json").write_text(json.dumps(seen))

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.link import Message, new_bytes
 from horovod_dpsgd.job.elastic.malformed import DECODING_ERRORS
 
 SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
@@ -20,13 +20,17 @@ DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtyp
 
 def pack(state: Any) -> Message:
     """Return a copy of `state`. Raises TypeError for anything but tensors, numbers, strings and containers of them."""
-    parts = [Message(None).payload]
-    header = _outline(state, parts)
-    return Message(header, torch.cat(parts))
+    tensors: list[Tensor] = []
+    header = _outline(state, tensors)
+    sizes = [t.numel() * t.itemsize for t in tensors]
+    payload = new_bytes(sum(sizes))
+    for part, t in zip(payload.split(sizes), tensors, strict=True):  # one by one, or a whole model would be held twice
+        part.copy_(t.to_dense().contiguous().view(-1).view(torch.uint8))
+    return Message(header, payload)
 
 
-def _outline(value: Any, parts: list[Tensor]) -> Any:
-    """Return what JSON can hold of `value`, and append the bytes of its tensors to `parts`."""
+def _outline(value: Any, tensors: list[Tensor]) -> Any:
+    """Return what JSON can hold of `value`, and append its tensors to `tensors`."""
     if isinstance(value, np.generic):
         value = value.item()
     if value is None or isinstance(value, int | float | str):
@@ -34,11 +38,11 @@ def _outline(value: Any, parts: list[Tensor]) -> Any:
     if isinstance(value, torch.dtype):
         return ["dtype", str(value)]
     if isinstance(value, Tensor):
-        parts.append(value.detach().to_dense().cpu().contiguous().view(-1).view(torch.uint8))
+        tensors.append(value.detach())
         return ["tensor", [str(value.dtype), value.shape]]
     for name, kind in (SEQUENCES | MAPPINGS).items():
         if isinstance(value, kind):
-            return [name, [_outline(item, parts) for item in (value.items() if name in MAPPINGS else value)]]
+            return [name, [_outline(item, tensors) for item in (value.items() if name in MAPPINGS else value)]]
     raise TypeError(f"a state with a {type(value).__name__} cannot be handed over: use tensors, numbers or strings")
 
 
@@ -47,27 +51,27 @@ def unpack(message: Message) -> Any:
 
     Raises ValueError for a message that `pack` has not made. Its tensors never take more memory than its payload.
     """
-    rest = message.payload
-
-    def value_of(outline: Any) -> Any:
-        nonlocal rest
-        if not isinstance(outline, list):
-            return outline
-        name, content = outline
-        if name == "dtype":
-            return DTYPES[content]
-        if name == "tensor":
-            dtype, shape = DTYPES[content[0]], torch.Size(content[1])
-            size = math.prod(shape) * dtype.itemsize
-            part, rest = rest.split([size, len(rest) - size])
-            return part.clone().view(dtype).view(shape)
-        items = map(value_of, content)
-        return MAPPINGS[name](dict(items)) if name in MAPPINGS else SEQUENCES[name](items)
-
+    rest = [message.payload]
     try:
-        state = value_of(message.header)
+        state = _value_of(message.header, rest)
     except DECODING_ERRORS as error:
         raise ValueError(f"a learner has sent a malformed state: {error!r:.200}") from error
-    if len(rest):
-        raise ValueError(f"a learner has sent a state with {len(rest)} bytes too many")
+    if len(rest[0]):
+        raise ValueError(f"a learner has sent a state with {len(rest[0])} bytes too many")
     return state
+
+
+def _value_of(outline: Any, rest: list[Tensor]) -> Any:
+    """Invert `_outline`. rest: holds the bytes that no tensor has taken yet."""
+    if not isinstance(outline, list):
+        return outline
+    name, content = outline
+    if name == "dtype":
+        return DTYPES[content]
+    if name == "tensor":
+        dtype, shape = DTYPES[content[0]], torch.Size(content[1])
+        size = math.prod(shape) * dtype.itemsize
+        part, rest[0] = rest[0].split([size, len(rest[0]) - size])
+        return part.clone().view(dtype).view(shape)
+    items = (_value_of(item, rest) for item in content)
+    return MAPPINGS[name](dict(items)) if name in MAPPINGS else SEQUENCES[name](items)
