@@ -10,13 +10,13 @@ PROGRAM = PROGRAMS / "several_ranks.py"
 
 @pytest.mark.mpi
 def test_learners_of_two_ranks_train_by_equation_2(torchrun, soak):
-    assert torchrun(6 if soak else 4, PROGRAM).stdout.count("passed") == 17
+    assert torchrun(6 if soak else 4, PROGRAM).stdout.count("passed") == 18
 
 
 @pytest.mark.mpi
 def test_they_do_under_mpirun_and_with_a_learner_that_has_no_partner(mpirun, soak):
     checks = () if soak else ("one_learner", "uneven")
-    assert mpirun(6, PROGRAM, *checks).stdout.count("passed") == (len(checks) or 17)
+    assert mpirun(6, PROGRAM, *checks).stdout.count("passed") == (len(checks) or 18)
 
 
 @pytest.mark.mpi

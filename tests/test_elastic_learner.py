@@ -125,7 +125,9 @@ if {when!r} == "before":
 import horovod_dpsgd as dpsgd
 model = torch.nn.Linear(4, 1)
 dpsgd.init()
-if {when!r} == "after":
+if {when!r} == "at its own port":
+    os.environ["MASTER_PORT"] = "12355"
+if {when!r} in ("after", "at its own port"):
     distributed.init_process_group("gloo")
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model)
 model(torch.ones(4)).backward()
@@ -138,7 +140,7 @@ with optimizer.averaged():
 """
 
 
-@pytest.mark.parametrize(("ranks", "when"), [(1, "before"), (1, "never"), (2, "after"), (2, "never")])
+@pytest.mark.parametrize(("ranks", "when"), [(1, "before"), (1, "at its own port"), (2, "after"), (2, "never")])
 def test_a_job_on_one_host_listens_only_on_the_loopback_interface(tmp_path, loaded_python, ranks, when):
     cluster = {"GLOO_SOCKET_IFNAME": "cluster0", "NCCL_SOCKET_IFNAME": "cluster0", "NCCL_COMM_ID": "cluster:1"}
     options = f"--learners 1 --ranks-per-learner {ranks} --max-restarts 0"

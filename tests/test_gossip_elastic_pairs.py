@@ -14,7 +14,9 @@ from simulated_pairs import COUNTERS, NUMEL, Job, learner_of_one_rank, published
 from horovod_dpsgd.gossip import elastic_pairs
 from horovod_dpsgd.gossip.codec import CopyCodec
 from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
+from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.gossip.pair_coding import LinkRate, PairCoding
+from horovod_dpsgd.gossip.pending import Corrections
 from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.link import Message
@@ -177,6 +179,33 @@ def test_auto_does_not_take_the_burst_of_a_rate_limiter_for_its_rate(burst):
         link.note(2 * size, trips[-1])
         credit, size = min(burst, max(0, credit - size) + 0.2 * 1e6), int(link.message_bytes(0.1))
     assert statistics.mean(trips) < 0.1 and sum(trip > 0.2 for trip in trips) < 50
+
+
+def test_auto_counts_the_hosts_time_as_part_of_the_link():
+    link = LinkRate()
+    link.note(0, 0.001)
+    link.note(10**9, 0.101)
+    unlimited = link.message_bytes(1)
+    link.note_coding(is_share=False, seconds_per_byte=1e-8)
+    assert link.message_bytes(1) == unlimited and 0.5 < 1e-8 * link.message_bytes(1, is_share=False) < 1
+
+
+def test_corrections_are_kept_as_shares_and_the_codec_reads_them_with_the_weights():
+    weights, wanted = torch.zeros(NUMEL), torch.zeros(NUMEL)
+    parameters = FlatParameters(torch.nn.Module(), [weights])
+    codec, corrections = ModuloCodec(parameters, 64, Matching(2), [0]), Corrections(parameters)
+    direct, count = codec.chunks, len(codec.chunks)
+    corrections.defer(codec)
+    for number, first in enumerate([0, 1, 8, 2, 14, 5, 9]):  # shares overlap, and the fifth exceeds half of the weights
+        share = slice(first * count // 16, (first + 2) * count // 16)
+        rows = torch.randn(count // 8, direct.length)
+        codec.chunks.add([weights], share, rows, 0.5)
+        direct.add([wanted], share, rows, 0.5)
+        read = slice(1, count)
+        torch.testing.assert_close(codec.chunks.read([weights], read), direct.read([wanted], read))
+        assert (corrections._whole is None) == (number < 4) and not weights.any()
+    corrections.move_to([weights])
+    torch.testing.assert_close(weights, wanted)
 
 
 def test_status_shows_the_rates_of_links():

@@ -84,7 +84,7 @@ def test_unsharded_learners_train_by_equation_2(loaded_python, tmp_path, wrapper
 @pytest.mark.parametrize("asynchronous", [True, False], ids=["asynchronous", "synchronous"])
 @pytest.mark.parametrize("wrapper", ["ddp", pytest.param("fsdp", marks=needs_fsdp)])
 def test_ranks_agree_through_a_death_and_a_preemption(loaded_python, tmp_path, soak, wrapper, asynchronous):
-    if not soak and (wrapper, asynchronous) != ("fsdp", True):
+    if not soak and (wrapper, asynchronous) not in (("fsdp", True), ("ddp", False)):
         pytest.skip("the other combinations are for --soak")
     keywords = {"asynchronous": asynchronous, "compression": 4, "rescale_updates": True}
     done, everyone = train(loaded_python, 2, 2, tmp_path, wrapper, 0, **keywords)
@@ -94,12 +94,14 @@ def test_ranks_agree_through_a_death_and_a_preemption(loaded_python, tmp_path, s
         first, second = ((tmp_path / f"{leader + k}-{life}.steps").read_text().splitlines() for k in (0, 1))
         assert len(second) >= 12 and first[: len(second)] == second[: len(first)]
     assert everyone[2]["first_step"] == everyone[3]["first_step"] > 12
+    assert [seen["owner"] for seen in everyone[2:]] == [0, 1], "each rank has its counterpart's state"
     assert torch.equal(everyone[2]["moments"], everyone[3]["moments"])
     assert all(torch.equal(seen["mean"], everyone[0]["mean"]) and seen["loss"] < 0.01 for seen in everyone)
 
 
-def test_what_scripts_do_between_steps(loaded_python):
-    assert run(command(loaded_python, 2, 2, PROGRAMS / "elastic_ranks_calls.py"), HUNG, 0).stdout == "passed\n" * 4
+def test_what_scripts_do_between_steps(loaded_python, tmp_path):
+    done = run(command(loaded_python, 2, 2, PROGRAMS / "elastic_ranks_calls.py", tmp_path), HUNG, 0)
+    assert done.stdout == "passed\n" * 4 and done.stderr.count("learners drift apart in base:") == 1
 
 
 def test_a_sampler_that_has_asked_the_process_group_is_an_error(loaded_python, tmp_path):

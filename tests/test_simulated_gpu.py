@@ -2,6 +2,7 @@
 
 import json
 import re
+import runpy
 
 import pytest
 import simulated_gpu
@@ -103,3 +104,21 @@ def test_a_script_does_not_import_the_simulators_module_as_kernels(loaded_python
 def test_an_elastic_job_follows_the_equation(loaded_python):
     command = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners", "2", str(KERNELS), str(SCENES[-1]), "plain"]
     assert run(command, HUNG, 0).stdout.count("ended") == 2
+
+
+def elastic(python, ranks, *words):
+    options = f"--learners 2 --ranks-per-learner {ranks} --max-restarts 0".split()
+    return run([python, "-m", "horovod_dpsgd.elastic", *options, *map(str, words)], HUNG, 0)
+
+
+def test_asynchronous_learners_of_two_ranks_keep_their_mean_and_approach_it(loaded_python):
+    done = elastic(loaded_python, 2, KERNELS, "-m", "horovod_dpsgd.doctor", "--asynchronous", "--model-size", "1KB")
+    assert re.search(r"ok .* on cuda", done.stdout) and "is aborted" not in done.stderr
+
+
+@pytest.mark.parametrize("mode", ["64, asynchronous", "64, two ranks", "64, FSDP2, asynchronous"])
+def test_only_messages_reach_the_host_in_an_elastic_step(loaded_python, mode):
+    program = runpy.run_path(str(path := PROGRAMS / "gpu/elastic_costs.py"))
+    done = elastic(loaded_python, program["MODES"][mode][0], path, mode, "--size=tiny", "--seconds=0.1", "--steps=5")
+    for costs in program["by_learner"](done.stdout):
+        assert 0 < costs["to_host"] <= 0.05 and costs["waits"] <= 4, costs

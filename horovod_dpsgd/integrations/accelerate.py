@@ -28,6 +28,7 @@ from accelerate.utils import DistributedType
 from torch import nn
 from torch.utils.data import SequentialSampler
 
+from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.elastic_accelerate import TrainingLoader, isolate
 from horovod_dpsgd.integrations.elastic_saving import numbered_folders, save_state_atomically
@@ -36,7 +37,7 @@ from horovod_dpsgd.integrations.resuming import load_own
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
-from horovod_dpsgd.script.validation import check_arguments
+from horovod_dpsgd.script.validation import LocalUpdates, check_arguments
 from horovod_dpsgd.system import processes
 from horovod_dpsgd.system.checkpoint_files import write_state
 
@@ -159,6 +160,8 @@ class DecentralizedAccelerator(Accelerator):
         optimizer.load_state_dict(optimizer.state_dict())  # moves its state to the device of the model
         wrapped = DecentralizedOptimizer(optimizer, model, **self.options)
         wrapped.participant.checks.partners.rates_may_differ = self.scaler is not None  # overflows differ
+        if self._is_elastic:  # its checkpoints hold only rank 0's state, so no rank may have a part of its own
+            wrapped._updates = LocalUpdates(optimizer, is_trusted=is_of_pytorch(optimizer))
         wrapped.register_state(*filter(None, [self.scaler]))
         self.mean.optimizers.append(wrapped)
         prepared = super().prepare_optimizer(wrapped, device_placement=False)

@@ -38,6 +38,18 @@ def moments(optimizer):
     return whole(optimizer.state[p]["exp_avg"] for p in optimizer.param_groups[0]["params"])
 
 
+class Owner:
+    """A registered object whose state differs between the ranks of a learner."""
+
+    rank = None
+
+    def state_dict(self):
+        return {"rank": self.rank}
+
+    def load_state_dict(self, state):
+        self.rank = state["rank"]
+
+
 def main(folder, wrapper, epochs, keywords):
     if wrapper != "plain":
         dist.init_process_group("gloo")
@@ -55,13 +67,14 @@ def main(folder, wrapper, epochs, keywords):
         trained = nn.parallel.DistributedDataParallel(model)
     optimizer = dpsgd.DecentralizedOptimizer(optimizer_of(model), model, **keywords)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 100 / (100 + step))
-    optimizer.register_state(scheduler, average)
+    optimizer.register_state(scheduler, average, owner := Owner())
     place = {} if wrapper == "forgetful" else {"num_replicas": dpsgd.size(), "rank": dpsgd.rank()}
     loader = DataLoader(data, BATCH, sampler=DistributedSampler(data, shuffle=False, **place))
     life = len(list(folder.glob(f"{dpsgd.rank()}-*.steps")))
     name, seen = folder / f"{dpsgd.rank()}-{life}", {}
     with name.with_suffix(".steps").open("w", buffering=1) as steps, optimizer.checkpointing(folder / "saved", 10**6):
-        seen["first_step"] = optimizer.steps_taken
+        seen["first_step"], seen["owner"] = optimizer.steps_taken, owner.rank
+        owner.rank = dpsgd.rank()
         seen["moments"] = moments(optimizer) if optimizer.state else None
         seen["first_weights"], seen["first_average"] = whole(model.parameters()), whole(average.parameters())
         taken = 0

@@ -1,6 +1,7 @@
 """What scripts do between steps, in an elastic job of two learners with two ranks under DDP."""
 
 import copy
+import sys
 
 import pytest
 import torch
@@ -47,6 +48,7 @@ torch.manual_seed(rank)
 model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), checkpoint_wrapper(nn.Linear(3, 3)), nn.Linear(3, 3))
 model[3].weight = model[0].weight
 model[3].bias.requires_grad_(False)
+model.base = nn.Parameter(torch.zeros(16), requires_grad=False)
 trained = nn.parallel.DistributedDataParallel(model)
 plain = torch.optim.Adam(model.parameters(), torch.tensor(0.01))
 optimizer = Counting(plain, trained, local_steps=2, outer_lr=0.7, ranks_per_learner=2)
@@ -92,6 +94,20 @@ optimizer.load_state_dict(saved[0])
 assert torch.equal(weights(), own) and torch.equal(plain.state[model[0].bias]["exp_avg"], moments)
 step()
 assert optimizer.steps_taken == 10
+
+# What differs between ranks stays with its rank: a part of the optimizer's state, and the position in a stream
+plain.state[model[0].bias]["rows"], seen = torch.tensor([rank % 2.0]), []
+with optimizer.checkpointing(sys.argv[1], every=1000):
+    for _, batches in optimizer.epochs(1, range(100 if rank % 2 else 20), steps=130):
+        for batch in batches:
+            step()
+            seen.append(batch)
+            model.base += place * len(seen) ** 2 * 1e-3  # as if an adapter were merged into it
+assert set(seen) == set(range(100 if rank % 2 else 20))
+plain.state[model[0].bias]["rows"] += 5
+with optimizer.checkpointing(sys.argv[1], every=1000):
+    assert plain.state[model[0].bias]["rows"] == rank % 2
+    step()
 
 with pytest.raises(CallError, match=r"rank 0 is in step\(\), rank 1 is in consensus_distance\(\)"):
     optimizer.consensus_distance() if rank % 2 else optimizer.step()

@@ -15,15 +15,15 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 folder, sys.argv, updates = Path(sys.argv[1]), sys.argv[2:], itertools.count(1)
 killed, back = folder / "killed", folder / "back"
-is_victim, is_restarted = os.environ["DPSGD_PLACE"] == os.environ["RANK"] == "1", killed.exists()
+is_restarted = killed.exists()
 
 
 def after_update(optimizer, *_):
-    if not any(hasattr(p, "placements") for p in optimizer.state):  # a trial of `rescale_updates`
+    if not (learners := sys.modules["horovod_dpsgd"].init()).leader.stage:  # a trial of `rescale_updates`
         return
     if is_restarted:
         back.touch()
-    elif is_victim and next(updates) == 30:
+    elif learners.rank == 3 and next(updates) == 30:
         killed.touch()
         os.kill(os.getpid(), signal.SIGKILL)
     deadline = time.monotonic() + 2

@@ -150,6 +150,23 @@ def equation():
         check(model, optimizer, wanted)
 
 
+def passes_of_one_rank():
+    """Nothing is all-reduced inside `no_sync()`, nor in a pass through `module`, so ranks may differ in these."""
+    for around in (DDP, lambda model: model):
+        optimizer = wrap(model := around(Network()))
+        for step in range(STEPS):
+            if RANK == 0 and around is DDP:  # a saliency map
+                loss_of(model.module, step, RANK).backward()
+            optimizer.zero_grad()
+            with (model if around is DDP else optimizer).no_sync():
+                for _ in range(RANK + 1):
+                    (loss_of(model, step, RANK, 1) / (RANK + 1)).backward()
+            loss_of(model, step, RANK).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            optimizer.step()
+        check(model, optimizer, reference(parts=2))
+
+
 def ddp_before_and_after():
     """DDP may be put around the model later. Copies of it, and the model after close(), average over all ranks."""
     optimizer = wrap(inner := Network())
@@ -387,8 +404,9 @@ def recipe():
 
 
 CHECKS = (
-    one_learner, equation, ddp_before_and_after, options, compressed, observed_share, rescaled, overflow, skipped,
-    uneven, unusual_gradients, sparse_and_unfrozen, resumed, checkpointed, loaded_on_rank_0, errors, recipe,
+    one_learner, equation, passes_of_one_rank, ddp_before_and_after, options, compressed, observed_share, rescaled,
+    overflow, skipped, uneven, unusual_gradients, sparse_and_unfrozen, resumed, checkpointed, loaded_on_rank_0, errors,
+    recipe,
 )  # fmt: skip
 for each in CHECKS:
     if each.__name__ in sys.argv[1:] or not sys.argv[1:]:

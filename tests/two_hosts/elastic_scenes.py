@@ -66,8 +66,20 @@ def example(job, hosts):
     print(job.log)
 
 
+def fine_tune(job, steps):
+    """Trainer on two hosts of two ranks each, asynchronous and compressed, through the death of a rank."""
+    (text := job.folder / "text").write_text("".join(f"Whale {number} sails north. " for number in range(300)))
+    options = [f"--steps={steps}", "--block-size=8", f"--output={job.folder}", "--asynchronous", "--compression=64"]
+    job.script = lambda: ["tests/programs/elastic_victim.py", job.folder, "examples/fine_tune.py", text, *options]
+    for before in [], host2():
+        job.start(*MEET, "--places", 2, "--learners", 1, "--ranks-per-learner", 2, "--min-learners", 2, before=before)
+    assert [command.wait(5 * PATIENCE) for command in job.commands] == [0, 0], job.log
+    assert (job.folder / "back").exists() and (job.folder / "adapter_model.safetensors").exists(), job.log
+    print(job.log)
+
+
 if __name__ == "__main__":
     assert os.uname().nodename == "host1", "this changes the network: it is for emulated hosts only"
     os.environ["DPSGD_SECRET"] = os.urandom(16).hex()  # so that the links between the hosts are encrypted
     with Job(*sys.argv[2:4]) as job:
-        {"cut": cut, "example": example}[sys.argv[1]](job, int(sys.argv[4]))
+        {"cut": cut, "example": example, "fine_tune": fine_tune}[sys.argv[1]](job, int(sys.argv[4]))

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from conftest import HUNG, REPOSITORY
+from hub import weights_or_skip
 
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 
@@ -31,3 +32,12 @@ def test_the_example_learns_while_its_learners_are_killed(tmp_path, soak, hosts)
         pytest.skip("takes minutes, as each new learner loads PyTorch: run it by --soak")
     (accuracy,) = re.findall(r"accuracy (\S+) %", scene("example", sys.executable, tmp_path, hosts))
     assert float(accuracy) > 96
+
+
+@pytest.mark.slow
+def test_the_example_of_fine_tuning_trains_through_the_death_of_a_rank(tmp_path):
+    weights_or_skip("distilbert/distilgpt2")
+    printed = scene("fine_tune", sys.executable, tmp_path, 150)
+    assert printed.count("ended by signal 9: a new learner starts") == 1
+    ((before, after),) = re.findall(r"held-out loss (\S+) before, (\S+) after", printed)
+    assert float(after) < float(before) - 1

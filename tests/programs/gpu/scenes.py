@@ -100,7 +100,7 @@ def ddp() -> None:
 
 
 def sharded() -> None:
-    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
     mesh = dist.init_device_mesh("cuda", (2, 2), mesh_dim_names=("replicate", "shard"))
     model = fully_shard(Product().cuda(), mesh=mesh["shard"])
@@ -110,6 +110,11 @@ def sharded() -> None:
     check(model.first.full_tensor(), wanted[RANK // 2])
     with optimizer.averaged():
         check(model.first.full_tensor(), wanted.mean(0))
+    offloaded = fully_shard(Product(), mesh=mesh["shard"], offload_policy=CPUOffloadPolicy())
+    with wrap(offloaded, mesh=mesh["replicate"]).checkpointing(FOLDER / "offloaded", every=1):
+        pass  # saving gathers shards that are in host memory, by NCCL
+    if RANK == 0:
+        assert torch.equal(torch.load(max((FOLDER / "offloaded").glob("*.pt")))["model"]["first"], Product().first)
     dist.destroy_process_group()  # and no close()
 
 
