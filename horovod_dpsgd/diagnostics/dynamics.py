@@ -21,14 +21,14 @@ approximate it.
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
 
 from torch import Tensor
 
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.diagnostics.derivatives import Product, gradient, hessian_product, same_draws, twice_differentiable
-from horovod_dpsgd.diagnostics.intervals import Estimate, Mean, SampleMean, jackknife
+from horovod_dpsgd.diagnostics.intervals import Mean, SampleMean, jackknife
 from horovod_dpsgd.job.learners import Learners
 
 Batch = tuple[Tensor, ...]
@@ -64,13 +64,11 @@ def measure(
         return gradient(parameters, loss(part)).double()
 
     w_j = parameters.gather().double()
-    with same_draws(parameters):
-        g_j = _mean(parts, own_gradient)
+    g_j = _mean(algorithm, parts, own_gradient)
     g_a = learners.mean(g_j)
     with algorithm.averaged():
         w_a = parameters.gather().double()
-        with same_draws(parameters):
-            g_at_mean = learners.mean(_mean(parts, own_gradient))
+        g_at_mean = learners.mean(_mean(algorithm, parts, own_gradient))
         loss_mean, gradient_mean = _loss_and_gradient(algorithm, loss, train_shard, sampled)
 
         def quantities(g: Mean) -> dict[str, float]:
@@ -82,10 +80,12 @@ def measure(
                 "full_gradient_norm": math.sqrt(g.square) if g.square >= 0 else math.nan,
             }
 
-        measured = _estimated(gradient_mean, quantities, learners, sampled)
-        measured |= _estimated(loss_mean, lambda mean: {"full_loss": float(mean.vector)}, learners, sampled)
+        measured = _estimated(gradient_mean, quantities)
+        measured |= _estimated(loss_mean, lambda mean: {"full_loss": float(mean.vector)})
         if hessian:
-            measured |= _expansion(algorithm, loss, parts, train_shard, w_j - w_a, lr, sampled)
+            own_product = _mean(algorithm, parts, lambda part: _hessian(algorithm, loss, part)(w_j - w_a).double())
+            measured["noise_2_first_order"] = lr**2 * float(learners.mean(own_product).square().sum())
+            measured |= _equation_5(algorithm, loss, train_shard, w_j - w_a, lr, sampled)
     deviation = learners.mean_of(float((w_j - w_a).square().sum()))
     squares = learners.mean_of(float(g_j.square().sum()))
     return measured | {
@@ -123,30 +123,29 @@ def diversity(mean_square: float, g_a: Tensor, size: int) -> float:
     return mean_square / square
 
 
-def _mean(parts: Sequence[Batch], vector_of: Callable[[Batch], Tensor]) -> Tensor:
-    total = vector_of(parts[0])
-    for part in parts[1:]:
-        total += vector_of(part)
+def _mean(algorithm: Algorithm, parts: Sequence[Batch], vector_of: Callable[[Batch], Tensor]) -> Tensor:
+    """Return the mean over the parts of this step's batch, with the random numbers that the step will draw."""
+    with same_draws(algorithm.parameters):
+        total = vector_of(parts[0])
+        for part in parts[1:]:
+            total += vector_of(part)
     return total / len(parts)
 
 
-def _estimated(
-    mean: SampleMean, quantities: Callable[[Mean], dict[str, float]], learners: Learners, sampled: bool
-) -> dict[str, float]:
+def _estimated(mean: SampleMean, quantities: Callable[[Mean], dict[str, float]]) -> dict[str, float]:
     """Return the quantities that depend on a mean, with confidence intervals if it is the mean of a sample."""
     numbers = quantities(mean.gather())
-    if not sampled:
-        return numbers
     groups = [list(quantities(rest).values()) for rest in mean.without_each_group()]
+    return _with_intervals(numbers, groups, mean.learners) if mean.sampled else numbers
+
+
+def _with_intervals(numbers: dict[str, float], groups: list[list[float]], learners: Learners) -> dict[str, float]:
+    """Add NAME_low and NAME_high. groups: the same numbers without each of this learner's groups. Collective."""
     estimates = jackknife(list(numbers.values()), list(chain.from_iterable(learners.gather(groups))))
-    return _with_intervals(dict(zip(numbers, estimates, strict=True)))
-
-
-def _with_intervals(estimates: dict[str, Estimate]) -> dict[str, float]:
-    flat = {name: estimate.value for name, estimate in estimates.items()}
-    for name, estimate in estimates.items():
-        flat |= {f"{name}_low": estimate.low, f"{name}_high": estimate.high}
-    return flat
+    intervals: dict[str, float] = {}
+    for name, estimate in zip(numbers, estimates, strict=True):
+        intervals |= {f"{name}_low": estimate.low, f"{name}_high": estimate.high}
+    return numbers | intervals
 
 
 def _loss_and_gradient(
@@ -165,70 +164,31 @@ def _loss_and_gradient(
     return losses, gradients
 
 
-def _expansion(
-    algorithm: Algorithm,
-    loss: Loss,
-    parts: Sequence[Batch],
-    train_shard: Iterable[Batch],
-    own_deviation: Tensor,
-    lr: float,
-    sampled: bool,
+def _equation_5(
+    algorithm: Algorithm, loss: Loss, train_shard: Iterable[Batch], own_deviation: Tensor, lr: float, sampled: bool
 ) -> dict[str, float]:
-    """Return both approximations of Delta(2): the right side of eq. 5, and the first order. The model must be at w_a.
-
-    own_deviation: w_j - w_a of this learner j.
-    """
+    """Return the right side of eq. 5. The model must be at w_a. own_deviation: w_j - w_a of this learner j."""
     learners, parameters = algorithm.learners, algorithm.parameters
-    with same_draws(parameters):
-        first_order = learners.mean(
-            _mean(parts, lambda part: _batch_hessian(algorithm, loss, part)(own_deviation).double())
-        )
-    hessian = _training_hessian(algorithm, loss, train_shard, sampled)
-    squares = [_squared_norms(hessian(deviation), sampled) for deviation in _deviations(own_deviation, learners)]
-    factor = lr**2 / learners.size**2
-    eq_5, *without_each_group = (factor * sum(of_learners) for of_learners in zip(*squares, strict=True))
-    numbers = {"noise_2_first_order": lr**2 * float(first_order.square().sum())}
-    if not sampled:
-        return numbers | {"noise_2_hessian": eq_5}
-    groups = chain.from_iterable(learners.gather([[value] for value in without_each_group]))
-    return numbers | _with_intervals({"noise_2_hessian": jackknife([eq_5], list(groups))[0]})
-
-
-def _batch_hessian(algorithm: Algorithm, loss: Loss, batch: Batch) -> Product:
-    """Return v -> H v for the Hessian H of one batch, at the model's current weights."""
-    with twice_differentiable():
-        return hessian_product(algorithm.parameters, loss(batch))
-
-
-def _training_hessian(
-    algorithm: Algorithm, loss: Loss, train_shard: Iterable[Batch], sampled: bool
-) -> Callable[[Tensor], SampleMean]:
-    """Return v -> H v for the Hessian H of the training set, at the model's current weights."""
-    parameters = algorithm.parameters
     first, *more = islice(train_shard, 2)
     with same_draws(parameters):
-        single = None if more else _batch_hessian(algorithm, loss, first)  # the graph of one batch fits into memory
-
-    def product(vector: Tensor) -> SampleMean:
-        mean = SampleMean(algorithm.learners, parameters.numel, parameters.device, sampled)
-        with same_draws(parameters):
-            for batch in train_shard:
-                hessian = single or _batch_hessian(algorithm, loss, batch)
-                mean.add(hessian(vector).double(), len(batch[0]))
-        return mean
-
-    return product
-
-
-def _squared_norms(mean: SampleMean, sampled: bool) -> list[float]:
-    """Return the squared norm of a mean and, for a sample, those without each of this learner's groups. Collective."""
-    whole = mean.gather().square
-    return [whole, *(rest.square for rest in mean.without_each_group())] if sampled else [whole]
-
-
-def _deviations(own_deviation: Tensor, learners: Learners) -> Iterator[Tensor]:
-    """Yield w_j - w_a of each learner j in turn, on all learners. Collective."""
+        single = None if more else _hessian(algorithm, loss, first)  # the graph of one batch fits into memory
+    squares = []  # |H (w_j - w_a)|^2 of each learner j: on all samples, then without each of this learner's groups
     for rank in range(learners.size):
         deviation = own_deviation.clone()
         learners.broadcast_(deviation, rank)
-        yield deviation
+        product = SampleMean(learners, parameters.numel, parameters.device, sampled)
+        with same_draws(parameters):
+            for batch in train_shard:
+                hessian = single or _hessian(algorithm, loss, batch)
+                product.add(hessian(deviation).double(), len(batch[0]))
+        squares.append([product.gather().square, *(rest.square for rest in product.without_each_group())])
+    factor = lr**2 / learners.size**2
+    eq_5, *without_each_group = (factor * sum(of_learners) for of_learners in zip(*squares, strict=True))
+    numbers = {"noise_2_hessian": eq_5}
+    return _with_intervals(numbers, [[value] for value in without_each_group], learners) if sampled else numbers
+
+
+def _hessian(algorithm: Algorithm, loss: Loss, batch: Batch) -> Product:
+    """Return v -> H v for the Hessian H of one batch, at the model's current weights."""
+    with twice_differentiable():
+        return hessian_product(algorithm.parameters, loss(batch))

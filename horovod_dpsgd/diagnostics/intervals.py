@@ -45,12 +45,12 @@ class SampleMean:
     """The mean of a vector [numel] over the samples of all learners, in float64, and the means without one group.
 
     sampled: the samples are only a part of the training set. Each learner then adds vectors to its groups in turn, and
-    keeps a sum for each group.
+    keeps a sum for each group. Otherwise there is one sum, and no group to leave out.
     """
 
     def __init__(self, learners: Learners, numel: int, device: torch.device, sampled: bool) -> None:
         groups = groups_per_learner(learners.size) if sampled else 1
-        self._learners, self._sampled, self._added = learners, sampled, 0
+        self.learners, self.sampled, self._added = learners, sampled, 0
         self._sums = torch.zeros(groups, numel, dtype=torch.float64, device=device)
         self._samples = torch.zeros(groups, dtype=torch.float64)
 
@@ -63,22 +63,22 @@ class SampleMean:
 
     def gather(self) -> Mean:
         """Return the mean over all learners' samples. Collective."""
-        self._total = self._learners.sum(self._sums.sum(0))
+        self._total = self.learners.sum(self._sums.sum(0))
         # For each group: its number of samples, this number squared, and the squared norm of its sum
         self._moments = torch.stack([self._samples, self._samples**2, self._sums.square().sum(1).cpu()])
-        self._total_moments = self._learners.sum(self._moments.sum(1))
+        self._total_moments = self.learners.sum(self._moments.sum(1))
         return self._mean(self._total, self._total_moments)
 
     def without_each_group(self) -> Iterator[Mean]:
         """Yield, for each group of this learner that has samples, the mean over all other groups of all learners."""
-        for group in range(min(self._added, len(self._sums))):
+        for group in range(min(self._added, len(self._sums)) if self.sampled else 0):
             yield self._mean(self._total - self._sums[group], self._total_moments - self._moments[:, group])
 
     def _mean(self, total: Tensor, moments: Tensor) -> Mean:
         """Return the mean from the sum over groups of their vectors, `total`, and of their `moments`."""
         samples, samples_squared, squares = moments.tolist()
         vector = total / samples
-        if not self._sampled:
+        if not self.sampled:
             return Mean(vector, float(vector @ vector))
         pairs = samples**2 - samples_squared
         return Mean(vector, (float(total @ total) - squares) / pairs if pairs else math.nan)
