@@ -27,7 +27,7 @@ def test_learners_of_slurm_meet_at_the_first_host_or_where_the_user_says(nodes, 
 def test_variables_of_mpi_count_only_if_mpi_connects_all(monkeypatch, mpi):
     for name, value in {"PMIX_RANK": 0, "RANK": 0, "WORLD_SIZE": 2, "MASTER_ADDR": "a", "MASTER_PORT": 7}.items():
         monkeypatch.setenv(name, str(value))
-    monkeypatch.setattr(find, "_by_mpi", mock.Mock(side_effect=[mpi]))
+    monkeypatch.setattr(find.mpi, "everyone", mock.Mock(side_effect=[mpi]))
     monkeypatch.setattr(torch_distributed, "everyone", lambda: "PyTorch")
     assert find.find() == (mpi if getattr(mpi, "size", 0) == 2 else "PyTorch")
 

@@ -17,6 +17,7 @@ import re
 from collections.abc import Mapping
 
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.groups.group import Group
 from horovod_dpsgd.system import processes
@@ -36,15 +37,9 @@ def find() -> Group:
     if reason := processes.why_alone():
         raise MachineError(reason)
     try:
-        return _by_mpi()
+        return mpi.everyone()
     except MachineError:  # a single learner needs no MPI
         return Alone()
-
-
-def _by_mpi() -> Group:
-    from horovod_dpsgd.job.groups import mpi
-
-    return mpi.everyone()
 
 
 def _launched_by_mpi() -> Group | None:
@@ -53,7 +48,7 @@ def _launched_by_mpi() -> Group | None:
     if by_pytorch and multiprocessing.parent_process() is not None:
         return None  # the variables are those of the parent
     try:
-        group = _by_mpi()
+        group = mpi.everyone()
     except MachineError:
         if _has_rendezvous():
             return None
