@@ -24,7 +24,7 @@ from benchmarks.comparison.plan import OF_TORCHFT, Run, planned, reference
 from benchmarks.comparison.runs import measure_all
 from benchmarks.elastic.report import report
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.terminal.command_line import OneLineParser, count
+from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 
 METHODS = {
     "deaths": ["elastic", "ddp", "torchft"],
@@ -62,12 +62,10 @@ def main() -> None:
     parser.add_argument("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")
     parser.add_argument("--seconds", type=count, metavar="N", help="of a run (default: 90, and 5 for cost)")
     args = parser.parse_args()
-    try:
+    with exit_on_user_error(parser.prog):
         if args.what != "report":
             measure(args)
         print(report(args.output))
-    except UserError as error:
-        parser.error(str(error))
 
 
 if __name__ == "__main__":

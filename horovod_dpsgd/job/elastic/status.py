@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from horovod_dpsgd.errors import MachineError, UserError
+from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import options
 from horovod_dpsgd.job.elastic.connection import Connection, connect
 from horovod_dpsgd.job.elastic.handshake import HANDSHAKE_TIMEOUT, Handshake
-from horovod_dpsgd.terminal.command_line import OneLineParser, complain
+from horovod_dpsgd.terminal.command_line import OneLineParser, complain, exit_on_user_error
 
 PROGRAM = "horovod-dpsgd status"
 COLUMNS = ("place", "host", "address", "stage", "step", "steps_per_second", "waits_for")
@@ -70,10 +70,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--secret-file", type=Path, metavar="FILE", help="default: the secret is DPSGD_SECRET")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     args = parser.parse_args(argv)
-    try:
+    with exit_on_user_error(PROGRAM):
         secret = options.read_secret(args.secret_file)
-    except UserError as error:
-        parser.error(str(error))
     try:
         report = asyncio.run(ask(args.meet, secret))
     except MachineError as error:
