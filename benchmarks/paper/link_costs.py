@@ -12,7 +12,7 @@ import argparse
 import json
 import sys
 import time
-from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
@@ -34,32 +34,6 @@ BLOCKS = 3
 FILE = "costs.jsonl"
 
 
-def _steps(recipe: Recipe, learners: Learners) -> Iterator[None]:
-    """Yield when the algorithm is ready, and then after each training step."""
-    task = make_task(recipe, tasks.find(recipe.task), learners)
-    seed_everything(recipe.seed)
-    model = task.make_model()
-    algorithm, schedule = make_algorithm(recipe, task.samples, model, learners), make_schedule(recipe, task.samples)
-    network, samples = algorithm.network(model), torch.Generator().manual_seed(learners.rank)
-    size = (recipe.batch_size // learners.size,)
-    batches = task.train_batches(iter(lambda: torch.randint(task.samples, size, generator=samples), None))
-    learners.barrier()
-    try:
-        yield
-        for step, batch in enumerate(batches):
-            for group in algorithm.optimizer.param_groups:
-                group["lr"] = schedule(step)
-            algorithm.begin_step()
-            algorithm.optimizer.zero_grad()
-            with torch.autocast("cpu", torch.bfloat16, enabled=recipe.amp):
-                loss = task.loss(network, batch)
-            loss.backward()
-            algorithm.end_step()
-            yield
-    finally:
-        algorithm.close()
-
-
 def _counters() -> torch.Tensor:
     """Return the time, and the bytes that this host has sent to others: with headers, ACKs and retransmissions."""
     lines = [line.replace(":", " ").split() for line in Path("/proc/net/dev").read_text().splitlines()[2:]]
@@ -69,12 +43,27 @@ def _counters() -> torch.Tensor:
 
 def measure(recipe: Recipe, learners: Learners, start: int, block: int) -> points.Point:
     """Return the seconds of the start, and each block's seconds and bytes per step, as means over learners."""
-    counters = []
-    for done, _ in enumerate(_steps(recipe, learners)):
-        if done == 0 or (done >= start and (done - start) % block == 0):
-            counters.append(_counters())
-        if done == start + BLOCKS * block:
-            break
+    task = make_task(recipe, tasks.find(recipe.task), learners)
+    seed_everything(recipe.seed)
+    model = task.make_model()
+    algorithm, schedule = make_algorithm(recipe, task.samples, model, learners), make_schedule(recipe, task.samples)
+    network, samples = algorithm.network(model), torch.Generator().manual_seed(learners.rank)
+    size = (recipe.batch_size // learners.size,)
+    batches = enumerate(task.train_batches(iter(lambda: torch.randint(task.samples, size, generator=samples), None)))
+    learners.barrier()
+    counters = [_counters()]
+    for steps in [start] + BLOCKS * [block]:
+        for step, batch in islice(batches, steps):
+            for group in algorithm.optimizer.param_groups:
+                group["lr"] = schedule(step)
+            algorithm.begin_step()
+            algorithm.optimizer.zero_grad()
+            with torch.autocast("cpu", torch.bfloat16, enabled=recipe.amp):
+                loss = task.loss(network, batch)
+            loss.backward()
+            algorithm.end_step()
+        counters.append(_counters())
+    algorithm.close()
     seconds, nbytes = learners.mean(torch.stack(counters).diff(dim=0)).T
     per_step = {"seconds": (seconds[1:] / block).tolist(), "bytes": (nbytes[1:] / block).tolist()}
     return {"start_steps": start, "start_seconds": float(seconds[0])} | per_step
