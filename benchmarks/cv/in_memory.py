@@ -51,13 +51,10 @@ class InMemoryImages(Images):
 
     def batches(self, requests: Iterable[BatchRequest]) -> Iterator[tuple[Tensor, Tensor]]:
         for samples, seed, _ in requests:
-            pixels = torch.from_numpy(self.pixels[self._rows(samples)])
+            pixels = torch.from_numpy(self.pixels[samples % len(self.pixels)])  # random images repeat
             if seed is not None:
                 pixels = self.augmentation(pixels, seed)
             yield pixels, torch.from_numpy(self.labels[samples])
-
-    def _rows(self, samples: np.ndarray) -> np.ndarray:
-        return samples
 
 
 class RandomImages(InMemoryImages):
@@ -73,9 +70,6 @@ class RandomImages(InMemoryImages):
         pixels = rng.integers(0, 256, (min(samples, self.DISTINCT), *shape), np.uint8)
         labels = rng.integers(0, classes, self.DISTINCT)
         super().__init__(Decoded(pixels, labels[np.arange(samples) % len(pixels)]), augmentation)
-
-    def _rows(self, samples: np.ndarray) -> np.ndarray:
-        return samples % len(self.pixels)
 
 
 def load(source: Source, name: str, cache: Path | None = None) -> Decoded:
