@@ -35,7 +35,7 @@ from benchmarks.asr.features import MELS, MeanAndVariance
 from benchmarks.asr.prepared import Manifest
 from benchmarks.asr.writing import PartWriter, PreparedWriter, Utterance, check_free
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.system.files import atomic_file, write_whole
 from horovod_dpsgd.terminal.progress import bar, say
 
 PIECE = 16  # utterances in a piece: seconds of work
@@ -73,11 +73,10 @@ class Piece:
     skipped: list[tuple[str, str, str]] = field(default_factory=list)
 
     def save(self, path: Path) -> None:
-        partial = path.with_suffix(f".{os.getpid()}.npz")
         arrays = ("frames", "states", "silence")
         words = {key: value for key, value in vars(self).items() if key not in arrays}
-        np.savez(partial, words=np.array(json.dumps(words)), **{name: getattr(self, name) for name in arrays})
-        partial.rename(path)
+        with atomic_file(path, suffix=str(os.getpid())) as file:
+            np.savez(file, words=np.array(json.dumps(words)), **{name: getattr(self, name) for name in arrays})
 
     @classmethod
     def load(cls, path: Path) -> Piece:

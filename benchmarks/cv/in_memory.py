@@ -5,8 +5,7 @@ the operating system's page cache, where they may stay from one run to the next.
 """
 
 import logging
-import os
-import tempfile
+import uuid
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -18,6 +17,7 @@ from torch import Tensor
 from benchmarks.cache import cache_folder, key_of, load_or_create
 from benchmarks.cv.augment import CropAndFlip
 from benchmarks.cv.images import BatchRequest, Images
+from horovod_dpsgd.system.files import atomic_file
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,11 @@ def load(source: Source, name: str, cache: Path | None = None) -> Decoded:
 
     def decode() -> None:
         log.info("decoding the images of %s, once for all runs, into %s", name, cache)
-        _write(folder, source.read())
+        pixels, labels, left_out = source.read()
+        for field, array in zip(Decoded._fields, (pixels, labels, np.array(left_out, str)), strict=True):
+            # A suffix of its own, because file locks may not work between hosts
+            with atomic_file(folder / f"{field}.npy", suffix=uuid.uuid4().hex) as file:
+                np.save(file, array)
 
     return load_or_create(folder, lambda: _map(folder), decode, "decoded images to the cache")
 
@@ -97,13 +101,3 @@ def _map(folder: Path) -> Decoded | None:
     except (OSError, ValueError, EOFError):
         return None
     return Decoded(pixels, labels, left_out) if len(pixels) == len(labels) else None
-
-
-def _write(folder: Path, decoded: Decoded) -> None:
-    # In a temporary folder, because file locks may not work between hosts
-    with tempfile.TemporaryDirectory(prefix=".decoding-", dir=folder) as work:
-        arrays = decoded.pixels, decoded.labels, np.array(decoded.left_out, str)
-        for name, array in zip(Decoded._fields, arrays, strict=True):
-            new = Path(work) / f"{name}.npy"
-            np.save(new, array)
-            os.replace(new, folder / new.name)  # atomic: readers see a complete file or none
