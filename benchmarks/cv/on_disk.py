@@ -29,16 +29,6 @@ Batch = tuple[Tensor, Tensor]
 ATTEMPTS = 100  # to find a substitute for a damaged image
 
 
-def evaluation_view(size: int) -> v2.Transform:
-    """Resize the shorter side to 256/224 of `size` and crop the center: at size 224 the usual view of ImageNet."""
-    return v2.Compose([v2.Resize(round(size * 256 / 224)), v2.CenterCrop(size), v2.PILToTensor()])
-
-
-def training_view(size: int) -> v2.Transform:
-    """Crop a random 8 to 100 % of the area, resize it to `size`, and flip half of the images."""
-    return v2.Compose([v2.RandomResizedCrop(size), v2.RandomHorizontalFlip(), v2.PILToTensor()])
-
-
 class DecodedBatch(NamedTuple):
     """A batch. damaged: an error line for each of its images that could not be decoded."""
 
@@ -51,7 +41,10 @@ class Decoder(Dataset):
 
     def __init__(self, folders: ClassFolders, size: int) -> None:
         self.folders = folders
-        self.for_evaluation, self.for_training = evaluation_view(size), training_view(size)
+        # Resize the shorter side to 256/224 of `size` and crop the center: at size 224 the usual view of ImageNet
+        self.for_evaluation = v2.Compose([v2.Resize(round(size * 256 / 224)), v2.CenterCrop(size), v2.PILToTensor()])
+        # Crop a random 8 to 100 % of the area, resize it to `size`, and flip half of the images
+        self.for_training = v2.Compose([v2.RandomResizedCrop(size), v2.RandomHorizontalFlip(), v2.PILToTensor()])
 
     def __getitem__(self, request: BatchRequest) -> DecodedBatch | DataError:
         """Return the batch, or the error. Raising it in a worker would bury its message in two tracebacks."""
