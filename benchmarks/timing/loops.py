@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from pathlib import Path
+from statistics import fmean
 from typing import cast
 
 import torch
@@ -64,11 +65,6 @@ class Timed:
         return [end - start for start, end in pairwise(self.request_times[1:])]
 
     @property
-    def seconds_a_step(self) -> float:
-        """Return the mean seconds of the timed steps."""
-        return sum(self.seconds) / len(self.seconds)
-
-    @property
     def data_share(self) -> float:
         """Return the share of the timed steps spent on making batches."""
         return sum(self._making[1:-1]) / sum(self.seconds)
@@ -81,7 +77,7 @@ def train_ours(recipe: Recipe, timed: Timed, learners: Learners) -> float:
         trainer.train()
         trainer.close()
     timed.shares.append(timed.data_share)
-    return timed.seconds_a_step
+    return fmean(timed.seconds)
 
 
 def train_bare(recipe: Recipe, timed: Timed) -> float:
@@ -102,4 +98,4 @@ def train_bare(recipe: Recipe, timed: Timed) -> float:
         if recipe.clip_norm is not None:
             nn.utils.clip_grad_norm_(model.parameters(), recipe.clip_norm)
         optimizer.step()
-    return timed.seconds_a_step
+    return fmean(timed.seconds)
