@@ -40,7 +40,7 @@ class PartWriter:
         self._utterances: list[tuple[str, str]] = []
         self._lengths: list[int] = []
         self._shards: list[int] = []
-        self._files: tuple[BinaryIO, BinaryIO] | None = None
+        self._files: list[BinaryIO] = []  # the frames and the states of the last shard
         self._inputs = hashlib.sha256()
         self.made_from: dict[bytes, str] = {}  # the name of each utterance, by a digest of its name and inputs
         folder.mkdir(parents=True, exist_ok=True)
@@ -53,9 +53,8 @@ class PartWriter:
         if not len(states) or not np.isfinite(frames).all():
             self.skip(name, "a feature that is not finite" if len(states) else "no frames")
             return
-        if self._files is None or self._shards[-1] + len(states) > self.frames_per_shard:
+        if not self._shards or self._shards[-1] + len(states) > self.frames_per_shard:
             self._next_shard()
-        assert self._files is not None
         frames.tofile(self._files[0])
         states.astype("<i4").tofile(self._files[1])
         self._shards[-1] += len(states)
@@ -100,14 +99,12 @@ class PartWriter:
 
     def _next_shard(self) -> None:
         self._close()
-        frames, states = shard_files(self.folder, len(self._shards))
-        self._files = frames.open("wb"), states.open("wb")
+        self._files = [path.open("wb") for path in shard_files(self.folder, len(self._shards))]
         self._shards.append(0)
 
     def _close(self) -> None:
-        for file in self._files or ():
+        for file in self._files:
             file.close()
-        self._files = None
 
 
 class PreparedWriter:
