@@ -5,7 +5,7 @@ They do not disturb training: `p.grad` is not changed, and its hooks are not cal
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
 from torch import Tensor
@@ -40,11 +40,9 @@ def hessian_product(parameters: FlatParameters, value: Tensor) -> Product:
     return product
 
 
-@contextmanager
-def same_draws(parameters: FlatParameters) -> Iterator[None]:
+def same_draws(parameters: FlatParameters) -> AbstractContextManager[None]:
     """Restore the random state after the block, so that successive blocks draw the same numbers (dropout masks)."""
-    with torch.random.fork_rng(devices=[parameters.device] if parameters.device.type == "cuda" else []):
-        yield
+    return torch.random.fork_rng(devices=[parameters.device] if parameters.device.type == "cuda" else [])
 
 
 @contextmanager
