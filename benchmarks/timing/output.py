@@ -108,10 +108,8 @@ def command(learners: int) -> str:
     if "--output" in argv:
         at = argv.index("--output")
         del argv[at : at + 2]
-    try:
-        script = str(Path(script).resolve().relative_to(REPOSITORY))
-    except ValueError:
-        script = Path(script).name
+    path = Path(script).resolve()
+    script = str(path.relative_to(REPOSITORY)) if path.is_relative_to(REPOSITORY) else Path(script).name
     launcher = ["mpirun", "-np", str(learners), "python"] if learners > 1 else ["python"]
     if torch.distributed.is_torchelastic_launched():
         launcher = ["torchrun", "--nproc-per-node", os.environ["LOCAL_WORLD_SIZE"]]
