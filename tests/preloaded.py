@@ -24,7 +24,10 @@ from typing import NoReturn
 
 sys.path.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))  # -S leaves out site-packages
 
-from horovod_dpsgd.system.processes import end_with_parent, uncaught_exception
+ENVIRONMENT = dict(os.environ)
+os.environ.pop("DPSGD_MEET", None)  # or the package would load PyTorch, as it does for an elastic learner
+
+from horovod_dpsgd.system.processes import end_with_parent, uncaught_exception  # noqa: E402
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
 PIDFD_OPEN, P_PIDFD = 434, 3  # Linux's numbers. The module os of conda's Python has neither
@@ -34,7 +37,7 @@ def run_proxy(path: str, words: list[str]) -> NoReturn:
     """Runs the proxy: requests a learner from the server at `path`, forwards signals to it, and ends as it ends."""
     end_with_parent()
     program = os.path.join(os.path.dirname(path), "python")
-    wanted = {"program": program, "words": words, "folder": os.getcwd(), "environment": dict(os.environ)}
+    wanted = {"program": program, "words": words, "folder": os.getcwd(), "environment": ENVIRONMENT}
     request = json.dumps(wanted).encode()
     with socket.socket(socket.AF_UNIX) as server:
 

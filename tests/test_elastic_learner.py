@@ -19,8 +19,9 @@ from horovod_dpsgd.system import launching
 
 @contextmanager
 def started(folder, script, options, python=sys.executable, before=(), **variables):
-    """Runs the command in `folder`. A module `torch` there stands in for PyTorch, unless `python` has loaded it."""
-    (folder / "torch.py").write_text("__version__ = ''\nclass distributed: TCPStore = lambda *_, **__: None")
+    """Runs the command in `folder`. Unless the script uses PyTorch, a module `torch` there stands in for it."""
+    if "import torch" not in script:
+        (folder / "torch.py").write_text("__version__ = ''\nclass distributed: TCPStore = lambda *_, **__: None")
     (folder / "train.py").write_text(f"import json, os, signal, sys\n{script}")
     words = [*before, python, "-m", "horovod_dpsgd.elastic", *options.split(), "train.py"]
     pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
@@ -144,7 +145,8 @@ with optimizer.averaged():
 def test_a_job_on_one_host_listens_only_on_the_loopback_interface(tmp_path, loaded_python, ranks, when):
     cluster = {"GLOO_SOCKET_IFNAME": "cluster0", "NCCL_SOCKET_IFNAME": "cluster0", "NCCL_COMM_ID": "cluster:1"}
     options = f"--learners 1 --ranks-per-learner {ranks} --max-restarts 0"
-    with started(tmp_path, TRAINS.format(when=when), options, loaded_python, **cluster) as command:
+    python = sys.executable if when == "at its own port" else loaded_python  # that depends on the package's import
+    with started(tmp_path, TRAINS.format(when=when), options, python, **cluster) as command:
         assert command.stdout.readline() == "=lo None\n", command.communicate("\n", HUNG)[1]
         sockets = [each for process in processes_in(tmp_path) for each in process.net_connections()]  # from /proc
         said = command.communicate("\n", HUNG)[1]

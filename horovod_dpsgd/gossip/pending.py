@@ -29,22 +29,41 @@ class Corrections:
     The corrections of shares are kept as such, so their memory follows the messages, not the model.
     """
 
+    _chunks: Chunks
+
     def __init__(self, parameters: FlatParameters) -> None:
         self._parameters = parameters
-        self._chunks: Chunks | None = None
         self.clear()
 
     def clear(self) -> None:
         self._shares: list[tuple[slice, Tensor]] = []
         self._whole: Tensor | None = None
 
-    def __bool__(self) -> bool:
-        return bool(self._shares) or self._whole is not None
+    def are_empty(self) -> bool:
+        return not self._shares and self._whole is None
 
     def defer(self, codec: ModuloCodec) -> None:
         """Let the codec leave its corrections here. All codecs must cut the weights into the same chunks."""
-        if not isinstance(codec.chunks, _Deferred):
-            self._chunks, codec.chunks = codec.chunks, cast(Chunks, _Deferred(codec.chunks, self))
+        if isinstance(codec.chunks, Chunks):
+            self._chunks, codec.chunks = codec.chunks, cast(Chunks, self)
+            self.length, self.at_once = self._chunks.length, self._chunks.at_once
+
+    def __len__(self) -> int:
+        return len(self._chunks)
+
+    def read(self, weights: list[Tensor], chunks: slice) -> Tensor:
+        rows = self._chunks.read(weights, chunks)
+        if self._whole is not None:
+            rows += self._chunks.read(self._parameters.views(self._whole), chunks)
+        for kept, values in self._shares:
+            if (start := max(chunks.start, kept.start)) < (stop := min(chunks.stop, kept.stop)):
+                rows[start - chunks.start : stop - chunks.start] += values[start - kept.start : stop - kept.start]
+        return rows
+
+    def add(self, _weights: list[Tensor], chunks: slice, rows: Tensor, alpha: float) -> None:
+        self._shares.append((chunks, rows * alpha))
+        if 2 * sum(rows.numel() for _, rows in self._shares) > self._parameters.numel:  # a straggler collects many
+            self.whole()
 
     def whole(self) -> Tensor:
         """Return all corrections as one flat tensor, to which more may be added."""
@@ -52,19 +71,6 @@ class Corrections:
             self._whole = self._parameters.zeros()
         self._add_shares_to(self._parameters.views(self._whole))
         return self._whole
-
-    def keep(self, chunks: slice, rows: Tensor) -> None:
-        self._shares.append((chunks, rows))
-        if 2 * sum(rows.numel() for _, rows in self._shares) > self._parameters.numel:  # a straggler collects many
-            self.whole()
-
-    def add_to_rows(self, chunks: slice, rows: Tensor) -> Tensor:
-        if self._chunks and self._whole is not None:
-            rows += self._chunks.read(self._parameters.views(self._whole), chunks)
-        for kept, values in self._shares:
-            if (start := max(chunks.start, kept.start)) < (stop := min(chunks.stop, kept.stop)):
-                rows[start - chunks.start : stop - chunks.start] += values[start - kept.start : stop - kept.start]
-        return rows
 
     def move_to(self, weights: list[Tensor]) -> None:
         """Add all corrections to the weights, and forget them."""
@@ -74,25 +80,8 @@ class Corrections:
         self.clear()
 
     def _add_shares_to(self, weights: list[Tensor]) -> None:
-        while self._shares and self._chunks:
+        while self._shares:
             self._chunks.add(weights, *self._shares.pop(), 1.0)
-
-
-class _Deferred:
-    def __init__(self, chunks: Chunks, corrections: Corrections) -> None:
-        self._chunks, self._corrections = chunks, corrections
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._chunks, name)
-
-    def __len__(self) -> int:
-        return len(self._chunks)
-
-    def read(self, weights: list[Tensor], chunks: slice) -> Tensor:
-        return self._corrections.add_to_rows(chunks, self._chunks.read(weights, chunks))
-
-    def add(self, _weights: list[Tensor], chunks: slice, rows: Tensor, alpha: float) -> None:
-        self._corrections.keep(chunks, rows * alpha)
 
 
 class PendingWeights:
@@ -152,7 +141,7 @@ class PendingWeights:
                 if isinstance(codec, ModuloCodec):
                     self._corrections.defer(codec)
                 own = codec.encode(number, self._weights, torch.zeros(codec.numel, dtype=codec.dtype, device=device))
-                if codec.is_whole and self._corrections:
+                if codec.is_whole and not self._corrections.are_empty():
                     own += self._corrections.whole()
             on_host = own.cpu()
         own = on_host if codec.is_whole else own  # a GPU should not hold another model while the answer is awaited

@@ -48,14 +48,16 @@ class Whereabouts:
         self._waiting: dict[int, Wait] = {}  # where others wait, by rank
         self._next_listening = 0.0
 
-    @contextmanager
-    def inside(self, call: str) -> Iterator[None]:
-        """Inside the block this learner counts as being in `call`, unless it is in another one already."""
+    def inside(self, call: str) -> Whereabouts:
+        """In `with inside(call):` this learner counts as being in `call`, unless it is in another one already."""
         self._calls.append(call)
-        try:
-            yield
-        finally:
-            self._calls.pop()
+        return self  # a generator's context manager would take several times as long, in every step
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self._calls.pop()
 
     @contextmanager
     def busy(self, block: str, stall_timeout: float) -> Iterator[None]:

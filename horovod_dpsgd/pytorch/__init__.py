@@ -19,9 +19,10 @@ def never_compiled(function: Function) -> Function:
 
 def private(owner: object, name: str, purpose: str) -> Any:
     """Return a private attribute of PyTorch. Raises MachineError if this release does not have it."""
-    if not hasattr(owner, name):
-        raise MachineError(changed(name, purpose))
-    return getattr(owner, name)
+    try:
+        return getattr(owner, name)
+    except AttributeError:
+        raise MachineError(changed(name, purpose)) from None
 
 
 def changed(name: str, purpose: str) -> str:

@@ -109,7 +109,7 @@ def collectives_so_far() -> int:
 def collectives_of_all_ranks() -> int:
     """Return the number of calls that the script has begun in the default process group. Any thread may ask."""
     world = private(distributed_c10d, "_world", "find the script's process groups").default_pg
-    if world not in _script_groups():
+    if world is None or world not in _script_groups():
         return 0
     return int(private(world, "_get_sequence_number_for_group", "keep learners in step when one skips an update")())
 

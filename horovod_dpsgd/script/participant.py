@@ -247,8 +247,8 @@ class Participant:
 
     def make_up_for_skips(self, **when: bool) -> None:
         """Average, without an update, once for each step that was skipped here. when: see `SkipDetector.find`."""
-        if self.is_stepping:  # a closure may discard what it likes
-            return
+        if self.is_stepping or not self.skips.is_suspected(when.get("is_in_step", False)):
+            return  # inside a step, a closure may discard what it likes
         with self.algorithm.learners.inside("step()"):
             while self.skips.find(**when):
                 # Scripts may call zero_grad() between the next forward pass and its backward pass

@@ -44,12 +44,12 @@ class PassCounter:
         self.is_paused = self._has_ddp = False
         self.reset()
 
-    def reset(self) -> None:
-        """Count from zero."""
+    def reset(self, collectives: float | None = None) -> None:
+        """Count from zero. collectives: their number so far, if it is known."""
         self._ddp_passes: float = 0
         self._rejections: float = 0
         self._backward_passes = 0
-        self._collectives_at_step: float = self.collectives()
+        self._collectives_at_step: float = self.collectives() if collectives is None else collectives
         self._collectives_at_pass = math.inf  # at the first backward pass
         self._gradient: Tensor | None = None  # of the watched parameter, until it is used or discarded
         self.has_discarded = self.has_continued = self._is_synchronized = False
@@ -121,9 +121,9 @@ class PassCounter:
         """Call it when another optimizer has stepped: the last backward pass may have been for that one."""
         self._gradient = None
 
-    def note_step(self) -> None:
+    def note_step(self, collectives_so_far: float) -> None:
         """Call it when the script begins a step."""
-        collectives = self.collectives() - self._collectives_at_step
+        collectives = collectives_so_far - self._collectives_at_step
         self._steps += 1
         if self._steps == 2:  # the first step lacks the calls that follow a step
             self._recent.clear()
@@ -132,7 +132,7 @@ class PassCounter:
         is_unused = self._watched is None or self._watched.grad is None
         if is_unused and (used := [p for p in self._parameters() if p.requires_grad and p.grad is not None]):
             self.watch(used)
-        self.reset()
+        self.reset(collectives_so_far)
 
     def note_skipped(self, taken_at: Position) -> None:
         """Count from the position at which another script has taken the step that this one has skipped."""

@@ -57,6 +57,12 @@ class SkipDetector:
             return Position(math.inf if self._has_ended else self.passes.collectives())
         return self.passes.position()
 
+    def is_suspected(self, is_in_step: bool) -> bool:
+        """Return whether there are gradients that no step has used. Only then can `find` succeed."""
+        passes = self.passes
+        passes.check_gradients()
+        return not passes.is_paused and (passes.has_discarded or (passes.has_gradients and not is_in_step))
+
     def find(self, *, is_in_step: bool = False, is_urgent: bool = False, is_last: bool = False) -> bool:
         """Return whether the next step was skipped here and taken elsewhere. The caller must then average once.
 
@@ -64,8 +70,7 @@ class SkipDetector:
         is_urgent: a partner, or the script itself, needs the answer before the next pass.
         """
         passes, usual = self.passes, self.passes.usual
-        passes.check_gradients()
-        if passes.is_paused or not (passes.has_discarded or (passes.has_gradients and not is_in_step)):
+        if not self.is_suspected(is_in_step):
             return False
         now = passes.position()
         if is_last:
@@ -123,8 +128,8 @@ class SkipDetector:
             self._withdraw_presumption()
             return False
         with self.reports.lock:
-            self.reports.begin_step(self.passes.position())
-            self.passes.note_step()
+            self.reports.begin_step(position := self.passes.position())
+            self.passes.note_step(position.collectives)
         return True
 
     def end_step(self) -> None:
