@@ -2,9 +2,6 @@
 
 Mixing may read and write weights several times: to convert a partner's, to take a difference, to sum. Done block by
 block, the weights cross the memory bus only once, and what lies between is small.
-
-Elements are counted in two ways. `Block.start` and `Block.stop` count in the flat buffer of `FlatParameters`, in which
-each parameter is padded to whole cache lines. `Piece.start` and `Piece.stop` count in the memory of one parameter.
 """
 
 from __future__ import annotations
@@ -24,42 +21,23 @@ BLOCK_ELEMENTS = 2**19
 
 
 class Piece(NamedTuple):
-    """The part of a parameter that belongs to one block: elements [start, stop), in the order of its memory.
+    """The part of a parameter that belongs to one block.
 
-    padding: the number of unused elements that follow it in the flat buffer.
-    strides: the parameter's strides in the flat buffer, if its own differ; None if they are equal. A parameter whose
-        strides differ is never cut.
+    weights: a view of the parameter. Changing it changes the model.
+    strides, offset: where the same numbers lie in the block's part of a flat buffer.
     """
 
-    parameter: Tensor
-    start: int
-    stop: int
-    padding: int
-    strides: tuple[int, ...] | None
-
-    @classmethod
-    def of(cls, p: Tensor, first: int, size: int, strides: tuple[int, ...] | None) -> Piece:
-        """Return the piece for `size` elements of the flat buffer, of which the last may be padding."""
-        stop = min(first + size, p.numel())
-        return cls(p, first, stop, first + size - stop, strides)
-
-    def weights(self) -> Tensor:
-        """Return the piece as a view of the parameter: changing it changes the model."""
-        p = self.parameter.detach()
-        return p.as_strided((p.numel(),), (1,))[self.start : self.stop] if self.strides is None else p
+    weights: Tensor
+    strides: tuple[int, ...]
+    offset: int
 
 
 class Block:
-    """Consecutive pieces of parameters, which are the elements [start, stop) of the flat buffer.
+    """Consecutive pieces of parameters, which are the elements [start, stop) of the flat buffer, with its padding."""
 
-    weights: views of the parameters, one for each piece. Changing them changes the model.
-    """
-
-    def __init__(self, start: int, pieces: Sequence[Piece]) -> None:
-        self.pieces = pieces
-        self._sizes = [size for piece in pieces for size in (piece.stop - piece.start, piece.padding)]
-        self.start, self.stop = start, start + sum(self._sizes)
-        self.weights = [piece.weights() for piece in pieces]
+    def __init__(self, start: int, stop: int, pieces: Sequence[Piece]) -> None:
+        self.start, self.stop, self.pieces = start, stop, pieces
+        self.weights = [piece.weights for piece in pieces]
 
     def of(self, flat: Tensor) -> list[Tensor]:
         """Return the block's part of a flat buffer [numel], as views with the shapes of `weights`."""
@@ -67,13 +45,8 @@ class Block:
 
     def split(self, part: Tensor) -> list[Tensor]:
         """Return the same views of a buffer [stop - start] that holds only this block."""
-        views = part.split_with_sizes(self._sizes)[::2]  # without the padding
-        return [
-            view
-            if piece.strides is None
-            else view.as_strided(piece.parameter.shape, piece.strides, view.storage_offset())
-            for piece, view in zip(self.pieces, views, strict=True)
-        ]
+        first = part.storage_offset()
+        return [part.as_strided(weights.shape, strides, first + offset) for weights, strides, offset in self.pieces]
 
 
 class Blocks:
@@ -102,15 +75,17 @@ class Blocks:
             raise RuntimeError(f"the model has moved from {layout.device}: move it before the optimizer is wrapped")
         line = ALIGNMENT // layout.dtype.itemsize
         sizes = [stop - start for start, stop in pairwise([*layout.offsets, layout.numel])]
-        strides = [
-            None if has_strides(p, in_buffer) else in_buffer
-            for p, in_buffer in zip(layout.parameters, layout.strides, strict=True)
-        ]
-        uncut = [differing is not None for differing in strides]
-        blocks: list[Block] = []
+        # The memory of such a parameter is in another order than the flat buffer, so it is only used as a whole
+        uncut = [not has_strides(p, strides) for p, strides in zip(layout.parameters, layout.strides, strict=True)]
+        blocks, stop = [], 0
         for parts in cut(sizes, -(-self.size // line) * line, uncut):
-            pieces = [Piece.of(layout.parameters[i], first, size, strides[i]) for i, first, size in parts]
-            blocks.append(Block(blocks[-1].stop if blocks else 0, pieces))
+            start, pieces = stop, []
+            for index, first, size in parts:
+                p = layout.parameters[index].detach()
+                weights = p if uncut[index] else p.as_strided((p.numel(),), (1,))[first : first + size]
+                pieces.append(Piece(weights, layout.strides[index] if uncut[index] else (1,), stop - start))
+                stop += size
+            blocks.append(Block(start, stop, pieces))
         return blocks
 
 
