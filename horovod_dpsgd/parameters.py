@@ -31,6 +31,7 @@ class FlatParameters:
     these: the parameters to include, by default the model's trainable ones. They need not be the model's.
     numel: elements of the flat buffer. Each parameter is padded to whole cache lines, with zeros.
     dtype: of the flat buffer. It can hold every parameter exactly: float32 if some are float32 and others bfloat16.
+    strides: of each parameter in the flat buffer. Dimensions of size 1 have stride 1, so equal orders compare equal.
 
     Tied parameters appear once, frozen ones not at all. A parameter keeps its strides (channels-last, transposed).
     Raises ValueError if there are no parameters, if any is complex or integer, and if they are on several devices.
@@ -59,7 +60,10 @@ class FlatParameters:
         for p in self.parameters:
             self.offsets.append(self.numel)
             self.numel += -(-p.numel() // aligned) * aligned
-        self.strides = [_dense_strides(p) for p in self.parameters]
+        # A tensor with gaps or overlaps gets dense strides. Views keep the strides of dimensions of size 1, from which
+        # PyTorch infers the memory format
+        dense = [torch.empty_like(p, device="meta") for p in self.parameters]
+        self._view_strides, self.strides = [t.stride() for t in dense], [normalized_strides(t) for t in dense]
 
     def named(self) -> dict[str, Tensor]:
         return dict(zip(self.names, self.parameters, strict=True))
@@ -72,7 +76,7 @@ class FlatParameters:
         """Return a view of `flat` [numel] for each parameter, with its shape and strides."""
         return [
             flat.as_strided(p.shape, strides, flat.storage_offset() + offset)
-            for p, strides, offset in zip(self.parameters, self.strides, self.offsets, strict=True)
+            for p, strides, offset in zip(self.parameters, self._view_strides, self.offsets, strict=True)
         ]
 
     def zeros(self) -> Tensor:
@@ -130,9 +134,9 @@ def _equal(p: Tensor, view: Tensor) -> bool:
     return bool(_memcmp(p.data_ptr(), view.data_ptr(), view.nbytes) == 0)
 
 
-def _dense_strides(p: Tensor) -> tuple[int, ...]:
-    """Return the strides of `p` if its memory has no gaps or overlaps, else those of a contiguous tensor."""
-    return torch.empty_like(p, device="meta").stride()
+def normalized_strides(t: Tensor) -> tuple[int, ...]:
+    """Return the strides of a tensor, with 1 in place of those that have no effect on the order of its elements."""
+    return tuple(stride if size > 1 and t.numel() else 1 for stride, size in zip(t.stride(), t.shape, strict=True))
 
 
 def scratch_elements(nbytes: int, dtype: torch.dtype) -> int:

@@ -139,6 +139,14 @@ def test_channels_last_strides_are_kept(shape):
     assert model[0].is_contiguous(memory_format=torch.channels_last)
 
 
+@pytest.mark.parametrize(("shape", "is_same"), [((8, 3, 5, 5), False), ((8, 1, 3, 3), True), ((8, 4, 1, 1), True)])
+def test_strides_are_equal_if_the_order_in_memory_is(shape, is_same):
+    plain, other = (torch.empty(shape, memory_format=each) for each in (torch.contiguous_format, torch.channels_last))
+    assert plain.stride() != other.stride()
+    strides = FlatParameters(nn.ParameterList([plain, other])).strides
+    assert (strides[0] == strides[1]) == is_same
+
+
 def test_dense_strides_are_kept_and_others_become_contiguous():
     model = Odd()
     parameters = FlatParameters(model)

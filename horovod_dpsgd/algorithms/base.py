@@ -138,11 +138,22 @@ class Algorithm(ABC):
         """Return the optimizer's trainable parameters: the model's in its order, then any that are not the model's.
 
         before: parameters to include even if they have been frozen since.
+
+        Collective. Raises ModelError if learners differ in their memory formats, since messages are in memory order.
         """
         known, own = {id(p) for p in before}, ddp.ignored(self.model)
         held = {id(p): p for p in self.held_parameters() if (p.requires_grad or id(p) in known) and id(p) not in own}
         of_model = [held.pop(id(p)) for p in self.model.parameters() if id(p) in held]
-        return FlatParameters(self.model, [*of_model, *held.values()])
+        flat = FlatParameters(self.model, [*of_model, *held.values()])
+        orders = {(name, p.shape): order for (name, p), order in zip(flat.named().items(), flat.strides, strict=True)}
+        first, *others = self.learners.permanent.gather(orders)
+        for rank, other in enumerate(others, 1):
+            if unlike := [key[0] for key, order in first.items() if other.get(key, order) != order]:
+                raise ModelError(
+                    f"{unlike[0]} has another memory format on learner {rank} than on learner 0: use the same on all, "
+                    "for instance with model.to(memory_format=torch.channels_last)"
+                )
+        return flat
 
     def network(self, module: nn.Module) -> nn.Module:
         """Return the module to call in training forward passes: `module`, or a wrapper such as DDP. Collective."""

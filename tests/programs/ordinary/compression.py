@@ -12,6 +12,7 @@ from ordinary.common import learners, train, warnings, wrap
 from torch import nn
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd.errors import ModelError
 
 OPTIONS = [
     {},
@@ -87,3 +88,22 @@ def check_bad_values_are_refused() -> None:
     for options in ({"compression": 1.5}, {"compression": True}, {"compression": 64, "outer_lr": 0.7}):
         with pytest.raises(ValueError, match="compression"):
             wrap(wide_model(), **options)
+
+
+def check_unlike_memory_formats_are_refused() -> None:
+    def convolution(kernel_size: int) -> nn.Module:
+        memory_format = torch.channels_last if learners.rank == 1 else torch.contiguous_format
+        return nn.Conv2d(4, 4, kernel_size).to(memory_format=memory_format)
+
+    for compression in ("none", 8):
+        with pytest.raises(ModelError, match="weight has another memory format on learner 1"):
+            wrap(convolution(3), compression=compression)
+    wrap(convolution(1)).close()  # both formats have the same order
+
+    model = convolution(3)
+    model.weight.requires_grad_(False)
+    optimizer = wrap(model)
+    model.weight.requires_grad_(True)
+    with pytest.raises(ModelError, match="weight has another memory format on learner 1"):
+        optimizer.algorithm.find_parameters()
+    optimizer.close()
