@@ -133,6 +133,18 @@ def test_a_loaded_state_gives_the_same_messages_unless_the_compression_differs()
     assert torch.equal(job.table(), same.table()) and other.distance() < 2 * job.distance()
 
 
+def test_the_fft_of_a_gpu_gets_few_batch_sizes():
+    model = nn.ParameterList(torch.empty(size, device="meta") for size in (10**9, 12345))
+    codec = ModuloCodec(FlatParameters(model), 64, topology.create("matching", 4), [0, 0])
+    fractions = torch.rand(1000, generator=torch.Generator().manual_seed(0)).tolist()
+    shares = {
+        2: [codec._share(step) for step in range(1000)],
+        20: [codec.part(fraction, fraction)._share(0) for fraction in fractions],  # as with compression="auto"
+    }
+    for most, batches in shares.items():
+        assert len({rows.stop - rows.start for share in batches for _, rows in share}) <= most
+
+
 def test_a_learner_that_has_loaded_other_weights_is_brought_back():
     job = Job()
     for _ in range(30):

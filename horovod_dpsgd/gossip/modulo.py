@@ -53,9 +53,6 @@ class Message(NamedTuple):
     scales: Tensor
     codes: Tensor
 
-    def rows(self, rows: slice) -> Message:
-        return Message(*(part[rows] for part in self))
-
 
 class ModuloCodec(Codec):
     """Sends at most 1/`ratio` of the weights' float32 size to all partners together, but at least one chunk to each.
@@ -77,6 +74,7 @@ class ModuloCodec(Codec):
         self.chunks = Chunks(parameters, groups, length, stride)
         self._resize(int(budget // (length // 2 + CHUNK_HEADER)))
         self._first, self._advance = 0, self._count  # in chunks: where the first share begins, and how far the next
+        self._is_resized = False
         # Otherwise a chunk could always go to the same partner of a periodic topology
         self._exchanges_per_share = graph.period
         signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SIGN_PATTERNS, length))
@@ -98,6 +96,7 @@ class ModuloCodec(Codec):
         part = copy.copy(self)
         part._resize(math.ceil(round(fraction * len(self.chunks), 6)))
         part._first, part._advance = round(position * len(self.chunks)), 0
+        part._is_resized = part._count != self._count
         return part
 
     @property
@@ -109,19 +108,18 @@ class ModuloCodec(Codec):
     def observe(self, exchange: int, updates_before: int, weights: list[Tensor]) -> None:
         share = self._signs.new_empty(self._count, self.chunks.length)
         for chunks, rows in self._share(exchange):
-            share[rows] = self.chunks.read(weights, chunks)
+            share[rows] = self._read(weights, chunks)
         self._extrapolation.note(exchange, updates_before, share)
 
     @torch.no_grad()
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
         for chunks, rows in self._share(exchange):
-            message, exponents = self._parts(out).rows(rows), self._scales[chunks] >> 2
-            values = self.chunks.read(weights, chunks)
+            message, values = self._parts(out, rows), self._read(weights, chunks)
+            exponents = message.scales.copy_(self._scales[self._indices(chunks)]) >> 2
             self._extrapolation.apply(exchange, rows, values)
             values.masked_fill_(values <= MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
             values = _fourier(values)
             message.probes.copy_(values[:, :1])
-            message.scales.copy_(self._scales[chunks])
             # Offsets of a third keep tiny weights away from a step of the grid. These two make all grids nested
             offsets = torch.where(exponents % 2 == 0, LEVELS / 3, 2 * LEVELS / 3)
             codes = values.div_(_grid(exponents)).add_(offsets).floor_().int().to(torch.uint8)
@@ -132,29 +130,49 @@ class ModuloCodec(Codec):
     @torch.no_grad()
     def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
         for chunks, rows in self._share(exchange):
-            sent, scales = self._parts(own).rows(rows), []
+            sent, scales = self._parts(own, rows), []
             for message, share in others:
-                received = self._parts(message).rows(rows)
+                received = self._parts(message, rows)
                 difference, distance = _compare(sent, received)
                 difference = _fourier(difference, inverse=True).mul_(self._signs[exchange % SIGN_PATTERNS])
-                self.chunks.add(weights, chunks, difference, share)
+                for run, rows_of_run in self._runs(chunks):
+                    self.chunks.add(weights, run, difference[rows_of_run], share)
                 scales.append(_next_scales(torch.maximum(sent.scales, received.scales), distance))
-            self._scales[chunks] = torch.stack(scales).amax(0)
+            self._scales[self._indices(chunks)] = torch.stack(scales).amax(0)
 
     def _share(self, exchange: int) -> Iterator[tuple[slice, slice]]:
-        """Yield the chunks of an exchange in runs, each with its rows in the message."""
+        """Yield the chunks of an exchange in batches, each with its rows in the message.
+
+        cuFFT keeps a plan in GPU memory for each batch size, so there must be few sizes. A batch therefore continues
+        past the last chunk, with the first ones. A share whose size varies is cut into powers of two.
+        """
         first, row = self._first + exchange // self._exchanges_per_share * self._advance, 0
         while row < self._count:
-            start = (first + row) % len(self.chunks)
-            count = min(self._count - row, len(self.chunks) - start, self.chunks.at_once)
+            start, count = (first + row) % len(self.chunks), min(self._count - row, self.chunks.at_once)
+            if self._is_resized and not self._signs.is_cpu:
+                count = 2 ** int(math.log2(count))
             yield slice(start, start + count), slice(row, row + count)
             row += count
 
-    def _parts(self, message: Tensor) -> Message:
+    def _runs(self, batch: slice) -> Iterator[tuple[slice, slice]]:
+        """Yield the one or two runs of consecutive chunks in a batch, each with its rows in the batch."""
+        end = min(batch.stop, len(self.chunks))
+        yield slice(batch.start, end), slice(end - batch.start)
+        if end < batch.stop:
+            yield slice(0, batch.stop - end), slice(end - batch.start, None)
+
+    def _indices(self, batch: slice) -> Tensor:
+        return torch.arange(batch.start, batch.stop, device=self._scales.device) % len(self.chunks)
+
+    def _read(self, weights: list[Tensor], batch: slice) -> Tensor:
+        runs = [self.chunks.read(weights, run) for run, _ in self._runs(batch)]
+        return torch.cat(runs) if len(runs) > 1 else runs[0]
+
+    def _parts(self, message: Tensor, rows: slice) -> Message:
         count = self._count
         probes, scales, codes = message[: 4 * count], message[4 * count : 5 * count], message[5 * count :]
-        codes = codes[: count * self.chunks.length // 2]
-        return Message(probes.view(torch.float32).view(count, 1), scales.view(count, 1), codes.view(count, -1))
+        parts = probes.view(torch.float32), scales, codes[: count * self.chunks.length // 2]
+        return Message(*(part.view(count, -1)[rows] for part in parts))
 
     def state_dict(self) -> dict[str, Any]:
         past = {"numel": self.numel} | self._extrapolation.state_dict()
