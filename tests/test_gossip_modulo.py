@@ -145,6 +145,11 @@ def test_the_fft_of_a_gpu_gets_few_batch_sizes():
         assert len({rows.stop - rows.start for share in batches for _, rows in share}) <= most
 
 
+def test_the_signs_are_the_same_on_every_host():
+    signs = Job().codecs[0]._signs
+    assert "".join("+" if sign == 1 else "-" for sign in signs[0, :32]) == "-++------+-----+----++---+++--++"
+
+
 def test_a_learner_that_has_loaded_other_weights_is_brought_back():
     job = Job()
     for _ in range(30):

@@ -17,11 +17,11 @@ finer. d depends only on the two messages, so it keeps the mean even where it is
 from __future__ import annotations
 
 import copy
+import hashlib
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -77,8 +77,10 @@ class ModuloCodec(Codec):
         self._is_resized = False
         # Otherwise a chunk could always go to the same partner of a periodic topology
         self._exchanges_per_share = graph.period
-        signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SIGN_PATTERNS, length))
-        self._signs = torch.from_numpy(signs).to(device)
+        # From a hash, since random generators may give other numbers on a host with another version of their library
+        digest = bytearray(hashlib.shake_128(b"signs").digest(SIGN_PATTERNS * length))
+        bits = torch.frombuffer(digest, dtype=torch.uint8).view(SIGN_PATTERNS, length) % 2
+        self._signs = bits.to(device, torch.float32) * 2 - 1
         self._scales = torch.full((len(self.chunks), 1), FIRST_SCALE, dtype=torch.uint8, device=device)
         shares = len(self.chunks) / self._count
         self.observed_updates = 2 if shares >= MIN_SHARES else 0
