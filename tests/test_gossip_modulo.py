@@ -198,14 +198,52 @@ def test_bfloat16_weights_agree_up_to_their_rounding():
     assert job.distance() < 0.02 and (job.table().mean(0) - mean).square().mean().sqrt() < 0.01
 
 
-def test_weights_without_updates_keep_a_mean_of_zero():
-    job = Job()
-    job.disturb(0.01)
+@pytest.mark.parametrize(("name", "size", "sparsity"), [("matching", 2, 0.9), ("matching", 6, 0.5), ("ring", 4, 0.01)])
+def test_pruned_weights_stay_zero_and_the_others_come_together_at_their_mean(name, size, sparsity):
+    job = Job(size, ratio=16, name=name)
+    job.train(10, 0.9)
+    pruned = [torch.rand(shape) < sparsity for shape in SHAPES]
+    for rank, weights in enumerate(job.weights):
+        for p, mask in zip(weights, pruned, strict=True):
+            p.masked_fill_(mask, 0)
+        weights[3][rank::size] = 0  # as in a bias or an embedding, of which each learner has trained another part
+    is_zero, mean, distance = (job.table() == 0).all(0), job.table().mean(0), job.distance()
+    job.exchange(50)
+    assert torch.equal((job.table() == 0).all(0), is_zero) and job.distance() < 0.2 * distance
+    torch.testing.assert_close(job.table().mean(0), mean, rtol=0, atol=2e-6)
+
+
+def test_a_share_with_zeros_removes_most_of_the_distance():
+    job = Job(size=2, ratio=2)
+    for _ in range(8):
+        job.disturb(0.01)
+        for weights in job.weights:
+            weights[0][:, 0] = weights[3][::100] = 0
+        before = job.distance()
+        job.exchange(1)
+    assert job.distance() ** 2 < 0.25 * before**2
+
+
+def test_corrections_are_opposite_and_keep_zeros_whatever_happens_while_messages_travel():
+    job = Job(size=2)
     for weights in job.weights:
-        weights[0][:10] = 0
-    job.exchange(30)
-    zeros = job.table(0)[:, :1000]
-    assert zeros.mean(0).abs().max() < 1e-8 and zeros.std() < 0.003
+        weights[0][::2] = weights[3][:] = 0
+    learners, requests = list(zip(job.codecs, job.weights, strict=True)), []
+    for step in range(60):
+        for weights in job.weights:
+            weights[0].add_(torch.randn(SHAPES[0]) * (weights[0] != 0), alpha=0.01)
+            weights[3][torch.randint(3000, (50,))] += 0.01
+        share = 0.37 * step % 1, 0.1 + step % 3 / 5
+        parts = [(codec.part(*share), weights) for codec, weights in learners]
+        sent = [part.encode(0, own, torch.zeros(part.numel, dtype=part.dtype)) for part, own in parts]
+        requests.append((share, sent))
+        if len(requests) == 3:
+            (share, sent), mean = requests.pop(step % 2), job.table().mean(0)
+            for rank, (codec, weights) in enumerate(learners):
+                codec.part(*share).correct(0, weights, sent[rank], [(sent[1 - rank], 0.5)])
+            torch.testing.assert_close(job.table().mean(0), mean, rtol=0, atol=5e-7)
+    assert all((weights[0][::2] == 0).all() for weights in job.weights)
+    assert job.distance(0) < 0.025  # without averaging it would be 0.055
 
 
 def test_another_memory_format_gives_the_same_weights():

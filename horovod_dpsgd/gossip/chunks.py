@@ -13,9 +13,11 @@ from torch import Tensor
 from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, has_strides
 from horovod_dpsgd.parameters import FlatParameters, scratch_elements
 
+PADDING = 1e-30  # too small to matter, but not zero: chunks with zeros are coded more coarsely
+
 
 class Chunks:
-    """The weights of each group of parameters, padded with zeros to whole chunks of `length` weights.
+    """The weights of each group of parameters, padded to whole chunks of `length` weights.
 
     First comes every `stride`-th weight of all parameters of a group, then the weights next to those, and so on. A run
     of chunks is then spread over all layers, which ends at a lower loss than averaging one layer after the other.
@@ -44,7 +46,7 @@ class Chunks:
     @torch.no_grad()
     def read(self, weights: list[Tensor], chunks: slice) -> Tensor:
         """Return a copy [chunks, length] in float32."""
-        rows = torch.zeros(chunks.stop - chunks.start, self.length, dtype=torch.float32, device=weights[0].device)
+        rows = weights[0].new_full((chunks.stop - chunks.start, self.length), PADDING, dtype=torch.float32)
         with self._pieces(weights, chunks, rows) as (pieces, places):
             torch._foreach_copy_(places, pieces)
         return rows

@@ -12,6 +12,9 @@ Each learner takes h from the chunk's earlier exchanges, so no round trip is nee
 and shrinks slowly, and partners take over the coarser one. So all learners have nearly the same grids, which suit the
 pairs that are furthest apart. If two grids differ, both partners use the resolution of the coarser and the range of the
 finer. d depends only on the two messages, so it keeps the mean even where it is wrong. The host never waits for a GPU.
+
+Rounding noise would end the zeros of a pruned model. So in a chunk with zeros, the lowest bit of each code says instead
+whether the weight at that place is zero, and d is 0 where both weights are. The other bits are codes on the grid 2h.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
 # A scale is a byte that stands for 2^(scale / 4 + FINEST). The grid is the next lower power of two
 FINEST, FIRST_SCALE = -44, 96
 STEPS_PER_DISTANCE = 1.05  # the partners' root mean square difference over the scale. At 3 grid steps codes wrap
+FINER_WITH_ZEROS = 0.75  # multiplies the scale: three bits gain more by less rounding than they lose by wrapping
 ROUNDING_VARIANCE = 1 / 6  # of k, from rounding both partners' weights
 # The mean of (k / levels)^2 up to which no codes wrap around, and from which k is as good as uniform
 UNWRAPPED, UNIFORM = 0.035, 0.075
@@ -52,6 +56,11 @@ class Message(NamedTuple):
     probes: Tensor
     scales: Tensor
     codes: Tensor
+
+    @property
+    def has_zeros(self) -> Tensor:
+        """1 for a chunk whose codes mark its zeros, or else 0. It is the lowest bit of the probe."""
+        return self.probes.view(torch.uint8)[:, :1] & 1
 
 
 class ModuloCodec(Codec):
@@ -118,15 +127,16 @@ class ModuloCodec(Codec):
         for chunks, rows in self._share(exchange):
             message, values = self._parts(out, rows), self._read(weights, chunks)
             exponents = message.scales.copy_(self._scales[self._indices(chunks)]) >> 2
+            message.codes.copy_(_packed((values == 0).view(torch.uint8)))
+            has_zeros = message.codes.amax(1, keepdim=True).clamp_(max=1)
             self._extrapolation.apply(exchange, rows, values)
             values.masked_fill_(values <= MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
             values = _fourier(values)
-            message.probes.copy_(values[:, :1])
+            message.probes.copy_(values[:, :1]).view(torch.uint8)[:, :1].bitwise_and_(0xFE).add_(has_zeros)
             # Offsets of a third keep tiny weights away from a step of the grid. These two make all grids nested
             offsets = torch.where(exponents % 2 == 0, LEVELS / 3, 2 * LEVELS / 3)
             codes = values.div_(_grid(exponents)).add_(offsets).floor_().int().to(torch.uint8)
-            low, high = codes.bitwise_and_(LEVELS - 1).chunk(2, dim=1)
-            torch.add(low, high, alpha=LEVELS, out=message.codes)
+            message.codes.add_(_packed(codes.bitwise_and_(LEVELS - 1 - has_zeros)))
         return out
 
     @torch.no_grad()
@@ -137,6 +147,8 @@ class ModuloCodec(Codec):
                 received = self._parts(message, rows)
                 difference, distance = _compare(sent, received)
                 difference = _fourier(difference, inverse=True).mul_(self._signs[exchange % SIGN_PATTERNS])
+                zeros = sent.codes & received.codes & (0x11 * (sent.has_zeros & received.has_zeros))  # two codes a byte
+                difference.masked_fill_(_unpacked(zeros).view(torch.bool), 0)
                 for run, rows_of_run in self._runs(chunks):
                     self.chunks.add(weights, run, difference[rows_of_run], share)
                 scales.append(_next_scales(torch.maximum(sent.scales, received.scales), distance))
@@ -191,10 +203,10 @@ class ModuloCodec(Codec):
 
 
 def _compare(own: Message, other: Message) -> tuple[Tensor, Tensor]:
-    """Return the estimate of y' - y, and each chunk's root mean square of y' - y, which is NaN if it is left out."""
-    coarser = torch.maximum(own.scales, other.scales) >> 2
+    """Return the estimate of y' - y, and the distance that each chunk's grid should suit: NaN if it is left out."""
+    coarser = torch.maximum(*((message.scales >> 2) + message.has_zeros for message in (own, other)))
     own_shift, other_shift = ((coarser - (message.scales >> 2)).clamp_(max=3) for message in (own, other))
-    levels = LEVELS >> (own_shift + other_shift)
+    levels = LEVELS >> torch.maximum(own_shift, other_shift)
     codes = (_unpacked(other.codes) >> other_shift).sub_(_unpacked(own.codes) >> own_shift)
     steps = codes.add_(levels // 2).bitwise_and_(levels - 1).float().sub_(levels // 2)
     variance = steps.square().mean(1, keepdim=True)
@@ -210,7 +222,7 @@ def _compare(own: Message, other: Message) -> tuple[Tensor, Tensor]:
     # that keeps up with a distance that is still growing, as in a warm-up
     has_wrapped = wrapping > 0.8 * UNIFORM
     distance = torch.where(has_wrapped, 2 * torch.maximum(distance, probe), torch.maximum(distance, probe / 4))
-    return steps.mul_(factor), distance
+    return steps.mul_(factor), distance * FINER_WITH_ZEROS ** (own.has_zeros | other.has_zeros)
 
 
 def _next_scales(scales: Tensor, distance: Tensor) -> Tensor:
@@ -219,6 +231,10 @@ def _next_scales(scales: Tensor, distance: Tensor) -> Tensor:
     wanted = torch.where(distance < math.inf, wanted, scales)
     least = scales - ((scales - wanted) / 10).clamp_(min=2)
     return torch.maximum(wanted, least).round_().clamp_(max=255).to(torch.uint8)
+
+
+def _packed(codes: Tensor) -> Tensor:
+    return torch.add(*codes.chunk(2, dim=1), alpha=LEVELS)
 
 
 def _unpacked(codes: Tensor) -> Tensor:
