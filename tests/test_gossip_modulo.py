@@ -1,6 +1,7 @@
 """`compression=N` in one process: messages fit the budget, corrections keep the mean, and learners come together."""
 
 import copy
+import itertools
 
 import pytest
 import torch
@@ -17,12 +18,17 @@ SHAPES = (90, 100), (7,), (4, 8, 5, 5), (3000,)
 class Job:
     """Learners that start from the same random weights, and only exchange."""
 
-    def __init__(self, size=4, ratio=32, name="matching", groups=(0, 0, 0, 0), dtype=torch.float32):
+    def __init__(
+        self, size=4, ratio=32, name="matching", groups=(0,) * 4, dtype=torch.float32, shapes=SHAPES, extrapolates=False
+    ):
         torch.manual_seed(0)
-        model = nn.ParameterList(torch.randn(shape).to(dtype) for shape in SHAPES)
+        model = nn.ParameterList(torch.randn(shape).to(dtype) for shape in shapes)
         self.graph, self.exchanges = topology.create(name, size), 0
         models = [copy.deepcopy(model) for _ in range(size)]
-        self.codecs = [ModuloCodec(FlatParameters(model), ratio, self.graph, groups) for model in models]
+        self.codecs = [
+            ModuloCodec(FlatParameters(model), ratio, self.graph, groups, has_bounded_updates=extrapolates)
+            for model in models
+        ]
         self.weights = [[p.requires_grad_(False) for p in model] for model in models]
 
     def disturb(self, *sizes):
@@ -94,17 +100,75 @@ def test_a_share_removes_nearly_as_much_as_an_exact_average():
 
 @pytest.mark.parametrize(("momentum", "least", "most"), [(0.9, 0, 0.8), (0, 0.97, 1.03), (-0.9, 0.97, 1.03)])
 def test_extrapolation_keeps_learners_closer_with_momentum_and_does_no_harm_without(momentum, least, most):
-    distances = []
-    for observed_updates in (2, 0):
-        job = Job(ratio=64)
-        for codec in job.codecs:
-            codec.observed_updates = observed_updates
-        distances.append(job.train(120, momentum))
+    distances = [Job(ratio=64, extrapolates=extrapolates).train(120, momentum) for extrapolates in (True, False)]
     assert least < distances[0] / distances[1] < most
 
 
+class Quadratics:
+    """Noisy quadratics, each in a chunk and a parameter group of its own, so that one job trains them all.
+
+    Curvatures are fractions of the optimizer's limit. "unlike" weights have updates of very different sizes, and a
+    "constant" is a large weight that only decays.
+    """
+
+    SIZE = 256
+    CASES = list(
+        itertools.product(
+            [("sgd", 0.9), ("sgd", 0.99), ("nesterov", 0.9), ("nesterov", 0.99), ("adam", 0.9), ("adam", 0.99)],
+            [0.002, 0.025, 0.12, 0.9],
+            ["spread", "equal", "unlike", "constant"],
+        )
+    )
+
+    def __init__(self):
+        optimizers, fractions, kinds = zip(*self.CASES, strict=True)
+        names, momenta = zip(*optimizers, strict=True)
+        self.is_adam, self.is_nesterov = (torch.tensor([[n == name] for n in names]) for name in ("adam", "nesterov"))
+        self.momentum = torch.tensor(momenta)[:, None]
+        limit = 2 * (1 + self.momentum) / (1 + 2 * self.momentum * self.is_nesterov - self.momentum * self.is_adam)
+        spread, ones = torch.logspace(-3, 0, self.SIZE), torch.ones(self.SIZE)
+        spectra = torch.stack([ones if kind == "equal" else spread for kind in kinds])
+        self.curvature = limit * torch.tensor(fractions)[:, None] * spectra
+        self.rate = 1e-3 * torch.stack([spread.flip(0) if kind == "unlike" else ones for kind in kinds])
+        self.has_constant = torch.tensor([kind == "constant" for kind in kinds])
+
+    def variances(self, size, steps, ratio, extrapolates):
+        """Returns the learners' variance for each step and case."""
+        count = len(self.CASES)
+        job = Job(size, ratio, groups=range(count), shapes=[self.SIZE] * count, extrapolates=extrapolates)
+        assert job.codecs[0].chunks.length == self.SIZE and bool(job.codecs[0].observed_updates) == extrapolates
+        x, first, second = torch.zeros(3, size, count, self.SIZE)
+        x[:, self.has_constant, 0] = -1e3
+        job.weights, variances = [list(own) for own in x], []
+        for step in range(1, steps + 1):
+            gradient = self.curvature * x / self.rate + torch.randn_like(x)
+            gradient[:, self.has_constant, 0] = 0
+            job.exchange(1)
+            first.mul_(self.momentum).add_(gradient)
+            second.lerp_(gradient.square(), max(1 / step, 0.001))
+            adam = first * (1 - self.momentum) / (1 - self.momentum**step) / (second.sqrt() + 1e-8)
+            sgd = torch.where(self.is_nesterov, gradient + self.momentum * first, first)
+            x -= self.rate * torch.where(self.is_adam, adam, sgd)
+            x[:, self.has_constant, 0] *= 1 - 1e-4
+            variances.append((x - x.mean(0)).square().mean((0, 2)))
+        return torch.stack(variances)
+
+
+def test_where_training_is_stable_it_is_with_extrapolation_and_learners_are_not_much_further_apart(soak):
+    """SGD is only extrapolated if it is mistaken for an optimizer like Adam. Even then it must stay stable."""
+    jobs = itertools.product((2, 3, 4, 16), (800,), (64, 80)) if soak else [(2, 200, 64), (4, 120, 64)]
+    quadratics = Quadratics()
+    most = torch.where(quadratics.is_adam[:, 0], 1.3, 3)
+    for size, steps, ratio in jobs:
+        plain, extrapolated = (quadratics.variances(size, steps, ratio, each) for each in (False, True))
+        earlier, late = plain[steps // 4 : steps // 2].mean(0), plain[steps // 2 :].mean(0)
+        is_stable, factors = late < 10 * earlier, (extrapolated[steps // 2 :].mean(0) / late).sqrt()
+        too_far = list(itertools.compress(Quadratics.CASES, is_stable & ~(factors < most)))
+        assert is_stable.float().mean() > 0.8 and not too_far, (size, ratio)
+
+
 def test_extrapolation_keeps_the_mean_and_ignores_a_jump():
-    jobs = Job(ratio=64), Job(ratio=64)
+    jobs = [Job(ratio=64, extrapolates=True) for _ in range(2)]
     for job in jobs:
         torch.manual_seed(1)
         job.train(30, 0.9)
@@ -121,7 +185,7 @@ def test_extrapolation_keeps_the_mean_and_ignores_a_jump():
 
 
 def test_a_loaded_state_gives_the_same_messages_unless_the_compression_differs():
-    job, same, other = Job(ratio=64), Job(ratio=64), Job(ratio=48)
+    job, same, other = (Job(ratio=ratio, extrapolates=True) for ratio in (64, 64, 48))
     job.train(20, 0.9)
     for loading in (same, other):
         for codec, saved in zip(loading.codecs, job.codecs, strict=True):

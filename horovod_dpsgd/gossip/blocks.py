@@ -113,6 +113,6 @@ def cut(sizes: list[int], block: int, uncut: list[bool]) -> list[list[tuple[int,
 
 def has_strides(p: Tensor, strides: tuple[int, ...]) -> bool:
     """Return whether a tensor has these strides. The strides of dimensions of size 1 do not matter."""
-    return all(
+    return p.stride() == strides or all(
         stride == strides[dim] or size == 1 for dim, (stride, size) in enumerate(zip(p.stride(), p.shape, strict=True))
     )

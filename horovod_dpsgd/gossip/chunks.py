@@ -25,7 +25,9 @@ class Chunks:
     groups: a number for each parameter. at_once: how many chunks to compute with at a time, to bound the memory.
     """
 
-    def __init__(self, parameters: FlatParameters, groups: Sequence[int], length: int, stride: int) -> None:
+    def __init__(
+        self, parameters: FlatParameters, groups: Sequence[int], length: int, stride: int, device: torch.device
+    ) -> None:
         self._parameters, self.length, self._stride = parameters, length, stride
         self._slices: list[tuple[int, int, int]] = []  # in their order: a parameter's index, first weight and count
         self._starts, self._end = [], 0
@@ -38,7 +40,7 @@ class Chunks:
             self._end += -self._end % length
         # On a CPU the temporary tensors should fit into the cache. On a GPU each pass costs launches
         on_gpu = scratch_elements(parameters.nbytes, torch.float32)
-        self.at_once = max(1, (BLOCK_ELEMENTS // 4 if parameters.device.type == "cpu" else on_gpu) // length)
+        self.at_once = max(1, (BLOCK_ELEMENTS // 4 if device.type == "cpu" else on_gpu) // length)
 
     def __len__(self) -> int:
         return self._end // self.length

@@ -5,8 +5,13 @@ average the predicted weights instead, the correction also removes a part of thi
 
     x + (r + r^2 + ... + r^H) v        v: the last update; r: its correlation with the one before; H: the horizon
 
-r is measured, so this needs no knowledge of the optimizer. It is about 0 without momentum, where training oscillates,
-and after a script has replaced the weights. Nothing is extrapolated then.
+r is measured. It is about 0 without momentum, where training oscillates quickly, and after a script has replaced the
+weights. Nothing is extrapolated then.
+
+The prediction is wrong where the loss is so curved that learners turn around within the horizon. Averaging it then
+pushes them apart, which makes their next updates larger. So the prediction may only be a small part of the distance
+that the pair had at its last exchanges, and fades out beyond that. It also fades where updates are large without
+separating the learners, as when weight decay shrinks a large constant.
 """
 
 from __future__ import annotations
@@ -18,6 +23,8 @@ from torch import Tensor
 
 SAMPLED = 8  # r is measured on every eighth weight of a chunk
 MAX_CORRELATION = 0.95  # above it, small errors of r would change the prediction too much
+# Of the pair's distance. The next distance holds two predictions of each partner, which must not add up to more
+MAX_PREDICTION = 1 / 4
 
 
 class Extrapolation:
@@ -38,8 +45,8 @@ class Extrapolation:
         elif self._earlier and self._earlier[0] == exchange:
             self._last = exchange, self._earlier[1], share
 
-    def apply(self, exchange: int, rows: slice, values: Tensor) -> None:
-        """Extrapolate these rows of the share in place, if their past is known."""
+    def apply(self, exchange: int, rows: slice, values: Tensor, distance: Tensor) -> None:
+        """Extrapolate these rows of the share in place, if their past is known. distance: a root mean square."""
         if self._last is None or self._last[0] != exchange:
             return
         earlier, last = (past[rows] for past in self._last[1:])
@@ -48,7 +55,10 @@ class Extrapolation:
         # Unlike a cosine, this is small if only one of the two updates is a jump
         r = 2 * (new * old).sum(1, keepdim=True) / new.square().addcmul_(old, old).sum(1, keepdim=True)
         r = r.nan_to_num_(0).clamp_(0, MAX_CORRELATION)
-        values.addcmul_(update, r * (1 - r**self._horizon) / (1 - r))
+        gain = r * (1 - r**self._horizon) / (1 - r)
+        size = gain * torch.linalg.vector_norm(update, dim=1, keepdim=True) / update.shape[1] ** 0.5
+        fading = (2 - size / (MAX_PREDICTION * distance)).nan_to_num_(0).clamp_(0, 1)
+        values.addcmul_(update, gain * fading)
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state in host memory."""

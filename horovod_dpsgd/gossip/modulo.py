@@ -67,20 +67,31 @@ class ModuloCodec(Codec):
     """Sends at most 1/`ratio` of the weights' float32 size to all partners together, but at least one chunk to each.
 
     groups: the optimizer's group of each parameter. No chunk spans two, since all its weights get the same noise.
+    device: of the weights that the methods get, if it is not that of the parameters.
+    has_bounded_updates: whether the optimizer normalizes its updates, as Adam does. Only then are weights extrapolated.
     chunks: reads and changes the weights. The codec never touches them in another way.
     """
 
     dtype = torch.uint8
 
-    def __init__(self, parameters: FlatParameters, ratio: float, topology: Topology, groups: Sequence[int]) -> None:
-        graph, device = topology.graph, parameters.device
+    def __init__(
+        self,
+        parameters: FlatParameters,
+        ratio: float,
+        topology: Topology,
+        groups: Sequence[int],
+        device: torch.device | None = None,
+        *,
+        has_bounded_updates: bool = False,
+    ) -> None:
+        graph, device = topology.graph, device or parameters.device
         partners = max(len(graph.partners(t, rank)) for t in range(graph.period) for rank in range(graph.size))
         weights = sum(p.numel() for p in parameters.parameters)
         budget = 4 * weights / ratio / max(1, partners) - HEADER_BYTES
         budget = max(ALIGNMENT, budget // ALIGNMENT * ALIGNMENT)
         length = min(MAX_LENGTH, max(MIN_LENGTH, 2 ** int(math.log2(budget / 4))))
         stride = min(MAX_STRIDE, round(weights / (2 * budget)) | 1)  # odd: an even one may stay in one column
-        self.chunks = Chunks(parameters, groups, length, stride)
+        self.chunks = Chunks(parameters, groups, length, stride, device)
         self._resize(int(budget // (length // 2 + CHUNK_HEADER)))
         self._first, self._advance = 0, self._count  # in chunks: where the first share begins, and how far the next
         self._is_resized = False
@@ -92,7 +103,7 @@ class ModuloCodec(Codec):
         self._signs = bits.to(device, torch.float32) * 2 - 1
         self._scales = torch.full((len(self.chunks), 1), FIRST_SCALE, dtype=torch.uint8, device=device)
         shares = len(self.chunks) / self._count
-        self.observed_updates = 2 if shares >= MIN_SHARES else 0
+        self.observed_updates = 2 if has_bounded_updates and shares >= MIN_SHARES else 0
         self._extrapolation = Extrapolation(horizon=shares * topology.local_steps)
 
     def _resize(self, count: int) -> None:
@@ -129,7 +140,7 @@ class ModuloCodec(Codec):
             exponents = message.scales.copy_(self._scales[self._indices(chunks)]) >> 2
             message.codes.copy_(_packed((values == 0).view(torch.uint8)))
             has_zeros = message.codes.amax(1, keepdim=True).clamp_(max=1)
-            self._extrapolation.apply(exchange, rows, values)
+            self._extrapolation.apply(exchange, rows, values, torch.exp2(message.scales / 4 + FINEST))
             values.masked_fill_(values <= MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
             values = _fourier(values)
             message.probes.copy_(values[:, :1]).view(torch.uint8)[:, :1].bitwise_and_(0xFE).add_(has_zeros)
@@ -198,8 +209,8 @@ class ModuloCodec(Codec):
         if has_same_chunks:
             self._scales.copy_(state["scales"])
         past = state.get("extrapolation", {})
-        has_same_shares = has_same_chunks and past.get("numel") == self.numel
-        self._extrapolation.load_state_dict(past if has_same_shares else {}, self._scales.device)
+        is_usable = has_same_chunks and past.get("numel") == self.numel and self.observed_updates
+        self._extrapolation.load_state_dict(past if is_usable else {}, self._scales.device)
 
 
 def _compare(own: Message, other: Message) -> tuple[Tensor, Tensor]:
