@@ -209,6 +209,26 @@ def test_the_fft_of_a_gpu_gets_few_batch_sizes():
         assert len({rows.stop - rows.start for share in batches for _, rows in share}) <= most
 
 
+@pytest.mark.parametrize(
+    ("weights", "noise", "warnings"),
+    [
+        pytest.param(1, lambda step: 1e-3 * 1.1**step, 1, id="growth"),
+        pytest.param(0, lambda step: 1e-9 * 1.2**step, 1, id="growth from weights of zero"),
+        pytest.param(0, lambda step: 1e-6 * (step + 1) ** 2, 0, id="warm-up from weights of zero"),
+        pytest.param(1, lambda step: 0.01 * (step > 40), 0, id="late start"),
+        pytest.param(1e-3, lambda step: 0.1 if step % 80 < 10 else 1e-5, 0, id="warm restart"),
+    ],
+)
+def test_each_learner_warns_once_if_the_distance_runs_away(caplog, weights, noise, warnings):
+    job = Job(size=2)
+    for p in itertools.chain(*job.weights):
+        p.mul_(weights)
+    for step in range(120):
+        job.disturb(noise(step))
+        job.exchange(1)
+    assert ["compression" in message for message in caplog.messages] == [True] * 2 * warnings
+
+
 def test_the_signs_are_the_same_on_every_host():
     signs = Job().codecs[0]._signs
     assert "".join("+" if sign == 1 else "-" for sign in signs[0, :32]) == "-++------+-----+----++---+++--++"

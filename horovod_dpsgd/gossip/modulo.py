@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import copy
 import hashlib
+import logging
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -32,7 +33,10 @@ from horovod_dpsgd.gossip.chunks import Chunks
 from horovod_dpsgd.gossip.codec import HEADER_BYTES, Codec, Messages
 from horovod_dpsgd.gossip.extrapolation import Extrapolation
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
+from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.topology import Topology
+
+log = logging.getLogger(__name__)
 
 LEVELS = 16  # of a code
 MIN_LENGTH, MAX_LENGTH = 64, 1024  # weights in a chunk. Short chunks rotate badly, and are only for tiny models
@@ -48,6 +52,7 @@ ROUNDING_VARIANCE = 1 / 6  # of k, from rounding both partners' weights
 # The mean of (k / levels)^2 up to which no codes wrap around, and from which k is as good as uniform
 UNWRAPPED, UNIFORM = 0.035, 0.075
 MASKED = -1e9  # and below: attention masks, which would swamp the other weights of their chunk
+RUNAWAY = 30  # times the usual distance
 
 
 class Message(NamedTuple):
@@ -105,6 +110,7 @@ class ModuloCodec(Codec):
         shares = len(self.chunks) / self._count
         self.observed_updates = 2 if has_bounded_updates and shares >= MIN_SHARES else 0
         self._extrapolation = Extrapolation(horizon=shares * topology.local_steps)
+        self._runaway = RunawayCheck(interval=max(8, math.ceil(shares)))
 
     def _resize(self, count: int) -> None:
         self._count = max(1, min(len(self.chunks), count))  # chunks in a message
@@ -140,7 +146,7 @@ class ModuloCodec(Codec):
             exponents = message.scales.copy_(self._scales[self._indices(chunks)]) >> 2
             message.codes.copy_(_packed((values == 0).view(torch.uint8)))
             has_zeros = message.codes.amax(1, keepdim=True).clamp_(max=1)
-            self._extrapolation.apply(exchange, rows, values, torch.exp2(message.scales / 4 + FINEST))
+            self._extrapolation.apply(exchange, rows, values, _distance(message.scales))
             values.masked_fill_(values <= MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
             values = _fourier(values)
             message.probes.copy_(values[:, :1]).view(torch.uint8)[:, :1].bitwise_and_(0xFE).add_(has_zeros)
@@ -164,6 +170,7 @@ class ModuloCodec(Codec):
                     self.chunks.add(weights, run, difference[rows_of_run], share)
                 scales.append(_next_scales(torch.maximum(sent.scales, received.scales), distance))
             self._scales[self._indices(chunks)] = torch.stack(scales).amax(0)
+        self._runaway.note(self._scales, sent.probes)
 
     def _share(self, exchange: int) -> Iterator[tuple[slice, slice]]:
         """Yield the chunks of an exchange in batches, each with its rows in the message.
@@ -213,6 +220,34 @@ class ModuloCodec(Codec):
         self._extrapolation.load_state_dict(past if is_usable else {}, self._scales.device)
 
 
+class RunawayCheck:
+    """Warns once if the largest distance far exceeds the usual one, and also the size that the weights had at first.
+
+    interval: the exchanges between two checks. Each judges the numbers of the last, which a GPU has long copied.
+    """
+
+    def __init__(self, interval: int) -> None:
+        self._interval, self._exchanges, self._usual = interval, 0, 0.0
+        self._readback: Readback | None = None
+
+    def note(self, scales: Tensor, probes: Tensor) -> None:
+        self._exchanges += 1
+        if self._exchanges % self._interval:
+            return
+        if self._readback:
+            distance, weights = float(self._readback.result()[0]), self._readback.result()[1:]
+            usual = self._usual or max(distance, float(weights.abs().nanmedian()) / RUNAWAY)
+            # The usual distance may grow with the third power of time, as in a warm-up with momentum
+            self._usual = max(usual, min(distance, usual * (1 + self._interval / self._exchanges) ** 3))
+            if distance > RUNAWAY * usual:
+                self._usual = math.inf
+                log.warning(
+                    "learners are moving apart: with compression, some weights differ by %.2g between partners, "
+                    "instead of at most %.2g. Lower the learning rate or the value of compression", distance, usual,
+                )  # fmt: skip
+        self._readback = Readback(torch.cat([_distance(scales.amax(0, keepdim=True)), probes]))
+
+
 def _compare(own: Message, other: Message) -> tuple[Tensor, Tensor]:
     """Return the estimate of y' - y, and the distance that each chunk's grid should suit: NaN if it is left out."""
     coarser = torch.maximum(*((message.scales >> 2) + message.has_zeros for message in (own, other)))
@@ -242,6 +277,10 @@ def _next_scales(scales: Tensor, distance: Tensor) -> Tensor:
     wanted = torch.where(distance < math.inf, wanted, scales)
     least = scales - ((scales - wanted) / 10).clamp_(min=2)
     return torch.maximum(wanted, least).round_().clamp_(max=255).to(torch.uint8)
+
+
+def _distance(scales: Tensor) -> Tensor:
+    return torch.exp2(scales / 4 + FINEST)
 
 
 def _packed(codes: Tensor) -> Tensor:
