@@ -12,7 +12,7 @@ import math
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import compress
+from itertools import accumulate, compress
 
 import torch
 from torch import Tensor, nn
@@ -38,16 +38,13 @@ class FlatParameters:
     """
 
     def __init__(self, model: nn.Module, these: Iterable[Tensor] | None = None) -> None:
-        named: list[tuple[str, Tensor]] = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
-        if these is not None:
-            names = {id(p): name for name, p in model.named_parameters()}
-            named = [(names.get(id(p), f"{i} (not of the model)"), p) for i, p in enumerate(these)]
-        if not named:
+        self.parameters = list((p for p in model.parameters() if p.requires_grad) if these is None else these)
+        if not self.parameters:
             raise ValueError("there are no trainable parameters")
-        self.names = [name for name, _ in named]
-        self.parameters = [p for _, p in named]
+        names = {id(p): name for name, p in model.named_parameters()}
+        self.names = [names.get(id(p), f"{i} (not of the model)") for i, p in enumerate(self.parameters)]
         self.device = self.parameters[0].device
-        for name, p in named:
+        for name, p in self.named().items():
             if not p.is_floating_point() or p.device != self.device:
                 raise ValueError(
                     f"parameter {name} is {p.dtype} on {p.device}: all must be floating-point numbers, and on one "
@@ -55,15 +52,12 @@ class FlatParameters:
                 )
         self.dtype = functools.reduce(torch.promote_types, {p.dtype for p in self.parameters})
         aligned = ALIGNMENT // self.dtype.itemsize
-        self.offsets = []
-        self.numel = 0
-        for p in self.parameters:
-            self.offsets.append(self.numel)
-            self.numel += -(-p.numel() // aligned) * aligned
-        # A tensor with gaps or overlaps gets dense strides. Views keep the strides of dimensions of size 1, from which
-        # PyTorch infers the memory format
+        sizes = (-(-p.numel() // aligned) * aligned for p in self.parameters)
+        *self.offsets, self.numel = accumulate(sizes, initial=0)
+        # Dense, also for a parameter with gaps. Views need all strides, since PyTorch infers memory formats from them
         dense = [torch.empty_like(p, device="meta") for p in self.parameters]
-        self._view_strides, self.strides = [t.stride() for t in dense], [normalized_strides(t) for t in dense]
+        self._view_strides = [t.stride() for t in dense]
+        self.strides = [tuple(t.stride(i) if size > 1 else 1 for i, size in enumerate(t.shape)) for t in dense]
 
     def named(self) -> dict[str, Tensor]:
         return dict(zip(self.names, self.parameters, strict=True))
@@ -132,11 +126,6 @@ def _equal(p: Tensor, view: Tensor) -> bool:
     if type(p) is not Tensor or not p.is_cpu or p.stride() != view.stride():
         return torch.equal(p, view)
     return bool(_memcmp(p.data_ptr(), view.data_ptr(), view.nbytes) == 0)
-
-
-def normalized_strides(t: Tensor) -> tuple[int, ...]:
-    """Return the strides of a tensor, with 1 in place of those that have no effect on the order of its elements."""
-    return tuple(stride if size > 1 and t.numel() else 1 for stride, size in zip(t.stride(), t.shape, strict=True))
 
 
 def scratch_elements(nbytes: int, dtype: torch.dtype) -> int:

@@ -112,7 +112,7 @@ class Quadratics:
     """
 
     SIZE = 256
-    CASES = list(
+    CASES = tuple(
         itertools.product(
             [("sgd", 0.9), ("sgd", 0.99), ("nesterov", 0.9), ("nesterov", 0.99), ("adam", 0.9), ("adam", 0.99)],
             [0.002, 0.025, 0.12, 0.9],

@@ -9,12 +9,12 @@ A step is the same for all:
 
 from __future__ import annotations
 
-import hashlib
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from itertools import product
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -146,13 +146,10 @@ class Algorithm(ABC):
         of_model = [held.pop(id(p)) for p in self.model.parameters() if id(p) in held]
         flat = FlatParameters(self.model, [*of_model, *held.values()])
         orders = {(name, p.shape): order for (name, p), order in zip(flat.named().items(), flat.strides, strict=True)}
-        first, *others = self.learners.permanent.gather(orders)
-        for rank, other in enumerate(others, 1):
-            if unlike := [key[0] for key, order in first.items() if other.get(key, order) != order]:
-                raise ModelError(
-                    f"{unlike[0]} has another memory format on learner {rank} than on learner 0: use the same on all, "
-                    "for instance with model.to(memory_format=torch.channels_last)"
-                )
+        gathered = self.learners.permanent.gather(orders)
+        for (rank, other), (key, order) in product(enumerate(gathered), gathered[0].items()):
+            if other.get(key, order) != order:
+                raise ModelError(f"learners 0 and {rank} must use the same memory format for {key[0]}")
         return flat
 
     def network(self, module: nn.Module) -> nn.Module:
@@ -263,20 +260,14 @@ def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -
     to.
     """
     for name, t in tensors.items():
-        if not _is_writable(t):
+        if t.layout != torch.strided or any(size > 1 and not t.stride(axis) for axis, size in enumerate(t.shape)):
             raise ModelError(f"{name} is sparse, or expanded from fewer numbers: register a dense copy of it")
     learners = learners.permanent  # the others of an elastic job get their weights when they join
     layout = " ".join(f"{name}{tuple(t.shape)}{t.dtype}{t.requires_grad}" for name, t in tensors.items())
     frozen = {name: checksum([t]) for name, t in tensors.items() if not t.requires_grad}
-    layouts, checksums = zip(*learners.gather((hashlib.sha256(layout.encode()).hexdigest(), frozen)), strict=True)
-    different = [rank for rank, other in enumerate(layouts) if other != layouts[0]]
-    if different:
+    layouts, checksums = zip(*learners.gather((layout, frozen)), strict=True)
+    if different := [rank for rank, other in enumerate(layouts) if other != layouts[0]]:
         raise ModelError(f"the model of learner {different[0]} differs from learner 0's in parameter names or shapes")
     for name, tensor in tensors.items():
         if name not in frozen or any(other[name] != frozen[name] for other in checksums):
             learners.broadcast_(tensor)
-
-
-def _is_writable(t: torch.Tensor) -> bool:
-    """Return whether every element has memory of its own: not in sparse or expanded tensors."""
-    return t.layout == torch.strided and all(t.stride(axis) for axis, size in enumerate(t.shape) if size > 1)

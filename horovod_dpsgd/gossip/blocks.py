@@ -100,11 +100,10 @@ def cut(sizes: list[int], block: int, uncut: list[bool]) -> list[list[tuple[int,
     for index, (size, whole) in enumerate(zip(sizes, uncut, strict=True)):
         first = 0
         while first < size:
-            left = size - first
-            if free <= 0 or (whole and left > free):
+            if free <= 0 or (whole and size > free):
                 blocks.append([])
                 free = block
-            taken = left if whole else min(left, free)
+            taken = size if whole else min(size - first, free)
             blocks[-1].append((index, first, taken))
             first += taken
             free -= taken
@@ -113,6 +112,4 @@ def cut(sizes: list[int], block: int, uncut: list[bool]) -> list[list[tuple[int,
 
 def has_strides(p: Tensor, strides: tuple[int, ...]) -> bool:
     """Return whether a tensor has these strides. The strides of dimensions of size 1 do not matter."""
-    return p.stride() == strides or all(
-        stride == strides[dim] or size == 1 for dim, (stride, size) in enumerate(zip(p.stride(), p.shape, strict=True))
-    )
+    return all(own == other or size == 1 for size, own, other in zip(p.shape, p.stride(), strides, strict=True))

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from bisect import bisect_left
+from collections.abc import Sequence
 from itertools import groupby, product
 
 import torch
@@ -29,13 +28,12 @@ class Chunks:
         self, parameters: FlatParameters, groups: Sequence[int], length: int, stride: int, device: torch.device
     ) -> None:
         self._parameters, self.length, self._stride = parameters, length, stride
-        self._slices: list[tuple[int, int, int]] = []  # in their order: a parameter's index, first weight and count
-        self._starts, self._end = [], 0
+        self._slices: list[tuple[int, int, int, int]] = []  # a place here; a parameter's index, first weight and count
+        self._end = 0
         for _, indices in groupby(sorted(range(len(groups)), key=groups.__getitem__), key=groups.__getitem__):
             for offset, index in product(range(stride), indices):
                 if size := len(range(offset, parameters.parameters[index].numel(), stride)):
-                    self._slices.append((index, offset, size))
-                    self._starts.append(self._end)
+                    self._slices.append((self._end, index, offset, size))
                     self._end += size
             self._end += -self._end % length
         # On a CPU the temporary tensors should fit into the cache. On a GPU each pass costs launches
@@ -48,27 +46,26 @@ class Chunks:
     @torch.no_grad()
     def read(self, weights: list[Tensor], chunks: slice) -> Tensor:
         """Return a copy [chunks, length] in float32."""
-        rows = weights[0].new_full((chunks.stop - chunks.start, self.length), PADDING, dtype=torch.float32)
-        with self._pieces(weights, chunks, rows) as (pieces, places):
-            torch._foreach_copy_(places, pieces)
+        count = chunks.stop - chunks.start
+        rows = torch.full((count, self.length), PADDING, dtype=torch.float32, device=weights[0].device)
+        pieces, places, _ = self._pieces(weights, chunks, rows)
+        torch._foreach_copy_(places, pieces)
         return rows
 
     @torch.no_grad()
     def add(self, weights: list[Tensor], chunks: slice, rows: Tensor, alpha: float) -> None:
         """Add alpha x rows to these chunks of the weights, in place."""
-        with self._pieces(weights, chunks, rows, write_back=True) as (pieces, places):
-            torch._foreach_add_(pieces, places, alpha=alpha)
+        pieces, places, copies = self._pieces(weights, chunks, rows)
+        torch._foreach_add_(pieces, places, alpha=alpha)
+        for index, copy in copies.items():
+            weights[index].copy_(copy)
 
-    @contextmanager
-    def _pieces(
-        self, weights: list[Tensor], chunks: slice, rows: Tensor, write_back: bool = False
-    ) -> Iterator[tuple[list[Tensor], list[Tensor]]]:
-        """Yield the parts of the weights that lie in these chunks, and their places in `rows`, all as flat views."""
+    def _pieces(self, weights: list[Tensor], chunks: slice, rows: Tensor) -> tuple[list, list, dict[int, Tensor]]:
+        """Return flat views of the weights in these chunks, their places in `rows`, and the copied weights."""
         low, high = chunks.start * self.length, chunks.stop * self.length
-        pieces, places, flat = [], [], rows.view(-1)
-        copies: dict[int, Tensor] = {}
-        for position in range(bisect_right(self._starts, low) - 1, bisect_left(self._starts, high)):
-            (index, offset, size), start = self._slices[position], self._starts[position]
+        pieces, places, flat, copies = [], [], rows.view(-1), dict[int, Tensor]()
+        begin, end = (bisect_left(self._slices, (place,)) for place in (low + 1, high))
+        for start, index, offset, size in self._slices[begin - 1 : end]:
             tensor, strides = copies.get(index, weights[index]), self._parameters.strides[index]
             if not has_strides(tensor, strides):  # it has gaps, or the script has changed its memory format
                 tensor = copies[index] = tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)
@@ -76,6 +73,4 @@ class Chunks:
             offset += tensor.storage_offset() + (first - start) * self._stride
             pieces.append(tensor.as_strided((last - first,), (self._stride,), offset))
             places.append(flat[first - low : last - low])
-        yield pieces, places
-        for index, copy in copies.items() if write_back else ():
-            weights[index].copy_(copy)
+        return pieces, places, copies

@@ -31,25 +31,26 @@ class Extrapolation:
     """The recent past of the share that is sent next. All tensors have a row for each chunk.
 
     horizon: the steps between two averages of a weight.
+    past: "earlier" is an exchange and a sample of its share two updates before. "last" is the same one update before,
+        followed by all of the share.
     """
 
     def __init__(self, horizon: float) -> None:
         self._horizon = horizon
-        self._earlier: tuple[int, Tensor] | None = None  # an exchange, and a sample of its share two updates before
-        self._last: tuple[int, Tensor, Tensor] | None = None  # the same one update before, with all of the share
+        self.past: dict[str, Any] = {}
 
     def note(self, exchange: int, updates_before: int, share: Tensor) -> None:
         """Note the weights of an exchange's share, one or two updates before they are sent."""
         if updates_before == 2:
-            self._earlier = exchange, share[:, ::SAMPLED].clone()
-        elif self._earlier and self._earlier[0] == exchange:
-            self._last = exchange, self._earlier[1], share
+            self.past["earlier"] = exchange, share[:, ::SAMPLED].clone()
+        elif "earlier" in self.past and self.past["earlier"][0] == exchange:
+            self.past["last"] = *self.past["earlier"], share
 
     def apply(self, exchange: int, rows: slice, values: Tensor, distance: Tensor) -> None:
         """Extrapolate these rows of the share in place, if their past is known. distance: a root mean square."""
-        if self._last is None or self._last[0] != exchange:
+        if "last" not in self.past or self.past["last"][0] != exchange:
             return
-        earlier, last = (past[rows] for past in self._last[1:])
+        earlier, last = (past[rows] for past in self.past["last"][1:])
         update = (values - last).nan_to_num_(0, 0, 0)
         new, old = update[:, ::SAMPLED], (last[:, ::SAMPLED] - earlier).nan_to_num_(0, 0, 0)
         # Unlike a cosine, this is small if only one of the two updates is a jump
@@ -60,14 +61,8 @@ class Extrapolation:
         fading = (2 - size / (MAX_PREDICTION * distance)).nan_to_num_(0).clamp_(0, 1)
         values.addcmul_(update, gain * fading)
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return a copy of the state in host memory."""
-        return {"earlier": _on(self._earlier, "cpu"), "last": _on(self._last, "cpu")}
 
-    def load_state_dict(self, state: dict[str, Any], device: torch.device) -> None:
-        """Load the result of `state_dict`. With an empty one, the next two shares are sent as they are."""
-        self._earlier, self._last = _on(state.get("earlier"), device), _on(state.get("last"), device)
-
-
-def _on(past: Any, device: torch.device | str) -> Any:
-    return past and (past[0], *(tensor.to(device, copy=True) for tensor in past[1:]))
+def copy_past(past: dict[str, Any], device: torch.device | str) -> dict[str, Any]:
+    """Return a copy of `Extrapolation.past` on a device. Other entries are left out."""
+    known = {key: past[key] for key in ("earlier", "last") if past.get(key)}
+    return {key: (number, *(t.to(device, copy=True) for t in tensors)) for key, (number, *tensors) in known.items()}

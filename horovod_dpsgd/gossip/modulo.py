@@ -31,7 +31,7 @@ from torch import Tensor
 
 from horovod_dpsgd.gossip.chunks import Chunks
 from horovod_dpsgd.gossip.codec import HEADER_BYTES, Codec, Messages
-from horovod_dpsgd.gossip.extrapolation import Extrapolation
+from horovod_dpsgd.gossip.extrapolation import Extrapolation, copy_past
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
 from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.topology import Topology
@@ -61,11 +61,7 @@ class Message(NamedTuple):
     probes: Tensor
     scales: Tensor
     codes: Tensor
-
-    @property
-    def has_zeros(self) -> Tensor:
-        """1 for a chunk whose codes mark its zeros, or else 0. It is the lowest bit of the probe."""
-        return self.probes.view(torch.uint8)[:, :1] & 1
+    has_zeros: Tensor  # a copy of the lowest bit of each probe: 1 if the codes of the chunk mark its zeros
 
 
 class ModuloCodec(Codec):
@@ -98,8 +94,8 @@ class ModuloCodec(Codec):
         stride = min(MAX_STRIDE, round(weights / (2 * budget)) | 1)  # odd: an even one may stay in one column
         self.chunks = Chunks(parameters, groups, length, stride, device)
         self._resize(int(budget // (length // 2 + CHUNK_HEADER)))
-        self._first, self._advance = 0, self._count  # in chunks: where the first share begins, and how far the next
-        self._is_resized = False
+        self._full_count = self._count
+        self._position: int | None = None  # the first chunk of a share that does not move on
         # Otherwise a chunk could always go to the same partner of a periodic topology
         self._exchanges_per_share = graph.period
         # From a hash, since random generators may give other numbers on a host with another version of their library
@@ -114,6 +110,7 @@ class ModuloCodec(Codec):
 
     def _resize(self, count: int) -> None:
         self._count = max(1, min(len(self.chunks), count))  # chunks in a message
+        self.fraction = self._count / len(self.chunks)  # of the weights that a message holds
         self.numel = -(-self._count * (self.chunks.length // 2 + CHUNK_HEADER) // ALIGNMENT) * ALIGNMENT
 
     def part(self, position: float, fraction: float) -> ModuloCodec:
@@ -123,27 +120,18 @@ class ModuloCodec(Codec):
         """
         part = copy.copy(self)
         part._resize(math.ceil(round(fraction * len(self.chunks), 6)))
-        part._first, part._advance = round(position * len(self.chunks)), 0
-        part._is_resized = part._count != self._count
+        part._position = round(position * len(self.chunks))
         return part
 
-    @property
-    def fraction(self) -> float:
-        """The fraction of the weights that a message holds."""
-        return self._count / len(self.chunks)
-
-    @torch.no_grad()
     def observe(self, exchange: int, updates_before: int, weights: list[Tensor]) -> None:
-        share = self._signs.new_empty(self._count, self.chunks.length)
-        for chunks, rows in self._share(exchange):
-            share[rows] = self._read(weights, chunks)
-        self._extrapolation.note(exchange, updates_before, share)
+        runs = (run for batch, _ in self._share(exchange) for run in self._runs(batch))
+        self._extrapolation.note(exchange, updates_before, torch.cat([self.chunks.read(weights, run) for run in runs]))
 
-    @torch.no_grad()
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
-        for chunks, rows in self._share(exchange):
-            message, values = self._parts(out, rows), self._read(weights, chunks)
-            exponents = message.scales.copy_(self._scales[self._indices(chunks)]) >> 2
+        for batch, rows in self._share(exchange):
+            message, runs = self._parts(out, rows), self._runs(batch)
+            values = torch.cat([self.chunks.read(weights, run) for run in runs])
+            exponents = torch.cat([self._scales[run] for run in runs], out=message.scales) >> 2
             message.codes.copy_(_packed((values == 0).view(torch.uint8)))
             has_zeros = message.codes.amax(1, keepdim=True).clamp_(max=1)
             self._extrapolation.apply(exchange, rows, values, _distance(message.scales))
@@ -156,20 +144,20 @@ class ModuloCodec(Codec):
             message.codes.add_(_packed(codes.bitwise_and_(LEVELS - 1 - has_zeros)))
         return out
 
-    @torch.no_grad()
     def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
-        for chunks, rows in self._share(exchange):
-            sent, scales = self._parts(own, rows), []
+        for batch, rows in self._share(exchange):
+            sent, runs, scales = self._parts(own, rows), self._runs(batch), []
+            sizes = [run.stop - run.start for run in runs]
             for message, share in others:
                 received = self._parts(message, rows)
                 difference, distance = _compare(sent, received)
                 difference = _fourier(difference, inverse=True).mul_(self._signs[exchange % SIGN_PATTERNS])
                 zeros = sent.codes & received.codes & (0x11 * (sent.has_zeros & received.has_zeros))  # two codes a byte
                 difference.masked_fill_(_unpacked(zeros).view(torch.bool), 0)
-                for run, rows_of_run in self._runs(chunks):
-                    self.chunks.add(weights, run, difference[rows_of_run], share)
+                for run, of_run in zip(runs, difference.split(sizes), strict=True):
+                    self.chunks.add(weights, run, of_run, share)
                 scales.append(_next_scales(torch.maximum(sent.scales, received.scales), distance))
-            self._scales[self._indices(chunks)] = torch.stack(scales).amax(0)
+            torch._foreach_copy_([self._scales[run] for run in runs], torch.stack(scales).amax(0).split(sizes))
         self._runaway.note(self._scales, sent.probes)
 
     def _share(self, exchange: int) -> Iterator[tuple[slice, slice]]:
@@ -178,46 +166,36 @@ class ModuloCodec(Codec):
         cuFFT keeps a plan in GPU memory for each batch size, so there must be few sizes. A batch therefore continues
         past the last chunk, with the first ones. A share whose size varies is cut into powers of two.
         """
-        first, row = self._first + exchange // self._exchanges_per_share * self._advance, 0
+        first = exchange // self._exchanges_per_share * self._count if self._position is None else self._position
+        row = 0
         while row < self._count:
             start, count = (first + row) % len(self.chunks), min(self._count - row, self.chunks.at_once)
-            if self._is_resized and not self._signs.is_cpu:
+            if self._count != self._full_count and not self._signs.is_cpu:
                 count = 2 ** int(math.log2(count))
             yield slice(start, start + count), slice(row, row + count)
             row += count
 
-    def _runs(self, batch: slice) -> Iterator[tuple[slice, slice]]:
-        """Yield the one or two runs of consecutive chunks in a batch, each with its rows in the batch."""
-        end = min(batch.stop, len(self.chunks))
-        yield slice(batch.start, end), slice(end - batch.start)
-        if end < batch.stop:
-            yield slice(0, batch.stop - end), slice(end - batch.start, None)
-
-    def _indices(self, batch: slice) -> Tensor:
-        return torch.arange(batch.start, batch.stop, device=self._scales.device) % len(self.chunks)
-
-    def _read(self, weights: list[Tensor], batch: slice) -> Tensor:
-        runs = [self.chunks.read(weights, run) for run, _ in self._runs(batch)]
-        return torch.cat(runs) if len(runs) > 1 else runs[0]
+    def _runs(self, batch: slice) -> list[slice]:
+        """Return the one or two runs of consecutive chunks in a batch."""
+        end = len(self.chunks)
+        return [batch] if batch.stop <= end else [slice(batch.start, end), slice(0, batch.stop - end)]
 
     def _parts(self, message: Tensor, rows: slice) -> Message:
-        count = self._count
-        probes, scales, codes = message[: 4 * count], message[4 * count : 5 * count], message[5 * count :]
-        parts = probes.view(torch.float32), scales, codes[: count * self.chunks.length // 2]
-        return Message(*(part.view(count, -1)[rows] for part in parts))
+        sizes = [4 * self._count, self._count, self.chunks.length // 2 * self._count]
+        probes, scales, codes = (part.view(self._count, -1)[rows] for part in message[: sum(sizes)].split(sizes))
+        return Message(probes.view(torch.float32), scales, codes, probes[:, :1] & 1)
 
     def state_dict(self) -> dict[str, Any]:
-        past = {"numel": self.numel} | self._extrapolation.state_dict()
+        past = {"numel": self.numel} | copy_past(self._extrapolation.past, "cpu")
         return {"scales": self._scales.to("cpu", copy=True), "extrapolation": past}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         # What was saved with another model or compression is measured anew
-        has_same_chunks = "scales" in state and state["scales"].shape == self._scales.shape
-        if has_same_chunks:
+        past, self._extrapolation.past = state.get("extrapolation", {}), {}
+        if "scales" in state and state["scales"].shape == self._scales.shape:
             self._scales.copy_(state["scales"])
-        past = state.get("extrapolation", {})
-        is_usable = has_same_chunks and past.get("numel") == self.numel and self.observed_updates
-        self._extrapolation.load_state_dict(past if is_usable else {}, self._scales.device)
+            if past.get("numel") == self.numel and self.observed_updates:
+                self._extrapolation.past = copy_past(past, self._scales.device)
 
 
 class RunawayCheck:
@@ -280,7 +258,7 @@ def _next_scales(scales: Tensor, distance: Tensor) -> Tensor:
 
 
 def _distance(scales: Tensor) -> Tensor:
-    return torch.exp2(scales / 4 + FINEST)
+    return 2 ** (scales / 4 + FINEST)
 
 
 def _packed(codes: Tensor) -> Tensor:
