@@ -110,6 +110,7 @@ class Algorithm(ABC):
         self.model = model
         self.learners = learners
         self.settings = settings
+        self.is_like_adam = "betas" in optimizer.param_groups[0]  # a guess: its updates are bounded, and have momentum
         self.parameters = self.find_parameters()
         self.step = 0
         self.broadcast_weights()

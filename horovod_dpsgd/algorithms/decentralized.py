@@ -88,7 +88,8 @@ class Decentralized(Adaptable):
         """Return the codec for `part` that `settings.compressed` asks for. Arguments: see `ModuloCodec`."""
         if not (ratio := self.settings.compression_ratio):
             return CopyCodec(self.part, bool(self.settings.compressed))
-        return ModuloCodec(self.part, ratio, topology or self.topology_of_learners, self._groups_of(self._origins))
+        groups, topology = self._groups_of(self._origins), topology or self.topology_of_learners
+        return ModuloCodec(self.part, ratio, topology, groups, device, has_bounded_updates=self.is_like_adam)
 
     def _groups_of(self, parameters: Iterable[torch.Tensor]) -> list[int]:
         """Return the index of each parameter's group in the optimizer. A master copy has that of its parameter."""

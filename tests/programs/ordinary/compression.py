@@ -66,6 +66,15 @@ def check_resuming_is_exact() -> None:
         assert torch.equal(problems.flat(resumed), problems.flat(model)), options
 
 
+def check_weights_are_extrapolated_with_adam_and_not_with_sgd() -> None:
+    for make, options in (torch.optim.AdamW, {}), (torch.optim.SGD, {"momentum": 0.9}):
+        model = wide_model()
+        inner = make(model.parameters(), lr=0.01, **options)
+        optimizer = dpsgd.DecentralizedOptimizer(inner, model, compression=64, rescale_updates=False)
+        assert bool(optimizer.algorithm.exchange.codec.observed_updates) == (make is torch.optim.AdamW)
+        optimizer.close()
+
+
 def check_equal_batches_and_unequal_learning_rates_are_named_in_every_mode() -> None:
     ways = [{"compression": compression, "topology": "ring"} for compression in (16, "bfloat16")]
     ways += [{"topology": "complete"}, *[{"asynchronous": True, "compression": 16}] * learners.group.uses_mpi]
