@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch import nn
 
-from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, fingerprint
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters, running_statistics
 
 
@@ -254,12 +253,6 @@ def test_several_devices_and_complex_numbers_are_refused_by_name(change):
     change(model)
     with pytest.raises(ValueError, match=r"parameter 2\.weight is .* all must be floating-point numbers"):
         FlatParameters(model)
-
-
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.uint8])
-def test_the_fingerprint_of_a_large_tensor_is_that_in_saved_states(dtype):
-    tensor = (100 * torch.rand(2**20 + 3)).to(dtype)
-    assert fingerprint(tensor) == int(tensor.view(INTEGER_DTYPES[dtype.itemsize]).sum(dtype=torch.int32))
 
 
 def test_a_model_without_trainable_parameters_is_refused():

@@ -6,8 +6,10 @@ weights that they track differ.
 
 from __future__ import annotations
 
+import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from itertools import filterfalse
 
 import torch
@@ -18,6 +20,7 @@ from horovod_dpsgd.parameters import MIN_SCRATCH, running_statistics
 from horovod_dpsgd.pytorch.tensors import is_wrapper
 
 INTEGER_DTYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+ROW = 2**14  # words that `_hash` reduces to one number
 
 
 class Followers:
@@ -55,18 +58,43 @@ def moving_averages(
 
 
 def fingerprint(tensor: Tensor) -> int:
-    """Return a number that changes with the values: their sum as integers. It is quick, also on a GPU."""
+    """Return a number that changes with the values and their order, but not with the device or memory format."""
     return int(fingerprints([tensor]))
 
 
 def fingerprints(tensors: Iterable[Tensor]) -> Tensor:
     """Return the `fingerprint` of each tensor, on their device: the host does not wait for them."""
-    words = (t.detach().contiguous().view(-1).view(INTEGER_DTYPES[t.itemsize]) for t in tensors)
-    return torch.stack([_wrapping_sum(part).long() for part in words])
+    hashes = torch.cat([_hash(_words(t)) for t in tensors])
+    return hashes ^ (hashes >> 32)  # the low bits of round numbers are zero, and so are those of their products
 
 
-def _wrapping_sum(words: Tensor) -> Tensor:
-    """Sum in at least 32 bits. A GPU makes a widened copy of narrower words, so many of them are summed in parts."""
-    if words.itemsize < 4 and len(words) > MIN_SCRATCH:
-        words = torch.stack([part.sum(dtype=torch.int32) for part in words.chunk(16)])
-    return words.sum(dtype=torch.promote_types(words.dtype, torch.int32))
+def legacy_fingerprint(tensor: Tensor) -> int:
+    """Return the `fingerprint` in states that were saved up to version 0.3.0: the sum of the values as integers."""
+    words = tensor.detach().cpu().view(INTEGER_DTYPES[tensor.itemsize])
+    return int(words.sum(dtype=torch.promote_types(words.dtype, torch.int32)))
+
+
+def _words(t: Tensor) -> Tensor:
+    """Return the values in row-major order as 32-bit integers, or as bytes if they do not fill these."""
+    data = t.detach().contiguous().as_strided((t.numel(),), (1,)).view(torch.uint8)
+    return data if len(data) % 4 else (data.clone() if data.storage_offset() % 4 else data).view(torch.int32)
+
+
+def _hash(words: Tensor) -> Tensor:
+    """Return sum_i key_i word_i modulo 2^64, [1]. For more words than keys, return the hash of their rows' hashes."""
+    keys = _keys(words.device)
+    if len(words) <= ROW:
+        return (words * keys[: len(words)]).sum(0, keepdim=True)
+    rows, rest = words.unfold(0, ROW, ROW), words[len(words) // ROW * ROW :]
+    # The products take twice the memory of a part. Those of a CPU stay in its cache, and a GPU has few launches
+    parts = rows.split(4) if words.is_cpu else rows.chunk(min(16, len(words) // MIN_SCRATCH + 1))
+    products = keys.new_empty(parts[0].shape)
+    sums = [products[: len(part)].copy_(part).mul_(keys).sum(1) for part in parts]
+    return _hash(_words(torch.cat([*sums, _hash(rest)])))
+
+
+@lru_cache
+def _keys(device: torch.device) -> Tensor:
+    """Return ROW random numbers. Saved states depend on them, so they do not come from PyTorch's generator."""
+    data = bytearray(hashlib.shake_128().digest(8 * ROW))
+    return torch.frombuffer(data, dtype=torch.int64).to(device, non_blocking=True)

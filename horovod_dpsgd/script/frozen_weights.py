@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
-from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, fingerprint
+from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, fingerprint, legacy_fingerprint
 from horovod_dpsgd.pytorch.state import own_names
 from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
 from horovod_dpsgd.script.warnings import listed, log
@@ -47,9 +47,13 @@ class SavedWeights:
     def begin(self) -> None:
         """Call it when training begins or resumes."""
         frozen, expected, self._expected = self.frozen(), self._expected, {}
-        unfrozen = expected.keys() - frozen
-        now = frozen | {name: fingerprint(t) for name, t in self._tensors().items() if name in unfrozen}
-        if differing := [name for name, saved in expected.items() if now.get(name, saved) != saved]:
+        differing = [
+            name
+            for name, t in self._tensors().items()
+            if name in expected and expected[name] != (frozen.get(name) or fingerprint(t))
+            if expected[name] != legacy_fingerprint(t)
+        ]
+        if differing:
             log.warning(
                 "frozen weights differ from those that the loaded optimizer state was trained with (%s). That state "
                 "does not hold them: load the model's state dict too",

@@ -7,6 +7,7 @@ Horovod, on rank 0 alone. So the learners agree on the state again when the firs
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -16,7 +17,7 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import copy_state, map_state
-from horovod_dpsgd.algorithms.moving import Followers, fingerprint
+from horovod_dpsgd.algorithms.moving import Followers, fingerprint, legacy_fingerprint
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum, running_statistics
 from horovod_dpsgd.pytorch import ddp
@@ -144,7 +145,8 @@ class StateSync:
         if own_state and (is_for_all or self._is_elastic):
             own_state = own_state | {"saved_by": self._loaded.name}
         plain = copy_state({k: v for k, v in state.items() if k != DECENTRALIZED})
-        if "fingerprint" in own_state and own_state["fingerprint"] != _fingerprint(plain):
+        accepted = (_fingerprint(plain, of) for of in (fingerprint, legacy_fingerprint))
+        if "fingerprint" in own_state and own_state["fingerprint"] not in accepted:
             log.warning(
                 "the optimizer's state has changed since state_dict() made it. torch.distributed.checkpoint mixes the "
                 "states of learners, unless it is given the result of its own get_state_dict()"
@@ -209,10 +211,10 @@ class StateSync:
         return not differ or weights == first.weights
 
 
-def _fingerprint(state: dict[str, Any]) -> int:
+def _fingerprint(state: dict[str, Any], of: Callable[[Tensor], int] = fingerprint) -> int:
     leaves: list[Any] = []
     map_state(leaves.append, state.get("state"))
-    return sum(fingerprint(leaf) for leaf in leaves if _is_plain(leaf) and leaf.is_floating_point()) % 2**31
+    return sum(of(leaf) for leaf in leaves if _is_plain(leaf) and leaf.is_floating_point()) % 2**31
 
 
 def _is_plain(leaf: object) -> bool:

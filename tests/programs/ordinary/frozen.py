@@ -12,6 +12,7 @@ from ordinary.common import RATE, are_equal_everywhere, learners, mixed, train, 
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
+import horovod_dpsgd as dpsgd
 from horovod_dpsgd.job.elastic.state import pack, unpack
 
 
@@ -78,6 +79,45 @@ def check_a_quantized_tensor_subclass_is_broadcast_and_resumed() -> None:
             train(again, optimizer, 1)
         assert torch.equal(again.head.weight, model.head.weight) and not lines, lines
         optimizer.close()
+
+
+def with_mask() -> nn.Module:
+    problems.seed(3)
+    model = nn.Sequential(nn.Linear(6, 900).requires_grad_(False), nn.Linear(900, 3)).double()
+    model.register_buffer("mask", (torch.arange(128) < 64).float())
+    return model
+
+
+def check_a_mask_whose_ones_have_moved_is_saved() -> None:
+    model, again = with_mask(), with_mask()
+    optimizer = wrap(model)
+    train(model, optimizer, 0)
+    model.mask.copy_(model.mask.flip(0))
+    saved = optimizer.state_dict()
+    optimizer.close()
+    optimizer = wrap(again)
+    optimizer.load_state_dict(saved)
+    assert torch.equal(again.mask, model.mask) and set(saved["decentralized"]["left_out"]) == {"0.weight", "0.bias"}
+    optimizer.close()
+
+
+def check_a_state_with_the_sums_of_earlier_versions_warns_only_of_another_base() -> None:
+    model = with_mask()
+    optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), RATE, momentum=0.9), model)
+    train(model, optimizer, 0)
+    saved = optimizer.state_dict()
+    sums = {name: int(t.view(torch.int64).sum()) for name, t in model[0].state_dict(prefix="0.").items()}
+    total = sum(int(state["momentum_buffer"].view(torch.int64).sum()) for state in saved["state"].values())
+    sums["mask"] = int(model.mask.view(torch.int32).sum(dtype=torch.int32))
+    saved["decentralized"] |= {"left_out": sums, "fingerprint": total % 2**31}
+    for change in (0, 1):
+        model[0].bias += change
+        with warnings() as lines:
+            optimizer.load_state_dict(saved)
+            train(model, optimizer, 1)
+        assert ["was trained with (0.bias)" in line for line in lines] == [True] * change, lines
+        assert set(optimizer.state_dict()["decentralized"]["left_out"]) == {"0.weight", "0.bias", "mask"}
+    optimizer.close()
 
 
 class SavesMore(nn.Sequential):
