@@ -509,6 +509,16 @@ def test_an_optimizer_may_change_its_own_groups(change, changed):
     assert settings[0] == settings[1] and min(rescaler.factors[:2]) > 1
 
 
+@pytest.mark.parametrize("noises", [NOISES, [3, 3, 1000, 1000]], ids=["a factor is 1", "none is"])
+def test_hyperparameters_in_tensors_stay_the_scripts_objects(noises):
+    model, own = weights(), {"lr": torch.tensor(1e-3), "weight_decay": torch.tensor(0.1), "step": torch.tensor(0)}
+    optimizer = lion(model.parameters(), betas=(0.0, 0.0), momentum=torch.tensor(0.0), **own)
+    own = dict(optimizer.param_groups[0])
+    rescaler = train(model, optimizer, range(8), give=lambda model, step: give_gradients(model, step, noises))
+    assert len(set(rescaler.factors)) > 1 and (1 in rescaler.factors) == (noises == NOISES)
+    assert all(value is own[key] for key, value in optimizer.param_groups[0].items()) and own["step"] == 8
+
+
 def test_a_state_saved_during_the_update_has_the_scripts_groups():
     class Saving(Around):
         def state_dict(self):

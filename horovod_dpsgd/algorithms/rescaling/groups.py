@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
+from torch import Tensor
 
 Group = dict[str, Any]
 TENSORS = ("params", "param_names")  # the keys of a group that have an entry for each tensor
@@ -37,8 +38,11 @@ class SplitGroups:
             positions: dict[float, list[int]] = defaultdict(list, {1.0: []})
             for position in range(len(group["params"])):
                 positions[next(remaining)].append(position)
-            is_whole = len(positions) == 1
-            self._parts.append([group] if is_whole else [_part(group, *it, divides) for it in positions.items()])
+            parts = [_part(group, *it, divides) for it in positions.items()] if len(positions) > 1 else [group]
+            # One part has the script's own tensors. A step count in one would otherwise be incremented for each part
+            for part in (part for part in parts if part is not _main(parts)):
+                part |= {key: value.clone() for key, value in _shared(part).items() if isinstance(value, Tensor)}
+            self._parts.append(parts)
         self._has_patched = "state_dict" not in vars(optimizer)
         if self._has_patched:
             vars(optimizer)["state_dict"] = lambda *args, **kwargs: self._unsplit(optimizer).state_dict(*args, **kwargs)
@@ -50,9 +54,10 @@ class SplitGroups:
         if self._has_patched:
             del vars(self._optimizer)["state_dict"]
         for group, parts in zip(self._groups, self._parts, strict=True):
-            updated = _shared(next((part for part in parts if part["params"]), {}))  # a step may skip an empty part
-            changes = {key: value for key, value in updated.items() if key not in group or value is not group[key]}
-            group.update({key: value for key, value in parts[0].items() if key not in TENSORS} | changes)
+            for key, value in _shared(_main(parts)).items():
+                if isinstance(value, Tensor) or key not in group or value is not group[key]:
+                    parts[0][key] = value
+            group.update({key: value for key, value in parts[0].items() if key not in TENSORS})
 
     def is_consistent(self) -> bool:
         """Return whether the optimizer has stored the same in all parts of a group, so that `restore` loses nothing."""
@@ -69,14 +74,17 @@ class SplitGroups:
         return view
 
 
+def _main(parts: list[Group]) -> Group:
+    """Return the first part that has parameters. A step may skip an empty one."""
+    return next((part for part in parts if part["params"]), parts[0])
+
+
 def _shared(part: Group) -> Group:
     return {key: value for key, value in part.items() if key not in (*TENSORS, "lr", "weight_decay")}
 
 
 def _part(group: Group, factor: float, positions: list[int], divides_decay: bool) -> Group:
     part = group | {key: [group[key][i] for i in positions] for key in TENSORS if key in group}
-    # A step count in a tensor would otherwise be incremented once for each part
-    part |= {key: value.clone() for key, value in _shared(group).items() if isinstance(value, torch.Tensor)}
     if factor != 1:  # a learning rate that is a tensor stays the same object
         part["lr"] = group["lr"] * factor
         if divides_decay:
