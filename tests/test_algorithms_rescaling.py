@@ -2,6 +2,7 @@
 
 import copy
 import io
+import itertools
 import logging
 import math
 
@@ -398,7 +399,7 @@ def test_sparse_rows_resume_exactly():
 def progress(make, draw, shape=(32, 32), n=4, steps=80):
     """Return how far the mean of n rescaled learners moves against a constant signal, relative to DDP.
 
-    draw(signal, step) returns one learner's gradient.
+    draw(signal, step) returns one learner's gradient, or None.
     """
     torch.manual_seed(0)
     signal, topology = torch.randn(shape), Matching(n)
@@ -408,7 +409,8 @@ def progress(make, draw, shape=(32, 32), n=4, steps=80):
     rescalers = [Rescaler(*pair, lambda: n) for pair in zip(optimizers, models, strict=True)]
     for step in range(steps):
         gradients, sketches = [draw(signal, step) for _ in models], [rescaler.sketch for rescaler in rescalers]
-        ddp[0].grad = sum(gradients[1:], gradients[0]) / n
+        present = [gradient for gradient in gradients if gradient is not None]
+        ddp[0].grad = sum(present[1:], present[0]) / n if present else None
         of_ddp.step()
         for rank, rescaler in enumerate(rescalers):
             models[rank][0].grad = gradients[rank]
@@ -471,6 +473,40 @@ def test_rare_and_frequent_rows_make_ddps_progress(make):
         return (signal * (torch.rand(len(signal), 1) < chances)).to_sparse(1)
 
     assert progress(make, draw, (500, 2)) == pytest.approx(1, abs=0.15)
+
+
+def in_some_steps(is_used, otherwise=lambda signal: None):
+    """is_used(step, rank) says whether one of four learners has a gradient."""
+    calls = itertools.count()
+    return lambda signal, step: noisy(own=1)(signal, step) if is_used(step, next(calls) % 4) else otherwise(signal)
+
+
+USES = {
+    "a head of its own in each step": (optim.Adam, lambda step, rank: torch.rand(()) < 0.25),
+    "the same head on all ranks": (optim.Adam, lambda step, rank: step % 3 == 0),
+    "a head that only one rank has": (optim.Adam, lambda step, rank: rank == 0),
+    "Adagrad": (optim.Adagrad, lambda step, rank: rank == step % 4),
+    "zeros in the other steps": (optim.Adam, lambda step, rank: torch.rand(()) < 0.25, torch.zeros_like),
+}
+
+
+@pytest.mark.parametrize("name", USES)
+def test_a_tensor_that_is_used_in_some_steps_makes_ddps_progress(name):
+    make, *use = USES[name]
+    assert progress(make, in_some_steps(*use), steps=120) == pytest.approx(1, abs=0.2)
+
+
+def test_a_tensor_that_partners_do_not_use_decays_as_often_as_under_ddp_also_after_resuming():
+    model, partner = weights(count=1), weights(count=1)
+    optimizer = optim.AdamW(model.parameters(), lr=1e-3, weight_decay=1.0)
+    rescaler = train(model, optimizer, range(6), give=lambda model, step: give_gradients(model, step, [0]))
+    unused = train(partner, optim.AdamW(partner.parameters()), range(6), give=lambda model, step: None)
+    for _ in range(100):
+        rescaler.compare(rescaler.sketch, partners.rounded(unused.sketch))
+    for _ in range(2):
+        rescaler.load_state_dict(rescaler.state_dict())
+        with rescaler.applied():
+            assert optimizer.param_groups[-1]["weight_decay"] == 1 and rescaler.factors[0] > N / 2
 
 
 @pytest.mark.parametrize("kind", [HiddenMomentum, NeedsTensors])

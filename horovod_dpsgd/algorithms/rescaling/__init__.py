@@ -8,7 +8,7 @@ shorter than under DDP by the factor
 
 Each learner estimates r for every tensor from its own gradients (`signal`), and multiplies that tensor's learning rate
 by c during the update (`groups`), if the optimizer normalizes its step (`optimizers`). `momentum` tells what it
-normalizes, `partners` shows noise that learners share, and `rows` corrects the rare rows of sparse embeddings.
+normalizes, `partners` shows noise that learners share, and `rows` corrects what has a gradient only in some steps.
 """
 
 from horovod_dpsgd.algorithms.rescaling.rescaler import Rescaler

@@ -22,23 +22,20 @@ class SplitGroups:
     handler may call at any time, returns the script's groups.
 
     factors: one for each parameter, in the order of the groups.
-    is_decay_scaled: for each group, whether the optimizer multiplies its weight decay by the learning rate. The weight
-        decay is then divided by the factor, so that the weights shrink by as much as without it.
+    divisors: of each parameter's weight decay, for optimizers that multiply it by the learning rate.
     """
 
-    def __init__(
-        self, optimizer: torch.optim.Optimizer, factors: Sequence[float], is_decay_scaled: Sequence[bool]
-    ) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, factors: Sequence[float], divisors: Sequence[float]) -> None:
         self._optimizer = optimizer
         self._list = optimizer.param_groups  # changed in place, because wrappers share it with the optimizer inside
         self._groups = list(self._list)
         self._parts: list[list[Group]] = []
-        remaining = iter(factors)
-        for group, divides in zip(self._groups, is_decay_scaled, strict=True):
-            positions: dict[float, list[int]] = defaultdict(list, {1.0: []})
+        remaining = zip(factors, divisors, strict=True)
+        for group in self._groups:
+            positions: dict[tuple[float, float], list[int]] = defaultdict(list, {(1.0, 1.0): []})
             for position in range(len(group["params"])):
                 positions[next(remaining)].append(position)
-            parts = [_part(group, *it, divides) for it in positions.items()] if len(positions) > 1 else [group]
+            parts = [_part(group, *key, at) for key, at in positions.items()] if len(positions) > 1 else [group]
             # One part has the script's own tensors. A step count in one would otherwise be incremented for each part
             for part in (part for part in parts if part is not _main(parts)):
                 part |= {key: value.clone() for key, value in _shared(part).items() if isinstance(value, Tensor)}
@@ -83,10 +80,10 @@ def _shared(part: Group) -> Group:
     return {key: value for key, value in part.items() if key not in (*TENSORS, "lr", "weight_decay")}
 
 
-def _part(group: Group, factor: float, positions: list[int], divides_decay: bool) -> Group:
+def _part(group: Group, factor: float, divisor: float, positions: list[int]) -> Group:
     part = group | {key: [group[key][i] for i in positions] for key in TENSORS if key in group}
     if factor != 1:  # a learning rate that is a tensor stays the same object
         part["lr"] = group["lr"] * factor
-        if divides_decay:
-            part["weight_decay"] = group["weight_decay"] / factor
+    if divisor != 1:
+        part["weight_decay"] = group["weight_decay"] / divisor
     return part

@@ -15,7 +15,7 @@ from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.rescaling.groups import Group, SplitGroups
 from horovod_dpsgd.algorithms.rescaling.momentum import Form, Momentum, forms_of, momentum_of
 from horovod_dpsgd.algorithms.rescaling.optimizers import Rule, known_name, rules_of, would_gain
-from horovod_dpsgd.algorithms.rescaling.rows import RareRows
+from horovod_dpsgd.algorithms.rescaling.rows import RareRows, frequency
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW, SignalShare
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.optimizers import inside_step_hooks
@@ -56,6 +56,7 @@ class Rescaler:
         self._signal, self._rows = SignalShare(), RareRows()
         self._updates, self._are_factors_stale = 0, False
         self.factors: list[float] = []
+        self._frequencies: list[float] = []  # the part of each factor that makes up for steps without a gradient
         self._inspect_optimizer()
 
     def _inspect_optimizer(self) -> None:
@@ -114,7 +115,7 @@ class Rescaler:
                 self.observe()
                 self._note_rows()
             if has_gradients and split is None:
-                split = SplitGroups(optimizer, self.factors, [rule is Rule.DECOUPLED for rule in self._rules])
+                split = SplitGroups(optimizer, self.factors, self._decay_divisors())
 
         def end() -> None:
             nonlocal split
@@ -142,7 +143,8 @@ class Rescaler:
         parameters, momenta = [p for p, *_ in held], [momentum_of(form, group) for _, group, _, form in held]
         self._signal.observe(parameters, [_penalty(group, rule) for _, group, rule, _ in held], momenta, step)
         self._updates += 1
-        self.factors = (self.factors + [1.0] * len(held))[: len(held)]
+        ones = [1.0] * len(held)
+        self.factors, self._frequencies = (self.factors + ones)[: len(held)], (self._frequencies + ones)[: len(held)]
         if (step + 1) % WINDOW == FIRST or self._signal.is_overdue:
             betas = [_beta(group, momentum) for (_, group, _, _), momentum in zip(held, momenta, strict=True)]
             self._signal.collect(parameters, betas, momenta)
@@ -150,6 +152,11 @@ class Rescaler:
         if self._are_factors_stale:
             self._are_factors_stale = False
             self._update_factors()
+
+    def _decay_divisors(self) -> list[float]:
+        """Return the divisors with which decoupled weight decay shrinks each tensor as fast as under DDP."""
+        pairs = zip(self._held(), self.factors, self._frequencies, strict=True)
+        return [factor / often if rule is Rule.DECOUPLED else 1.0 for (_, _, rule, _), factor, often in pairs]
 
     def _note_rows(self) -> None:
         if known_name(self._optimizer) in ("SparseAdam", "Adagrad") and (n := self._learners()) > 1:
@@ -179,38 +186,50 @@ class Rescaler:
             share = share / (2 - share)
         floors = square.new_tensor([_floors(group, self._updates) for _, group, _, _ in held])
         own = ddp.ignored(self._model)  # DDP does not average their gradients either
-        self.factors = [
-            factor if form and id(p) not in own else 1.0
-            for (p, _, _, form), factor in zip(held, _factors(share, square, floors, n), strict=True)
-        ]
+        is_rescaled = torch.tensor([bool(form) and id(p) not in own for p, _, _, form in held], device="cpu")
+        often = frequency(self._signal.chance(), n)
+        # The k-th step of Adagrad has the length 1 / sqrt(k), so DDP's more frequent steps are shorter
+        more = often ** often.new_tensor([0.5 if _is_sum(group) else 1 for _, group, _, _ in held])
+        factors = more * _noise_factors(share, square, floors, n / often)
+        self.factors, self._frequencies = (_rounded(t.where(is_rescaled, 1), n) for t in (factors, often))
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state in host memory, under one key; nothing before the first rescaled update."""
         state = {"updates": self._updates, "factors": self.factors, "signal": self._signal.state_dict()}
         state |= {"has_news": self._are_factors_stale, "rows": self._rows.state_dict()}
+        state |= {"frequencies": self._frequencies}
         return {"rescaling": copy_state(state)} if self._updates else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`, among other keys. Without one the estimate starts anew."""
         own = copy_state(state.get("rescaling", {})) if self._is_enabled else {}
         self._updates, self._are_factors_stale = own.get("updates", 0), own.get("has_news", False)
-        self.factors = own.get("factors", [])
+        self.factors, self._frequencies = own.get("factors", []), own.get("frequencies", [])
         self._signal, self._rows = SignalShare(), RareRows(**own.get("rows", {}))
         if own:
             self._signal.load_state_dict(own["signal"])
 
 
-def _factors(share: Tensor, square: Tensor, floors: Tensor, n: float) -> list[float]:
-    """Return Adam's denominator for a learner's gradient over that for the mean gradient of n learners, rounded.
+def _noise_factors(share: Tensor, square: Tensor, floors: Tensor, n: Tensor) -> Tensor:
+    """Return Adam's denominator for a learner's gradient over that for the mean gradient of n learners.
 
     That is 1 / sqrt(r + (1 - r) / n), unless the `_floors` are so large that the optimizer acts like SGD.
     """
-    if n <= 1:
-        return [1.0] * len(share)
     inner, outer = floors.T
     own, mean = ((square * part + inner).sqrt() + outer for part in (1, share + (1 - share) / n))
+    return (own / mean).nan_to_num(1.0)
+
+
+def _rounded(factors: Tensor, n: float) -> list[float]:
+    if n <= 1:
+        return [1.0] * len(factors)
     level = math.log(n) / 2 / LEVELS
-    return [math.exp(level * k) for k in ((own / mean).nan_to_num(1.0).log() / level).round().tolist()]
+    return [math.exp(level * k) for k in (factors.log() / level).round().tolist()]
+
+
+def _is_sum(group: Group) -> bool:
+    """Return whether the optimizer sums the squared gradients, and forgets none, as Adagrad does."""
+    return "initial_accumulator_value" in group
 
 
 def _count(groups: list[Group]) -> int:
@@ -228,8 +247,7 @@ def _beta(group: Group, momentum: Momentum) -> float:
         return 0.9
     betas = group.get("betas")
     beta = betas[1] if isinstance(betas, tuple | list) and len(betas) > 1 else group.get("alpha")
-    is_sum = "initial_accumulator_value" in group  # Adagrad forgets nothing
-    return max(beta, 0.99) if isinstance(beta, float) and beta < 1 else 0.999 if is_sum else 0.99
+    return max(beta, 0.99) if isinstance(beta, float) and beta < 1 else 0.999 if _is_sum(group) else 0.99
 
 
 def _floors(group: Group, updates: int) -> tuple[float, float]:

@@ -1,8 +1,8 @@
-"""A factor for each row of an embedding table with sparse gradients, under SparseAdam and Adagrad.
+"""Correct what a learner updates only in some steps: a task's head, an expert, or a row of a sparse embedding table.
 
-These optimizers move a row by a normalized step whenever a batch has it. If one learner's batch has the row with
+An optimizer moves it by a normalized step whenever it has a gradient. If another learner then has one too with
 probability p, DDP moves it K = (1 - (1 - p)^n) / p times as often, each time by the mean gradient of n / K learners.
-So a rare row needs a factor of about n, and a frequent one the tensor's. Rows are corrected after the update.
+So its factor is K times that for n / K learners: about n if it is rare. Rows are corrected after the update.
 """
 
 from __future__ import annotations
@@ -14,6 +14,12 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.rescaling.groups import Group
+
+
+def frequency(chance: Tensor, n: float) -> Tensor:
+    """Return K for each p in `chance`."""
+    chance = chance.clamp(1e-9, 1)
+    return (1 - (1 - chance) ** n) / chance
 
 
 @dataclass
@@ -41,7 +47,7 @@ class RareRows:
             signal, shared = self.shares.get(i, (1.0, 0.0))
             independent = n / (1 + shared * (n - 1))  # learners that have the same rows count as one
             chance = (hits / max(1, self.updates)).clamp(1e-9, 1)
-            often = (1 - (1 - chance) ** independent) / chance
+            often = frequency(chance, independent)
             share = (signal / chance).clamp(max=1)  # in the steps that have the row
             wanted = often * (share + (1 - share) * often / independent).rsqrt()
             wanted *= _length(group, often * (hits + 0.5) + 0.5) / _length(group, hits + 1)

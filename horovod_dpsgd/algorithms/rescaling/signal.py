@@ -33,12 +33,14 @@ SMOOTHING = 0.2  # the weight of the newest inner product in p
 WINDOW, PROJECTIONS = 10, 16  # a sketch has this many steps, and this many random projections of each step's sample
 SIGNIFICANT = 2.5  # standard errors by which a partner's estimate must be larger
 SKETCH_DECAY = 0.9  # from one comparison with a partner to the next
+PRIOR = 4  # observations: the most that the guess of independent learners weighs in `chance`
 
 
 class SignalShare:
     """The running estimate for a list of parameters. `observe` stays on their device; only `collect` waits for it.
 
-    sketch: projections of the gradients that were collected last, [WINDOW * PROJECTIONS, tensors].
+    sketch: projections of the gradients that were collected last, [WINDOW * PROJECTIONS, tensors]. WINDOW more rows
+        are positive where a step had a gradient, negative where it had none, and zero if it was not observed.
     """
 
     def __init__(self) -> None:
@@ -50,7 +52,8 @@ class SignalShare:
         self._sums = torch.zeros(10, 0, dtype=torch.float64, device="cpu")  # see `_updated`
         self._shared = torch.zeros(4, 0, dtype=torch.float64, device="cpu")  # see `compare`
         self._recent = torch.zeros(1, 0, dtype=torch.float64, device="cpu")  # r in the steps of the sketch
-        self.sketch = torch.zeros(WINDOW * PROJECTIONS, 0, dtype=torch.float64, device="cpu")
+        self._uses = torch.zeros(3, 0, dtype=torch.float64, device="cpu")  # see `chance`
+        self.sketch = torch.zeros(WINDOW * (PROJECTIONS + 1), 0, dtype=torch.float64, device="cpu")
 
     @torch.no_grad()
     def observe(
@@ -95,17 +98,31 @@ class SignalShare:
         for rows, is_usable, place in zip(products, usable, places, strict=True):
             self._sums = torch.where(is_usable, _updated(self._sums, *rows[:3].sum(1), *rates.T), self._sums)
             sketch.split(PROJECTIONS)[place].copy_(rows[3].where(is_usable, 0))
+        scale = sketch.abs().amax(0)  # so that rounding the sketch loses neither these rows nor the others
+        for has_gradient, place in zip(torch.tensor(present, device="cpu"), places, strict=True):
+            sketch[place - WINDOW] = scale.where(scale > 0, 1) * (2 * has_gradient - 1)
         with_last, with_itself = products[:, :2].sum(2).where(usable[:, None], 0).sum(0, keepdim=True).unbind(1)
         self.sketch, self._recent = sketch, (with_last / with_itself).nan_to_num(0).clamp(0, 1)
 
     def compare(self, own: Tensor, other: Tensor) -> None:
         """Take into the estimate how an own sketch agrees with a partner's of the same steps, which has any scale."""
         if own.shape == other.shape == self.sketch.shape:
-            other = other.to(own)
+            (own, here), (other, there) = (t.to(own).split(WINDOW * PROJECTIONS) for t in (own, other))
+            counts = torch.stack([here != 0, here > 0, (here > 0) & (there < 0)]) & (there != 0)
+            self._uses = counts.sum(1) + self._uses * SKETCH_DECAY
             products = (own * other * own.norm(dim=0) / other.norm(dim=0)).nan_to_num(0)
             power = own.square().sum(0) * other.any(0)
             new = torch.stack([products.sum(0), self._recent[0] * power, power, products.square().sum(0)])
             self._shared = new + self._shared * SKETCH_DECAY ** own.new_tensor([1, 1, 1, 2])[:, None]
+
+    def chance(self) -> Tensor:
+        """Return for each tensor the probability that a partner has a gradient in a step in which this learner has one.
+
+        It is 1 until a partner has lacked one. Then few observations are drawn towards this learner's own rate.
+        """
+        steps, used, used_alone = self._uses
+        prior = used_alone.clamp(max=PRIOR)
+        return ((used - used_alone + prior * used / steps) / (used + prior)).nan_to_num(1.0)
 
     def estimate(self, parameters: Sequence[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
         """Return for each tensor r_m, the part of r that only a partner shows, and the mean square of the gradient.
@@ -124,24 +141,25 @@ class SignalShare:
     def _resize(self, count: int) -> None:
         """Follow an optimizer that has gained or lost parameters at the end, as by `add_param_group`."""
         self._last, self._momentum = (_padded(t, count, SAMPLES) for t in (self._last, self._momentum))
-        self._sums, self._shared, self._recent, self.sketch = (
-            _padded(t, len(t), count) for t in (self._sums, self._shared, self._recent, self.sketch)
+        self._sums, self._shared, self._recent, self._uses, self.sketch = (
+            _padded(t, len(t), count) for t in (self._sums, self._shared, self._recent, self._uses, self.sketch)
         )
         self._pending = []
 
     def state_dict(self) -> dict[str, Any]:
         lists = {key: [step[i] for step in self._pending] for i, key in enumerate(("pending", "present", "places"))}
         tensors = {"last": self._last, "momentum": self._momentum, "sums": self._sums, "shared": self._shared}
-        return lists | tensors | {"recent": self._recent, "sketch": self.sketch}
+        return lists | tensors | {"recent": self._recent, "uses": self._uses, "sketch": self.sketch}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`. What earlier versions did not save starts at zero."""
         count = len(state["last"])
         self._resize(count)
         self._last, self._momentum = state["last"], state.get("momentum", self._momentum)
-        self._sums = _padded(state["sums"].to(torch.float64), len(self._sums), count)
-        zeros = {"shared": self._shared, "recent": self._recent, "sketch": self.sketch}
-        self._shared, self._recent, self.sketch = (state.get(key, zero).to(zero) for key, zero in zeros.items())
+        zeros = dict(sums=self._sums, shared=self._shared, recent=self._recent, uses=self._uses, sketch=self.sketch)
+        self._sums, self._shared, self._recent, self._uses, self.sketch = (
+            _padded(state.get(key, zero).to(zero), *zero.shape) for key, zero in zeros.items()
+        )
         steps = [t if t.dim() == 3 else _in_parts(t) for t in state["pending"]]
         self._pending = list(zip(steps, state["present"], state.get("places", [0] * len(steps)), strict=True))
 

@@ -41,7 +41,7 @@ class Trial:
         for p, gradient in zip(self.weights, gradients, strict=True):
             p.grad = gradient
         groups = self.optimizer.param_groups
-        split = SplitGroups(self.optimizer, factors or [1.0] * len(before), [False] * len(groups))
+        split = SplitGroups(self.optimizer, factors or [1.0] * len(before), [1.0] * len(before))
         groups[:] = [group for group in groups if group["params"] or keeps_empty]
         self.optimizer.step()
         split.restore()
