@@ -117,6 +117,14 @@ class HiddenMomentum(Lion):
         return super().direction(gradient, {"betas": (0.9, 0.9)})
 
 
+class Confident(Sign):
+    """Like CAME, it divides by how much the gradient fluctuates. With little noise no factor gives DDP's progress."""
+
+    def direction(self, gradient, group):
+        mean = self.state[self.current].setdefault("mean", gradient.clone()).lerp_(gradient, 0.1)
+        return gradient / ((gradient - mean).square().mean() + 0.1 * gradient.square().mean()).sqrt()
+
+
 class Lars(Sign):
     """It normalizes only in groups that have weight decay."""
 
@@ -434,6 +442,7 @@ PROGRESS = {
     "Lion": (lambda ps: lion(ps, betas=(0.9, 0.99)), noisy()),
     "LAMB": (lambda ps: LAMB(ps, weight_decay=0), noisy()),
     "LARS": (lambda ps: Lars(ps, weight_decay=1e-6), noisy()),
+    "like CAME": (Confident, noisy()),
     "Adamax": (optim.Adamax, noisy()),
     "Adadelta below eps": (optim.Adadelta, noisy(1e-5)),
     "Adadelta near eps": (optim.Adadelta, noisy(5e-4)),

@@ -73,9 +73,11 @@ def _fitted(optimizer: torch.optim.Optimizer, groups: Sequence[Group]) -> list[F
         errors = {}
         for form in Form:
             rescaled = _factors(momentum_of(form, group)) * alone[:, :, i]
-            errors[form] = float((rescaled[:, SKIPPED:].sum(1) / together[:, SKIPPED:, i].sum(1) - 1).abs().max())
-        best = Form.GRADIENT if errors[Form.GRADIENT] <= TOLERANCE else min(errors, key=errors.__getitem__)
-        forms[i] = best if errors[best] <= TOLERANCE or run.weights[i].numel() < MIN_ELEMENTS else None
+            errors[form] = (rescaled[:, SKIPPED:].sum(1) / together[:, SKIPPED:, i].sum(1) - 1).abs().tolist()
+        # A form must fit the largest noise, where the step is shortest. With little noise none fits CAME or SOAP
+        fitting = [form for form in Form if errors[form][-1] <= TOLERANCE or run.weights[i].numel() < MIN_ELEMENTS]
+        best = min(fitting, key=lambda form: max(errors[form]), default=None)
+        forms[i] = Form.GRADIENT if max(errors[Form.GRADIENT]) <= TOLERANCE else best
     return [forms[i] for i in run.stand_ins]
 
 
