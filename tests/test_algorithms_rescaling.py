@@ -5,13 +5,18 @@ import io
 import itertools
 import logging
 import math
+import pickle
+import random
+import threading
 
+import numpy as np
 import pytest
 import torch
 from torch import nn, optim
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
-from horovod_dpsgd.algorithms.rescaling.optimizers import Rule, rules_of
+from horovod_dpsgd.algorithms.rescaling.optimizers import OptimizerTraits, Rule
 from horovod_dpsgd.algorithms.rescaling.signal import SignalShare
 from horovod_dpsgd.lamb import LAMB
 from horovod_dpsgd.topology import Matching
@@ -257,19 +262,96 @@ def test_sgd_is_unchanged(make):
 )
 def test_optimizers_that_cannot_be_rescaled_are_refused(make, reason):
     with pytest.raises(ValueError, match=f"rescale_updates=True does not support .*{reason}"):
-        rules_of(make(weights().parameters()))
+        OptimizerTraits(make(weights().parameters()))
 
 
-def test_trial_steps_leave_the_optimizer_and_the_random_numbers_alone():
+def test_trial_steps_leave_the_optimizer_its_hooks_and_the_random_numbers_alone():
+    class Drawing(Sign):
+        def direction(self, gradient, group):
+            random.random(), np.random.rand(), torch.rand(())
+            return super().direction(gradient, group)
+
+    def generators():
+        return pickle.dumps([random.getstate(), np.random.get_state(), torch.get_rng_state().tolist()])
+
     model, calls = weights(), []
-    optimizer = Sign(model.parameters())
+    optimizer = Drawing(model.parameters())
     optim.lr_scheduler.LambdaLR(optimizer, lambda step: step / 10)  # the rate is 0 at first
-    optimizer.register_step_pre_hook(lambda *_: calls.append(1))
+    optimizer.register_step_pre_hook(lambda *_: calls.append("own"))
     give_gradients(model, 0)
-    before, random = copy.deepcopy(optimizer.state_dict()), torch.get_rng_state()
-    assert rules_of(optimizer) == [Rule.DECOUPLED]
-    assert (optimizer.state_dict(), optimizer.calls, calls) == (before, 0, [])
-    assert all(map(torch.equal, model, weights())) and torch.equal(random, torch.get_rng_state())
+    before = copy.deepcopy(optimizer.state_dict()), generators()
+    with register_optimizer_step_post_hook(lambda *_: calls.append("global")):
+        assert OptimizerTraits(optimizer).rules == [Rule.DECOUPLED] * 4
+        assert (optimizer.state_dict(), generators()) == before and (optimizer.calls, calls) == (0, [])
+        assert all(map(torch.equal, model, weights()))
+        optimizer.step()
+    assert calls == ["own", "global"]
+
+
+def test_a_global_step_hook_may_wrap_the_optimizer():
+    model, found = weights(count=1), []
+    give_gradients(model, 0, [0])
+    first = register_optimizer_step_post_hook(lambda optimizer, *_: found.append(OptimizerTraits(optimizer, False)))
+    with first, register_optimizer_step_post_hook(lambda *_: found.append(None)):
+        Sign(model.parameters()).step()
+    assert found[0].erases == [False] and found[1:] == [None]
+
+
+class Rebuilding(optim.Optimizer):
+    """Gradient descent on copies of its own, for the tensors of at least this size.
+
+    kept_in: where the constructor puts the copies. By default the first step makes them.
+    """
+
+    def __init__(self, params, kept_in=None, size=0):
+        super().__init__(params, {"lr": 0.1})
+        self.kept_in, self.size = kept_in, size
+        parameters = self.param_groups[0]["params"]
+        self.copies = [p.detach().clone() for p in parameters if kept_in == "list"]
+        self.state.update({p: {"own": p.detach().clone()} for p in parameters if kept_in == "state"})
+
+    def step(self, closure):
+        closure()
+        for i, p in enumerate(self.param_groups[0]["params"]):
+            if self.kept_in is None:
+                self.state[p].setdefault("own", p.detach().clone())
+            own = self.copies[i] if self.copies else self.state[p]["own"]
+            p.data.copy_((own if p.numel() >= self.size else p.data).sub_(0.1 * p.grad))
+
+
+@pytest.mark.parametrize("kept_in", [None, "list", "state"])
+@pytest.mark.parametrize(("size", "erases"), [(0, [True] * 4), (10_000, [False] + [True] * 3), (10**6, [False] * 4)])
+def test_trial_steps_show_which_averages_an_optimizer_erases(kept_in, size, erases):
+    model = nn.ParameterList(torch.zeros(shape) for shape in [(5,), (200, 200), (200, 200), (300, 200)])
+    assert OptimizerTraits(Rebuilding(model.parameters(), kept_in, size), is_rescaled=False).erases == erases
+
+
+def test_an_optimizer_that_takes_its_own_copy_once_after_a_warm_up_erases_nothing():
+    class WarmingUp(Rebuilding):
+        calls = 0
+
+        def step(self, closure):
+            self.calls += 1
+            self.size = 0 if self.calls == 6 else math.inf
+            super().step(closure)
+
+    assert OptimizerTraits(WarmingUp(weights().parameters()), is_rescaled=False).erases == [False] * 4
+
+
+@pytest.mark.parametrize("obstacle", ["a lock", "a function that writes to the model"])
+def test_an_optimizer_that_cannot_be_copied_is_named_once_and_never_tried_on_the_model(obstacle, caplog):
+    class Clipping(Sign):
+        def step(self, closure=None):
+            self.held()
+            super().step(closure)
+
+    model = weights()
+    optimizer = Clipping(list(model)[:2])
+    optimizer.held = threading.Lock() if obstacle == "a lock" else lambda: model[0].data.zero_()
+    rescaler = Rescaler(optimizer, model, lambda: N, is_enabled=False)
+    optimizer.add_param_group({"params": list(model)[2:]})
+    assert rescaler.traits.erases is None and all(map(torch.equal, model, weights()))
+    assert ["Clipping cannot be copied" in line for line in caplog.messages] == [True]
 
 
 @pytest.mark.parametrize("has_hooks", [False, True])

@@ -14,7 +14,6 @@ from torch.nn.parallel import DistributedDataParallel
 from horovod_dpsgd.algorithms.base import Algorithm, Settings, broadcast_parameters
 from horovod_dpsgd.algorithms.masters import SEARCH_STEPS, Masters, is_narrow
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.lamb import LAMB
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
@@ -112,7 +111,7 @@ class Adaptable(Algorithm):
     def take_masters(self) -> bool:
         """Exchange master copies that the optimizer has made. Collective. Returns whether all learners have some."""
         trained = self._trained()
-        has_new = all(self.learners.permanent.gather(len(self.masters.find(trained)) > len(self.masters.of)))
+        has_new = all(self.learners.permanent.gather(len(self.masters.find(trained)[1]) > len(self.masters.of)))
         if has_new:
             self.masters.update(trained)  # now: closing an asynchronous exchange changes the weights
             self.take_new_parameters()
@@ -148,5 +147,4 @@ class Adaptable(Algorithm):
 
 def is_of_pytorch(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether the optimizer's update rule is known: it is from `torch.optim`, or is this library's LAMB."""
-    kind = type(optimizer)
-    return kind is LAMB or kind.__module__.startswith("torch.optim.")
+    return type(optimizer).__module__.startswith(("torch.optim.", "horovod_dpsgd.lamb"))

@@ -32,16 +32,13 @@ class Sample:
         self.tensors = tensors
         self._memory: list[int] = []
 
-    def views(self) -> list[Tensor]:
+    def read(self) -> Tensor:
+        """Return a copy of the numbers, on the tensors' device, with 0 for those that are infinite."""
         memory = [t.data_ptr() for t in self.tensors]
         if memory != self._memory:
             self._memory, self._views = memory, [view(t) for t in self.tensors]
             self.sizes = [len(part) for part in self._views]
-        return self._views
-
-    def read(self) -> Tensor:
-        """Return a copy of the numbers, on the tensors' device, with 0 for those that are infinite."""
-        return torch.cat(self.views()).nan_to_num_(torch.nan, 0.0, 0.0)
+        return torch.cat(self._views).nan_to_num_(torch.nan, 0.0, 0.0)
 
     def norms(self, numbers: Tensor) -> Tensor:
         """Return the norm of each tensor's part of `numbers` [..., sum(sizes)], which must be in host memory."""

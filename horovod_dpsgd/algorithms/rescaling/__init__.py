@@ -7,8 +7,8 @@ shorter than under DDP by the factor
     c = 1 / sqrt(r + (1 - r) / n),        1 <= c <= sqrt(n).
 
 Each learner estimates r for every tensor from its own gradients (`signal`), and multiplies that tensor's learning rate
-by c during the update (`groups`), if the optimizer normalizes its step (`optimizers`). `momentum` tells what it
-normalizes, `partners` shows noise that learners share, and `rows` corrects what has a gradient only in some steps.
+by c during the update (`groups`), if the optimizer normalizes its step (`optimizers`). `partners` shows noise that
+learners share, and `rows` corrects what has a gradient only in some steps.
 """
 
 from horovod_dpsgd.algorithms.rescaling.rescaler import Rescaler

@@ -1,25 +1,38 @@
-"""Find out whether an optimizer normalizes its step, and how it applies weight decay.
+"""Describe an optimizer: whether its step is normalized and by what, how it decays weights, whether it erases averages.
 
-PyTorch's optimizers are looked up by name. Any other optimizer is probed by running a few steps on a small copy of it.
+PyTorch's optimizers are looked up by name. A small copy of any other takes trial steps.
 """
 
 from __future__ import annotations
 
+import logging
 from enum import Enum, auto
 from functools import partial
 from typing import NoReturn
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
-from horovod_dpsgd.algorithms.rescaling.trials import trial
+from horovod_dpsgd.algorithms.rescaling.groups import Group
+from horovod_dpsgd.algorithms.rescaling.trials import NOISE, trial
 from horovod_dpsgd.pytorch.optimizers import class_of_step
+
+log = logging.getLogger(__name__)
 
 PROBE_STEPS = 8  # RAdam and its relatives begin to normalize in their sixth step
 PROBE_DECAY = 0.02
 TINY_DECAY = 1e-12  # has no effect, but LARS and LAMB divide by a norm only in groups with weight decay
 GRADIENT_SCALE = 1e5  # gradients this much larger outweigh any initial value of a second moment
 TOLERANCE = 0.1
+STEPS, SKIPPED = 40, 8  # steps in which progress is measured, and initial steps that are ignored
+N, NOISES = 4, (0.5, 2.0, 8.0)  # learners, and the noise of one relative to the signal
+PROGRESS_TOLERANCE = 0.13
+MIN_ELEMENTS = 256  # elements of a tensor whose progress is precise enough to reject all forms
+PULL = 0.005  # the share of a change to the weights that most steps may take back
+FADING_PULL = 0.9  # the same for a schedule-free optimizer, whose pull fades after its first steps
+
+Momentum = tuple[float, float]  # (b, c): what is normalized is b m + (1 - b) g, and then m <- c m + (1 - c) g
 
 
 class Rule(Enum):
@@ -32,101 +45,172 @@ class Rule(Enum):
     UNKNOWN = auto()  # the step is left alone
 
 
-KNOWN = {
-    **dict.fromkeys(("SGD", "ASGD"), Rule.LINEAR),
-    **dict.fromkeys(("Adam", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta"), Rule.COUPLED),
-    **dict.fromkeys(("AdamW", "Adafactor", "Muon", "LAMB"), Rule.DECOUPLED),
-    "SparseAdam": Rule.INDEPENDENT,
+class Form(Enum):
+    """What is normalized."""
+
+    GRADIENT = auto()  # as in Adam
+    AVERAGE = auto()  # as in LAMB
+    NESTEROV = auto()  # as in Muon
+    INTERPOLATION = auto()  # as in Lion
+
+
+ADAM_LIKE = ("Adam", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta")
+KNOWN: dict[str, tuple[Rule, Form | None]] = {
+    **dict.fromkeys(("SGD", "ASGD"), (Rule.LINEAR, None)),
+    **dict.fromkeys(ADAM_LIKE, (Rule.COUPLED, Form.GRADIENT)),
+    **dict.fromkeys(("AdamW", "Adafactor"), (Rule.DECOUPLED, Form.GRADIENT)),
+    **dict.fromkeys(("Muon", "LAMB"), (Rule.DECOUPLED, Form.AVERAGE)),
+    "SparseAdam": (Rule.INDEPENDENT, Form.GRADIENT),
 }
 NORMALIZING = ("adam", "rmsprop", "adafactor", "lion", "muon", "lamb")  # parts of the names of other libraries' classes
 
 
-def would_gain(optimizer: torch.optim.Optimizer) -> bool:
+class OptimizerTraits:
+    """How an optimizer updates its current parameters. Each list has an entry for each, in the order of the groups.
+
+    is_rescaled: whether to find `rules` and `forms`. Raises ValueError if the optimizer's step cannot be rescaled.
+    may_warn: whether to log, once, what trial steps could not find out.
+    name: of the class that defines the step, if that is PyTorch's or this library's.
+    forms: None where the step is not rescaled.
+    erases: whether the optimizer steadily undoes changes to the weights, such as averages. None if that is unknown.
+    """
+
+    def __init__(self, optimizer: Optimizer, is_rescaled: bool = True, may_warn: bool = True) -> None:
+        self._optimizer, self.may_warn, kind = optimizer, may_warn, class_of_step(optimizer)
+        self.name = kind.__name__ if kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")) else None
+        self.counts = [len(group["params"]) for group in optimizer.param_groups]
+        groups = [group for group in optimizer.param_groups for _ in group["params"]]
+        self.rules: list[Rule] = []
+        self.forms: list[Form | None] = []
+        if is_rescaled:
+            if any(not isinstance(group.get("lr"), int | float | Tensor) for group in groups):
+                _refuse(optimizer, "its parameter groups have no learning rate")
+            self._look_up(self.name, groups) if self.name else self._measure(groups)
+        self.erases = [False] * len(groups) if self.name else self._erases()
+
+    def _look_up(self, name: str, groups: list[Group]) -> None:
+        if name not in KNOWN:
+            _refuse(self._optimizer, "it chooses its own step size")
+        rule, form = KNOWN[name]
+        self.rules = [Rule.DECOUPLED if group.get("decoupled_weight_decay") else rule for group in groups]
+        self.forms = [Form.NESTEROV if form is Form.AVERAGE and group.get("nesterov") else form for group in groups]
+
+    def _measure(self, groups: list[Group]) -> None:
+        try:
+            self.rules = _probe(self._optimizer, TINY_DECAY)
+            trial(self._optimizer, PROBE_STEPS, factors=(2, 2), min_decay=TINY_DECAY)  # leaves a group empty
+            self.forms = _fitted(self._optimizer, groups, self.rules)
+        except Exception:  # third-party code may raise anything. LARC, for instance, is SGD without weight decay
+            log.debug("a trial failed", exc_info=True)
+            self.rules = [Rule.UNKNOWN for _ in _probe(self._optimizer, 0)]  # what fails this too is refused
+            self.forms = [None] * len(groups)
+        if alone := self.forms.count(None) - self.rules.count(Rule.LINEAR):
+            self._warn(
+                "rescale_updates leaves the step of %s alone for %d of %d tensors: in trial steps no factor gave DDP's "
+                "progress. Their steps may be shorter than under DDP, so tune the learning rate",
+                alone, len(groups),
+            )  # fmt: skip
+
+    def _erases(self) -> list[bool] | None:
+        pull = FADING_PULL if hasattr(self._optimizer, "train") else PULL
+        run = partial(trial, self._optimizer, 2 * PROBE_STEPS)
+        for keeps_state in (False, True):  # some optimizers make their state in the constructor
+            try:
+                changed, plain = (run(change=change, keeps_state=keeps_state).moves for change in (0.01, 0))
+            except Exception as error:  # third-party code may raise anything
+                reason = f"{type(error).__name__}: {error}"
+            else:
+                distances = (changed - plain)[PROBE_STEPS:].norm(dim=2)
+                return ((distances[1:] / distances[:-1].clamp(min=1e-6)).median(0).values < 1 - pull).tolist()
+        self._warn(
+            "%s cannot be copied for trial steps (%s), so it is not checked. It must add its update to the current "
+            "weights: one that computes them from its own state erases the averages",
+            reason,
+        )
+        return None
+
+    def _warn(self, message: str, *arguments: object) -> None:
+        if self.may_warn:
+            self.may_warn = False
+            log.warning(message, type(self._optimizer).__name__, *arguments)
+
+
+def would_gain(optimizer: Optimizer) -> bool:
     """Guess from its name whether the optimizer normalizes its step. This is for advice, and runs none of its code."""
     names = " ".join(kind.__name__ for kind in type(optimizer).__mro__).lower()
     sets_own_rate = any(word in names for word in ("adapt", "schedulefree"))
     return any(word in names for word in NORMALIZING) and not sets_own_rate
 
 
-def rules_of(optimizer: torch.optim.Optimizer) -> list[Rule]:
-    """Return the rule of each parameter group. Raises ValueError if the optimizer's step cannot be rescaled."""
-    groups, name = optimizer.param_groups, known_name(optimizer)
-    if any(not isinstance(group.get("lr"), int | float | Tensor) for group in groups):
-        _refuse(optimizer, "its parameter groups have no learning rate")
-    if name is None:
-        try:
-            return _probe(optimizer, TINY_DECAY)
-        except ValueError:  # LARC, for instance, is SGD without weight decay. What fails both trials is refused
-            return [Rule.UNKNOWN for _ in _probe(optimizer, 0, is_lenient=True)]
-    if name not in KNOWN:
-        _refuse(optimizer, "it chooses its own step size")
-    return [Rule.DECOUPLED if group.get("decoupled_weight_decay") else KNOWN[name] for group in groups]
+def momentum_of(form: Form | None, group: Group) -> Momentum:
+    """Return the coefficients for a group's current settings, which schedulers may change."""
+    if form in (None, Form.GRADIENT):
+        return 0.0, 0.0
+    first, second = (*group.get("betas", ()), 0.0, 0.0)[:2]
+    beta = float(group.get("momentum") or first or 0)
+    if form is Form.INTERPOLATION:
+        return float(first or 0), float(second or 0)
+    return beta**2 if form is Form.NESTEROV else beta, beta
 
 
-def known_name(optimizer: torch.optim.Optimizer) -> str | None:
-    """Return the name of the class that defines the step, if it is PyTorch's or this library's."""
-    kind = class_of_step(optimizer)
-    return kind.__name__ if kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")) else None
-
-
-def _probe(optimizer: torch.optim.Optimizer, min_decay: float, is_lenient: bool = False) -> list[Rule]:
-    """Compare the steps of miniatures under larger gradients, with weight decay, and with a factor of 2.
-
-    is_lenient: do not test whether the optimizer accepts an empty parameter group.
-    """
-    steps = partial(_steps, optimizer, min_decay)
+def _probe(optimizer: Optimizer, min_decay: float) -> list[Rule]:
+    """Compare the steps of each group under larger gradients, with weight decay, and with a factor of 2."""
+    run, large = partial(trial, optimizer, PROBE_STEPS, min_decay=min_decay), GRADIENT_SCALE * NOISE
     try:
-        plain, steeper, doubled = steps(), steps(scale=GRADIENT_SCALE), steps(factors=(1, 2))
-        decayed, steeper_decayed = steps(decay=PROBE_DECAY), steps(scale=GRADIENT_SCALE, decay=PROBE_DECAY)
-        shrunk, doubled_shrunk = steps(decay=1), steps(decay=1, factors=(1, 2))
-        if not is_lenient:
-            steps(factors=(2, 2))
+        trials = [run(), run(large), run(factors=(1, 2)), run(decay=PROBE_DECAY), run(large, decay=PROBE_DECAY)]
+        trials += [run(decay=1), run(decay=1, factors=(1, 2))]
     except Exception as error:  # third-party code may raise anything
         _refuse(optimizer, f"a trial step on a small copy of it failed ({type(error).__name__}: {error})", error)
-    rules = []
-    for i, step in enumerate(plain):
-        factors = torch.tensor(_alternating((1, 2), len(step)), device="cpu")[:, None]
-        decay, doubled_decay = shrunk[i] - step, doubled_shrunk[i] - doubled[i]
+    rules, columns = [], [trials[2].factors, *(each.moves[-1] for each in trials)]
+    for group, *rows in zip(optimizer.param_groups, *(t.split(trials[0].counts) for t in columns), strict=True):
+        factors, step, steeper, doubled, decayed, steeper_decayed, shrunk, doubled_shrunk = rows
         if len(step) and not step.any():
             _refuse(optimizer, "a trial step on a small copy of it changed no weights")
-        if _is_near(steeper[i], GRADIENT_SCALE * step):
-            rules.append(Rule.LINEAR)
-        elif not (_is_near(steeper[i], step) and _is_near(doubled[i], factors * step)):
+        if _is_near(steeper, GRADIENT_SCALE * step):
+            rule = Rule.LINEAR
+        elif not (_is_near(steeper, step) and _is_near(doubled, factors * step)):
             _refuse(optimizer, "its step is not the learning rate times a normalized gradient")
-        elif (steeper_decayed[i] - steeper[i]).norm() < TOLERANCE * (decayed[i] - step).norm():  # gradients drown it
-            rules.append(Rule.COUPLED)
-        elif _is_near(doubled_decay, decay):
-            rules.append(Rule.INDEPENDENT)
-        elif _is_near(doubled_decay, factors * decay):
-            rules.append(Rule.DECOUPLED)
+        elif (steeper_decayed - steeper).norm() < TOLERANCE * (decayed - step).norm():  # gradients drown the decay
+            rule = Rule.COUPLED
+        elif _is_near(doubled_shrunk - doubled, shrunk - step):
+            rule = Rule.INDEPENDENT
+        elif _is_near(doubled_shrunk - doubled, factors * (shrunk - step)):
+            rule = Rule.DECOUPLED
         else:
             _refuse(optimizer, "its weight decay is neither coupled nor decoupled")
+        rules += [rule] * len(group["params"])
     return rules
 
 
-def _steps(
-    optimizer: torch.optim.Optimizer,
-    min_decay: float,
-    scale: float = 1,
-    factors: tuple[float, float] = (1, 1),
-    decay: float = 0,
-) -> list[Tensor]:
-    """Return for each group how a miniature's weights move in a few steps: [tensors, elements], padded with zeros.
+def _fitted(optimizer: Optimizer, groups: list[Group], rules: list[Rule]) -> list[Form | None]:
+    """Return the forms whose factors give one learner the progress against a known signal that the mean of N makes."""
+    if set(rules) <= {Rule.LINEAR}:
+        return [None] * len(rules)
+    progress = []
+    for noise in (k * noise for k in (1, N**-0.5) for noise in NOISES):
+        run = trial(optimizer, STEPS, 1e-2 * noise, signal=1e-2, min_decay=TINY_DECAY)
+        progress.append((run.moves * run.signals).sum(2).diff(dim=0)[SKIPPED - 1 :])
+    alone, together = torch.stack(progress).chunk(2)
+    forms: dict[int, Form | None] = {}
+    for i, group in dict(zip(run.stand_ins, groups, strict=True)).items():
+        rescaled = {form: _factors(momentum_of(form, group))[:, SKIPPED:] * alone[:, :, i] for form in Form}
+        errors = {form: (t.sum(1) / together[:, :, i].sum(1) - 1).abs().tolist() for form, t in rescaled.items()}
+        # A form must fit the largest noise, where the step is shortest. With little noise none fits CAME or SOAP
+        is_imprecise = run.signals[i].count_nonzero() < MIN_ELEMENTS
+        fitting = [form for form in Form if errors[form][-1] <= PROGRESS_TOLERANCE or is_imprecise]
+        best = min(fitting, key=lambda form: max(errors[form]), default=None)
+        forms[i] = Form.GRADIENT if max(errors[Form.GRADIENT]) <= PROGRESS_TOLERANCE else best
+    return [None if rule is Rule.LINEAR else forms[i] for i, rule in zip(run.stand_ins, rules, strict=True)]
 
-    scale: of the gradients. factors: of the tensors' learning rates, alternating. decay: the optimizer's weight decay.
-    """
-    with trial(optimizer, decay, min_decay) as run:
-        groups, start = run.optimizer.param_groups, {p: p.detach().clone() for p in run.weights}
-        each = [c for group in groups for c in _alternating(factors, len(group["params"]))]
-        for _ in range(PROBE_STEPS):
-            run.step([scale * run.draw(p, 1e-3) for p in run.weights], each, keeps_empty=1 not in factors)
-    moves = [[(p.detach() - start[p]).flatten().cpu() for p in group["params"]] for group in groups]
-    return [torch.nn.utils.rnn.pad_sequence(rows, batch_first=True) if rows else torch.zeros(0, 1) for rows in moves]
 
-
-def _alternating(factors: tuple[float, float], count: int) -> list[float]:
-    """Alternate the factors: unequal ones reveal optimizers that treat the tensors of a group as a whole."""
-    return [factors[1 - position % 2] for position in range(count)]
+def _factors(momentum: Momentum) -> Tensor:
+    """Return the factors that a trial's steps would get, [len(NOISES), STEPS]."""
+    (used, kept), mean, variance, ratios = momentum, 0.0, 0.0, []
+    for _ in range(STEPS):
+        ratios.append((used**2 * variance + (1 - used) ** 2) / max((used * mean + 1 - used) ** 2, 1e-30))
+        mean, variance = kept * mean + 1 - kept, kept**2 * variance + (1 - kept) ** 2
+    noise = torch.tensor([[ratio * noise**2 for ratio in ratios] for noise in NOISES], device="cpu")
+    return ((1 + noise) / (1 + noise / N)).sqrt()
 
 
 def _is_near(actual: Tensor, expected: Tensor) -> bool:

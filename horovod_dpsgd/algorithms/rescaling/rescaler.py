@@ -13,8 +13,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.rescaling.groups import Group, SplitGroups
-from horovod_dpsgd.algorithms.rescaling.momentum import Form, Momentum, forms_of, momentum_of
-from horovod_dpsgd.algorithms.rescaling.optimizers import Rule, known_name, rules_of, would_gain
+from horovod_dpsgd.algorithms.rescaling.optimizers import Form, Momentum, OptimizerTraits, Rule, momentum_of, would_gain
 from horovod_dpsgd.algorithms.rescaling.rows import RareRows, frequency
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW, SignalShare
 from horovod_dpsgd.pytorch import ddp
@@ -24,6 +23,7 @@ log = logging.getLogger(__name__)
 
 FIRST = 5  # factors are renewed at steps 5, 15, 25, ..., since the host has to wait for a GPU to read them
 LEVELS = 6  # factors are rounded to sqrt(n)^(k/6), since each value takes a parameter group, and so a kernel launch
+SUM = "initial_accumulator_value"  # a key of optimizers that sum the squared gradients, and forget none, as Adagrad
 
 Closure = Callable[[], Any]
 
@@ -34,7 +34,7 @@ class Rescaler:
     learners: returns n, the number of learners whose noise averages out.
     is_enabled: whether to rescale at all.
     step: returns the number of the step that all learners are at, from 0. None: this learner counts its updates.
-    may_warn: whether this learner warns about tensors whose updates cannot be rescaled.
+    may_warn: whether this learner warns about what trial steps of the optimizer leave open.
     factors: each parameter's factor in the last update, in the order of the optimizer's groups.
     """
 
@@ -50,39 +50,29 @@ class Rescaler:
         may_warn: bool = True,
     ) -> None:
         self._optimizer, self._model, self._learners, self._is_enabled = optimizer, model, learners, is_enabled
-        self._step, self._may_warn = step, may_warn
-        self._rules: list[Rule] = []
-        self._forms: list[Form | None] = []
+        self._step = step
+        self._traits = OptimizerTraits(optimizer, is_enabled, may_warn)
         self._signal, self._rows = SignalShare(), RareRows()
         self._updates, self._are_factors_stale = 0, False
         self.factors: list[float] = []
         self._frequencies: list[float] = []  # the part of each factor that makes up for steps without a gradient
-        self._inspect_optimizer()
 
-    def _inspect_optimizer(self) -> None:
-        """Determine the optimizer's update rules again if its number of groups or parameters has changed."""
-        optimizer, groups = self._optimizer, self._optimizer.param_groups
-        if not self._is_enabled or (len(groups), _count(groups)) == (len(self._rules), len(self._forms)):
-            return
-        self._rules = rules_of(optimizer)
-        self._forms = forms_of(optimizer, self._rules)
-        alone = sum(form is None and rule is not Rule.LINEAR for _, _, rule, form in self._held())
-        if alone and self._may_warn:
-            self._may_warn = False
-            log.warning(
-                "rescale_updates leaves the step of %s alone for %d of %d tensors: in trial steps no factor gave DDP's "
-                "progress. Their steps may be shorter than under DDP, so tune the learning rate",
-                type(optimizer).__name__, alone, len(self._forms),
-            )  # fmt: skip
+    @property
+    def traits(self) -> OptimizerTraits:
+        """The description of the optimizer. It is renewed if the script has added or removed parameters."""
+        if [len(group["params"]) for group in self._optimizer.param_groups] != self._traits.counts:
+            self._traits = OptimizerTraits(self._optimizer, self._is_enabled, self._traits.may_warn)
+        return self._traits
 
     def _held(self) -> list[tuple[Tensor, Group, Rule, Form | None]]:
-        forms, pairs = iter(self._forms), zip(self._optimizer.param_groups, self._rules, strict=True)
-        return [(p, group, rule, next(forms)) for group, rule in pairs for p in group["params"]]
+        traits = self.traits
+        pairs = zip(traits.rules, traits.forms, strict=True)
+        return [(p, group, *next(pairs)) for group in self._optimizer.param_groups for p in group["params"]]
 
     @property
     def is_active(self) -> bool:
         """Whether the step of any tensor is rescaled."""
-        return any(self._forms)
+        return self._is_enabled and any(self.traits.forms)
 
     def suggest(self) -> None:
         """Log a hint, once per process, if this optimizer would gain by rescaling."""
@@ -100,29 +90,27 @@ class Rescaler:
 
         The script's code never sees the changed groups: they exist only between its closure or step hooks.
         """
-        optimizer = self._optimizer
-        self._inspect_optimizer()
         if not self.is_active:
             yield closure
             return
-        split: SplitGroups | None = None
+        splits: list[SplitGroups] = []
         has_gradients, is_observed = closure is None, False
 
         def begin() -> None:
-            nonlocal split, is_observed
+            nonlocal is_observed
             if has_gradients and not is_observed:
                 is_observed = True
                 self.observe()
                 self._note_rows()
-            if has_gradients and split is None:
-                split = SplitGroups(optimizer, self.factors, self._decay_divisors())
+            if has_gradients and not splits:
+                each = zip(self._traits.rules, self.factors, self._frequencies, strict=True)
+                divisors = [factor / often if rule is Rule.DECOUPLED else 1.0 for rule, factor, often in each]
+                splits.append(SplitGroups(self._optimizer, self.factors, divisors))
 
         def end() -> None:
-            nonlocal split
-            if split is not None:
-                split.restore()
+            if splits:
+                splits.pop().restore()
                 self._rows.after_update()
-            split = None
 
         def evaluate() -> Any:
             nonlocal has_gradients
@@ -132,7 +120,7 @@ class Rescaler:
             return loss
 
         try:
-            with inside_step_hooks(optimizer, begin, end):
+            with inside_step_hooks(self._optimizer, begin, end):
                 yield closure and evaluate
         finally:
             end()
@@ -153,17 +141,12 @@ class Rescaler:
             self._are_factors_stale = False
             self._update_factors()
 
-    def _decay_divisors(self) -> list[float]:
-        """Return the divisors with which decoupled weight decay shrinks each tensor as fast as under DDP."""
-        pairs = zip(self._held(), self.factors, self._frequencies, strict=True)
-        return [factor / often if rule is Rule.DECOUPLED else 1.0 for (_, _, rule, _), factor, often in pairs]
-
     def _note_rows(self) -> None:
-        if known_name(self._optimizer) in ("SparseAdam", "Adagrad") and (n := self._learners()) > 1:
+        if self._traits.name in ("SparseAdam", "Adagrad") and (n := self._learners()) > 1:
             tables = {
                 i: (p, group, self.factors[i])
                 for i, (p, group, _, _) in enumerate(self._held())
-                if p.grad is not None and p.grad.is_sparse and not group.get("initial_accumulator_value")
+                if p.grad is not None and p.grad.is_sparse and not group.get(SUM)
                 if id(p) not in ddp.ignored(self._model)
             }
             self._rows.before_update(tables, n)
@@ -182,22 +165,22 @@ class Rescaler:
         held, n = self._held(), self._learners()
         share, shared, square = self._signal.estimate([p for p, *_ in held])
         self._rows.shares = {i: [float(share[i]), float(shared[i])] for i in self._rows.hits if i < len(held)}
-        if known_name(self._optimizer) == "Adamax":  # it divides by the largest gradient, in which noise weighs more
+        if self._traits.name == "Adamax":  # it divides by the largest gradient, in which noise weighs more
             share = share / (2 - share)
         floors = square.new_tensor([_floors(group, self._updates) for _, group, _, _ in held])
         own = ddp.ignored(self._model)  # DDP does not average their gradients either
         is_rescaled = torch.tensor([bool(form) and id(p) not in own for p, _, _, form in held], device="cpu")
         often = frequency(self._signal.chance(), n)
         # The k-th step of Adagrad has the length 1 / sqrt(k), so DDP's more frequent steps are shorter
-        more = often ** often.new_tensor([0.5 if _is_sum(group) else 1 for _, group, _, _ in held])
+        more = often ** often.new_tensor([0.5 if SUM in group else 1 for _, group, _, _ in held])
         factors = more * _noise_factors(share, square, floors, n / often)
         self.factors, self._frequencies = (_rounded(t.where(is_rescaled, 1), n) for t in (factors, often))
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state in host memory, under one key; nothing before the first rescaled update."""
         state = {"updates": self._updates, "factors": self.factors, "signal": self._signal.state_dict()}
-        state |= {"has_news": self._are_factors_stale, "rows": self._rows.state_dict()}
-        state |= {"frequencies": self._frequencies}
+        rows = {"hits": self._rows.hits, "updates": self._rows.updates, "shares": self._rows.shares}
+        state |= {"frequencies": self._frequencies, "has_news": self._are_factors_stale, "rows": rows}
         return {"rescaling": copy_state(state)} if self._updates else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -227,15 +210,6 @@ def _rounded(factors: Tensor, n: float) -> list[float]:
     return [math.exp(level * k) for k in (factors.log() / level).round().tolist()]
 
 
-def _is_sum(group: Group) -> bool:
-    """Return whether the optimizer sums the squared gradients, and forgets none, as Adagrad does."""
-    return "initial_accumulator_value" in group
-
-
-def _count(groups: list[Group]) -> int:
-    return sum(len(group["params"]) for group in groups)
-
-
 def _penalty(group: Group, rule: Rule) -> float:
     """Return the weight decay that the optimizer adds to the gradient. It has no noise, so it counts as signal."""
     return group.get("weight_decay", 0.0) * (-1 if group.get("maximize") else 1) if rule is Rule.COUPLED else 0.0
@@ -247,7 +221,7 @@ def _beta(group: Group, momentum: Momentum) -> float:
         return 0.9
     betas = group.get("betas")
     beta = betas[1] if isinstance(betas, tuple | list) and len(betas) > 1 else group.get("alpha")
-    return max(beta, 0.99) if isinstance(beta, float) and beta < 1 else 0.999 if _is_sum(group) else 0.99
+    return max(beta, 0.99) if isinstance(beta, float) and beta < 1 else 0.999 if SUM in group else 0.99
 
 
 def _floors(group: Group, updates: int) -> tuple[float, float]:
@@ -255,4 +229,4 @@ def _floors(group: Group, updates: int) -> tuple[float, float]:
     eps = group["eps"] if isinstance(group.get("eps"), float) else 0.0
     if "rho" in group and "betas" not in group:  # Adadelta's numerator grows from eps, which acts like more eps
         return eps * min(1 + (1 - group["rho"]) * updates / 2, 10), 0.0
-    return group.get("initial_accumulator_value", 0.0) / updates, eps
+    return group.get(SUM, 0.0) / updates, eps

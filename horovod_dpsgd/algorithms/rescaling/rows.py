@@ -8,7 +8,6 @@ So its factor is K times that for n / K learners: about n if it is rare. Rows ar
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -59,9 +58,6 @@ class RareRows:
         while self._noted:
             p, rows, before, factors = self._noted.pop()
             p[rows] = before.lerp(p[rows], factors)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"hits": self.hits, "updates": self.updates, "shares": self.shares}
 
 
 def _length(group: Group, k: Tensor) -> Tensor:

@@ -25,8 +25,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, distributed
+from torch.nn import functional
 
-from horovod_dpsgd.algorithms.rescaling.momentum import Momentum
+from horovod_dpsgd.algorithms.rescaling.optimizers import Momentum
 
 SAMPLES = 1024  # elements of each tensor
 SMOOTHING = 0.2  # the weight of the newest inner product in p
@@ -160,7 +161,8 @@ class SignalShare:
         self._sums, self._shared, self._recent, self._uses, self.sketch = (
             _padded(state.get(key, zero).to(zero), *zero.shape) for key, zero in zeros.items()
         )
-        steps = [t if t.dim() == 3 else _in_parts(t) for t in state["pending"]]
+        # The steps of version 0.2.0 have only <g_t, g_t-1> and |g_t|^2, and these in one part
+        steps = [t if t.dim() == 3 else _padded(t[[0, 1, 1], None], 4, PROJECTIONS, count) for t in state["pending"]]
         self._pending = list(zip(steps, state["present"], state.get("places", [0] * len(steps)), strict=True))
 
 
@@ -185,15 +187,8 @@ def _updated(
     return torch.cat([count[None] + 1, new.where(count > 0, 0), of_momentum])  # the first gradient has none before it
 
 
-def _in_parts(products: Tensor) -> Tensor:
-    """Convert a pending step of an earlier version, which has only <g_t, g_t-1> and |g_t|^2."""
-    parts = products.new_zeros(4, PROJECTIONS, products.shape[1])
-    parts[:3, 0] = products[[0, 1, 1]]
-    return parts
-
-
-def _padded(t: Tensor, rows: int, columns: int) -> Tensor:
-    return torch.nn.functional.pad(t, (0, columns - t.shape[1], 0, rows - t.shape[0]))
+def _padded(t: Tensor, *shape: int) -> Tensor:
+    return functional.pad(t, [pad for axis in reversed(range(t.dim())) for pad in (0, shape[axis] - t.shape[axis])])
 
 
 @lru_cache

@@ -2,78 +2,111 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+import inspect
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
+from torch.optim import Optimizer
 
 from horovod_dpsgd.algorithms.rescaling.groups import TENSORS, SplitGroups
-from horovod_dpsgd.pytorch.optimizers import miniature
+from horovod_dpsgd.pytorch.optimizers import isolated, miniature, parameters_of
 
-LR = 1e-4
+LR, NOISE = 1e-4, 1e-3
 ELEMENTS = 1024  # of a tensor: enough for a mean over them to be precise
 NARROW = 4  # smaller dimensions are kept, because some optimizers treat such tensors as vectors
 
 
-@dataclass
-class Trial:
-    """A small copy of an optimizer, with random weights and at most two tensors of each kind in a parameter group.
+class Trial(NamedTuple):
+    """The result of `trial`. Each tensor of the copy is a row, padded with zeros."""
 
-    stand_ins: for each parameter of the original optimizer, the position in `weights` of one of its kind.
+    moves: Tensor  # from the initial weights, after each step: [steps, tensors, elements]
+    signals: Tensor  # the constant part of the gradients: [tensors, elements]
+    factors: Tensor  # of the learning rates: [tensors, 1]
+    counts: list[int]  # of the tensors in each group
+    stand_ins: list[int]  # for each parameter of the original optimizer, the row of a tensor of its kind
+
+
+def trial(
+    optimizer: Optimizer,
+    steps: int,
+    noise: float = NOISE,
+    signal: float = 0,
+    factors: tuple[float, float] = (1, 1),
+    decay: float = 0,
+    min_decay: float = 0,
+    change: float | None = None,
+    keeps_state: bool = False,
+) -> Trial:
+    """Let a new `miniature` of the optimizer take steps. All trials get the same random numbers.
+
+    noise, signal: the sizes of the changing and of the constant part of the gradients.
+    factors: of the tensors' learning rates. They alternate, which reveals optimizers that treat a group as a whole.
+    decay: the weight decay. min_decay: its lower bound in the groups that have any.
+    change: the size of a change to the weights halfway, when the optimizer has begun to keep any copies of them. With
+        one, no tensor is left out, since these copies may be in a list. The rows then hold only a sample.
     """
+    small = miniature(optimizer, keeps_state)
+    stand_ins, width = (_prune(small), None) if change is None else ([], ELEMENTS)
+    groups, weights = small.param_groups, parameters_of(small)
+    each = [factors[1 - position % 2] for group in groups for position in range(len(group["params"]))]
+    for group in groups:
+        group["lr"] = torch.full_like(group["lr"], LR) if isinstance(group.get("lr"), Tensor) else LR
+        if "weight_decay" in group:
+            group["weight_decay"] = max(decay, min_decay if group["weight_decay"] else 0)
+    takes_closure = change is not None and "closure" in inspect.signature(small.step).parameters
 
-    optimizer: torch.optim.Optimizer
-    weights: list[Tensor]
-    stand_ins: list[int]
-    generator: torch.Generator
+    def closure() -> Any:
+        for p, constant in zip(weights, signals, strict=True):
+            p.grad = constant + _noise(p, noise)
+        return torch.ones((), device="cpu")
 
-    def draw(self, p: Tensor, std: float) -> Tensor:
-        return (std * torch.randn(p.shape, generator=self.generator, device="cpu")).to(p)
+    with isolated(optimizer) as guard:
+        if change is not None and hasattr(small, "train"):  # a schedule-free optimizer does not step before this
+            small.train()
+        for p in weights:
+            p.data = _noise(p, 0.05)
+        path, signals = [_rows(weights, width)], [_noise(p, signal) if signal else p.data * 0 for p in weights]
+        for step in range(steps):
+            closure()
+            split = SplitGroups(small, each, [1] * len(each))
+            groups[:] = [group for group in groups if group["params"] or 1 not in factors]  # rescaling may empty one
+            with guard:
+                small.step(closure) if takes_closure else small.step()
+            split.restore()
+            if not split.is_consistent():
+                raise ValueError("it stores values in its parameter groups that depend on the learning rate")
+            for p in weights if step == steps // 2 and change is not None else ():
+                p.data.add_(_noise(p, change or 0))
+            path.append(_rows(weights, width))
+    moves, counts = torch.stack(path[1:]) - path[0], [len(group["params"]) for group in groups]
+    return Trial(moves, _rows(signals, width), moves.new_tensor(each)[:, None], counts, stand_ins)
 
-    def step(self, gradients: list[Tensor], factors: Sequence[float] = (), keeps_empty: bool = False) -> list[Tensor]:
-        """Take a step with a factor on each tensor's learning rate, and return how the weights have moved.
 
-        keeps_empty: let the optimizer see groups without tensors, as it may when it is rescaled.
-        """
-        before = [p.detach().clone() for p in self.weights]
-        for p, gradient in zip(self.weights, gradients, strict=True):
-            p.grad = gradient
-        groups = self.optimizer.param_groups
-        split = SplitGroups(self.optimizer, factors or [1.0] * len(before), [1.0] * len(before))
-        groups[:] = [group for group in groups if group["params"] or keeps_empty]
-        self.optimizer.step()
-        split.restore()
-        if not split.is_consistent():
-            raise ValueError("it stores values in its parameter groups that depend on the learning rate")
-        return [p.detach() - old for p, old in zip(self.weights, before, strict=True)]
-
-
-@contextmanager
-def trial(optimizer: torch.optim.Optimizer, decay: float = 0, min_decay: float = 0) -> Iterator[Trial]:
-    """Yield a new trial with this weight decay, and with at least `min_decay` in the groups that have any."""
-    run = Trial(miniature(optimizer), [], [], torch.Generator().manual_seed(0))
-    for group in run.optimizer.param_groups:
+def _prune(small: Optimizer) -> list[int]:
+    """Keep two tensors of each kind in a group, with about ELEMENTS elements each. Return the `stand_ins`."""
+    stand_ins, count = [], 0
+    for group in small.param_groups:
         kinds: dict[str, list[int]] = {}
-        kept = []
+        kept: list[int] = []
         for position, p in enumerate(group["params"]):
             wide = [axis for axis, size in enumerate(p.shape) if size >= NARROW][:2]
             side = round(ELEMENTS ** (1 / max(1, len(wide))))
-            shape = [side if axis in wide else min(size, NARROW - 1) for axis, size in enumerate(p.shape)]
-            similar = kinds.setdefault(f"{shape} {getattr(run.optimizer, 'state', {}).get(p)}", [])
+            p.data = p.new_empty([side if axis in wide else min(size, NARROW - 1) for axis, size in enumerate(p.shape)])
+            similar = kinds.setdefault(f"{p.shape} {getattr(small, 'state', {}).get(p)}", [])
             if len(similar) < 2:
-                p.data = run.draw(p.new_empty(shape), 0.05)
-                similar.append(len(run.weights))
-                run.weights.append(p)
+                similar.append(count + len(kept))
                 kept.append(position)
-            run.stand_ins.append(similar[0])
+            stand_ins.append(similar[0])
         group |= {key: [group[key][i] for i in kept] for key in TENSORS if key in group}
-        group["lr"] = torch.full_like(group["lr"], LR) if isinstance(group["lr"], Tensor) else LR
-        if "weight_decay" in group:
-            group["weight_decay"] = max(decay, min_decay if group["weight_decay"] else 0)
-    # Some optimizers round at random, and some compile their step for every shape
-    eagerly = torch.compiler.set_stance("force_eager") if hasattr(torch.compiler, "set_stance") else nullcontext()
-    with eagerly, torch.random.fork_rng([p.device for p in run.weights[:1] if p.is_cuda]):
-        torch.default_generator.manual_seed(0)
-        yield run
+        count += len(kept)
+    return stand_ins
+
+
+def _noise(like: Tensor, size: float) -> Tensor:
+    return (size * torch.randn(like.shape, device="cpu")).to(like)
+
+
+def _rows(tensors: list[Tensor], width: int | None) -> Tensor:
+    return pad_sequence([t.detach().flatten()[:width].cpu() for t in tensors], batch_first=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import threading
 from functools import partial
 from unittest.mock import patch
 
@@ -52,6 +53,19 @@ def check_an_optimizer_that_erases_averages_is_refused() -> None:
                 is_refused = "Descent erases every average of weight" in str(refuse.call_args)
                 assert is_refused == is_lazy, (options, has_closure, is_lazy)
             optimizer.close()
+
+
+def check_an_optimizer_that_cannot_be_copied_is_watched_but_not_refused() -> None:
+    model = nn.Linear(4, 2, bias=False)
+    inner = Descent(model.parameters(), is_lazy=True)
+    inner.lock = threading.Lock()
+    optimizer = dpsgd.DecentralizedOptimizer(inner, model, "ring")
+    with warnings() as lines:
+        for _ in range(48):
+            pull_apart(model)
+            optimizer.step()
+    assert ["weight is undone by the optimizer" in line for line in lines] == [True] * (learners.rank == 0), lines
+    optimizer.close()
 
 
 def check_a_closure_gets_its_gradient_at_the_averaged_weights() -> None:
