@@ -25,7 +25,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from horovod_dpsgd.algorithms.rescaling.optimizers import Rule, rules_of
+from horovod_dpsgd.algorithms.rescaling.optimizers import OptimizerTraits, Rule
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.headroom.adoption import AdoptedOptimizer, held_by, trained_by
 from horovod_dpsgd.headroom.patches import Call, LossRecorder, around, before_saving, reorder_data
@@ -137,7 +137,7 @@ class Trial:
             self._passes.take()
             for adopted in self._adopted:  # the script started with plain DDP, and now wraps its optimizer itself
                 adopted.close()
-        self._idle_since = None  # `rules_of` may take steps of its own
+        self._idle_since = None  # trial steps of the optimizer may take a while
         call = inspect.signature(wrap).bind(optimizer, *args, **named)
         if self._spec.rescales and call.arguments.get("rescale_updates") is None:
             call.arguments["rescale_updates"] = rescales = self._gains_by_rescaling(call.arguments["optimizer"])
@@ -156,7 +156,7 @@ class Trial:
         if self._spec.algo != "dpsgd" or not isinstance(optimizer, Optimizer):
             return False
         try:
-            return any(rule is not Rule.LINEAR for rule in rules_of(optimizer))
+            return any(rule is not Rule.LINEAR for rule in OptimizerTraits(optimizer, may_warn=False).rules)
         except ValueError:  # it chooses its own step size, and is tried as it is
             self.record.facts["refuses_rescaling"] = True
             return False

@@ -54,8 +54,14 @@ def by_number(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> dict[i
 
 def load_unrounded(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
     """Load a state dict whose tensors keep their types. PyTorch rounds float32 moments of 16-bit weights to 16 bits."""
+    whole = getattr(optimizer, "of_whole_tensors", optimizer)
+    before = list(whole.param_groups)
     with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)():
         optimizer.load_state_dict(state)
+    for old, new in zip(before, whole.param_groups, strict=False):
+        for key, own in old.items():  # a script may go on changing a hyperparameter that is a tensor in place
+            if isinstance(own, Tensor) and isinstance(new.get(key), Tensor) and own.tolist() == new[key].tolist():
+                new[key] = own
     for number, p in by_number(optimizer, state).items():  # for releases without that switch
         loaded = optimizer.state.get(p, {})
         for key, saved in state.get("state", {}).get(number, {}).items():

@@ -16,12 +16,6 @@ class StepObserver:
     def before_update(self) -> None:
         """Called before the wrapped optimizer's `step()`."""
 
-    def before_closure(self) -> None:
-        """Called when the wrapped optimizer's `step()` calls the script's closure."""
-
-    def after_closure(self) -> None:
-        """Called when that closure has returned."""
-
     def after_update(self) -> None:
         """Called after the wrapped optimizer's `step()`."""
 

@@ -203,7 +203,6 @@ class DecentralizedOptimizer(Wrapper):
             self.participant.skips.begin_step(has_closure=True)
             self.participant.follow()
             self.participant.begin_step()
-        closure = partial(self.participant.call_closure, closure)
         closure = self.algorithm.closure(partial(self._updates.unchecked, closure))
         with (
             self._updates.checked(),

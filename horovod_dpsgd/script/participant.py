@@ -320,15 +320,6 @@ class Participant:
             if average_follows:
                 observer.before_average()
 
-    def call_closure(self, closure: Callable[[], Any]) -> Any:
-        """Call the script's closure on behalf of the optimizer, inside `updating`."""
-        for observer in self._observers:
-            observer.before_closure()
-        loss = closure()
-        for observer in self._observers:
-            observer.after_closure()
-        return loss
-
     def end_step(self, is_updated: bool) -> None:
         """Finish a step. Publish the new weights now if the next forward pass will not do it."""
         self.algorithm.masters.write_back(is_updated)

@@ -37,6 +37,16 @@ def check_the_rescaled_update_is_applied_to_the_average() -> None:
     optimizer.close()
 
 
+def check_a_momentum_in_a_tensor_stays_the_scripts_object() -> None:
+    model, momentum = problems.model(), torch.tensor(0.5)
+    rmsprop = torch.optim.RMSprop(model.parameters(), momentum=momentum, foreach=False)
+    optimizer = dpsgd.DecentralizedOptimizer(rmsprop, model, rescale_updates=True)
+    for step in range(6):
+        train(model, optimizer, step)
+    assert optimizer.param_groups[0]["momentum"] is momentum
+    optimizer.close()
+
+
 def check_a_rescaled_run_resumes_exactly() -> None:
     model, resumed = problems.model(), problems.model()
     optimizer = rescaled(model)
