@@ -9,6 +9,7 @@ A step is the same for all:
 
 from __future__ import annotations
 
+import hashlib
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -110,7 +111,6 @@ class Algorithm(ABC):
         self.model = model
         self.learners = learners
         self.settings = settings
-        self.is_like_adam = "betas" in optimizer.param_groups[0]  # a guess: its updates are bounded, and have momentum
         self.parameters = self.find_parameters()
         self.step = 0
         self.broadcast_weights()
@@ -146,7 +146,8 @@ class Algorithm(ABC):
         held = {id(p): p for p in self.held_parameters() if (p.requires_grad or id(p) in known) and id(p) not in own}
         of_model = [held.pop(id(p)) for p in self.model.parameters() if id(p) in held]
         flat = FlatParameters(self.model, [*of_model, *held.values()])
-        orders = {(name, p.shape): order for (name, p), order in zip(flat.named().items(), flat.strides, strict=True)}
+        pairs = zip(flat.named().items(), flat.strides, strict=True)
+        orders = {(name, p.shape): order for (name, p), order in pairs if p.dim() > 1}
         gathered = self.learners.permanent.gather(orders)
         for (rank, other), (key, order) in product(enumerate(gathered), gathered[0].items()):
             if other.get(key, order) != order:
@@ -266,7 +267,7 @@ def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -
     learners = learners.permanent  # the others of an elastic job get their weights when they join
     layout = " ".join(f"{name}{tuple(t.shape)}{t.dtype}{t.requires_grad}" for name, t in tensors.items())
     frozen = {name: checksum([t]) for name, t in tensors.items() if not t.requires_grad}
-    layouts, checksums = zip(*learners.gather((layout, frozen)), strict=True)
+    layouts, checksums = zip(*learners.gather((hashlib.sha256(layout.encode()).hexdigest(), frozen)), strict=True)
     if different := [rank for rank, other in enumerate(layouts) if other != layouts[0]]:
         raise ModelError(f"the model of learner {different[0]} differs from learner 0's in parameter names or shapes")
     for name, tensor in tensors.items():

@@ -89,7 +89,8 @@ class Decentralized(Adaptable):
         if not (ratio := self.settings.compression_ratio):
             return CopyCodec(self.part, bool(self.settings.compressed))
         groups, topology = self._groups_of(self._origins), topology or self.topology_of_learners
-        return ModuloCodec(self.part, ratio, topology, groups, device, has_bounded_updates=self.is_like_adam)
+        is_bounded = self.rescaler.traits.is_like_adam
+        return ModuloCodec(self.part, ratio, topology, groups, device, has_bounded_updates=is_bounded)
 
     def _groups_of(self, parameters: Iterable[torch.Tensor]) -> list[int]:
         """Return the index of each parameter's group in the optimizer. A master copy has that of its parameter."""

@@ -105,6 +105,7 @@ with optimizer.checkpointing(sys.argv[1], every=1000):
             model.base += place * len(seen) ** 2 * 1e-3  # as if an adapter were merged into it
 assert set(seen) == set(range(100 if rank % 2 else 20))
 plain.state[model[0].bias]["rows"] += 5
+optimizer._run.progress.batches = 0  # as in a new process, for which the checkpoint is newer
 with optimizer.checkpointing(sys.argv[1], every=1000):
     assert plain.state[model[0].bias]["rows"] == rank % 2
     step()

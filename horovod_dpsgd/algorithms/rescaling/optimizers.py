@@ -71,6 +71,7 @@ class OptimizerTraits:
     is_rescaled: whether to find `rules` and `forms`. Raises ValueError if the optimizer's step cannot be rescaled.
     may_warn: whether to log, once, what trial steps could not find out.
     name: of the class that defines the step, if that is PyTorch's or this library's.
+    is_like_adam: whether it has Adam's `betas`, and so a momentum and updates of bounded size.
     forms: None where the step is not rescaled.
     erases: whether the optimizer steadily undoes changes to the weights, such as averages. None if that is unknown.
     """
@@ -80,6 +81,7 @@ class OptimizerTraits:
         self.name = kind.__name__ if kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")) else None
         self.counts = [len(group["params"]) for group in optimizer.param_groups]
         groups = [group for group in optimizer.param_groups for _ in group["params"]]
+        self.is_like_adam = all("betas" in group for group in groups)
         self.rules: list[Rule] = []
         self.forms: list[Form | None] = []
         if is_rescaled:

@@ -76,7 +76,7 @@ class ErasedAverageCheck(StepObserver):
         self._left, self._seen = None, self._seen + 1
         names = [list(compress(self._algorithm.parameters.names, row)) for row in self._suspects.tolist()]
         if self._may_refuse and names[0]:
-            optimizer = getattr(self._algorithm.optimizer, "of_whole_tensors", self._algorithm.optimizer)
+            optimizer = self._algorithm.replica.script_optimizer
             self._refuse(
                 f"{type(optimizer).__name__} erases every average of {listed(names[0])}: it computes the weights from "
                 "its own state, so learners would train independently. Use an optimizer that adds its update to the "
