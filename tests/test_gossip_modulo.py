@@ -19,7 +19,7 @@ class Job:
     """Learners that start from the same random weights, and only exchange."""
 
     def __init__(
-        self, size=4, ratio=32, name="matching", groups=(0,) * 4, dtype=torch.float32, shapes=SHAPES, extrapolates=False
+        self, size=4, ratio=32, name="matching", groups=(0,) * 4, dtype=torch.float32, shapes=SHAPES, extrapolates=True
     ):
         torch.manual_seed(0)
         model = nn.ParameterList(torch.randn(shape).to(dtype) for shape in shapes)
@@ -81,7 +81,7 @@ def test_a_step_sends_its_share_of_the_bytes_and_not_much_less(ratio, name, part
 @pytest.mark.parametrize(("name", "size"), [("matching", 4), ("matching", 3), ("ring", 4), ("exponential", 4)])
 @pytest.mark.parametrize("distance", [1e-4, 10])
 def test_learners_come_together_at_their_mean(name, size, distance):
-    job = Job(size, name=name)
+    job = Job(size, name=name, extrapolates=False)  # there are no updates to predict
     job.disturb(distance)
     mean = job.table().mean(0)
     job.exchange(130)
@@ -168,7 +168,7 @@ def test_where_training_is_stable_it_is_with_extrapolation_and_learners_are_not_
 
 
 def test_extrapolation_keeps_the_mean_and_ignores_a_jump():
-    jobs = [Job(ratio=64, extrapolates=True) for _ in range(2)]
+    jobs = Job(ratio=64), Job(ratio=64)
     for job in jobs:
         torch.manual_seed(1)
         job.train(30, 0.9)
@@ -184,8 +184,26 @@ def test_extrapolation_keeps_the_mean_and_ignores_a_jump():
     assert jobs[0].distance() == pytest.approx(jobs[1].distance(), rel=0.01)
 
 
+def test_a_past_that_was_saved_as_none_loads():
+    codec = Job(ratio=64).codecs[0]
+    past = {"numel": codec.numel, "earlier": (1, torch.ones(2, 3)), "last": None}
+    codec.load_state_dict(codec.state_dict() | {"extrapolation": past})
+    assert codec.state_dict()["extrapolation"].keys() == {"numel", "earlier"}
+
+
+def test_weights_may_be_on_another_device_than_the_parameters():
+    jobs = Job(size=2), Job(size=2)
+    elsewhere = FlatParameters(nn.ParameterList(torch.empty(shape, device="meta") for shape in SHAPES))
+    jobs[1].codecs = [ModuloCodec(elsewhere, 32, jobs[1].graph, [0] * 4, torch.device("cpu")) for _ in range(2)]
+    for job in jobs:
+        torch.manual_seed(1)
+        job.disturb(0.01)
+        job.exchange(20)
+    assert jobs[1].distance() == pytest.approx(jobs[0].distance(), rel=0.01) and jobs[1].distance() < 0.005
+
+
 def test_a_loaded_state_gives_the_same_messages_unless_the_compression_differs():
-    job, same, other = (Job(ratio=ratio, extrapolates=True) for ratio in (64, 64, 48))
+    job, same, other = Job(ratio=64), Job(ratio=64), Job(ratio=48)
     job.train(20, 0.9)
     for loading in (same, other):
         for codec, saved in zip(loading.codecs, job.codecs, strict=True):
