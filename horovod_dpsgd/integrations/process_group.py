@@ -60,8 +60,10 @@ def _start_group_of_learner(learners: Learners) -> None:
     os.environ |= {"LOCAL_RANK": str(learners.local_rank), "MASTER_ADDR": "127.0.0.1"}
     if not distributed.is_initialized():
         backend = "nccl" if torch.cuda.is_available() else _backend_without_nccl()
-        alone = {"store": distributed.HashStore(), "rank": 0, "world_size": 1} if ranks_per_learner() == 1 else {}
-        distributed.init_process_group(backend, **alone)
+        if ranks_per_learner() == 1:
+            distributed.init_process_group(backend, store=distributed.HashStore(), rank=0, world_size=1)
+        else:
+            distributed.init_process_group(backend)
         processes.at_orderly_exit(_end)
 
 
