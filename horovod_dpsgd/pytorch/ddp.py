@@ -93,7 +93,7 @@ class InSubgroup(Unsynchronized):
 
     def end_step(self) -> None:
         """Collective. DDP reorders its buckets once, in the next forward pass, which some ranks may never run."""
-        self.is_reducing = self.expects_mean = False
+        self.is_reducing = False
         if self.may_reduce:
             private(self.reducer, "_rebuild_buckets", REGROUP)()
 
