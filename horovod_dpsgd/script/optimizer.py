@@ -177,7 +177,7 @@ class DecentralizedOptimizer(Wrapper):
             has_gradients = participant.follow() & self._unscale()  # grad L_j(w_j(t)), unless w_j was just replaced
             participant.begin_step()  # send w_j(t), unless the forward pass has done it
             with self._updates.checked():
-                is_updated = participant.average_and_update(update if has_gradients else None)
+                is_updated = participant.average_and_update(update, has_gradients)
             self.has_overflowed |= has_gradients and not is_updated  # on another rank of this learner
             participant.end_step(is_updated)
         elif self._unscale():  # this step has averaged already, because it was wrongly presumed to be skipped

@@ -290,24 +290,24 @@ class Participant:
             observer.begin_step()
         self.publish()
 
-    def average_and_update(self, update: Callable[[], object] | None) -> bool:
-        """Return whether the learner has applied the update. update: None if this rank has no usable gradients."""
+    def average_and_update(self, update: Callable[[], object], has_gradients: bool) -> bool:
+        """Return whether this rank's gradients were used. Without any, SSGD still updates by those of the others."""
         algorithm, is_average_first = self.algorithm, not self.algorithm.settings.mix_after_update
 
         def observed_update() -> None:
             with self.updating(average_follows=not is_average_first):
-                update and update()
+                update()
 
         for observer in self._observers if is_average_first else ():
             observer.before_average()
         algorithm.update = observed_update
         try:
             with self.skips.watching_partners():
-                algorithm.end_step(update is not None)
+                algorithm.end_step(has_gradients)
         except AloneInStep:
-            cast(DPSGD, algorithm).postpone_average(update is not None)
+            cast(DPSGD, algorithm).postpone_average(has_gradients)
             algorithm.learners.whereabouts.steps -= 1
-        return algorithm.has_updated if isinstance(algorithm, Decentralized) else update is not None
+        return algorithm.has_updated if isinstance(algorithm, Decentralized) else has_gradients
 
     @contextmanager
     def updating(self, average_follows: bool) -> Iterator[None]:
