@@ -141,10 +141,11 @@ class Replicated(Replica):
         self.gradients.remove(self.optimizer)
 
     def check_loaded_weights(self) -> None:
-        checksums = dict.fromkeys(
-            self.learners.permanent.gather((self.counterparts.rank, checksum(self._parameters.parameters)))
-        )
-        if len(checksums) > len({learner for learner, _ in checksums}):
+        """Not in an elastic job: it hands over each rank's weights, which a random update may have left unequal."""
+        if self._is_elastic:
+            return
+        checksums = set(self.learners.gather((self.counterparts.rank, checksum(self._parameters.parameters))))
+        if len(checksums) > self.counterparts.size:
             raise ModelError("the ranks of a learner have loaded different weights: place ranks on hosts as before")
 
 
