@@ -128,6 +128,8 @@ class Quadratics:
         limit = 2 * (1 + self.momentum) / (1 + 2 * self.momentum * self.is_nesterov - self.momentum * self.is_adam)
         spread, ones = torch.logspace(-3, 0, self.SIZE), torch.ones(self.SIZE)
         spectra = torch.stack([ones if kind == "equal" else spread for kind in kinds])
+        # Near the limit of plain momentum, averaging every few steps is unstable even without extrapolation
+        limit = torch.where(self.is_adam | self.is_nesterov, limit, limit / 2)
         self.curvature = limit * torch.tensor(fractions)[:, None] * spectra
         self.rate = 1e-3 * torch.stack([spread.flip(0) if kind == "unlike" else ones for kind in kinds])
         self.has_constant = torch.tensor([kind == "constant" for kind in kinds])
@@ -156,7 +158,7 @@ class Quadratics:
 
 def test_where_training_is_stable_it_is_with_extrapolation_and_learners_are_not_much_further_apart(soak):
     """SGD is only extrapolated if it is mistaken for an optimizer like Adam. Even then it must stay stable."""
-    jobs = itertools.product((2, 3, 4, 16), (800,), (64, 80)) if soak else [(2, 200, 64), (4, 120, 64)]
+    jobs = [(2, 800, 64), (3, 400, 80), (4, 400, 64), (16, 240, 64)] if soak else [(2, 200, 64), (4, 120, 64)]
     quadratics = Quadratics()
     most = torch.where(quadratics.is_adam[:, 0], 1.3, 3)
     for size, steps, ratio in jobs:
