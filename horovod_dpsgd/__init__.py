@@ -67,7 +67,7 @@ def local_size() -> int:
 
 
 if processes.is_elastic() and processes.size_by_pytorch() == 1:  # now, before the script's init_process_group()
-    from horovod_dpsgd.pytorch.process_groups import serve_no_store_alone
+    from horovod_dpsgd.pytorch.process_groups import use_in_memory_store_for_one_rank
 
-    serve_no_store_alone()
+    use_in_memory_store_for_one_rank()
 processes.call_import_hook()

@@ -94,8 +94,8 @@ def _average_on_gpus(tensors: Sequence[Tensor], learners: Learners, gpus: Group,
 def consensus_distance(algorithm: Algorithm, is_sharded: bool = False) -> float:
     """Return the root mean square over learners of |w_j - w_a|. Collective."""
     learners, squares = algorithm.learners, 0.0
-    pieces = max(learners.in_member(-(-algorithm.parameters.numel // AT_ONCE)))  # shards differ in size
+    pieces = max(learners.gather_local(-(-algorithm.parameters.numel // AT_ONCE)))  # shards differ in size
     for piece in algorithm.parameters.gather().tensor_split(pieces or 1):
         piece = piece.double()
         squares += float(difference(piece, learners.mean(piece)).square().sum())
-    return learners.mean_of(sum(learners.in_member(squares)) if is_sharded else squares) ** 0.5
+    return learners.mean_of(sum(learners.gather_local(squares)) if is_sharded else squares) ** 0.5

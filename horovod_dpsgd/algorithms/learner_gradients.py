@@ -26,6 +26,7 @@ from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.groups.nccl import duplicate_for
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.pytorch import backward, ddp, hooks
+from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.system import processes
 
 Optimizer = torch.optim.Optimizer
@@ -121,7 +122,7 @@ class LearnerGradients:
     def _parameters(self) -> list[Tensor]:
         """Return all parameters, in the same order on all ranks. Clipping also counts those without an optimizer."""
         ignored = self._ignored()
-        everything = (p for it, model in self._models.items() for p in (*model.parameters(), *_held_by(it)))
+        everything = (p for it, model in self._models.items() for p in (*model.parameters(), *parameters_of(it)))
         return [p for p in dict.fromkeys(everything) if id(p) not in ignored]
 
     def _ignored(self) -> set[int]:
@@ -166,10 +167,10 @@ class LearnerGradients:
         In `Phase.JOIN` it returns as soon as other ranks begin a step, or all have joined.
         update: False if this rank wants to skip the update.
         """
-        local = self._unaveraged(_held_by(optimizer)) if optimizer else set()
+        local = self._unaveraged(parameters_of(optimizer)) if optimizer else set()
         status = self._sync(phase, local, optimizer, update)
         if optimizer and phase is Phase.UPDATE:
-            held = {id(p) for p in _held_by(optimizer)}
+            held = {id(p) for p in parameters_of(optimizer)}
             self._averaged -= held  # a script may set the next ones without a backward pass
             self._consumed |= held & set(map(id, self._hooks))
             for model in self._ddp:
@@ -179,7 +180,7 @@ class LearnerGradients:
     def mean_loss(self, optimizer: Optimizer, loss: float) -> float:
         """After a closure: average its gradients, and return the mean of its loss, for a line search. Collective."""
         self._loss = loss
-        self._sync(Phase.BACKWARD, self._unaveraged(_held_by(optimizer)))
+        self._sync(Phase.BACKWARD, self._unaveraged(parameters_of(optimizer)))
         return self._loss
 
     def optimizer_of(self, status: Status) -> Optimizer | None:
@@ -229,7 +230,3 @@ class LearnerGradients:
         """Wait for an operation among the learner's ranks. Stall messages use the ranks of the whole job."""
         job = self.ranks.whereabouts.of_job
         job.wait_for(done, lambda: f"rank {job.rank} waits for its learner's other ranks", self.ranks.stall_timeout)
-
-
-def _held_by(optimizer: Optimizer) -> Iterator[Tensor]:
-    return (p for group in optimizer.param_groups for p in group["params"])

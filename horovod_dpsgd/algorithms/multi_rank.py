@@ -26,6 +26,7 @@ from horovod_dpsgd.gossip.share import Share
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import process_groups
+from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.topology import Topology
 
 _gradients: dict[object, LearnerGradients] = {}  # all optimizers of a learner share one
@@ -72,7 +73,7 @@ class Replicated(Replica):
         self._share: Share | None = None
         permanent = learners.permanent
         self._is_elastic = permanent is not learners  # DDP's group is then the learner, and no rank calls `join()`
-        device = next(p for group in optimizer.param_groups for p in group["params"]).device
+        device = parameters_of(optimizer)[0].device
         if (key := (permanent.group, distributed.group.WORLD, self.size, device)) not in _gradients:
             for_ddp = None if self._is_elastic else _process_group(learners, members)
             ranks = permanent.among(range(self.size) if self._is_elastic else own)
@@ -109,7 +110,7 @@ class Replicated(Replica):
         return self.gradients.paused()
 
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
-        """It gives the learner's mean loss, so that its ranks take the same line search."""
+        """Return a closure that gives the learner's mean loss, so that its ranks take the same line search."""
 
         def mean() -> Any:
             loss = closure()
@@ -141,7 +142,7 @@ class Replicated(Replica):
         self.gradients.remove(self.optimizer)
 
     def check_loaded_weights(self) -> None:
-        """Not in an elastic job: it hands over each rank's weights, which a random update may have left unequal."""
+        """Elastic jobs skip the check: stochastic rounding can leave the ranks' weights unequal at a handover."""
         if self._is_elastic:
             return
         checksums = set(self.learners.gather((self.counterparts.rank, checksum(self._parameters.parameters))))

@@ -90,7 +90,7 @@ class ElasticExchange(PartnerExchange):
         return Swap(self._network, WEIGHTS, [self._due], torch.cat(messages) if surveys[1:] else own[0], partners)
 
     def settle(self) -> None:
-        if any(self.learners.in_member(self._published == self.step and self._swap is not None)):
+        if any(self.learners.gather_local(self._published == self.step and self._swap is not None)):
             self.publish()  # the leader sends nothing without the messages of all ranks
         self._receive()
 

@@ -124,7 +124,7 @@ class Exchange(ABC):
         if self._copied_at != self.step or not self.codec.is_whole:  # a share of them is too little to compare
             return False
         start = time.perf_counter()
-        self.is_unchanged = (self._gpu or self.parameters).equal(self._own)
+        self.is_unchanged = self._equals_published()
         if not self.is_unchanged:
             are_near = map(_is_near, self.parameters.parameters, self.parameters.views(self._own))
             self._keeps_weights = not (torch.stack([*are_near]).all() if self._gpu else all(are_near))
@@ -149,13 +149,16 @@ class Exchange(ABC):
                 self.codec.observe(self._number(due), later + 1, self.parameters.parameters)
         self.exposed_seconds = self._publishing_seconds + time.perf_counter() - start
 
+    def _equals_published(self) -> bool:
+        return (self._gpu or self.parameters).equal(self._own)
+
     def _mix_arrived(self) -> None:
         if not self.codec.is_whole:
             others = [(message, share) for message, share in self._terms() if message is not self._own]
             self.codec.correct(self._number(self.step), self.parameters.parameters, self._own, others)
         elif self._others_are_finite():
             is_exact = not (self.compressed or self.delay)
-            self.is_unchanged = is_exact and (self.is_unchanged or (self._gpu or self.parameters).equal(self._own))
+            self.is_unchanged = is_exact and (self.is_unchanged or self._equals_published())
             self._mix_copies()
 
     def _mix_copies(self) -> None:

@@ -89,10 +89,10 @@ class Learners(Placement):
         """Return the step of an asynchronous learner after a batch that it began at `step`."""
         return step + 1
 
-    def in_member(self, thing: Any) -> list[Any]:
-        """Return the `thing` of each rank that is one member of the job with this one. Collective among these.
+    def gather_local(self, thing: Any) -> list[Any]:
+        """Return the `thing` of each rank of this elastic learner. Collective among these ranks.
 
-        The ranks of an elastic learner join and leave together. In a fixed group every rank is a member by itself.
+        In a fixed group it returns only this rank's own, and does not communicate.
         """
         return [thing]
 

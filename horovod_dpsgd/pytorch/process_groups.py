@@ -58,7 +58,7 @@ def default_store() -> distributed.Store:
     return private(distributed_c10d, "_get_default_store", "reach the ranks of the script's process group")()
 
 
-def serve_no_store_alone() -> None:
+def use_in_memory_store_for_one_rank() -> None:
     """Let a process group of one rank keep its store in memory, whatever address the script gives it.
 
     PyTorch would listen there on all interfaces, or wait for a launcher's store that is at another port.

@@ -11,7 +11,7 @@ from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.job.elastic.swap import MEAN
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.script.elastic_run import NOTICE, ElasticRun
+from horovod_dpsgd.script.elastic_run import NOTICE, ElasticRun, next_save
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.schedules import SchedulerCorrection, schedulers_among
 
@@ -41,11 +41,8 @@ class AsynchronousRun(ElasticRun):
 
     def _is_save_due(self, membership: Membership, last: int, step: int, wants_save: bool) -> bool:
         """A learner that gets a signal announces a step. One that is already beyond that step saves at once."""
-        network = membership.network
-        named = [network.status.save_at, *(peer.status.save_at for peer in network.training().values())]
-        soonest = min((at for at in named if at > self._saved_for), default=None)
-        if wants_save and named[0] <= self._saved_for:
-            network.announce(save_at=soonest or max(step, membership.count.furthest()) + NOTICE)
+        proposed = max(step, membership.count.furthest()) + NOTICE if wants_save else None
+        soonest = next_save(membership, self._saved_for, proposed)
         if soonest is None or step < soonest:
             return False
         self._saved_for = soonest

@@ -93,7 +93,7 @@ class Checkpoint:
             if not self._save():
                 problem = self._problem or "see the warning of the first learner"
                 raise MachineError(f"the final checkpoint could not be saved in {self._folder.path}: {problem}")
-        self._signals.received.update(*self._learners.in_member(self._signals.received))
+        self._signals.received.update(*self._learners.gather_local(self._signals.received))
         self._signals.deliver()
 
     def _resume(self) -> bool:
@@ -143,7 +143,7 @@ class Checkpoint:
         self._state = self._run.checkpoint()
         is_finite = self._state is None and not self._run.replica.is_sharded
         is_finite = is_finite or survey(self._trained_tensors()).is_as_finite_as(self._at_start)
-        self._is_finite = all(self._learners.in_member(is_finite))
+        self._is_finite = all(self._learners.gather_local(is_finite))
         return self._state is not None
 
     def _start_writing(self, in_background: bool) -> bool:

@@ -120,7 +120,7 @@ class ElasticRun(Run):
         if self.replica.is_sharded and registered.has_shards(state):
             self.replica.script_optimizer.load_state_dict(state)
             return
-        are_complete = self.everyone.in_member(DECENTRALIZED in (state or ()))
+        are_complete = self.everyone.gather_local(DECENTRALIZED in (state or ()))
         if are_complete[0] and not all(are_complete):  # up to version 0.3 only a leader's state had weights and step
             state = self._ranks.share(lambda: state)
         self.load_optimizer(self.replica.own_state(state))
@@ -175,11 +175,7 @@ class ElasticRun(Run):
 
     def _is_save_due(self, membership: Membership, last: int, step: int, wants_save: bool) -> bool:
         """A learner that gets a signal announces a step. One that learns of it too late is left out of that mean."""
-        network = membership.network
-        named = [network.status.save_at, *(peer.status.save_at for peer in network.training().values())]
-        soonest = min((at for at in named if at > last), default=None)
-        if wants_save and named[0] <= last:
-            network.announce(save_at=soonest or step + NOTICE)
+        soonest = next_save(membership, last, step + NOTICE if wants_save else None)
         return soonest is not None and soonest <= step
 
     # Around each step
@@ -251,7 +247,7 @@ class ElasticRun(Run):
             return False
         with self.everyone.inside("the first use of steps_taken, epochs() or is_first"):
             self.replica.refresh()
-            step, known = self.everyone.in_member(super().step)[0], self._known()
+            step, known = self.everyone.gather_local(super().step)[0], self._known()
             state = self._own(self._ranks.share(lambda: self._leader.membership.first_state(step, WHOLE, known=known)))
             keeps_own = state is None or self._leader.call(
                 lambda _: _is_ahead(step, self.progress.batches, state, self._stale)
@@ -306,7 +302,7 @@ class ElasticRun(Run):
 
     def _known(self) -> list[dict[str, int]]:
         """Return the frozen weights that each rank has, which need not be sent."""
-        return self.everyone.in_member(self.participant.state_sync.saved_weights.frozen())
+        return self.everyone.gather_local(self.participant.state_sync.saved_weights.frozen())
 
     def _fetch(self, part: str, hold: bool = False) -> Any:
         """Return a part of the state of this rank's counterpart in another learner; see `Membership.fetch`."""
@@ -392,6 +388,19 @@ class ElasticRun(Run):
         has_schedule = "initial_lr" in self.algorithm.optimizer.param_groups[0]
         if has_schedule and self._membership and not any(hasattr(thing, "optimizer") for thing in self.registered):
             log.warning("a new learner would restart the LR schedule: call optimizer.register_state(scheduler)")
+
+
+def next_save(membership: Membership, after: int, proposed: int | None) -> int | None:
+    """Return the first step after `after` at which a learner has announced a save, or None.
+
+    proposed: if this learner wants a save, the step that it announces unless another learner has named one.
+    """
+    network = membership.network
+    named = [network.status.save_at, *(peer.status.save_at for peer in network.training().values())]
+    soonest = min((at for at in named if at > after), default=None)
+    if proposed is not None and named[0] <= after:
+        network.announce(save_at=soonest or proposed)
+    return soonest
 
 
 def _is_ahead(step: int, batches: int, job: dict[str, Any], slack: int) -> bool:

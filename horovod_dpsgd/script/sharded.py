@@ -24,6 +24,7 @@ from horovod_dpsgd.errors import MachineError, ModelError
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.dtensor import local, local_like, sharded_like
+from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import by_number, own_names
 from horovod_dpsgd.script.registered import sharded_for
 from horovod_dpsgd.script.state_sync import DECENTRALIZED
@@ -70,7 +71,7 @@ class Sharded(Replica):
         self.model.refresh()
 
     def agree_on_update(self, update: bool) -> bool:
-        return all(self.learners.in_member(update))
+        return all(self.learners.gather_local(update))
 
     def whole_state(self, state: State) -> State:
         own = state[DECENTRALIZED]
@@ -92,8 +93,8 @@ class Sharded(Replica):
         return state
 
     def _beside(self) -> list[Tensor]:
-        of_model, groups = set(self._script_model.parameters()), self.script_optimizer.param_groups
-        return [p.detach() for group in groups for p in group["params"] if p not in of_model]
+        of_model = set(self._script_model.parameters())
+        return [p.detach() for p in parameters_of(self.script_optimizer) if p not in of_model]
 
     def _portable(self, own: State, convert: Callable[[Any, Any], Any], separator: str = ".") -> State:
         """Return the entries that do not depend on the shards, and an outer optimizer's with `convert`ed tensors."""

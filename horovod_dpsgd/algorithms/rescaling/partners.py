@@ -63,7 +63,7 @@ class Sketches:
         if partner is not None:
             line = f"learner {rank} waits for the gradient sketch of learner {partner}"
             self._learners.wait_for(lambda: self._has_arrived(step) or not self._mailbox.is_reliable, lambda: line)
-        other = self._learners.in_member(self._arrived.get(step, b""))[0]  # all ranks must choose the same factors
+        other = self._learners.gather_local(self._arrived.get(step, b""))[0]  # all ranks must choose the same factors
         self._arrived = {due: sketch for due, sketch in self._arrived.items() if due > step}
         if other and len(other) == own.numel():
             self._rescaler.compare(own, torch.frombuffer(bytearray(other), dtype=torch.int8).view(own.shape))

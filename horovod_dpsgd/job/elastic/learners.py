@@ -112,7 +112,7 @@ class ElasticLearners(Learners):
     def count_batch(self, step: int) -> int:
         return self.leader.call(lambda membership: membership.count.add_batch(step))
 
-    def in_member(self, thing: Any) -> list[Any]:
+    def gather_local(self, thing: Any) -> list[Any]:
         return self.leader.gather(thing, lambda _, things: things)
 
     def mailbox(self, tag: str, fields: dict[str, Any]) -> Mailbox:
