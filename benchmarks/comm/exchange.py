@@ -25,8 +25,6 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-import psutil
-
 from benchmarks.comm.methods import FLOOR, GET, HOROVOD, MPI_ALL_REDUCE, SEND, Gossip, OtherMethods
 from benchmarks.timing import measure, shared_options
 from benchmarks.timing.output import Output, duration, size_name, with_quartiles
@@ -94,15 +92,11 @@ def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output,
 
 def _bytes_sent(learners: Learners, method: measure.Contender) -> int:
     """Return the bytes that this node sends during a call. Collective."""
-
-    def sent_so_far() -> int:
-        learners.barrier("the count of bytes")
-        counters = psutil.net_io_counters(pernic=True, nowrap=False)
-        return sum(counter.bytes_sent for name, counter in counters.items() if name != "lo")
-
-    before = sent_so_far()
+    learners.barrier("the count of bytes")
+    before = measure.bytes_sent()
     method()
-    return sent_so_far() - before
+    learners.barrier("the count of bytes")
+    return measure.bytes_sent() - before
 
 
 def _fits(nbytes: int, learners: Learners, output: Output) -> bool:

@@ -21,6 +21,7 @@ import torch
 
 from benchmarks import tasks
 from benchmarks.paper import points
+from benchmarks.timing.measure import bytes_sent
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners
@@ -34,13 +35,6 @@ BLOCKS = 3
 FILE = "costs.jsonl"
 
 
-def _counters() -> torch.Tensor:
-    """Return the time, and the bytes that this host has sent to others: with headers, ACKs and retransmissions."""
-    lines = [line.replace(":", " ").split() for line in Path("/proc/net/dev").read_text().splitlines()[2:]]
-    sent = sum(int(fields[9]) for fields in lines if fields[0] != "lo")
-    return torch.tensor([time.perf_counter(), sent], dtype=torch.float64)
-
-
 def measure(recipe: Recipe, learners: Learners, start: int, block: int) -> points.Point:
     """Return the seconds of the start, and each block's seconds and bytes per step, as means over learners."""
     task = make_task(recipe, tasks.find(recipe.task), learners)
@@ -51,7 +45,7 @@ def measure(recipe: Recipe, learners: Learners, start: int, block: int) -> point
     size = (recipe.batch_size // learners.size,)
     batches = enumerate(task.train_batches(iter(lambda: torch.randint(task.samples, size, generator=samples), None)))
     learners.barrier()
-    counters = [_counters()]
+    counters = [(time.perf_counter(), bytes_sent())]
     for steps in [start] + BLOCKS * [block]:
         for step, batch in islice(batches, steps):
             for group in algorithm.optimizer.param_groups:
@@ -62,9 +56,9 @@ def measure(recipe: Recipe, learners: Learners, start: int, block: int) -> point
                 loss = task.loss(network, batch)
             loss.backward()
             algorithm.end_step()
-        counters.append(_counters())
+        counters.append((time.perf_counter(), bytes_sent()))
     algorithm.close()
-    seconds, nbytes = learners.mean(torch.stack(counters).diff(dim=0)).T
+    seconds, nbytes = learners.mean(torch.tensor(counters, dtype=torch.float64).diff(dim=0)).T
     per_step = {"seconds": (seconds[1:] / block).tolist(), "bytes": (nbytes[1:] / block).tolist()}
     return {"start_steps": start, "start_seconds": float(seconds[0])} | per_step
 

@@ -8,6 +8,7 @@ is done.
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -16,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import psutil
 
 from horovod_dpsgd.job.learners import Learners
 
@@ -122,7 +122,14 @@ def on_one_machine(learners: Learners) -> bool:
 def fits_in_memory(learners: Learners, nbytes: int) -> bool:
     """Return whether every learner can allocate `nbytes`, with a margin for activations. Collective."""
     sharing = learners.size if on_one_machine(learners) else learners.local_size
-    return all(learners.gather(sharing * nbytes <= 0.7 * psutil.virtual_memory().available))
+    available = 1024 * int(re.findall(r"MemAvailable:\s*(\d+)", Path("/proc/meminfo").read_text())[0])
+    return all(learners.gather(sharing * nbytes <= 0.7 * available))
+
+
+def bytes_sent() -> int:
+    """Return the bytes that this host has sent to others so far: with headers, ACKs and retransmissions."""
+    lines = [line.replace(":", " ").split() for line in Path("/proc/net/dev").read_text().splitlines()[2:]]
+    return sum(int(fields[9]) for fields in lines if fields[0] != "lo")
 
 
 def has_thread(algo: str, nodes: int) -> bool:
