@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import json
 import mmap
-from collections.abc import Iterator
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -98,28 +98,42 @@ def shard_files(folder: Path, number: int) -> tuple[Path, Path]:
     return folder / f"frames-{number:04}.bin", folder / f"states-{number:04}.bin"
 
 
-class MappedFile:
-    """A file mapped as a read-only array, whose pages are read on first access.
+class MappedRows:
+    """The rows of an array whose shards are files. They are mapped read-only, and pages are read on first access.
 
-    Raises DataError if the file is missing or has the wrong size.
+    rows: their number in each file. Raises DataError if a file is missing or has the wrong size.
     """
 
-    def __init__(self, path: Path, kind: np.dtype, shape: tuple[int, ...]) -> None:
-        size = int(np.prod(shape)) * kind.itemsize
-        try:
-            with path.open("rb") as file:
-                if (nbytes := path.stat().st_size) != size:
-                    raise DataError(f"{path} has {nbytes} bytes, not {size}: it is damaged, or the copy is incomplete")
-                self._mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-        except OSError as error:
-            raise DataError(f"{path} cannot be read ({error.strerror})") from error
-        self._mapped.madvise(mmap.MADV_RANDOM)  # sub-sequences are read in random order: no automatic read-ahead
-        self.array = np.frombuffer(self._mapped, kind).reshape(shape)
+    def __init__(self, files: Sequence[Path], rows: Sequence[int], row_type: np.dtype) -> None:
+        self._row_bytes = row_type.itemsize
+        self._firsts = np.cumsum([0, *rows[:-1]])  # number of the first row in each shard
+        self._mapped = [_map(file, count * self._row_bytes) for file, count in zip(files, rows, strict=True)]
+        self._arrays = [np.frombuffer(mapped, row_type) for mapped in self._mapped]
 
-    def read_ahead(self, first: int, rows: int) -> None:
-        row = self.array.strides[0]
-        page = first * row // mmap.PAGESIZE * mmap.PAGESIZE
-        self._mapped.madvise(mmap.MADV_WILLNEED, page, (first + rows) * row - page)
+    def sequences(self, starts: np.ndarray, length: int) -> list[np.ndarray]:
+        """Return views of the `length` rows from each of `starts` on. A sequence must lie within one shard.
+
+        The operating system is asked to read them ahead, all at once instead of page by page.
+        """
+        shards = np.searchsorted(self._firsts, starts, side="right") - 1
+        views = []
+        for shard, first in zip(shards.tolist(), (starts - self._firsts[shards]).tolist(), strict=True):
+            page = first * self._row_bytes // mmap.PAGESIZE * mmap.PAGESIZE
+            self._mapped[shard].madvise(mmap.MADV_WILLNEED, page, (first + length) * self._row_bytes - page)
+            views.append(self._arrays[shard][first : first + length])
+        return views
+
+
+def _map(path: Path, size: int) -> mmap.mmap:
+    try:
+        with path.open("rb") as file:
+            if (nbytes := path.stat().st_size) != size:
+                raise DataError(f"{path} has {nbytes} bytes, not {size}: it is damaged, or the copy is incomplete")
+            mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    except OSError as error:
+        raise DataError(f"{path} cannot be read ({error.strerror})") from error
+    mapped.madvise(mmap.MADV_RANDOM)  # sub-sequences are read in random order: no automatic read-ahead
+    return mapped
 
 
 class Part:
@@ -129,41 +143,15 @@ class Part:
     """
 
     def __init__(self, folder: Path, manifest: Manifest, name: str) -> None:
-        self.dimension = manifest.dimension
-        self.frame_type = np.dtype(manifest.frame_type).newbyteorder("<")
         folder = folder / name
         shards = manifest.parts[name].shards
         self.lengths = load_array(folder / "lengths.npy")
         if self.lengths.sum() != sum(shards):
             raise DataError(f"{folder / 'lengths.npy'} does not match the {sum(shards)} frames in this folder")
-        self.shard_starts = np.cumsum([0, *shards[:-1]])  # number of the first frame in each shard
-        self._shards = [self._open(*shard_files(folder, number), frames) for number, frames in enumerate(shards)]
-
-    def _open(self, frames: Path, states: Path, count: int) -> tuple[MappedFile, MappedFile]:
-        return (
-            MappedFile(frames, self.frame_type, (count, self.dimension)),
-            MappedFile(states, np.dtype("<i4"), (count,)),
-        )
-
-    def read_ahead(self, starts: np.ndarray, length: int) -> None:
-        """Ask the operating system to read these sequences ahead, all at once instead of page by page."""
-        for files, place in self._places(starts):
-            for file in files:
-                file.read_ahead(place, length)
-
-    def sequences(self, starts: np.ndarray, length: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield views of the frames [length, D] and states [length] of the sequence at each of `starts`.
-
-        starts: the numbers of first frames. Each sequence must lie within one utterance.
-        """
-        for (frames, states), place in self._places(starts):
-            yield frames.array[place : place + length], states.array[place : place + length]
-
-    def _places(self, starts: np.ndarray) -> Iterator[tuple[tuple[MappedFile, MappedFile], int]]:
-        """Yield the shard that holds each frame, and the frame's number in it."""
-        shards = np.searchsorted(self.shard_starts, starts, side="right") - 1
-        for shard, place in zip(shards.tolist(), (starts - self.shard_starts[shards]).tolist(), strict=True):
-            yield self._shards[shard], place
+        files = [shard_files(folder, number) for number in range(len(shards))]
+        frame = np.dtype((manifest.frame_type, (manifest.dimension,))).newbyteorder("<")
+        self.frames = MappedRows([frames for frames, _ in files], shards, frame)
+        self.states = MappedRows([states for _, states in files], shards, np.dtype("<i4"))
 
 
 class SubSequences:
@@ -174,7 +162,6 @@ class SubSequences:
 
     def __init__(self, part: Part, length: int) -> None:
         self.part, self.length = part, length
-        self.dimension = part.dimension
         self._first_frames = np.cumsum(part.lengths, dtype=np.int64) - part.lengths
         in_each = part.lengths // length
         self._firsts = np.cumsum(in_each, dtype=np.int64) - in_each  # numbers of each utterance's first sub-sequence
@@ -185,18 +172,14 @@ class SubSequences:
 
     def take(self, numbers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return frames, float32 [B, length, D], and states, int64 [B, length], of the sub-sequences `numbers` [B]."""
-        frames = np.empty((len(numbers), self.length, self.dimension), np.float32)
-        states = np.empty((len(numbers), self.length), np.int64)
         starts = self._starts(numbers)
-        self.part.read_ahead(starts, self.length)
-        for row, (its_frames, its_states) in enumerate(self.part.sequences(starts, self.length)):
-            frames[row], states[row] = its_frames, its_states
-        return frames, states
+        frames, states = (rows.sequences(starts, self.length) for rows in (self.part.frames, self.part.states))
+        return np.array(frames, np.float32), np.array(states, np.int64)
 
     def counts(self, numbers: np.ndarray, states: int) -> np.ndarray:
         """Count the frames of these sub-sequences in each state, int64 [states]."""
-        sequences = self.part.sequences(self._starts(numbers), self.length)
-        return np.bincount(np.concatenate([its for _, its in sequences]), minlength=states)
+        sequences = self.part.states.sequences(self._starts(numbers), self.length)
+        return np.bincount(np.concatenate(sequences), minlength=states)
 
     def _starts(self, numbers: np.ndarray) -> np.ndarray:
         """Return the number of the first frame of each sub-sequence."""
