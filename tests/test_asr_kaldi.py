@@ -219,6 +219,14 @@ def test_where_no_utterance_can_be_used_the_reason_is_given(tmp_path, made, monk
     assert "train can be used: a1 has no speaker in utt2spk" in capsys.readouterr().err
 
 
+def test_a_missing_held_out_table_is_reported_before_anything_is_written(tmp_path, made, monkeypatch, capsys):
+    (tmp_path / "dev" / "utt2spk").unlink()
+    with pytest.raises(SystemExit):
+        run(tmp_path, monkeypatch, "--stream", "mel:mel.scp")
+    assert "dev/utt2spk" in capsys.readouterr().err
+    assert not (tmp_path / "prepared").exists()
+
+
 def test_a_damaged_archive_is_one_line(tmp_path, made, monkeypatch, capsys):
     ark = made.folder / "mel.ark"
     ark.write_bytes(ark.read_bytes()[:40])

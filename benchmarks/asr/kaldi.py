@@ -21,7 +21,6 @@ import struct
 import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path
 from typing import BinaryIO
 
@@ -153,38 +152,22 @@ class UnusableUtterance(Exception):
     """An utterance cannot be used. The message is the reason."""
 
 
-@dataclass(frozen=True)
 class KaldiPart:
-    """The files of one part, opened when needed. ivectors: FILE or FILE:PERIOD; alignments: a file name or a pattern
-    with *."""
+    """The files of one part. ivectors: FILE or FILE:PERIOD; alignments: a file name or a pattern with *.
 
-    folder: Path
-    streams: tuple[Stream, ...]
-    ivectors: str | None
-    alignments: str
+    Raises DataError if a table cannot be read.
+    """
 
-    @cached_property
-    def speakers(self) -> dict[str, str]:
-        return {name: one_form(speaker) for name, speaker in read_table(self.folder / "utt2spk").items() if speaker}
-
-    @cached_property
-    def tables(self) -> list[Table]:
-        return [Table(self.folder / stream.file) for stream in self.streams]
-
-    @cached_property
-    def statistics(self) -> list[Table | None]:
-        return [Table(self.folder / stream.cmvn) if stream.cmvn else None for stream in self.streams]
-
-    @cached_property
-    def ivector_table(self) -> Table | None:
-        return Table(self.folder / self.ivectors.partition(":")[0]) if self.ivectors else None
-
-    @cached_property
-    def ivector_period(self) -> int:
-        period = (self.ivectors or "").partition(":")[2] or str(IVECTOR_PERIOD)
-        if not period.isdecimal() or period == "0":
-            raise RecipeError(f"--ivectors {self.ivectors}: FILE or FILE:PERIOD is expected, in frames")
-        return int(period)
+    def __init__(self, folder: Path, streams: tuple[Stream, ...], ivectors: str | None, alignments: str) -> None:
+        self.folder, self.streams, self.alignments = folder, streams, alignments
+        file, _, period = (ivectors or "").partition(":")
+        if period and not (period.isdecimal() and int(period)):
+            raise RecipeError(f"--ivectors {ivectors}: FILE or FILE:PERIOD is expected, in frames")
+        self.tables = [Table(folder / stream.file) for stream in streams]
+        self.speakers = {name: one_form(speaker) for name, speaker in read_table(folder / "utt2spk").items() if speaker}
+        self.statistics = [Table(folder / stream.cmvn) if stream.cmvn else None for stream in streams]
+        self.ivector_table = Table(folder / file) if ivectors else None
+        self.ivector_period = int(period or IVECTOR_PERIOD)
 
     def dimensions(self) -> dict[str, int]:
         """Return the dimension of each stream, from the first utterance that has all of them."""

@@ -96,15 +96,13 @@ def from_kaldi(args: argparse.Namespace) -> Manifest:
     if len({stream.name for stream in streams} | {"ivector"}) <= len(streams):
         raise RecipeError("--stream: every stream needs a unique name, other than ivector")
     silence = _numbers(args.silence_states)
-    parts = {
-        name: KaldiPart(folder, streams, args.ivectors, args.alignments)
-        for name, folder in (("train", args.train), ("heldout", args.heldout))
-    }
     with bar("looking for the features", unit=""):
-        dimensions = parts["train"].dimensions()
+        train = KaldiPart(args.train, streams, args.ivectors, args.alignments)
+        heldout = KaldiPart(args.heldout, streams, args.ivectors, args.alignments)
+        dimensions = train.dimensions()
     writer = PreparedWriter(args.output, dimensions, args.frame_type)
-    parts["train"].write(writer.train, dimensions)
-    parts["heldout"].write(writer.heldout, dimensions)
+    train.write(writer.train, dimensions)
+    heldout.write(writer.heldout, dimensions)
     made_by = {"streams": args.stream, "ivectors": args.ivectors, "alignments": args.alignments}
     return writer.finish(_title(args), made_by, silence, args.states)
 
