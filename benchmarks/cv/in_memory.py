@@ -72,13 +72,13 @@ class RandomImages(InMemoryImages):
         super().__init__(Decoded(pixels, labels[np.arange(samples) % len(pixels)]), augmentation)
 
 
-def load(source: Source, name: str, cache: Path | None = None) -> Decoded:
+def load(source: Source, name: str) -> Decoded:
     """Return the decoded images, mapped read-only from the cache. On a cache miss they are decoded first.
 
     If several processes call this at once, one of them decodes and the others wait. Raises DataError if the files are
     damaged or the cache cannot be written.
     """
-    cache = cache or cache_folder("images")
+    cache = cache_folder("images")
     folder = cache / f"{name}-{key_of((FORMAT, source.state()))}"
 
     def decode() -> None:

@@ -60,7 +60,7 @@ def measure_all(
     learners, if the file was measured with another setup. Numbers that are not finite are null in the file, and NaN in
     the result.
     """
-    done = learners.by_first(lambda: _existing_results(path, setup))
+    done = learners.by_first(lambda: _merge(path, setup, []))  # so that the learners append to new files
     missing = [point for point in points if _key(point) not in done]
     if learners.rank == 0 and done:
         say(f"{len(points) - len(missing)} of {len(points)} points were measured before")
@@ -78,15 +78,6 @@ def measure_all(
     return [point | _numbers(done[_key(point)]) for point in points]
 
 
-def _existing_results(path: Path, setup: Point) -> dict[str, Point]:
-    """Merge the results of earlier measurements and return them. Learners then append to new files."""
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise UserError(f"cannot write to {path.parent}: {error.strerror}") from error
-    return _merge(path, setup, [])
-
-
 def _merge(path: Path, setup: Point, points: Sequence[Point]) -> dict[str, Point]:
     """Merge all results into one file, those of `points` first. Raises UserError if one of these is missing."""
     try:
@@ -101,7 +92,7 @@ def _merge(path: Path, setup: Point, points: Sequence[Point]) -> dict[str, Point
         for part in path.parent.glob(f"{path.name}.part-*"):
             part.unlink()
     except OSError as error:
-        raise UserError(f"cannot read and write {path}: {error.strerror}") from error
+        raise UserError(f"cannot write to {path}, or read it: {error.strerror}") from error
     return done
 
 

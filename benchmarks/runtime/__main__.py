@@ -59,8 +59,8 @@ def _predict(args: argparse.Namespace) -> None:
         parts += [f"## With random delays of {100 * args.jitter:g}% on average", predicting.markdown(late)]
         predictions += late
     parts += ["## Parameters of the model", predicting.numbers(fitted), LIMITS]
-    _write(args.output, "prediction.md", "\n\n".join(parts))
-    _write(args.output, "prediction.csv", predicting.as_csv(predictions), say=False)
+    _publish(args.output / "prediction.md", parts)
+    (args.output / "prediction.csv").write_text(predicting.as_csv(predictions))
     figures.save(plots.scaling(predictions, predicting.heading(question, link)), args.output / "prediction")
 
 
@@ -85,8 +85,8 @@ def _validate(args: argparse.Namespace) -> None:
     compared = validate.compare(_read(args.measurements))
     parts = ["# The model compared with measurements", HOW_COMPARED, documents.errors(compared)]
     parts += ["## Steps", documents.steps(compared)]
-    _write(args.output, "validation.md", "\n\n".join(parts))
-    _write(args.output, "validation.csv", _as_csv(compared), say=False)
+    _publish(args.output / "validation.md", parts)
+    (args.output / "validation.csv").write_text(_as_csv(compared))
     figures.save(plots.agreement(compared), args.output / "validation")
 
 
@@ -111,7 +111,7 @@ def _mixing(args: argparse.Namespace) -> None:
     parts += [f"Not shown: {reason}." for reason in lacking if reason]
     if rows := [row for lines in _read(args.measurements or []) for row in lines.rows if "distance" in row]:
         parts += ["## Compared with real training", CONSENSUS, documents.measured_agreement(rows)]
-    _write(args.output, "mixing.md", "\n\n".join(parts))
+    _publish(args.output / "mixing.md", parts)
     figures.save(plots.mixing_at_scale(names, args.learners, args.per_node), args.output / "mixing")
 
 
@@ -123,18 +123,18 @@ def _delays(args: argparse.Namespace) -> None:
         parts += ["## Compared with real learners", WAITING, documents.measured_waiting(rows)]
     parts += [f"## One of {n} learners is {late:g} computations late, once", DELAY]
     parts.append(documents.delay(n, late, STEPS_AFTER))
-    _write(args.output, "delays.md", "\n\n".join(parts))
+    _publish(args.output / "delays.md", parts)
 
 
 def _read(folders: list[Path]) -> list[Lines]:
     return [lines for folder in folders for lines in fit.read(folder)]
 
 
-def _write(folder: Path, name: str, text: str, say: bool = True) -> None:
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / name).write_text(text.rstrip() + "\n")
-    if say:
-        print(text.rstrip())
+def _publish(file: Path, paragraphs: list[str]) -> None:
+    text = "\n\n".join(paragraphs)
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(f"{text}\n")
+    print(text)
 
 
 def numbers_of_learners(text: str) -> tuple[int, ...]:

@@ -23,11 +23,11 @@ from benchmarks.runtime.idling import Times
 TOLERANCE = 1e-6  # computations: tolerance for rounding
 
 
-def simulated(topology: str, n: int, delay: float, steps: int, runs: int = 40, seed: int = 0) -> np.ndarray:
+def simulated(topology: str, n: int, delay: float, steps: int, runs: int = 40) -> np.ndarray:
     """Simulate how late the learners of one node are, in computations, from the delayed step on: [runs, steps, n]."""
     late = np.empty((runs, steps, n))
     for run in range(runs):
-        rng = np.random.default_rng((seed, run))
+        rng = np.random.default_rng((0, run))
         computing = np.ones((steps, n))
         computing[0, rng.integers(n)] += delay
         for step, ends in enumerate(idling.ends_of_steps(topology, n, n, Times(1.0), computing, rng)):

@@ -9,8 +9,6 @@ varied values, with a dot for each run and a line through the medians. Lost runs
 horizontal lines show the levels given by --level.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math
@@ -18,9 +16,11 @@ from collections import defaultdict
 from collections.abc import Sequence
 from itertools import cycle
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
 from benchmarks.paper.tables import draw_runs, name_places
 from horovod_dpsgd.errors import UserError
@@ -28,10 +28,6 @@ from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import INDIFFERENT
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.command_line import OneLineParser, amount
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
 
 Varied = tuple[tuple[str, str], ...]
 Cells = dict[Varied, dict[str, list[float]]]  # losses by varied values (without the seed) and algorithm

@@ -3,22 +3,18 @@
 Points are the dictionaries of `paper.points`. `names` has the label and the algorithm of each run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatterSciNotation, LogLocator
 from matplotlib.transforms import ScaledTranslation
 
 from benchmarks.paper.landscape import hessian
 from horovod_dpsgd.report import figures
 from horovod_dpsgd.report.figures import plain, plt
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
 
 Point = Mapping[str, Any]
 Names = Mapping[str, tuple[str, str]]
