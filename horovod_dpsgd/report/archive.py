@@ -49,14 +49,13 @@ def has(path: Path) -> bool:
 
 def read(path: Path) -> bytes:
     """Return what is in a file, on disk or in an archive. Raises UserError if it cannot be read."""
-    member = None if path.is_file() else _find(path)
-    if member is None:
-        try:
-            return path.read_bytes()
-        except OSError as error:
-            raise UserError(f"{path} cannot be read: {error.strerror}") from error
-    archive, name = member
-    return archive.read(name)
+    if not path.is_file() and (member := _find(path)):
+        archive, name = member
+        return archive.read(name)
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise UserError(f"{path} cannot be read: {error.strerror}") from error
 
 
 def text(path: Path) -> str:
@@ -71,10 +70,9 @@ def folders(place: Path, file: str) -> list[Path]:
     expand if DIR exists only as an archive.
     """
     for folder in (place, *place.parents):
-        archive = opened(path_of(folder))
-        if archive is not None:
+        if archive := opened(path_of(folder)):
             paths = [(folder / name).parent for name in archive.names if Path(name).name == file]
-            return [path for path in paths if place in (path, *path.parents) or path.match(str(place))]
+            return [path for path in paths if path.is_relative_to(place) or path.match(str(place))]
     return []
 
 

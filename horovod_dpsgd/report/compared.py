@@ -1,14 +1,14 @@
 """How runs differ: in the algorithm, in the conditions under which algorithms are compared, and in the seed."""
 
 import json
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 from horovod_dpsgd import mixing
 from horovod_dpsgd.algorithms import ALGORITHMS
-from horovod_dpsgd.report.runs import INDIFFERENT, Run, by_settings
+from horovod_dpsgd.report.runs import INDIFFERENT, Run, by_settings, grouped
 
 # Keys that belong to the algorithm. Runs that differ in any other key that shapes a result have different conditions.
 METHOD = (
@@ -18,8 +18,6 @@ METHOD = (
 NAMED = ("algo", "topology", "noise_std")  # keys of `METHOD` that `Run.label` has already
 FIRST = ("task", "model")  # name conditions by these first: other differences often follow from them
 SHORT_NAMES = {"lr": "rate", "batch_size": "batch"}
-
-Facts = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -36,19 +34,12 @@ class Setting:
 
 
 class Comparison:
-    """Runs that are compared: how they differ, and what they have in common."""
+    """Runs that are compared: how they differ, and what they have in common. tasks: the runs of each task."""
 
     def __init__(self, runs: Sequence[Run]) -> None:
         self.runs = list(runs)
-        self._facts = {id(run): _facts(run) for run in self.runs}
-
-    @cached_property
-    def tasks(self) -> dict[str, list[Run]]:
-        """The runs of each task."""
-        tasks: dict[str, list[Run]] = {}
-        for run in self.runs:
-            tasks.setdefault(str(self._facts[id(run)].get("task")), []).append(run)
-        return tasks
+        self.tasks = grouped(self.runs, lambda run: str(run.facts.get("task")))
+        self._keys = list(dict.fromkeys(key for run in self.runs for key in run.facts))
 
     @cached_property
     def differing(self) -> list[str]:
@@ -64,18 +55,17 @@ class Comparison:
         return [key for key in self._keys if key not in self.differing and len(self.values(self.runs, key)) > 1]
 
     @cached_property
-    def common(self) -> Facts:
+    def common(self) -> dict[str, Any]:
         """The other keys, with their value."""
         others = {*self.differing, *self.by_task}
-        return {key: self._facts[id(self.runs[0])].get(key) for key in self._keys if key not in others}
+        return {key: self.runs[0].facts.get(key) for key in self._keys if key not in others}
 
     @cached_property
     def settings(self) -> list[Setting]:
         """Groups of runs that differ only in the seed, sorted by condition, then by algorithm."""
 
         def place(group: list[Run]) -> tuple[Any, ...]:
-            facts = self._facts[id(group[0])]
-            return [_rank(facts.get(key)) for key in self.condition_keys], _place_of(group[0])
+            return [_rank(group[0].facts.get(key)) for key in self.condition_keys], _place_of(group[0])
 
         groups = sorted(by_settings(self.runs), key=place)
         return [Setting(group, self.method(group[0]), self.condition(group[0])) for group in groups]
@@ -83,10 +73,7 @@ class Comparison:
     @property
     def conditions(self) -> dict[str, list[Setting]]:
         """The settings of each condition."""
-        conditions: dict[str, list[Setting]] = {}
-        for setting in self.settings:
-            conditions.setdefault(setting.condition, []).append(setting)
-        return conditions
+        return grouped(self.settings, lambda setting: setting.condition)
 
     @property
     def methods(self) -> dict[str, Run]:
@@ -98,27 +85,22 @@ class Comparison:
         """Return the algorithm's name, with the settings that tell it from others here: "DPSGD, matching, compression
         bfloat16"."""
         more = [key for key in METHOD if key in self.differing and key not in NAMED]
-        return ", ".join([run.label, *(_label(key, self._facts[id(run)].get(key)) for key in more)])
+        return ", ".join([run.label, *(_label(key, run.facts.get(key)) for key in more)])
 
     def condition(self, run: Run, known: Collection[str] = ()) -> str:
         """Return the run's condition as text, such as "batch 512, rate 0.4". known: keys to leave out."""
-        return ", ".join(_label(key, self._facts[id(run)].get(key)) for key in self.condition_keys if key not in known)
+        return ", ".join(_label(key, run.facts.get(key)) for key in self.condition_keys if key not in known)
 
     def values(self, runs: Iterable[Run], key: str) -> list[Any]:
         """Return the different values of a key in some runs, sorted; None where it is not set."""
-        distinct = {_text(value): value for value in (self._facts[id(run)].get(key) for run in runs)}
+        distinct = {_text(value): value for value in (run.facts.get(key) for run in runs)}
         return sorted(distinct.values(), key=_rank)
-
-    @cached_property
-    def _keys(self) -> list[str]:
-        return list(dict.fromkeys(key for facts in self._facts.values() for key in facts))
 
     @cached_property
     def condition_keys(self) -> list[str]:
         """The fewest keys that tell the conditions apart, chosen one by one. Task and model come first, and the rate
         last, since it often follows from the batch."""
-        ignored = {*METHOD, *INDIFFERENT}
-        candidates = [key for key in self.differing if key not in ignored]
+        candidates = [key for key in self.differing if key not in METHOD and key not in INDIFFERENT]
         chosen: list[str] = []
         for key in sorted(candidates, key=lambda key: (key not in FIRST, key == "lr")):
             if self._apart([*chosen, key]) > self._apart(chosen):
@@ -127,21 +109,7 @@ class Comparison:
 
     def _apart(self, keys: Sequence[str]) -> int:
         """Return how many conditions the keys tell apart."""
-        return len({tuple(_text(facts.get(key)) for key in keys) for facts in self._facts.values()})
-
-
-def _facts(run: Run) -> Facts:
-    """Return the run's recipe, flattened, with its data and learners; topology is None if the algorithm has none."""
-    made_with = {"data": run.result["data"], "learners": run.result["learners"]}
-    return dict(_flat(run.config)) | made_with | {"topology": run.result["topology"]}
-
-
-def _flat(config: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    for key, value in config.items():
-        if isinstance(value, dict):
-            yield from ((f"{key}.{inner}", leaf) for inner, leaf in _flat(value))
-        else:
-            yield key, value
+        return len({tuple(_text(run.facts.get(key)) for key in keys) for run in self.runs})
 
 
 def _label(key: str, value: Any) -> str:

@@ -7,22 +7,20 @@ import textwrap
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import matplotlib as mpl
 import numpy as np
+from matplotlib.axes import Axes
 from matplotlib.colors import to_hex, to_rgb
+from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 
 from horovod_dpsgd.report.compared import Comparison, Setting
-from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.report.runs import Run, grouped
 
 mpl.use("Agg")  # files only: no display is needed
 from matplotlib import pyplot as plt
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
 
 # The paper draws DPSGD green, SSGD red and SSGD* blue. These are the nearest colors of Okabe and Ito's palette, which
 # color-blind readers can tell apart. Line styles differ too.
@@ -36,7 +34,13 @@ STYLES: dict[str, dict[str, Any]] = {
     "dpsgd-mixed-moments": {"color": "#56B4E9", "linestyle": "-"},
 }
 LINES = ("-", "--", "-.", ":")
+ALPHA = r"rate $\alpha$"
+COLUMNS = 4
+MANY = 12  # curves in a panel, or panels that share an axis
+SMALL = (3.6, 3.2)
+LINE = 0.17  # inches, the height of a line of text
 
+Inches = tuple[float, float]  # width and height
 Styles = Mapping[str, dict[str, Any]]
 
 
@@ -50,12 +54,9 @@ def shades(names: Mapping[str, str]) -> Styles:
 
     Names with the same key, as SSGD* with several noises, get shades of that style, from dark to light.
     """
-    by_style: dict[str, list[str]] = {}
-    for name, style in names.items():
-        by_style.setdefault(style, []).append(name)
     return {
         name: _shade(STYLES.get(style, {"color": "black", "linestyle": "-"}), at, len(variants))
-        for style, variants in by_style.items()
+        for style, variants in grouped(names, names.get).items()
         for at, name in enumerate(variants)
     }
 
@@ -76,10 +77,6 @@ def _shade(style: dict[str, Any], at: int, number: int) -> dict[str, Any]:
         "color": to_hex((red, green, blue)),
         "linestyle": LINES[(LINES.index(style["linestyle"]) + at) % len(LINES)],
     }
-
-
-COLUMNS = 4
-MANY = 12  # curves in a panel, or panels that share an axis
 
 
 @dataclass(frozen=True)
@@ -197,13 +194,12 @@ def by_condition(compared: Comparison, metric: str, name: str, over: str | None 
     looks = styles(compared.methods)
     logged = [setting for setting in compared.settings if len(median_curve(setting.runs, metric)[0])]
     drawn = [setting for setting in logged if median_curve(setting.runs, metric)[1].any()]
-    conditions = list(dict.fromkeys(setting.condition for setting in drawn))
+    conditions = grouped(drawn, lambda setting: setting.condition)
     share = "task" in compared.common and len(conditions) <= MANY  # else one lost run flattens all other curves
     titles = [wrapped(condition, 36) for condition in conditions]
     height = 2.3 + LINE * max((title.count("\n") for title in titles), default=0)
     figure, grid = panels(len(conditions), one=(5.0, 3.4), each=(3.1, height), around=(0.6, 0.7), share=share)
-    for axes, condition, title in zip(grid, conditions, titles, strict=True):
-        settings = [setting for setting in drawn if setting.condition == condition]
+    for axes, settings, title in zip(grid, conditions.values(), titles, strict=True):
         for setting in settings:
             _draw_setting(axes, setting.runs, metric, plain(setting.method), looks[setting.method])
         if over:
@@ -215,9 +211,6 @@ def by_condition(compared: Comparison, metric: str, name: str, over: str | None 
     figure.supylabel(name, fontsize="medium")
     legend_above(figure, grid)
     return figure, list(dict.fromkeys(setting.method for setting in logged if setting not in drawn))
-
-
-ALPHA = r"rate $\alpha$"
 
 
 def _scale_by_decades(*grid: Axes) -> None:
@@ -281,11 +274,6 @@ def accuracy_by_learner(compared: Comparison) -> Figure:
     axes.grid(axis="y", linewidth=0.4)
     axes.set_xlabel("held-out accuracy %")
     return figure
-
-
-Inches = tuple[float, float]  # width and height
-SMALL = (3.6, 3.2)
-LINE = 0.17  # inches, the height of a line of text
 
 
 def panels(

@@ -13,20 +13,18 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
+from matplotlib.figure import Figure
 
 from horovod_dpsgd import __version__
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.compared import Comparison, Setting, short, written
 from horovod_dpsgd.report.runs import Run, staleness_percent
 from horovod_dpsgd.terminal.progress import bar
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 MIN_SEEDS = 3  # of each algorithm, before one is called the best
 STALENESS_SHOWN = 4  # columns: 0, 1, 2, 3, and 4 or more
@@ -128,6 +126,7 @@ COLUMNS = (
     Column("sent per step and learner", lambda run: run.number("bytes_sent_per_step"), _bytes),
     Column("samples per second", lambda run: run.number("samples_per_second"), _number),
 )
+DISTANCE = Column("consensus distance", lambda run: run.number("consensus_distance"), _number)
 
 
 def render(runs: Sequence[Run]) -> str:
@@ -283,10 +282,8 @@ def _learners(compared: Comparison) -> dict[str, Any] | None:
             continue
         cells = [[run.error_percent for run in setting.runs]]
         cells += [[float(of(errors)) for errors in by_learner if len(errors)] for of in (np.mean, np.max, np.min)]
-        distances = (run.number("consensus_distance") for run in setting.runs)
-        distance = list(filter(math.isfinite, distances))
         accuracies = [_cell(errors, lambda error: f"{100 - error:.2f}", falling=True) for errors in cells]
-        rows.append((setting.name, [*accuracies, _cell(distance, _number)]))
+        rows.append((setting.name, [*accuracies, DISTANCE.cell(setting.runs)]))
     if not rows:
         return None
     alt_text = ". ".join(f"{name}: {cells[0]['median']} at w_a, learners {cells[2]['median']} to {cells[3]['median']}"

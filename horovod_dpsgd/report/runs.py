@@ -1,10 +1,11 @@
 """Reading the results and metrics of run folders."""
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -19,6 +20,8 @@ from horovod_dpsgd.training.run_log import METRICS, RESULT, whole_lines
 INDIFFERENT = {"seed", "data_dir", "device", "stall_timeout"} | WATCHING
 
 NEEDED = ("algo", "topology", "learners", "global_batch", "lr", "data", "heldout", "diverged", "config")
+
+Item = TypeVar("Item")
 
 
 class NoRun(UserError):
@@ -71,6 +74,11 @@ class Run:
         defaults = {key: field.default for key, field in Recipe.model_fields.items() if not field.is_required()}
         return defaults | self.result["config"]
 
+    @cached_property
+    def facts(self) -> dict[str, Any]:
+        """The run's recipe, flattened, with its data and learners; topology is None if the algorithm has none."""
+        return dict(_flat(self.config)) | {key: self.result[key] for key in ("data", "learners", "topology")}
+
     @property
     def settings(self) -> tuple[Any, ...]:
         """A key that is equal for runs that differ only in the seed."""
@@ -93,9 +101,8 @@ class Run:
 
     def curve(self, name: str) -> tuple[np.ndarray, np.ndarray]:
         """Return the steps at which a metric was logged, and its values; NaN where they were not finite."""
-        points = [(line["step"], _number(line[name])) for line in self.metrics if name in line]
-        steps, values = zip(*points, strict=True) if points else ((), ())
-        return np.array(steps), np.array(values, dtype=float)
+        lines = [line for line in self.metrics if name in line]
+        return np.array([line["step"] for line in lines]), np.array([_number(line[name]) for line in lines])
 
 
 def load(folder: Path) -> Run:
@@ -137,10 +144,15 @@ def _parsed(text: str, place: str) -> dict[str, Any]:
 
 def by_settings(runs: Iterable[Run]) -> list[list[Run]]:
     """Group the runs that differ only in the seed. Groups are in the order of their first runs."""
-    groups: dict[tuple[Any, ...], list[Run]] = {}
-    for run in runs:
-        groups.setdefault(run.settings, []).append(run)
-    return list(groups.values())
+    return list(grouped(runs, lambda run: run.settings).values())
+
+
+def grouped(items: Iterable[Item], key: Callable[[Item], Any]) -> dict[Any, list[Item]]:
+    """Return the items by their key. Unlike `itertools.groupby` it needs no sorted input, and keeps the order."""
+    groups: dict[Any, list[Item]] = {}
+    for item in items:
+        groups.setdefault(key(item), []).append(item)
+    return groups
 
 
 def staleness_percent(runs: Iterable[Run], most: int) -> list[float]:
@@ -150,6 +162,14 @@ def staleness_percent(runs: Iterable[Run], most: int) -> list[float]:
         for staleness, count in (run.result.get("staleness") or {}).items():
             counts[min(most, int(staleness))] += count
     return [100 * count / sum(counts) for count in counts] if any(counts) else []
+
+
+def _flat(config: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    for key, value in config.items():
+        if isinstance(value, dict):
+            yield from ((f"{key}.{inner}", leaf) for inner, leaf in _flat(value))
+        else:
+            yield key, value
 
 
 def _number(value: float | None) -> float:
