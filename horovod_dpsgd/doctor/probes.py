@@ -10,8 +10,6 @@ import re
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from importlib import metadata
 
 import torch
 
@@ -26,6 +24,7 @@ from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.shutdown import abort
 from horovod_dpsgd.pytorch.devices import gpu_name
 from horovod_dpsgd.system import cgroups
+from horovod_dpsgd.terminal import installed
 
 HEAD_START = 0.2  # seconds after which the sender of a message has certainly begun to compute
 TIME_LIMIT = 60.0  # seconds for a check, without the time that it computes on purpose
@@ -34,9 +33,7 @@ TAKEN = 10  # numbers that each learner takes from the counter
 
 def collect(learners: Learners) -> Facts:
     versions = {"horovod_dpsgd": __version__, "python": platform.python_version()}
-    for package in ("torch", "mpi4py", "numpy", "horovod"):
-        with suppress(metadata.PackageNotFoundError):
-            versions[package] = metadata.version(package)
+    versions |= {name: found for name in ("torch", "mpi4py", "numpy", "horovod") if (found := installed.version(name))}
     if learners.group.uses_mpi:
         versions["MPI"] = " ".join(findings.parse_library(learners.group.name))
     host, node = learners.hosts[learners.rank], learners.node_of[learners.rank]
@@ -147,7 +144,7 @@ def check_horovod() -> Finding:
     except Exception as error:
         return Finding("warn", "Horovod", f"cannot be imported, and --algo ssgd needs it: {error}")
     detail = ", ".join(f"{'with' if yes else 'without'} {name}" for name, yes in built.items())
-    detail = f"{metadata.version('horovod')}, built {detail}"
+    detail = f"{installed.version('horovod')}, built {detail}"
     libraries = sorted(set(re.findall(r"/\S*/libmpi(?:ch)?\.so\S*", MAPS.read_text())))
     if len(libraries) > 1:
         return Finding("FAIL", "Horovod", f"{detail}, for another MPI than mpi4py's: {' and '.join(libraries)}")

@@ -2,6 +2,7 @@
 
 import re
 import sys
+from functools import cache
 from importlib import import_module, metadata
 from typing import Any
 
@@ -63,6 +64,12 @@ def _hide_broken_torchvision() -> None:
         if getattr(error, "name", None) != "torchvision" and environment_local_rank() == 0:
             print(f"warning: continuing without torchvision, which cannot be imported: {error}", file=sys.stderr)
         sys.modules["torchvision"] = None  # type: ignore[assignment]
+
+
+@cache
+def version(package: str) -> str | None:
+    """Return the version of a package; None if it is not installed."""
+    return metadata.version(package) if _is_installed(package) else None
 
 
 def _is_installed(name: str) -> bool:

@@ -11,8 +11,6 @@ import platform
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +19,7 @@ import numpy as np
 from horovod_dpsgd import __version__
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
-from horovod_dpsgd.terminal import progress
+from horovod_dpsgd.terminal import installed, progress
 from horovod_dpsgd.training.recipe import Recipe
 
 CONFIG, METRICS = "config.yaml", "metrics.jsonl"
@@ -124,17 +122,9 @@ class RunLog(SilentRunLog):
 def versions() -> dict[str, str]:
     """Return the versions of all that a result may depend on."""
     packages = ("torch", "torchvision", "numpy", "mpi4py", "horovod", "transformers", "tokenizers")
-    installed = {name: _version(name) for name in packages}
+    found = {name: installed.version(name) or "not installed" for name in packages}
     library = connect().group.name
-    return {"horovod_dpsgd": __version__, "python": platform.python_version(), **installed, "mpi_library": library}
-
-
-@cache
-def _version(package: str) -> str:
-    try:
-        return metadata.version(package)
-    except metadata.PackageNotFoundError:
-        return "not installed"
+    return {"horovod_dpsgd": __version__, "python": platform.python_version(), **found, "mpi_library": library}
 
 
 def git_revision() -> str | None:
