@@ -52,9 +52,9 @@ def load(
     if "batch_size" in overrides and "lr" in keys and keys["lr"] == _scaled_lr(keys):
         del keys["lr"]
     if resumed and path == folder / f"{name_or_file}.yaml":
-        keys = _without_new_keys(keys, resumed)
+        _drop_new_keys(keys, resumed)
     if "model" in overrides and overrides["model"] != keys.get("model"):
-        keys = _for_another_model(keys, overrides)
+        _drop_own_model(keys, overrides)
     for alternatives in (LENGTHS, WARMUPS, RATES):
         if alternatives & overrides.keys():
             keys = {key: value for key, value in keys.items() if key not in alternatives}
@@ -62,29 +62,28 @@ def load(
         keys[key] = _merged(keys.get(key), value)
     places = {key: f"{path}, line {line}: " for key, line in lines.items() if key not in overrides}
     places |= {key: f"{path}: " for key in Recipe.model_fields if key not in keys}
-    keys = _with_lr(keys)
+    _derive_lr(keys)
     if overrides.keys() & {*RATES, "batch_size"} and "warmup_from" not in overrides:
-        keys = _with_lower_warmup(keys)
+        _lower_warmup(keys)
     return _validated(keys, places, elsewhere)
 
 
-def _without_new_keys(keys: dict[str, Any], stored: Recipe) -> dict[str, Any]:
-    """Return `keys` without the recipe keys and options that a stored recipe does not have."""
-    new = Recipe.model_fields.keys() - stored.model_fields_set
-    keys = {key: value for key, value in keys.items() if key not in new}
+def _drop_new_keys(keys: dict[str, Any], stored: Recipe) -> None:
+    """Remove the recipe keys and options that a stored recipe does not have."""
+    for key in Recipe.model_fields.keys() - stored.model_fields_set:
+        keys.pop(key, None)
     for group in keys.keys() & {"model_options", "data_options"}:
         keys[group] = {key: value for key, value in keys[group].items() if key in getattr(stored, group)}
-    return keys
 
 
-def _for_another_model(keys: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:
-    """Return `keys` without what belongs to the file's own model."""
+def _drop_own_model(keys: dict[str, Any], overrides: dict[str, Any]) -> None:
+    """Remove what belongs to the file's own model."""
     options, data = keys.get("model_options"), keys.get("data_options")
     kept = {key: options[key] for key in TUNING if isinstance(options, dict) and key in options}
     final = _merged(kept, overrides.get("model_options", {}))
     if kept.get("pretrained") and isinstance(final, dict) and final["pretrained"] and isinstance(data, dict):
-        keys = keys | {"data_options": {key: value for key, value in data.items() if key != "tokenizer"}}
-    return keys | {"model_options": kept}
+        data.pop("tokenizer", None)
+    keys["model_options"] = kept
 
 
 def _merged(before: Any, value: Any) -> Any:
@@ -92,39 +91,36 @@ def _merged(before: Any, value: Any) -> Any:
     return before | value if isinstance(before, dict) and isinstance(value, dict) else value
 
 
-def _with_lower_warmup(keys: dict[str, Any]) -> dict[str, Any]:
-    """Return `keys` with warmup_from no higher than a smaller peak rate that the user asked for."""
+def _lower_warmup(keys: dict[str, Any]) -> None:
+    """Make warmup_from no higher than a smaller peak rate that the user asked for."""
     start, peak = keys.get("warmup_from"), keys.get("lr")
     if isinstance(start, int | float) and isinstance(peak, int | float) and start > peak > 0:
-        return keys | {"warmup_from": peak}
-    return keys
+        keys["warmup_from"] = peak
 
 
-def _with_lr(keys: dict[str, Any]) -> dict[str, Any]:
-    """Return `keys` with lr. Where it is missing, it is base_lr times lr_scale.
+def _derive_lr(keys: dict[str, Any]) -> None:
+    """Remove lr_scale. Where lr is missing, set it to base_lr times lr_scale.
 
     lr_scale is batch_size / base_batch_size by default (linear scaling: Goyal et al. 2017, Section 2.1). Raises
     RecipeError if neither lr nor these give a rate.
     """
-    scale = keys.get("lr_scale")
-    rest = {key: value for key, value in keys.items() if key != "lr_scale"}
+    scale = keys.pop("lr_scale", None)
     if "lr" in keys:
         if scale is not None:
             raise RecipeError("lr and lr_scale exclude each other")
-        return rest
-    if keys.get("base_lr") is None:
-        if rest.keys() - Recipe.model_fields.keys():
-            return rest  # lr may be among them, misspelled: the validation names them all
+    elif keys.get("base_lr") is None:
+        if keys.keys() - Recipe.model_fields.keys():
+            return  # lr may be among them, misspelled: the validation names them all
         raise RecipeError("lr must be given, or base_lr" + (", which lr_scale multiplies" if scale is not None else ""))
-    if scale is None:
-        lr = _scaled_lr(keys)
-        if lr is None:
+    elif scale is None:
+        keys["lr"] = _scaled_lr(keys)
+        if keys["lr"] is None:
             raise RecipeError("lr: base_lr x batch_size / base_batch_size is undefined: all three must be above 0")
-        return rest | {"lr": lr}
-    try:
-        return rest | {"lr": float(keys["base_lr"]) * float(str(scale).removesuffix("x"))}
-    except (TypeError, ValueError) as error:
-        raise RecipeError(f"lr_scale: {scale!r} is not a factor on base_lr, such as 16x") from error
+    else:
+        try:
+            keys["lr"] = float(keys["base_lr"]) * float(str(scale).removesuffix("x"))
+        except (TypeError, ValueError) as error:
+            raise RecipeError(f"lr_scale: {scale!r} is not a factor on base_lr, such as 16x") from error
 
 
 def _scaled_lr(keys: Mapping[str, Any]) -> float | None:

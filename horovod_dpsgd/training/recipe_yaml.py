@@ -60,16 +60,13 @@ def parse(text: str, source: str, text_keys: Collection[str] = ()) -> tuple[Any,
     """
     try:
         loader = _Loader(TABS.sub(" ", text))
-        try:
-            root = loader.get_single_node()
-            lines = {}
-            for key, value in root.value if isinstance(root, yaml.MappingNode) else []:
-                lines[str(key.value)] = key.start_mark.line + 1
-                if str(key.value) in text_keys and isinstance(value, yaml.ScalarNode) and value.tag != f"{TAG}null":
-                    value.tag = f"{TAG}str"
-            return None if root is None else loader.construct_document(root), lines
-        finally:
-            loader.dispose()
+        root = loader.get_single_node()
+        lines = {}
+        for key, value in root.value if isinstance(root, yaml.MappingNode) else []:
+            lines[str(key.value)] = key.start_mark.line + 1
+            if str(key.value) in text_keys and isinstance(value, yaml.ScalarNode) and value.tag != f"{TAG}null":
+                value.tag = f"{TAG}str"
+        return None if root is None else loader.construct_document(root), lines
     except yaml.MarkedYAMLError as error:
         line = f" in line {error.problem_mark.line + 1}" if error.problem_mark else ""
         raise RecipeError(f"{source} is not YAML{line}: {error.problem}") from error
