@@ -105,17 +105,17 @@ def jackknife(whole: Sequence[float], without: Sequence[Sequence[float]]) -> lis
     ]
 
 
-def student_t(freedom: int, confidence: float = CONFIDENCE) -> float:
+def student_t(freedom: int) -> float:
     """Return the quantile of Student's t for a two-sided interval: its half-width in standard errors.
 
     For 1 and 2 degrees of freedom the closed forms are used, from 3 on the expansion about the normal quantile in
     Abramowitz and Stegun, 26.7.5. Its error is 2 % at 3 degrees, and less than 0.1 % from 6 on.
     """
     if freedom == 1:
-        return math.tan(math.pi / 2 * confidence)
+        return math.tan(math.pi / 2 * CONFIDENCE)
     if freedom == 2:
-        return confidence * math.sqrt(2 / (1 - confidence**2))
-    z = statistics.NormalDist().inv_cdf((1 + confidence) / 2)
+        return CONFIDENCE * math.sqrt(2 / (1 - CONFIDENCE**2))
+    z = statistics.NormalDist().inv_cdf((1 + CONFIDENCE) / 2)
     terms = (
         z,
         (z**3 + z) / 4,

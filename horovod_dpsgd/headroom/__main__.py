@@ -33,7 +33,6 @@ from horovod_dpsgd.terminal.installed import check_extra
 PROGRAM = "python -m horovod_dpsgd.headroom"
 INTERRUPTED = 130
 TRAINING_LOOP = {"horovod_dpsgd.training.main", "horovod_dpsgd.training.cli.main"}
-USUAL = {"seeds": 3, "factor": 2.0, "rungs": 6}
 QUICK = {"seeds": 1, "factor": 4.0, "rungs": 3}
 
 
@@ -104,17 +103,17 @@ def _parse_arguments() -> tuple[SearchOptions, bool]:
     known, unknown = p.parse_known_args(argv)
     if unknown:
         p.error(f"unrecognized arguments: {' '.join(unknown)}. Those of the script come after --")
-    args = vars(known)
+    args = {name: value for name, value in vars(known).items() if value is not None}
     for name, least in {"steps": 10, "seeds": 1, "rungs": 1, "factor": 1.05}.items():
-        if args[name] is not None and not least <= args[name] < math.inf:
+        if name in args and not least <= args[name] < math.inf:
             p.error(f"--{name} {args[name]}: it must be at least {least}, and finite")
     if args["script"] in SCRIPTS["train"]:
         args["script"] = str(script(args["script"]))
     if not Path(args["script"]).is_file():
         p.error(f"{args['script']}: no such script")
     dry_run = args.pop("dry_run")
-    defaults = QUICK if args.pop("quick") else USUAL
-    args |= {name: value for name, value in defaults.items() if args[name] is None}
+    if args.pop("quick"):
+        args = QUICK | args
     return SearchOptions(**args, arguments=tuple(more)), dry_run
 
 

@@ -95,8 +95,7 @@ def _prepare(
     folder = learners.by_first(partial(_open_folder, recipe, learners.size, args.output, bool(args.resume)))
     _check_shared(folder, learners)
     manifest = checkpoint.newest(folder / "checkpoints", say, learners) if args.resume else None
-    others = manifest is not None and manifest.learners != learners.size
-    if manifest and others and not args.resume_average:
+    if manifest and manifest.learners != learners.size and not args.resume_average:
         raise RecipeError(
             f"{manifest.folder} was saved by {manifest.learners} learners, but this job has {learners.size}: "
             "--resume-average starts them from the mean"
@@ -116,7 +115,7 @@ def _prepare(
         return None
     if manifest:
         _check_length_and_data(manifest, recipe, task)
-    trainer = Trainer(recipe, task, learners, folder, manifest, others, requests)
+    trainer = Trainer(recipe, task, learners, folder, manifest, requests)
     learners.patient().by_first(partial(model_folder.prepare, folder, task, trainer.model))
     _print_plan(trainer, manifest, args.resume)
     return trainer
@@ -262,12 +261,9 @@ def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:
 
     One learner of each node may fetch data, then the others read.
     """
-    task = None
-    for fetching in (True, False):
-        has_turn = (learners.local_rank == 0) == fetching
-        work = partial(make, recipe, fetching) if has_turn else lambda: None
-        made = learners.patient().all_or_none(work, "preparing the data")  # fetching may take long
-        task = made if has_turn else task
+    prepare = partial(learners.patient().all_or_none, what="preparing the data")  # fetching may take long
+    fetched = prepare(lambda: make(recipe, True) if learners.local_rank == 0 else None)
+    task = prepare(lambda: make(recipe, False) if fetched is None else fetched)
     assert isinstance(task, Task)
     everyone = learners.gather((task.samples, task.data))
     for rank, other in enumerate(everyone):

@@ -40,8 +40,8 @@ SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between
 class Trainer:
     """One run of a recipe on a task, in `folder`. All methods are collective.
 
-    resume_from: the checkpoint to resume from. from_mean: start all learners from the mean of those of the checkpoint,
-    of which there may be another number. requests: checkpoint requests from signals, if any.
+    resume_from: the checkpoint to resume from. If it has another number of learners, all start from their mean.
+    requests: checkpoint requests from signals, if any.
 
     step: how many steps all learners had done when they last synchronized.
     interrupted: the signal that asked the run to end, or "".
@@ -54,7 +54,6 @@ class Trainer:
         learners: Learners,
         folder: Path,
         resume_from: checkpoint.Manifest | None = None,
-        from_mean: bool = False,
         requests: Requests | None = None,
     ) -> None:
         self.recipe, self.task, self.learners, self.folder = recipe, task, learners, folder
@@ -76,7 +75,7 @@ class Trainer:
         # The git commits that the run has used. Read now, because the code may change during training
         self.code = [learners.by_first(git_revision)]
         if resume_from is not None:
-            self._resume(resume_from, from_mean)
+            self._resume(resume_from)
         parts_done = self.step * learners.size
         self._counter = SharedCounter(learners, parts_done) if self.algorithm.asynchronous else None
         self.log: SilentRunLog = (
@@ -291,8 +290,8 @@ class Trainer:
             checkpoint.save(folder, self.step, state, self.learners, keep, self.task.known_by())
         self._requests.saved()
 
-    def _resume(self, manifest: checkpoint.Manifest, from_mean: bool) -> None:
-        if from_mean:
+    def _resume(self, manifest: checkpoint.Manifest) -> None:
+        if manifest.learners != self.learners.size:
             state = checkpoint.load_mean(manifest, self.learners)
             state["algorithm"]["step"] = manifest.step  # asynchronous learners have saved different steps
             seed_everything(seed_for("learner", self.recipe.seed, self.learners.rank, manifest.step))

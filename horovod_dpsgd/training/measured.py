@@ -44,11 +44,11 @@ class StepRecord:
         if self._losses:
             steps, values = zip(*self._losses, strict=True)
             sums.index_add_(0, torch.tensor(steps) - first, torch.stack(values).double().cpu())
-        count = len(self._losses)
+        new = slice(len(self.step_seconds) - len(self._losses), None)
         self._losses.clear()
         return sums, {
-            "step_seconds": median(self.step_seconds[-count:] if count else []),
-            "exposed_communication_seconds": median(self.exposed_seconds[-count:] if count else []),
+            "step_seconds": median(self.step_seconds[new]),
+            "exposed_communication_seconds": median(self.exposed_seconds[new]),
         }
 
 
