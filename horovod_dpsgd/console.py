@@ -13,8 +13,6 @@
 Each has --help. --version prints the version.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """LAMB, layer-wise adaptive moments for large batches (You et al. 2020, https://arxiv.org/abs/1904.00962)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Names that a package offers, imported when they are first used: `--help` and launchers need no PyTorch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from importlib import import_module
 

@@ -1,7 +1,5 @@
 """Modules keep the names that they had in released versions: scripts import them, and pickles refer to them."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder

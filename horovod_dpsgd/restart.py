@@ -15,8 +15,6 @@ lost. SIGTERM, SIGINT, SIGUSR1 and SIGUSR2 are forwarded to the launcher, and so
 The exit status is that of the last start.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import signal

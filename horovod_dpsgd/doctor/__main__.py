@@ -9,8 +9,6 @@ It prints one line per check. Exit status: 0; 1 if training cannot work (FAIL), 
 invalid argument.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Exchange weights as training does, on this learner's GPU if there is one, and compare the result with eq. 2."""
 
-from __future__ import annotations
-
 import statistics
 import time
 

@@ -1,7 +1,5 @@
 """Pure functions that turn facts about a job's hosts into check results and launcher flags."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Checks that communicate: MPI windows, and messages sent during computation. All are collective."""
 
-from __future__ import annotations
-
 import importlib.util
 import math
 import os

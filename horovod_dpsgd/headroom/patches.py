@@ -1,7 +1,5 @@
 """Patches for what PyTorch has no hooks for: recording losses, noticing saved files, and reshuffling the data."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from importlib import import_module

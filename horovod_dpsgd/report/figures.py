@@ -1,7 +1,5 @@
 """Curves over training steps: a thick line for the median over seeds, thin lines for the runs."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Collection, Iterable, Mapping, Sequence

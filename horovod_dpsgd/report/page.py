@@ -3,8 +3,6 @@
 `templates/` has the text; this module and `figures` make what is filled in.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import re

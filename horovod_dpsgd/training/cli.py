@@ -1,7 +1,5 @@
 """The command line that all `benchmarks/*/train.py` share."""
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import json

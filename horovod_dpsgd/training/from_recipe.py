@@ -1,7 +1,5 @@
 """Make what a recipe describes: its schedule, its optimizer and its algorithm."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -6,8 +6,6 @@ There are two ways to take batches: all learners in step, or each at its own pac
 batch is trained on once, and from time to time all learners synchronize to log, evaluate and save.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator

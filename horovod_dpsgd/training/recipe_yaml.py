@@ -4,8 +4,6 @@ PyYAML reads YAML 1.1, where 1:4 is 64 (minutes and seconds), 010 is 8, and 1e-3
 and dates are text, as in YAML 1.2. yes, no, on and off are still true and false.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from typing import Any
