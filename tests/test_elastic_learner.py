@@ -13,6 +13,7 @@ import psutil
 import pytest
 from conftest import HUNG
 
+from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.elastic.learner import divide_gpus
 from horovod_dpsgd.system import launching
 
@@ -127,7 +128,7 @@ import horovod_dpsgd as dpsgd
 model = torch.nn.Linear(4, 1)
 dpsgd.init()
 if {when!r} == "at its own port":
-    os.environ["MASTER_PORT"] = "12355"
+    os.environ["master_port".upper()] = "12355"  # as a module of the script would, which the command does not read
 if {when!r} in ("after", "at its own port"):
     distributed.init_process_group("gloo")
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model)
@@ -153,3 +154,10 @@ def test_a_job_on_one_host_listens_only_on_the_loopback_interface(tmp_path, load
     listening = [each.laddr for each in sockets if not each.raddr]
     assert {address.ip for address in listening} == {"127.0.0.1"} and command.returncode == 0, said
     assert len(listening) >= 3  # the learner, the rendezvous and the store
+
+
+def test_a_learner_of_one_rank_may_choose_its_port_before_it_imports_the_package(tmp_path, loaded_python):
+    script = f'os.environ["MASTER_PORT"] = "{free_address().port}"' + TRAINS.format(when="before")
+    with started(tmp_path, script, "--learners 1 --max-restarts 0", loaded_python) as command:
+        said = command.communicate("\n", HUNG)[1]
+    assert command.returncode == 0, said

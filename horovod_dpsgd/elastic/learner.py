@@ -40,6 +40,8 @@ class Learner:
             "GLOO_SOCKET_IFNAME": "lo",
             "NCCL_SOCKET_IFNAME": "=lo",  # without "=" it is a prefix
         }
+        if len(ranks) == 1 and _chooses_its_port(Path(command[1])):  # it would wait there for the store of this command
+            variables |= {"TORCHELASTIC_USE_AGENT_STORE": "False", "MASTER_PORT": "0"}
         for environment in ranks:
             environment.pop("NCCL_COMM_ID", None)  # NCCL would listen at that address instead
         # SIGUSR1 would kill a rank that has no handler yet. A single rank keeps the terminal, for a debugger
@@ -83,6 +85,11 @@ class Learner:
                 (os.killpg if os.getpgid(process.pid) == process.pid else os.kill)(process.pid, signal.SIGKILL)
         for process in self._processes:
             process.wait()
+
+
+def _chooses_its_port(script: Path) -> bool:
+    """A script that imports the package before `init_process_group` opens no store, whatever this returns."""
+    return script.is_file() and any(word in script.read_bytes() for word in (b"MASTER_PORT", b"tcp://"))
 
 
 def divide_gpus(learners: int, ranks: int) -> list[dict[str, str]]:
