@@ -20,6 +20,7 @@ from horovod_dpsgd.gossip.codec import CopyCodec
 from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.learners import Leader
+from horovod_dpsgd.job.elastic.lifecycle import LeftOver, Lifecycle
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Stage, Status
@@ -27,10 +28,10 @@ from horovod_dpsgd.job.elastic.ranks import Ranks
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.learners import describe
 from horovod_dpsgd.parameters import FlatParameters
-from horovod_dpsgd.script.asynchronous_run import AsynchronousRun
 from horovod_dpsgd.topology import Matching
 
 NUMEL, COUNTERS = 8192, 32
+SLACK = 20  # steps that weights may lack
 
 
 def learner_of_one_rank(network, count, health):
@@ -62,25 +63,43 @@ class Wire:
         message = Message(json.loads(json.dumps(message.header)), message.payload.clone())
         self._free_at = max(self._free_at, self.job.now) + len(message.payload) / self.rate
         self.job.sent.append((self.sender.place, self.receiver.place, message.header["kind"], len(message.payload)))
+        if message.header["kind"] == "request":
+            self.job.oldest_request = max(self.job.oldest_request, self._free_at + self.latency - self.job.now)
         self.job.at(self._free_at + self.latency, partial(self._deliver, message))
 
+    def post_urgent(self, header):
+        self.job.at(self.job.now + self.latency, partial(self._deliver, Message(json.loads(json.dumps(header)))))
+
     def _deliver(self, message):
+        if self.receiver.answers_after:
+            self.job.at(self.job.now + self.receiver.answers_after, partial(self._hand_over, message))
+        else:
+            self._hand_over(message)
+
+    def _hand_over(self, message):
         if not self.is_lost:
             self.receiver.receive(self.sender, message)
 
 
 class SimulatedNetwork:
     training = Network.training
-    has_reunited = False
+    has_reunited = was_suspended = False
 
     def __init__(self, job, status):
         self.job, self.status, self.peers, self.handlers = job, status, {}, {}
-        self.changed, self.options = threading.RLock(), SimpleNamespace(places=job.places)
+        self.changed, self.options = threading.RLock(), SimpleNamespace(places=job.places, quorum=1, done=None)
+        self.averaged_at = []
+
+    def note_awake(self):
+        pass
 
     def note(self, **changes):
         self.status = self.status._replace(**changes)
 
-    announce = note
+    announce = set_status = note
+
+    def note_average(self, distance):
+        self.averaged_at.append(self.job.now)
 
     def in_worker(self, work):
         if isinstance(work, partial):  # a message, whose effect `Learner.receive` measures
@@ -96,7 +115,10 @@ class SimulatedNetwork:
 
 
 class Learner:
-    """gained: what averages have added to its weights, by partner. taken: what has replaced its first weights."""
+    """gained: what averages have added to its weights, by partner. taken: what has replaced its first weights.
+
+    answers_after: the seconds for which messages wait until it reads them. signaled_for: its batches since a signal.
+    """
 
     def __init__(self, job, place, seconds, weights):
         self.job, self.place, self.seconds, self.number = job, place, seconds, len(job.started)
@@ -106,8 +128,8 @@ class Learner:
         self.network = SimulatedNetwork(job, Status(self.number, {}, place, Stage.TRAINING))
         self.count = BatchCount(self.network)
         self.count.restart(0)
-        self.signals = SimpleNamespace(wants_save=False)
-        self.run = SimpleNamespace(_saved_for=job.saved_for)
+        self.count.saved_for, self.lifecycle = job.saved_for, Lifecycle(self.network)
+        self.lifecycle.slack, self.answers_after, self.signaled_for = SLACK, 0, None
         self.build_exchange()
         job.at(job.now + seconds, self._step)
 
@@ -117,13 +139,14 @@ class Learner:
         make_codec = partial(CopyCodec, parameters, compression == "bfloat16")
         if compression not in ("none", "bfloat16"):
             make_codec = partial(ModuloCodec, parameters, 2 if compression == "auto" else compression, topology, [0])
+            make_codec = partial(make_codec, has_bounded_updates=self.job.has_bounded_updates)
         coding = pair_coding.PairCoding(parameters, make_codec, compression == "auto", topology, self.place)
         learners = learner_of_one_rank(self.network, self.count, SimpleNamespace(check=lambda _: True))
         self.exchange = elastic_pairs.ElasticPairs(learners, parameters, coding, topology)
         self.exchange._weights._lock = threading.RLock()  # here a single thread does everything
 
     def receive(self, sender, message):
-        before, is_new = published(self.exchange), self.exchange._links._outdated is not None
+        before, is_new = published(self.exchange), bool(self.network.status.missed_steps)
         self.network.handlers["pair"](self.network.peers[sender.number], message)
         (self.taken if is_new else self.gained[sender]).add_(published(self.exchange) - before)
 
@@ -132,15 +155,20 @@ class Learner:
         if not self.is_alive:
             return
         job.at(job.now + self.seconds * job.random.uniform(0.8, 1.2), self._step)
-        membership, step = self.exchange.learners.membership, self.network.status.step
-        if not self.is_waiting and AsynchronousRun._is_save_due(self.run, membership, 0, step, self.signals.wants_save):
-            self.is_waiting, self.signals.wants_save, job.saved_for = True, False, self.run._saved_for
+        try:
+            self.lifecycle.check()
+        except LeftOver:
+            return job.kill(self)
+        if not self.is_waiting and self.count.is_save_due(self.network.status.step, self.signaled_for is not None):
+            self.is_waiting, self.signaled_for, job.saved_for = True, None, self.count.saved_for
         if self.is_waiting:
             return
-        others = [place for place in range(job.places) if place != self.place]
-        self.exchange.begin(job.random.choice(others) if job.random.random() < 0.5 else None)
-        update = torch.randn(NUMEL, generator=job.generator) * job.drift
-        update[:COUNTERS] = torch.eye(COUNTERS)[self.number]
+        if self.signaled_for is not None:
+            self.signaled_for += 1
+            assert self.signaled_for <= 3, "a signal takes effect within a few of the learner's own batches"
+        others = list(self.network.training())
+        self.exchange.begin(job.random.choice(others) if others and job.random.random() < 0.5 else None)
+        update = job.update(self)
         with self.exchange.mixed():
             if job.random.random() < 0.3:  # messages also arrive during an update
                 job.deliver_due()
@@ -150,18 +178,25 @@ class Learner:
 
 
 class Job:
-    """link: returns the bytes per second and the latency from one place to another. seconds: of each place's step."""
+    """link: returns the bytes per second and the latency from one place to another. seconds: of each learner's step."""
 
-    def __init__(self, monkeypatch, seed, compression, seconds, link, drift=0.1):
+    has_bounded_updates = False
+
+    def __init__(self, monkeypatch, seed, compression, seconds, link, drift=0.1, empty_places=0):
         self.random, self.generator = random.Random(seed), torch.Generator().manual_seed(seed)
-        self.compression, self.places, self.link, self.drift = compression, len(seconds), link, drift
+        self.compression, self.places, self.link, self.drift = compression, len(seconds) + empty_places, link, drift
         self.now, self._events, self._order, self.started, self.sent = 0.0, [], itertools.count(), [], []
-        self.saved_for = 0
+        self.saved_for = self.oldest_request = 0
         for module in (elastic_pairs, pair_coding, pair_protocol):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
         monkeypatch.setattr(elastic_pairs, "meet", lambda _: self._bring_the_next_to_the_mean())
         for place, step_seconds in enumerate(seconds):
             self.start(place, step_seconds, torch.zeros(NUMEL))
+
+    def update(self, learner):
+        update = torch.randn(NUMEL, generator=self.generator) * self.drift
+        update[:COUNTERS] = torch.eye(COUNTERS)[learner.number]
+        return update
 
     @property
     def living(self):
@@ -180,7 +215,7 @@ class Job:
 
     def run(self, seconds):
         end = self.now + seconds
-        while self._events[0][0] < end:
+        while self._events and self._events[0][0] < end:
             self.next_event()
 
     def start(self, place, seconds, weights):
@@ -199,6 +234,12 @@ class Job:
             if (one in side) != (other in side) and other.number in one.network.peers:
                 one.network.peers.pop(other.number).is_lost = True
 
+    def silence(self, learner, seconds):
+        """Its host vanishes. The others notice only when their timeout has passed."""
+        learner.is_waiting, learner.answers_after = True, seconds
+        self.run(seconds)
+        self.kill(learner)
+
     def kill(self, learner):
         self.cut([learner])
         learner.is_alive = False
@@ -210,7 +251,7 @@ class Job:
         """
         self._absent, self._is_signaled = self.random.sample(self.living, len(self.living)), bool(signaled)
         for learner in signaled:
-            learner.signals.wants_save = True
+            learner.signaled_for = 0
         self._bring_the_next_to_the_mean()
         for learner in self.living:
             learner.is_waiting = False

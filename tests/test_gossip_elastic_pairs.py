@@ -4,12 +4,13 @@ import random
 import statistics
 import threading
 from functools import partial
+from itertools import pairwise
 
 import pytest
 import torch
 from elastic_jobs import PATIENCE
 from elastic_networks import Networks, in_thread, until
-from simulated_pairs import COUNTERS, NUMEL, Job, learner_of_one_rank, published
+from simulated_pairs import COUNTERS, NUMEL, SLACK, Job, learner_of_one_rank, published
 
 from horovod_dpsgd.gossip import elastic_pairs
 from horovod_dpsgd.gossip.codec import CopyCodec
@@ -38,12 +39,15 @@ def replace(job, learner):
     job.kill(learner)
     old = job.random.choice(job.living).weights.clone()
     job.run(job.random.uniform(0, 1))
-    job.start(learner.place, learner.seconds, old).exchange.renew()
+    job.start(learner.place, learner.seconds, old).exchange.renew(0)
 
 
 def disturb(job):
-    learner, event = job.random.choice(job.living), job.random.choice(["death", "partition", "rebuild", "nothing"])
+    learner, event = job.random.choice(job.living), job.random.choice(["death", "silence", "partition", "rebuild"])
     if event == "death":
+        replace(job, learner)
+    elif event == "silence":
+        job.silence(learner, job.random.uniform(0, 2))
         replace(job, learner)
     elif event == "partition":
         job.cut(job.random.sample(job.living, 2))
@@ -64,7 +68,8 @@ def test_the_mean_holds_every_batch_of_every_living_learner_once(monkeypatch, so
         chance = random.Random(seed)
         links = [[(WHOLE * 10 ** chance.uniform(-0.5, 3), chance.uniform(0, 0.2)) for _ in "abcd"] for _ in "abcd"]
         seconds = [chance.choice([0.05, 0.1, 0.5]) for _ in links]
-        job = Job(monkeypatch, seed, compression, seconds, lambda one, other, links=links: links[one][other])
+        empty = chance.choice([0, 12]) if seed else 12
+        job = Job(monkeypatch, seed, compression, seconds, lambda i, j, links=links: links[i][j], empty_places=empty)
         for round_ in range(4):
             for _ in range(2):
                 job.run(chance.uniform(0, 1))
@@ -79,6 +84,108 @@ def test_the_mean_holds_every_batch_of_every_living_learner_once(monkeypatch, so
             if round_ == 1:  # that signal was a preemption: the learner ends after the save
                 replace(job, signaled[0])
         assert any(difference.any() for learner in job.living for difference in learner.gained.values())
+
+
+@pytest.mark.parametrize("compression", ["none", 16, "auto"])
+@pytest.mark.parametrize("fault", ["silent", "slow"])
+def test_a_silent_or_slow_partner_delays_nobody_else(monkeypatch, soak, compression, fault):
+    for seed in range(30 if soak else 1):
+        chance = random.Random(f"{seed} {compression} {fault}")
+        link, size = (WHOLE * 10 ** chance.uniform(2, 4), chance.uniform(0, 0.01)), chance.choice([4, 5])
+        job = Job(monkeypatch, seed, compression, [0.2] * size, lambda *_, link=link: link, empty_places=seed % 2)
+        job.run(chance.uniform(2, 6))
+        (victim, *others), start = chance.sample(job.living, size), job.now
+        victim.answers_after = 4
+        job.silence(victim, 10) if fault == "silent" else job.run(10)
+        for learner in others:  # without the fault there would be 50
+            averages = [at for at in learner.network.averaged_at if at > start]
+            assert len(averages) > 15 and max(b - a for a, b in pairwise([start, *averages, job.now])) < 4, seed
+
+
+@pytest.mark.parametrize("compression", ["none", 16])
+def test_no_learner_trains_on_with_a_step_whose_training_its_weights_lack(monkeypatch, soak, compression):
+    outcomes = set()
+    for seed in range(100 if soak else 8):
+        chance = random.Random(seed)
+        job = Job(monkeypatch, seed, compression, [0.1], lambda *_: (WHOLE / 2, 0.01), drift=0, empty_places=2)
+        (donor,), states = job.living, []
+        for _ in range(2):  # each newcomer gets the state, and then warms up for some time
+            states.append(donor.weights.clone())
+            job.run(chance.choice([0.5, 4]))
+        trained = donor.weights[0].item()
+        for place, weights in enumerate(states, 1):
+            job.start(place, 0.1, weights).exchange.renew(round(trained - weights[0].item()))
+        job.run(chance.choice([0.5, 5]))  # a transfer takes 2 s
+        job.kill(donor)
+        job.run(6)
+        outcomes.add(len(job.living))
+        for learner in job.living:
+            assert not learner.network.status.missed_steps and learner.weights[0] >= trained - SLACK, seed
+    assert outcomes == {0, 2}, "either both end, or one has weights that are new enough for both"
+
+
+def test_learners_of_equal_speed_average_the_same_share_in_the_same_round(monkeypatch):
+    job = Job(monkeypatch, 0, 64, [0.1, 0.1, 0.1, 0.13], lambda *_: (1e9, 1e-4))
+    job.run(20)
+    steps = [learner.exchange.step for learner in job.living]
+    assert max(steps) - min(steps) <= 4, "the slow one has taken 45 steps less"
+    assert len({learner.exchange.coding._of_round(200)["position"] for learner in job.living}) == 1
+
+
+@pytest.mark.parametrize("stride", [1, 2, 4, 8, 16])
+def test_a_pair_that_misses_rounds_still_averages_all_shares(stride):
+    parameters = FlatParameters(torch.nn.Module(), [torch.zeros(2**17)])
+    codec = ModuloCodec(parameters, 60, Matching(2), [0])
+    coding = PairCoding(parameters, lambda: codec, False, Matching(2), 0)
+    assert codec.fraction == 1 / 8
+    assert len({coding._of_round(number)["position"] for number in range(0, 300, stride)}) == 8
+
+
+def test_a_share_is_extrapolated_for_a_partner_that_asks_an_update_early_or_on_time():
+    weights, update = torch.zeros(2**17), torch.randn(2**17) * 1e-4
+    parameters = FlatParameters(torch.nn.Module(), [weights])
+    make_codec = partial(ModuloCodec, parameters, 64, Matching(2), [0], has_bounded_updates=True)
+    coding, plain = PairCoding(parameters, make_codec, False, Matching(2), 0), make_codec()
+    for codec in (plain, coding._codecs[0]):
+        codec._scales.fill_(4 * (44 - 6))  # a distance of 1/64, which allows the whole prediction
+    for number in range(4):
+        with coding.observing(coding.upcoming(number), [weights]):
+            weights += update
+    ahead = sum(0.95**k for k in range(1, 9))
+    for number, updates in (2, 0), (3, ahead), (4, ahead), (5, 0):
+        share = coding._of_round(number)
+        sent = coding.codec(share).encode(0, [weights], torch.zeros(plain.numel, dtype=torch.uint8))
+        part = plain.part(share["position"], share["fraction"])
+        assert plain.distance(sent, part.encode(0, [weights + updates * update], torch.zeros_like(sent))) < 0.05
+
+
+class AdamJob(Job):
+    """Adam on a noisy quadratic loss. At the learning rate 0.01 it oscillates from a curvature of about 4,000 on."""
+
+    def __init__(self, monkeypatch, curvature, extrapolates):
+        self.curvature, self.has_bounded_updates, self.optimizers = curvature, extrapolates, {}
+        super().__init__(monkeypatch, 0, 32, [0.1, 0.1, 0.12], lambda *_: (1e9, 1e-3))
+
+    def update(self, learner):
+        if learner not in self.optimizers:
+            self.optimizers[learner] = torch.optim.Adam([torch.zeros(NUMEL)], 0.01)
+        (update,) = self.optimizers[learner].param_groups[0]["params"]
+        update.zero_().grad = self.curvature * learner.weights + torch.randn(NUMEL, generator=self.generator)
+        self.optimizers[learner].step()
+        return update
+
+
+@pytest.mark.parametrize(("curvature", "most"), [(0, 0.95), (30, 1.05), (1e4, 1.05)])
+def test_extrapolation_brings_learners_closer_where_the_loss_is_flat_and_is_harmless_elsewhere(
+    monkeypatch, curvature, most
+):
+    distances = []
+    for extrapolates in (False, True):
+        job = AdamJob(monkeypatch, curvature, extrapolates)
+        job.run(5)
+        samples = [job.run(0.1) or torch.stack([each.weights for each in job.living]).var(0).mean() for _ in range(50)]
+        distances.append(sum(samples) ** 0.5)
+    assert distances[1] < most * distances[0]
 
 
 def test_a_mean_waits_for_a_request_that_the_background_thread_has_not_sent_yet(monkeypatch):
@@ -101,7 +208,7 @@ def test_a_newcomer_takes_weights_before_it_gives_any(monkeypatch):
     job.kill(leaving)
     job.run(10)
     before, new = old.weights[0].item(), job.start(1, 0.05, torch.zeros(NUMEL))
-    new.exchange.renew()
+    new.exchange.renew(0)
     job.run(2.5)
     assert not old.gained[new].any() and new.weights[0] == pytest.approx(before, abs=2) and before > 150
     assert new.weights[new.number] == new.updates[new.number] > 30, "it has trained meanwhile"
@@ -130,7 +237,7 @@ def test_whole_copies_cross_a_slow_link_only_in_both_directions_at_once(monkeypa
 def test_a_malformed_message_is_blamed_on_its_sender(monkeypatch, header):
     one, other = Job(monkeypatch, 0, "none", [0.05, 0.05], two_sites(WHOLE)).living
     with pytest.raises(Malformed):
-        one.receive(other, Message(header | {"batches": [0, 0], "answered": None}))
+        one.receive(other, Message(header | {"batches": [0, 0], "step": 0, "answered": None}))
 
 
 def test_neighbours_average_while_they_wait_for_another_site(monkeypatch):
@@ -156,6 +263,14 @@ def test_auto_fits_an_exchange_into_a_step_and_neighbors_make_up_for_distant_par
     assert (first.weights - third.weights).std() < (first.updates - third.updates).std() / 5
     rates = first.network.status.link_kbits
     assert rates[2] == pytest.approx(320, rel=0.3) and rates[1] > 1e5
+
+
+@pytest.mark.parametrize(("seconds", "latency"), [(0.7, 0.01), (4, 0.01), (4, 0.3)])
+def test_auto_throws_no_learner_ahead_of_the_others_on_a_saturated_link(monkeypatch, seconds, latency):
+    """A request that has queued for a time meets weights that are newer by that time. seconds: of a whole copy."""
+    job = Job(monkeypatch, 0, "auto", [0.1] * 3, lambda *_: (WHOLE / seconds, latency))
+    job.run(15)
+    assert job.oldest_request < 0.35 + 5 * latency and all(len(each.network.averaged_at) > 5 for each in job.living)
 
 
 @pytest.mark.parametrize("delay", [lambda chance: chance.expovariate(8), lambda _: 0.12], ids=["jitter", "queue"])

@@ -4,19 +4,25 @@ import threading
 from types import SimpleNamespace
 
 from horovod_dpsgd.job.elastic.count import BatchCount
+from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Stage, Status
+from horovod_dpsgd.job.elastic.swap import MEAN
 
 
 class Learner:
-    """Stands for a network of two places, and for a peer."""
+    """Stands for a network, and for a peer."""
 
-    def __init__(self, place, step):
+    def __init__(self, place, step, places):
         self.status, self.changed = Status(place, {}, place, Stage.TRAINING, step), threading.RLock()
-        self.options, self.peers, self.count = SimpleNamespace(places=2), {}, BatchCount(self)
+        self.options, self.peers, self.count = SimpleNamespace(places=places), {}, BatchCount(self)
         self.count.restart(step)
 
     def note(self, **changes):
         self.status = self.status._replace(**changes)
+
+    announce = set_status = note
+    training = Network.training
+    trains = True
 
     def train(self, batches):
         for _ in range(batches):
@@ -24,8 +30,8 @@ class Learner:
         return self.status.step
 
 
-def linked(*steps):
-    one, other = (Learner(place, step) for place, step in enumerate(steps))
+def linked(*steps, places=2):
+    one, other = (Learner(place, step, places) for place, step in enumerate(steps))
     one.peers[1], other.peers[0] = other, one
     return one, other
 
@@ -47,11 +53,33 @@ def test_a_straggler_skips_the_stops_at_which_nobody_waits():
     assert slow.train(1) == 30
 
 
-def test_a_requested_checkpoint_is_a_stop():
+def batches_until_save(learner, wants_save=False):
+    for batches in range(100):
+        if learner.count.is_save_due(learner.status.step, wants_save):
+            return batches
+        learner.train(1)
+
+
+def test_saves_follow_signals_within_two_batches_although_a_step_lasts_for_sixteen():
+    one, other = linked(0, 0, places=16)
+    one.train(3)
+    for _ in range(2):
+        assert (batches_until_save(one, wants_save=True), batches_until_save(other)) == (2, 0)
+        assert one.status.step == other.status.step == 0
+
+
+def test_a_learner_goes_to_the_mean_at_which_another_waits_before_it_saves():
     fast, slow = linked(0, 0)
-    fast.note(save_at=7)
-    fast.train(14)
-    slow.train(1)
-    assert slow.status.step == 7
-    fast.note(batches=[0, 100, 0], save_at=9)
-    assert slow.train(1) == 9
+    fast.count.stops.add(7)
+    slow.count.stops.add(7)
+    assert fast.train(14) == 7 and not slow.count.is_save_due(0, wants_save=True)
+    fast.note(batches=[0, 100, 0])
+    assert batches_until_save(slow, wants_save=True) == 1 and slow.status.step == 7
+
+
+def test_a_learner_that_hears_of_a_save_a_step_too_late_takes_part_in_its_mean():
+    early, late = linked(0, 0)
+    batches_until_save(early, wants_save=True)
+    early.note(sent={MEAN: [0, 1]})
+    assert late.train(4) > early.status.step and late.count.mean_index(late.status.step) == 1
+    assert batches_until_save(late) == 0 and late.count.mean_index(late.status.step) == 0

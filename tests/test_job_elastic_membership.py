@@ -2,8 +2,10 @@
 
 import asyncio
 import math
+import signal
 import threading
 from concurrent.futures import TimeoutError
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -16,6 +18,7 @@ from horovod_dpsgd.job.elastic.health import Health, Survey, survey
 from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Stage
+from horovod_dpsgd.job.signals import DeferredSignals
 
 
 @pytest.mark.parametrize(
@@ -80,6 +83,52 @@ def test_a_part_without_the_quorum_waits_and_then_fails(caplog):
         with pytest.raises(SystemExit, match="3"):
             lifecycle.is_first()
         assert not lifecycle.is_first() and "quorum of 2" in caplog.text
+
+
+def test_a_deferred_signal_ends_the_wait_for_the_quorum():
+    with Networks(2, quorum=2) as networks:
+        lifecycle = Lifecycle(*networks.add_training(1))
+        lifecycle.signals = DeferredSignals()
+        lifecycle.signals.received.add(signal.SIGUSR1)
+        waiting = in_thread(lifecycle.check)
+        until(lambda: networks[0].status.waited > 0)
+        lifecycle.signals.received.add(signal.SIGTERM)
+        with pytest.raises(SystemExit, match="143"):
+            waiting.result(PATIENCE)
+
+
+@pytest.mark.parametrize(
+    ("other_launcher", "done", "step", "is_back", "begins"),
+    [
+        ("far", None, 0, False, False),
+        ("far", None, 0, True, True),
+        ("far", None, 25, False, True),
+        ("far", "shared/done", 0, False, True),
+        ("own", None, 0, False, True),
+    ],
+)
+def test_a_replacement_does_not_begin_a_job_again_that_may_have_ended(
+    tmp_path, monkeypatch, caplog, other_launcher, done, step, is_back, begins
+):
+    monkeypatch.setattr(membership, "REUNION", 0)
+    monkeypatch.setattr(membership, "DISCOVERY_SECONDS", 0)
+    options = {"min_learners": 1, "done": tmp_path / (done or "own/done")}
+    (tmp_path / "own").mkdir()
+    with Networks(2, **options) as networks:
+        own, other = networks.add_training(2)
+        own.note(record=str(tmp_path / "own/first"))
+        other.announce(record=str(tmp_path / other_launcher / "second"))
+        until(lambda: own.training()[1].status.record)
+        Lifecycle(own).note_present()
+    monkeypatch.setenv("DPSGD_RECORD", str(tmp_path / "own/third"))
+    with Networks(2, **options) as networks:
+        replacement = Membership(networks.add(place=0))
+        if is_back:
+            networks.add().announce(place=1, stage=Stage.READY)
+            until(lambda: any(peer.status.place == 1 for peer in networks[0].peers.values()))
+        with nullcontext() if begins else pytest.raises(SystemExit, match="3"):
+            assert replacement.first_state(step, "whole") is None
+    assert (f"begins it again at step {step}" if begins else "it may have ended") in caplog.text
 
 
 def test_a_learner_that_began_alone_stops_when_it_hears_that_the_job_has_ended(tmp_path):

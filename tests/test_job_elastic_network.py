@@ -265,7 +265,7 @@ def test_a_bug_in_a_handler_is_raised_in_the_training_thread(job, caplog, bug, i
     assert not [line for line in caplog.messages if line.startswith("learner 0") and "is lost" in line]
 
 
-@pytest.mark.parametrize("where", ["_note_progress", "_accept_greeting", "_report", "the sender"])
+@pytest.mark.parametrize("where", ["_drop_silent", "_accept_greeting", "_report", "the sender"])
 def test_a_bug_elsewhere_on_the_network_thread_is_raised_too(job, monkeypatch, where):
     if where == "the sender":
         job.add_training(1)[0].training()[1].post(Message({"tag": ["question"], "no JSON": {1}}))
@@ -518,7 +518,7 @@ def test_status_shows_who_is_waited_for(job, monkeypatch, capsys):
 
     monkeypatch.setenv("DPSGD_SECRET", SECRET)
     job.add_training(1)
-    until(lambda: job[1]._steps)
+    until(lambda: job[1].pace._seen)
     job[1].note(step=7, checkpoint={"step": 5, "path": "runs/a", "time": time.time()})
     in_thread(Swap(job[1], WEIGHTS, [7], torch.ones(1), [0]).wait)
     until(lambda: [(each["step"], each["waits_for"]) for each in learners()] == [(0, []), (7, [0])])
@@ -527,7 +527,7 @@ def test_status_shows_who_is_waited_for(job, monkeypatch, capsys):
     words = ["-m", "horovod_dpsgd.console", "status", "--meet", str(job.rendezvous)]
     done = run([sys.executable, *words], HUNG, 0, env={"PYTHONPROFILEIMPORTTIME": "1"})
     _, first, _, empty, checkpoint = done.stdout.splitlines()
-    assert first.split() == ["0", socket.gethostname(), str(job[0].address), "training", "0", "-", "-"]
+    assert first.split() == ["0", socket.gethostname(), str(job[0].address), "training", "0", "-", "0%", "-", "-", "-"]
     assert empty == "empty places: 2" and checkpoint.startswith("last checkpoint: runs/a, step 5, ")
     assert " asyncio\n" in done.stderr and " torch\n" not in done.stderr and "cryptography" not in done.stderr
 

@@ -18,6 +18,7 @@ from torch import Tensor
 from horovod_dpsgd.parameters import FlatParameters
 
 HEADER_BYTES = 64  # that a transport may add to a message: the learning rate, and padding to a whole cache line
+SAMPLED = 512  # weights from which the distance of two copies is estimated
 
 Messages = Sequence[tuple[Tensor, float]]  # each partner's message, with its entry of the mixing matrix
 
@@ -52,6 +53,15 @@ class Codec(ABC):
     @abstractmethod
     def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
         """Add the correction to the weights. own: the message that this learner has sent."""
+
+    def sample(self, message: Tensor) -> Tensor:
+        """Return some of the weights in a message, or random projections of them."""
+        return message[: self.numel : self.numel // SAMPLED | 1]
+
+    def distance(self, own: Tensor, other: Tensor) -> float:
+        """Estimate |w_k - w_j| / |w_j| from bytes in host memory that begin with the two messages. It may be NaN."""
+        mine, theirs = (self.sample(data[: self.nbytes].view(self.dtype)).double() for data in (own, other))
+        return float((theirs - mine).norm() / mine.norm())
 
     def state_dict(self) -> dict[str, Any]:
         """Return what this learner needs to resume exactly."""

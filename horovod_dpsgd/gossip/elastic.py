@@ -29,6 +29,7 @@ from horovod_dpsgd.topology import restrict
 log = logging.getLogger(__name__)
 
 TIMED = 20  # exchanges. The median of their times is not moved by an evaluation or a checkpoint
+STAYS, STAYS_SECONDS = 3, 10.0  # so many medians in a row, and for so long: a busy host slows any learner for a while
 SLOWER, LATER = 1.5, 0.02  # the factor, and the seconds, by which a straggler's step exceeds the usual one
 
 
@@ -117,6 +118,9 @@ class ElasticExchange(PartnerExchange):
         self._partner_weights = {k: message[:numel].to(device) for k, message in self._received.items()}
         if self._ranks.is_leader:
             self._observe(self._received)
+            if self._whole:
+                own, other = self._message.view(torch.uint8), next(iter(self._whole.values()))
+                self._network.note_average(self.codec.distance(own, other))
         self._row[self.learners.rank] = sum(share for k, share in self._row.items() if k not in self._received)
 
     def _mix_arrived(self) -> None:
@@ -134,12 +138,13 @@ class ElasticExchange(PartnerExchange):
 
 
 class StragglerCheck:
-    """Names a learner that slows the job down, once. Waiting spreads to all, so the time between waits counts."""
+    """Names a learner that stays slow, once. Waiting spreads to all, so the time between waits counts."""
 
     def __init__(self, network: Network, local_steps: int) -> None:
         self._network, self._local_steps = network, local_steps
         self._seconds: list[float] = []
         self._named: set[str] = set()
+        self._slow_at: dict[str, list[float]] = {}  # the times of the medians since each has become slow
         self.end_wait()
 
     def end_wait(self) -> None:
@@ -155,12 +160,14 @@ class StragglerCheck:
         times = {str(peer): peer.status.compute for peer in self._network.training().values() if peer.status.compute}
         times[f"learner {own.place}"] = own.compute
         usual = statistics.median_low(times.values())
-        for name, seconds in times.items():
-            if may_warn and name not in self._named and seconds > max(SLOWER * usual, usual + LATER):
+        slow = {name for name, seconds in times.items() if seconds > max(SLOWER * usual, usual + LATER)} - self._named
+        self._slow_at = {name: [*self._slow_at.get(name, ()), time.monotonic()] for name in slow if may_warn}
+        for name, slow_at in self._slow_at.items():
+            if len(slow_at) >= STAYS and slow_at[-1] - slow_at[0] >= STAYS_SECONDS:
                 self._named.add(name)
                 log.warning(
                     "%s is a straggler: its step takes %.2g s instead of %.2g s, and all learners wait for it. If the "
                     "others can read its data too, stop it or pass asynchronous=True to DecentralizedOptimizer. Either "
                     "way, data that only this learner has would hardly be learned",
-                    name, seconds, usual,
+                    name, times[name], usual,
                 )  # fmt: skip

@@ -54,6 +54,7 @@ FIELDS: dict[str, dict[str, type]] = {  # that each kind of message must have
     ECHO: {"sent_at": float, "held": float, "bytes": int},
     **{kind: {"number": int} for kind in (ANSWER, ACCEPTANCE, RECEIPT, REMINDER)},
 }
+NEWS = {"batches": list[int], "step": int, "answered": int | None}  # in every message
 
 Process = tuple[int | None, int]  # a learner's place and start time, which outlast its links
 
@@ -65,7 +66,9 @@ _messages_of = cache(LearnerMessages)
 class ElasticPairs:
     """One rank's part in the exchange. Its methods are collective among the learner's ranks, except `begin`.
 
-    learners: this rank's counterparts. step: counts this learner's steps.
+    learners: this rank's counterparts.
+    step: counts this learner's steps, but jumps ahead to that of a partner. Learners of about the same speed therefore
+        draw the same pairs and average the same share, which brings them a fifth closer than pairs drawn one by one.
     """
 
     staleness = None
@@ -82,7 +85,7 @@ class ElasticPairs:
         self._links: PairLinks | None = None
         if self._leader.ranks.is_leader:
             self._links = PairLinks(learners.membership, parameters, coding, topology, self._messages.encode)
-        self.step = 0
+        self.step, self._upcoming = 0, list[Header]()
 
     @property
     def skipped(self) -> int:
@@ -110,9 +113,9 @@ class ElasticPairs:
         finally:
             self._is_continuing = False
 
-    def renew(self) -> None:
+    def renew(self, missed_steps: int) -> None:
         """Replace the model's weights by a partner's, and give none until then. Updates in the meantime are kept."""
-        self._on_leader(PairLinks.renew)
+        self._on_leader(lambda links: links.renew(missed_steps))
 
     def begin(self, partner: int | None) -> None:
         """Set the partner whom this learner asks at the end of this step, or None."""
@@ -126,15 +129,20 @@ class ElasticPairs:
         if self._messages.failure:
             raise self._messages.failure
         with self._weights.corrected():
-            yield
-            self._weights.is_open = self._leader.gather(survey(self.parameters.parameters), self._publish)
-        self.step += 1
+            with self.coding.observing(self._upcoming, self.parameters.parameters):
+                yield
+            own = survey(self.parameters.parameters)
+            self._weights.is_open, self.step, self._upcoming = self._leader.gather(own, self._publish)
 
-    def _publish(self, membership: Membership, surveys: list[Survey]) -> bool:
-        is_healthy, is_due = membership.health.check(Survey.of_all(surveys)), self._topology.exchange(self.step)
+    def _publish(self, membership: Membership, surveys: list[Survey]) -> tuple[bool, int, list[Header]]:
+        """Return whether the weights may be sent, the next step, and the codings that it prepares."""
+        is_healthy, links = membership.health.check(Survey.of_all(surveys)), cast(PairLinks, self._links)
         self.coding.note_step()
-        cast(PairLinks, self._links).publish(is_healthy, None if is_due is None else self._partner)
-        return is_healthy
+        if (number := self._topology.exchange(self.step)) is not None:
+            self.coding.round = number
+        links.next_step = max(self.step + 1, links.next_step)
+        links.publish(is_healthy, None if number is None else self._partner)
+        return is_healthy, links.next_step, self.coding.upcoming(links.next_step)
 
     def settle(self) -> None:
         """Finish the exchanges of all learners that make this call, and add them to the model's weights. Collective.
@@ -162,8 +170,11 @@ class PairLinks(PairProtocol[Process]):
 
     It has its own lock, so that coding does not delay heartbeats. That lock is taken before the network's, and never
     within a step.
+
+    next_step: the highest `ElasticPairs.step` that this learner or a partner has begun.
     """
 
+    next_step = 0
     is_paused = _is_published = _is_settling = False
 
     def __init__(
@@ -181,6 +192,7 @@ class PairLinks(PairProtocol[Process]):
         self._neighbor: int | None = None  # the last partner over a fast link
         self._due_partner: int | None = None  # whom the background thread has yet to ask
         self._outdated: Sent | None = None  # the weights that `renew` replaces
+        self._tried: set[Process] = set()  # those that were asked for theirs
         self._answers = _unconfirmed.setdefault(self._network, {})
         self._network.handlers[PAIR] = self._enqueue
 
@@ -193,9 +205,10 @@ class PairLinks(PairProtocol[Process]):
             for request in self._requests.values():
                 request.message = None
 
-    def renew(self) -> None:
+    def renew(self, missed_steps: int) -> None:
         with self._lock:
-            self._outdated, self._tried = self._encode({"coding": {"kind": EXACT}, "number": 0}), set[Process]()
+            self._tried.clear()
+            self._network.announce(missed_steps=max(1, self._network.status.missed_steps + missed_steps))
             self._ask_for_weights()
 
     def publish(self, is_healthy: bool, partner: int | None) -> None:
@@ -207,6 +220,8 @@ class PairLinks(PairProtocol[Process]):
 
     def _after_step(self) -> None:
         with self._lock:
+            if len(self._tried) >= len(self._network.training()):  # they may have declined only for a moment
+                self._tried.clear()
             self._follow_links()
             self._ask_partner()
             rates = [0] * self._topology.size
@@ -250,7 +265,7 @@ class PairLinks(PairProtocol[Process]):
     def _may_give(self) -> bool:
         """Return False if the weights may be outdated or broken."""
         is_training = self._network.status.stage == Stage.TRAINING and not self._network.has_reunited
-        return is_training and self._is_published and not self.is_paused and self._outdated is None
+        return is_training and self._is_published and not self.is_paused and not self._network.status.missed_steps
 
     def _wait_for_answers(self) -> None:
         late: list[Peer] = []
@@ -293,16 +308,17 @@ class PairLinks(PairProtocol[Process]):
         self._ask_for_weights()
 
     def _ask_for_weights(self) -> None:
-        """Continue with `renew`. The oldest learner of this host is asked first. If all decline, the weights stay."""
+        """Continue with `renew`. The oldest learner of this host is asked first. If none is left, see `lifecycle`."""
+        own, training = self._network.status, self._network.training().values()
+        exact: Header = {"coding": {"kind": EXACT}}
+        self._outdated = (self._outdated or self._encode(exact | {"number": 0})) if own.missed_steps else None
         if self._outdated is None or any(request.message is self._outdated for request in self._awaited().values()):
             return
-        own, training = self._network.status, self._network.training().values()
         peers = sorted(training, key=lambda peer: (peer.status.host != own.host, peer.status.born))
-        if not (untried := [process for process in map(self._process, peers) if process not in self._tried]):
-            self._outdated = None
-        elif untried[0] not in self._requests:
+        untried = [process for process in map(self._process, peers) if process not in self._tried]
+        if untried and untried[0] not in self._requests:
             self._tried.add(untried[0])
-            self._request(untried[0], self._about() | {"coding": {"kind": EXACT}}, self._outdated)
+            self._request(untried[0], self._about() | exact, self._outdated)
 
     # Messages
 
@@ -310,8 +326,13 @@ class PairLinks(PairProtocol[Process]):
         if header["kind"] == ANSWER and len(payload):
             self._answers[partner] = header["number"], payload
         # The counts arrive sooner than the next heartbeat
-        news = {"batches": self._network.status.batches, "answered": self._answers.get(partner, (None,))[0]}
-        self._peers[partner].post(Message(header | news | {"tag": [PAIR]}, payload))
+        news: Header = {"batches": self._network.status.batches, "step": self.next_step}
+        news["answered"] = self._answers.get(partner, (None,))[0]
+        header = header | news | {"tag": [PAIR]}
+        # Behind weights the latency would seem long, and "auto" would choose messages that keep the queue full
+        is_urgent = header["kind"] in (PROBE, ECHO) and not len(payload)
+        peer = self._peers[partner]
+        peer.post_urgent(header) if is_urgent else peer.post(Message(header, payload))
 
     def _request(self, partner: Process, header: Header, base: Sent | None = None) -> None:
         is_whole = base is None and header["coding"]["kind"] != SHARE
@@ -341,11 +362,12 @@ class PairLinks(PairProtocol[Process]):
         header = message.header
         if field(header, "kind", str) not in FIELDS:
             raise Malformed("a message has no valid 'kind'")
-        for name, kind in (FIELDS[header["kind"]] | {"batches": list[int], "answered": int | None}).items():
+        for name, kind in (FIELDS[header["kind"]] | NEWS).items():
             field(header, name, kind)
         if "held" in header:
             field(header, "held", float)
         self._count.hear(header["batches"], self._network.status.step)
+        self.next_step = max(self.next_step, header["step"])
         self._network.in_worker(partial(self._handle, peer, message, time.monotonic()))
 
     def _handle(self, peer: Peer, message: Message, arrived_at: float) -> None:
@@ -386,12 +408,18 @@ class PairLinks(PairProtocol[Process]):
             self._send(partner, {"kind": ANSWER, "number": header["number"]})
 
     def _complete(self, partner: Process, payload: Tensor) -> None:
-        if (request := self._requests[partner]).header["is_one_way"]:
-            if request.message is not self._outdated:  # another learner has answered first
-                request.message = None
-            elif len(payload):
-                self._outdated = None
+        request = self._requests[partner]
+        if request.header["is_one_way"] and request.message is not self._outdated:  # another has answered first
+            request.message = None
         super()._complete(partner, payload)
+
+    def _correct(self, header: Header, own: Sent, payload: Tensor, share: float) -> None:
+        super()._correct(header, own, payload, share)
+        if header["is_one_way"]:
+            self._network.set_status(missed_steps=0)
+            self._outdated = None
+        else:
+            self._network.note_average(self.coding.codec(header["coding"]).distance(own.payload, payload))
 
 
 def _cross(one: Header, other: Header) -> bool:

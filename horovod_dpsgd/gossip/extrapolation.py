@@ -36,8 +36,9 @@ class Extrapolation:
     """
 
     def __init__(self, horizon: float) -> None:
-        self._horizon = horizon
+        self.horizon = horizon
         self.past: dict[str, Any] = {}
+        self._kept: tuple[Tensor, Tensor] | None = None
 
     def note(self, exchange: int, updates_before: int, share: Tensor) -> None:
         """Note the weights of an exchange's share, one or two updates before they are sent."""
@@ -46,20 +47,33 @@ class Extrapolation:
         elif "earlier" in self.past and self.past["earlier"][0] == exchange:
             self.past["last"] = *self.past["earlier"], share
 
+    def keep_update(self, share: Tensor) -> None:
+        """Use the update that has led to `share` from now on, for a request that may come before or after the next."""
+        if "last" in self.past:
+            update, gain = self._measure(slice(None), share, out=share)
+            self.past, self._kept = {}, (update.bfloat16(), gain)
+
     def apply(self, exchange: int, rows: slice, values: Tensor, distance: Tensor) -> None:
         """Extrapolate these rows of the share in place, if their past is known. distance: a root mean square."""
-        if "last" not in self.past or self.past["last"][0] != exchange:
+        if self._kept:
+            update, gain = (kept[rows].float() for kept in self._kept)
+        elif "last" in self.past and self.past["last"][0] == exchange:
+            update, gain = self._measure(rows, values)
+        else:
             return
+        size = gain * torch.linalg.vector_norm(update, dim=1, keepdim=True) / update.shape[1] ** 0.5
+        fading = (2 - size / (MAX_PREDICTION * distance)).nan_to_num_(0).clamp_(0, 1)
+        values.addcmul_(update, gain * fading)
+
+    def _measure(self, rows: slice, values: Tensor, out: Tensor | None = None) -> tuple[Tensor, Tensor]:
+        """Return v, and r + r^2 + ... + r^H."""
         earlier, last = (past[rows] for past in self.past["last"][1:])
-        update = (values - last).nan_to_num_(0, 0, 0)
+        update = torch.sub(values, last, out=out).nan_to_num_(0, 0, 0)
         new, old = update[:, ::SAMPLED], (last[:, ::SAMPLED] - earlier).nan_to_num_(0, 0, 0)
         # Unlike a cosine, this is small if only one of the two updates is a jump
         r = 2 * (new * old).sum(1, keepdim=True) / new.square().addcmul_(old, old).sum(1, keepdim=True)
         r = r.nan_to_num_(0).clamp_(0, MAX_CORRELATION)
-        gain = r * (1 - r**self._horizon) / (1 - r)
-        size = gain * torch.linalg.vector_norm(update, dim=1, keepdim=True) / update.shape[1] ** 0.5
-        fading = (2 - size / (MAX_PREDICTION * distance)).nan_to_num_(0).clamp_(0, 1)
-        values.addcmul_(update, gain * fading)
+        return update, r * (1 - r**self.horizon) / (1 - r)
 
 
 def copy_past(past: dict[str, Any], device: torch.device | str) -> dict[str, Any]:

@@ -24,6 +24,7 @@ import hashlib
 import logging
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -106,6 +107,7 @@ class ModuloCodec(Codec):
         shares = len(self.chunks) / self._count
         self.observed_updates = 2 if has_bounded_updates and shares >= MIN_SHARES else 0
         self._extrapolation = Extrapolation(horizon=shares * topology.local_steps)
+        self._of_parts: dict[tuple[int | None, int], Extrapolation] = {}  # by their first chunk and their size
         self._runaway = RunawayCheck(interval=max(8, math.ceil(shares)))
 
     def _resize(self, count: int) -> None:
@@ -121,11 +123,28 @@ class ModuloCodec(Codec):
         part = copy.copy(self)
         part._resize(math.ceil(round(fraction * len(self.chunks), 6)))
         part._position = round(position * len(self.chunks))
+        unknown = Extrapolation(self._extrapolation.horizon)
+        part._extrapolation = self._of_parts.get((part._position, part._count), unknown)
         return part
 
     def observe(self, exchange: int, updates_before: int, weights: list[Tensor]) -> None:
-        runs = (run for batch, _ in self._share(exchange) for run in self._runs(batch))
-        self._extrapolation.note(exchange, updates_before, torch.cat([self.chunks.read(weights, run) for run in runs]))
+        self._extrapolation.note(exchange, updates_before, self._read(exchange, weights))
+
+    @contextmanager
+    def observing(self, parts: Sequence[ModuloCodec], weights: list[Tensor]) -> Iterator[None]:
+        """The block updates the weights. parts: the one that is sent after this update, and the next two.
+
+        A partner that is a little ahead asks for a part one update early, so its update is measured that much sooner.
+        """
+        self._of_parts = {(part._position, part._count): part._extrapolation for part in parts}
+        for updates_before in (1, 2):
+            parts[updates_before].observe(0, updates_before, weights)
+        yield
+        parts[1]._extrapolation.keep_update(parts[1]._read(0, weights))
+
+    def _read(self, exchange: int, weights: list[Tensor]) -> Tensor:
+        runs = [run for batch, _ in self._share(exchange) for run in self._runs(batch)]
+        return torch.cat([self.chunks.read(weights, run) for run in runs])
 
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
         for batch, rows in self._share(exchange):
@@ -159,6 +178,9 @@ class ModuloCodec(Codec):
                 scales.append(_next_scales(torch.maximum(sent.scales, received.scales), distance))
             torch._foreach_copy_([self._scales[run] for run in runs], torch.stack(scales).amax(0).split(sizes))
         self._runaway.note(self._scales, sent.probes)
+
+    def sample(self, message: Tensor) -> Tensor:
+        return message[: 4 * self._count].view(torch.float32)  # the probes
 
     def _share(self, exchange: int) -> Iterator[tuple[slice, slice]]:
         """Yield the chunks of an exchange in batches, each with its rows in the message.

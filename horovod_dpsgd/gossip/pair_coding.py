@@ -11,7 +11,10 @@ import statistics
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast
+
+from torch import Tensor
 
 from horovod_dpsgd.gossip.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.modulo import ModuloCodec
@@ -22,12 +25,14 @@ from horovod_dpsgd.topology import Topology
 TIER_FACTOR = 8  # between the speeds of two tiers
 UNMEASURED = -1  # the tier of a link before its first exchange
 PROBE_BYTES = 2**18  # more than the burst that a rate limiter usually lets through
+PROBE_SECONDS = 1.0  # that it takes at 2 Mbit/s
 # A message has at most this many times the bytes of the largest recent request and answer together, because the rate of
 # small messages says little about large ones
 GROWTH = 2
 HISTORY = 32  # round trips. A message that was too large for a link is remembered this long
 ONE_WAY = 0.4  # of a step, for a message: its answer must also arrive in that step, or the next average is skipped
 SIZES_PER_OCTAVE = 4  # of the shares that "auto" chooses: on a GPU each size needs a plan for the FFT
+SHIFT_EVERY = 4  # passes over the weights, after which the rounds leave out one share
 MAX_TIER = 16
 EXACT, ROUNDED, SHARE = "exact", "rounded", "share"
 SHARE_FIELDS = {"tier": int, "position": float, "fraction": float}
@@ -85,6 +90,12 @@ class LinkRate:
         """The size of a message up to which the measured rate is trusted."""
         return GROWTH * max(self._trips, default=(0,))[0]
 
+    def expected_seconds(self, nbytes: int) -> float:
+        """Return the time of a round trip with this many bytes each way; infinity if no rate is trusted for them."""
+        if (rate := self.bytes_per_second) is None:
+            return PROBE_SECONDS
+        return self.latency + 2 * nbytes / rate if nbytes <= self.trusted_bytes else math.inf
+
     def message_bytes(self, step: float, is_share: bool = True) -> float:
         """Like `carried_bytes`, but the hosts' time for a share, or for a copy, counts as part of the link."""
         carried = self.carried_bytes(step)
@@ -99,7 +110,8 @@ class PairCoding:
     make_codec: returns a new codec for `parameters`.
     is_auto: whether an exchange should fit into a step, with exact weights, rounded ones, or a share of that codec's.
     ranks: those of the learner, each of which adds about as much to a message as this one.
-    nbytes: this rank's part of the last request.
+    nbytes: this rank's part of the last request. seconds: between two exchanges of the topology.
+    round: the number of the current exchange, if all learners count these alike.
     """
 
     def __init__(
@@ -121,32 +133,36 @@ class PairCoding:
         self._positions: defaultdict[int, float] = defaultdict(lambda: rank / topology.size)
         self._requests: defaultdict[int, int] = defaultdict(int)
         self._stepped_at, self._intervals = time.monotonic(), deque[float](maxlen=15)
-        self._seconds = 1e-3  # between two exchanges of the topology
+        self.seconds = 1e-3
+        self.round: int | None = None
 
     def note_step(self) -> None:
         before, self._stepped_at = self._stepped_at, time.monotonic()
         self._intervals.append(self._stepped_at - before)
-        self._seconds = statistics.median_low(self._intervals) * self._topology.local_steps
+        self.seconds = statistics.median_low(self._intervals) * self._topology.local_steps
 
     def tier(self, link: LinkRate) -> int:
         """Return 0 for a link that carries the largest message in about a step, and more for slower ones."""
         if (rate := link.bytes_per_second) is None:
             return UNMEASURED
-        steps = (link.latency + self._largest / rate) / self._seconds
+        steps = (link.latency + self._largest / rate) / self.seconds
         return min(MAX_TIER, math.ceil(math.log(max(1, steps), TIER_FACTOR)))
 
     def choose(self, link: LinkRate) -> dict[str, Any]:
         """Return the coding of the next request over this link."""
         tier = self.tier(link)
         codec = self._codecs[tier]
-        nbytes = link.message_bytes(self._seconds, is_share=False) / self._ranks
+        nbytes = link.message_bytes(self.seconds, is_share=False) / self._ranks
         for kind, copy in self._copies.items():
             if copy.nbytes <= nbytes if self.is_auto else copy.dtype == codec.dtype:
                 self.nbytes = copy.nbytes
                 return {"kind": kind}
         share = cast(ModuloCodec, codec)
+        if tier == 0 and self.round is not None and not self.is_auto:
+            self.nbytes = share.nbytes
+            return self._of_round(self.round)
         if self.is_auto:
-            octaves = math.log2(max(1, link.message_bytes(self._seconds) / self._ranks) / share.nbytes)
+            octaves = math.log2(max(1, link.message_bytes(self.seconds) / self._ranks) / share.nbytes)
             fraction = share.fraction * 2 ** (math.floor(SIZES_PER_OCTAVE * octaves) / SIZES_PER_OCTAVE)
             share = share.part(0, math.floor(fraction * len(share.chunks)) / len(share.chunks))
         coding = {"kind": SHARE, "tier": tier, "position": self._positions[tier], "fraction": share.fraction}
@@ -156,14 +172,32 @@ class PairCoding:
             self._positions[tier] = (self._positions[tier] + share.fraction) % 1
         return coding
 
-    def larger_probe(self, link: LinkRate) -> int:
+    def _of_round(self, number: int) -> dict[str, Any]:
+        """Return the share that all pairs with a fast link average in this round, as in a synchronous job."""
+        fraction, turn = cast(ModuloCodec, self._codecs[0]).fraction, number // self._topology.graph.period
+        turn += int(turn * fraction / SHIFT_EVERY)  # or a pair that misses every other round could miss half the shares
+        return {"kind": SHARE, "tier": 0, "position": turn * fraction % 1, "fraction": fraction}
+
+    def upcoming(self, number: int) -> list[dict[str, Any]]:
+        """Return the codings of this round and the next two, if their weights are to be extrapolated."""
+        is_extrapolated = self._codecs[0].observed_updates and self._topology.local_steps == 1 and not self.is_auto
+        return [self._of_round(number + later) for later in range(3)] if is_extrapolated else []
+
+    def observing(self, codings: list[dict[str, Any]], weights: list[Tensor]) -> AbstractContextManager[None]:
+        """The block updates the weights. codings: a result of `upcoming`."""
+        parts = [cast(ModuloCodec, self.codec(coding)) for coding in codings]
+        return cast(ModuloCodec, self._codecs[0]).observing(parts, weights) if parts else nullcontext()
+
+    def next_probe(self, link: LinkRate) -> int:
         """Return the bytes of a probe that may show that copies fit into a step; 0 if messages will show it themselves.
 
         Shares take longer to code than copies. On a slow host they would stay too small to measure a fast link.
         """
+        if self.is_auto and link.bytes_per_second is None:
+            return self.probe_bytes
         copy = self._ranks * self._copies[ROUNDED].nbytes
-        is_unknown = self.is_auto and link.trusted_bytes < copy <= link.carried_bytes(self._seconds)
-        return link.trusted_bytes if is_unknown and link.message_bytes(self._seconds) < link.trusted_bytes / 2 else 0
+        is_unknown = self.is_auto and link.trusted_bytes < copy <= link.carried_bytes(self.seconds)
+        return link.trusted_bytes if is_unknown and link.message_bytes(self.seconds) < link.trusted_bytes / 2 else 0
 
     def codec(self, coding: dict[str, Any]) -> Codec:
         """Return the codec of a result of `choose`. Raises Malformed if a partner has sent anything else."""

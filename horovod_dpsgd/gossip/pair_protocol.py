@@ -24,6 +24,7 @@ from horovod_dpsgd.job.elastic.malformed import Malformed
 from horovod_dpsgd.parameters import FlatParameters
 
 REQUEST, ANSWER, PROBE, ECHO = "request", "answer", "probe", "echo"
+LATE = 3  # times the expected time of an exchange
 NOTHING = torch.empty(0, dtype=torch.uint8, device="cpu")
 
 Header = dict[str, Any]
@@ -82,21 +83,32 @@ class PairProtocol(ABC, Generic[Partner]):
 
     def _is_free_for(self, partner: Partner) -> bool:
         tier = self._tier(partner)
-        return partner not in self._requests and all(request.tier != tier for request in self._awaited().values())
+        of_tier = [other for other, request in self._awaited().items() if request.tier == tier]
+        return partner not in self._requests and all(map(self._is_late, of_tier))
+
+    def _is_late(self, partner: Partner) -> bool:
+        """Return whether its answer should long have come. It still counts if it does, but nothing waits for it."""
+        request = self._requests[partner]
+        nbytes = len(request.message.payload) if request.message else 0
+        expected = self._links[partner].expected_seconds(nbytes) + request.encoding_seconds
+        return time.monotonic() > request.sent_at + max(LATE * expected, self.coding.seconds)
 
     def _ask(self, partner: Partner, **header: Any) -> None:
-        """Begin an average with `partner`, unless one is in progress with it, or over another link of its tier."""
-        tier = self._tier(partner)
-        if tier == UNMEASURED and not self._probes[partner]:
-            self._probe(partner, 0)
-            self._probe(partner, self.coding.probe_bytes)
-        if not self._is_free_for(partner):
+        """Begin an average with `partner`, unless one is in progress with it, or over another link of its tier.
+
+        A request must not queue behind a probe. The partner's weights would be newer by that time, so the correction
+        would set the partner back, and throw this learner ahead, by half of the training in between.
+        """
+        link, tier = self._links[partner], self._tier(partner)
+        if self._probes[partner] or not self._is_free_for(partner):
             self.skipped += 1
             return
-        if tier > 0:  # earlier probes may have queued behind other messages
+        if tier:  # earlier probes may have queued behind other messages
             self._probe(partner, 0)
-        self._request(partner, header | {"coding": self.coding.choose(self._links[partner])})
-        if not self._probes[partner] and (size := self.coding.larger_probe(self._links[partner])):
+        if tier == UNMEASURED and not self.coding.is_auto:  # this once it goes first, since the request may be huge
+            self._probe(partner, self.coding.probe_bytes)
+        self._request(partner, header | {"coding": self.coding.choose(link)})
+        if size := self.coding.next_probe(link):
             self._probe(partner, size)
 
     def _probe(self, partner: Partner, size: int) -> None:
@@ -138,20 +150,19 @@ class PairProtocol(ABC, Generic[Partner]):
             return
         self._send(partner, answer | {"held": time.monotonic() - arrived_at}, message.payload)
         if not header["is_one_way"]:
-            _correct(message, payload, 0.5)
+            self._correct(header, message, payload, 0.5)
 
     def _complete(self, partner: Partner, payload: Tensor) -> None:
         """Finish the request to `partner` with its message, which is empty if it has declined."""
         request = self._requests[partner]
         if len(payload) and request.message is not None:
-            _correct(request.message, payload, 1.0 if request.header["is_one_way"] else 0.5)
+            self._correct(request.header, request.message, payload, 1.0 if request.header["is_one_way"] else 0.5)
         del self._requests[partner]
 
-
-def _correct(own: Sent, payload: Tensor, share: float) -> None:
-    if len(payload) != len(own.payload):
-        raise Malformed(f"a message has {len(payload)} bytes instead of {len(own.payload)}")
-    own.correct(payload, share)
+    def _correct(self, header: Header, own: Sent, payload: Tensor, share: float) -> None:
+        if len(payload) != len(own.payload):
+            raise Malformed(f"a message has {len(payload)} bytes instead of {len(own.payload)}")
+        own.correct(payload, share)
 
 
 def can_average(one: Tensor, other: Tensor) -> bool:

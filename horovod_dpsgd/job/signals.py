@@ -140,6 +140,10 @@ class DeferredSignals(Requests):
             self.received.add(received)
             self.wants_save = True
 
+    def ending(self) -> int:
+        """Return a deferred signal that asks for the end, or 0."""
+        return max(self.received - {signal.SIGUSR1}, default=0)
+
     def deliver(self, must_end: bool = False) -> None:
         """Call it after a save. must_end: whether another learner of a fixed group was told to end."""
         self.wants_save, self._asked = False, Asked.NOTHING

@@ -9,9 +9,8 @@ from typing import Any, cast
 from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Peer
-from horovod_dpsgd.job.elastic.swap import MEAN
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.script.elastic_run import NOTICE, ElasticRun, next_save
+from horovod_dpsgd.script.elastic_run import ElasticRun
 from horovod_dpsgd.script.participant import Participant
 from horovod_dpsgd.script.schedules import SchedulerCorrection, schedulers_among
 
@@ -25,10 +24,11 @@ class AsynchronousRun(ElasticRun):
     def __init__(self, participant: Participant, everyone: Learners) -> None:
         super().__init__(participant, everyone)
         if self._membership:
-            self._membership.mean_index = self._mean_index
+            self._membership.mean_index = lambda _: self._leader.membership.count.mean_index(self.algorithm.step)
         self._shares = self._membership and BatchShareCheck(self._membership)
         self._schedules: dict[int, SchedulerCorrection] = {}  # by the id of the scheduler
-        self._began_at = self._saved_for = 0
+        self._began_at = 0
+        self._counted = 0  # the batches since the job began or resumed, as far as `progress` has them
         self._lag = self._stale  # after a short partition the counts add up
 
     def stop_at(self, step: int) -> None:
@@ -40,13 +40,7 @@ class AsynchronousRun(ElasticRun):
             schedule.note_ends(ends)
 
     def _is_save_due(self, membership: Membership, last: int, step: int, wants_save: bool) -> bool:
-        """A learner that gets a signal announces a step. One that is already beyond that step saves at once."""
-        proposed = max(step, membership.count.furthest()) + NOTICE if wants_save else None
-        soonest = next_save(membership, self._saved_for, proposed)
-        if soonest is None or step < soonest:
-            return False
-        self._saved_for = soonest
-        return True
+        return membership.count.is_save_due(step, wants_save)
 
     def prepare_step(self) -> bool:
         step = self.algorithm.step
@@ -60,8 +54,14 @@ class AsynchronousRun(ElasticRun):
             self.stop_at(self._began_at + 1)
         return keeps_weights
 
-    def _batches_of_step(self) -> int:
-        return self._leader.options.places
+    def _count_batches(self, steps: int) -> int:
+        """Not by steps, which may last for many batches: a second checkpoint within one would not seem newer."""
+        before, self._counted = self._counted, self._leader.call(lambda membership: sum(membership.count.by_place))
+        return self._counted - before
+
+    def _start_from_own(self) -> None:
+        super()._start_from_own()
+        self._counted = 0
 
     def end_step(self) -> None:
         super().end_step()
@@ -77,38 +77,31 @@ class AsynchronousRun(ElasticRun):
 
         Those of a new or suspended learner would only set the job back. A partner's replace them in a later step.
         """
-        exchange = cast(ElasticPairs, self.algorithm.exchange)
+        exchange, jump = cast(ElasticPairs, self.algorithm.exchange), progress["step"] - self.algorithm.step
         suspended_at = self._leader.call(lambda membership: membership.network.suspended_at)
         if is_new or (is_stale and self.algorithm.step <= suspended_at + self._stale):
             self._go_to(progress)
-            exchange.renew()
+            exchange.renew(jump)
         else:
             with exchange.continuing():
                 self._go_to(progress)
         return True
 
     def _state(self, request: dict[str, Any]) -> dict[str, Any]:
-        counts = self._membership.network.status.batches if self._membership else ()
-        return super()._state(request) | {"counts": counts, "saved_for": self._saved_for}
+        state = super()._state(request) | {"counted": self._counted}
+        if membership := self._membership:
+            status = membership.network.status
+            state |= {"counts": status.batches, "saved_for": membership.count.saved_for, "missed": status.missed_steps}
+        return state
 
     def _go_to(self, state: dict[str, Any]) -> None:
         super()._go_to(state)
-        if self._membership:
-            self._membership.count.hear(state["counts"], state["step"])
-        self._saved_for = state["saved_for"]
-
-    def _mean_index(self, _step: int) -> int:
-        """Return the index of the next means. Learners reach them at different steps, so they are numbered instead.
-
-        A learner skips an index if it trains on although it has passed the step at which others wait.
-        """
-        network = self._leader.membership.network
-        index, own = 0, network.status
-        for status in (own, *(peer.status for peer in network.training().values())):
-            last, calls, *_ = status.sent.get(MEAN, [0, 0])
-            is_over = status is own or status.step < self.algorithm.step
-            index = max(index, last + (calls > 0 and is_over))
-        return index
+        self._counted = state["counted"]
+        if membership := self._membership:
+            membership.count.hear(state["counts"], state["step"])
+            membership.count.saved_for = state["saved_for"]
+            if "optimizer" in state:  # with the weights
+                membership.network.note(missed_steps=state["missed"])
 
 
 class BatchShareCheck:

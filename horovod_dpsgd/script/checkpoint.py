@@ -18,6 +18,7 @@ from horovod_dpsgd.algorithms.base import map_state
 from horovod_dpsgd.errors import DataError, MachineError
 from horovod_dpsgd.job.elastic.health import survey
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.job.elastic.lifecycle import LeftOver
 from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
@@ -79,6 +80,9 @@ class Checkpoint:
             run.on_step = self._save_if_due
             try:
                 yield
+            except LeftOver:
+                self._signals.deliver()
+                raise
             except SystemExit as exit_:
                 # The library's own exits are of a subclass, and a signal's handler runs after a save
                 if type(exit_) is SystemExit and not exit_.code and exit_ is not self._signals.handler_exit:

@@ -28,6 +28,7 @@ from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.base import map_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.errors import DataError, MachineError, ModelError
+from horovod_dpsgd.job.elastic.count import NOTICE, next_save
 from horovod_dpsgd.job.elastic.health import Survey, survey
 from horovod_dpsgd.job.elastic.learners import ElasticLearners, refuse
 from horovod_dpsgd.job.elastic.membership import Membership
@@ -50,7 +51,6 @@ log = logging.getLogger(__name__)
 WHOLE, WEIGHTS, PROGRESS = "whole", "weights", "progress"  # the parts of a state that a learner can ask for
 STALE = 20  # exchanges: weights that have missed more would set the job back, and are replaced
 RELEASE_EVERY = 64  # steps between two releases of the host memory that handovers and saves have used
-NOTICE = 2  # steps from a signal to its checkpoint: a partner may have begun the next step already
 
 
 class Repair(Enum):
@@ -82,6 +82,7 @@ class ElasticRun(Run):
         self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
         if self._membership:
             self._membership.network.stall_timeout = everyone.stall_timeout
+            self._membership.network.pace.local_steps = self._lag
             self._membership.lifecycle.slack = self._stale
 
     @property
@@ -155,12 +156,14 @@ class ElasticRun(Run):
 
     def note_checkpoint(self, path: Path, step: int) -> None:
         network = self._leader.membership.network
-        network.note(checkpoint={"step": step, "path": str(path), "time": time.time()})
+        network.note(checkpoint={"step": step, "path": str(path), "host": network.status.host, "time": time.time()})
         network.events.write("saved", network.status, step=step, path=str(path))
 
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
         """A signal to any rank of this learner counts for all of them."""
+        if self._membership:
+            self._membership.lifecycle.signals = signals
 
         def asked(last: int, step: int) -> Asked:
             def decide(membership: Membership, by_rank: list[Any]) -> tuple[bool, set[Any]]:
@@ -175,7 +178,7 @@ class ElasticRun(Run):
 
     def _is_save_due(self, membership: Membership, last: int, step: int, wants_save: bool) -> bool:
         """A learner that gets a signal announces a step. One that learns of it too late is left out of that mean."""
-        soonest = next_save(membership, last, step + NOTICE if wants_save else None)
+        soonest = next_save(membership.network, last, step + NOTICE if wants_save else None)
         return soonest is not None and soonest <= step
 
     # Around each step
@@ -311,14 +314,15 @@ class ElasticRun(Run):
 
     def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
         """Go to the job's step, with its weights if this learner's are stale. Returns whether it has kept its own."""
-        if is_stale:  # optimizers that are not PyTorch's may hold weights in their state
-            is_plain = is_of_pytorch(self.replica.script_optimizer)
-            state = self._fetch(WEIGHTS if is_plain else WHOLE, hold=True)
-            if state and state["step"] >= self.algorithm.step:
-                self._go_to(state) if is_plain else self._take_over(state)
-                return False
-        self._go_to(progress)
-        return True
+        if not is_stale:
+            self._go_to(progress)
+            return True
+        is_plain = is_of_pytorch(self.replica.script_optimizer)  # other optimizers may hold weights in their state
+        state = self._fetch(WEIGHTS if is_plain else WHOLE, hold=True)
+        if not state or state["step"] < self.algorithm.step:  # the job has died: the step stays that of the weights
+            return True
+        self._go_to(state) if is_plain else self._take_over(state)
+        return False
 
     def _hand_over(self, first: Callable[[Membership], None] = lambda _: None, **more: Any) -> None:
         """Answer the learners that have asked for a state. first: what the leader does before it looks for them."""
@@ -388,19 +392,6 @@ class ElasticRun(Run):
         has_schedule = "initial_lr" in self.algorithm.optimizer.param_groups[0]
         if has_schedule and self._membership and not any(hasattr(thing, "optimizer") for thing in self.registered):
             log.warning("a new learner would restart the LR schedule: call optimizer.register_state(scheduler)")
-
-
-def next_save(membership: Membership, after: int, proposed: int | None) -> int | None:
-    """Return the first step after `after` at which a learner has announced a save, or None.
-
-    proposed: if this learner wants a save, the step that it announces unless another learner has named one.
-    """
-    network = membership.network
-    named = [network.status.save_at, *(peer.status.save_at for peer in network.training().values())]
-    soonest = min((at for at in named if at > after), default=None)
-    if proposed is not None and named[0] <= after:
-        network.announce(save_at=soonest or proposed)
-    return soonest
 
 
 def _is_ahead(step: int, batches: int, job: dict[str, Any], slack: int) -> bool:

@@ -187,8 +187,9 @@ class Run:
         if self.on_step:
             self.on_step(last, self.algorithm.step)
 
-    def _batches_of_step(self) -> int:
-        return len(self.algorithm.learners.training())
+    def _count_batches(self, steps: int) -> int:
+        """Return how many batches all learners have trained on in this learner's step, which counts as `steps`."""
+        return steps * len(self.algorithm.learners.training())
 
     def end_step(self) -> None:
-        self.progress.note_step((self.algorithm.step - self._last_step) * self._batches_of_step())
+        self.progress.note_step(self._count_batches(self.algorithm.step - self._last_step))

@@ -6,10 +6,12 @@ import time
 import torch
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd.gossip import elastic
 
+elastic.STAYS_SECONDS = 1
 model = torch.nn.Linear(1, 1)
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 1.0), model)
-while optimizer.steps_taken < 65:
+while optimizer.steps_taken < 85:
     optimizer.zero_grad()
     (dpsgd.rank() * model(torch.zeros(1))).backward()
     time.sleep(0.05 * dpsgd.rank())

@@ -10,6 +10,7 @@ status       the command that lists a job's learners; it and the modules above n
 link         messages over a connection
 peer         another learner: its status, and the messages to and from it
 events       joins, losses and saves as JSON lines
+monitoring   a learner's pace, and the report of the status command
 mesh         find the other learners, and admit them
 network      heartbeats, messages and waiting
 swap         send a tensor to some learners, and get theirs unless they die

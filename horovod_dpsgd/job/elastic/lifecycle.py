@@ -21,12 +21,15 @@ from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
 from horovod_dpsgd.job.elastic.options import CUT_OFF
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
+from horovod_dpsgd.job.signals import DeferredSignals
 from horovod_dpsgd.job.waiting import StallError
 from horovod_dpsgd.terminal.command_line import BAD_INPUT
 
 log = logging.getLogger(__name__)
 
+RESTART = 1  # an exit status after which the launcher starts a replacement
 RECORD = re.compile("[0-9a-f]{32}")  # the name of a file in which the launcher records a learner's exit status
+JOB_SIZE = "learners-"  # begins the name of an empty file beside it, and is followed by a number
 
 
 class LeftOver(SystemExit):
@@ -34,11 +37,15 @@ class LeftOver(SystemExit):
 
 
 class Lifecycle:
-    """slack: the steps that a learner may take beyond another's end, as in a script that stops by the clock."""
+    """slack: the steps that a learner may take beyond another's end, as in a script that stops by the clock.
+
+    signals: those that the script defers until its next checkpoint.
+    """
 
     def __init__(self, network: Network) -> None:
         self._network, self._options = network, network.options
         self.slack = 0
+        self.signals: DeferredSignals | None = None
         self._known: dict[int, Peer] = {}  # by place, the last learner that has trained there with this one
         self._is_failing = self._is_aborted = self._has_state = False
 
@@ -62,6 +69,8 @@ class Lifecycle:
     def note_present(self, places: Iterable[int] | None = None) -> None:
         """After a step or a mean: decide who is first. places: those in the mean; by default all that train."""
         own, training = self._network.status, self._network.training()
+        if own.record and any(self._known.get(place) is not peer for place, peer in training.items()):
+            self._note_other_hosts(training)
         self._known |= training
         if own.record and not self._has_state:  # before this, the launcher stops a learner whose peers never come
             self._has_state = True
@@ -69,10 +78,28 @@ class Lifecycle:
         self._is_failing = False  # the script has caught its SystemExit
         if places is None:
             statuses = [own, *(peer.status for peer in training.values())]
-            is_lowest = min(statuses, key=lambda status: (not status.is_healthy, status.place)) is own
+            is_lowest = min(statuses, key=lambda each: (not each.is_healthy, each.missed_steps, each.place)) is own
         else:
             is_lowest = own.place == min(places, default=None)
         self._network.note(is_first=is_lowest and own.stage == Stage.TRAINING and not self._has_first_finished())
+
+    def _note_other_hosts(self, training: dict[int, Peer]) -> None:
+        """Tell later learners of this launcher the size of the job, if it could end without the launcher's knowing."""
+        folder = Path(self._network.status.record).parent
+        is_done_shared = self._options.done and self._options.done.parent != folder
+        if not is_done_shared and any(Path(peer.status.record).parent != folder for peer in training.values()):
+            (folder / f"{JOB_SIZE}{len(training) + 1}").touch()
+
+    def is_replacement(self) -> bool:
+        """Return whether an earlier learner of this launcher has trained. Call it before this one does."""
+        record = self._network.status.record
+        return bool(record) and any(Path(record).parent.glob("*.trains"))
+
+    def earlier_size(self) -> int:
+        """Return how many learners the job has had, if this one replaces one of them and the job may have ended."""
+        record = self._network.status.record
+        notes = Path(record).parent.glob(f"{JOB_SIZE}*") if record else ()
+        return max((int(path.name.removeprefix(JOB_SIZE)) for path in notes), default=0)
 
     def is_first(self) -> bool:
         """Return whether this learner may write now. It may have been suspended or cut off since `note_present`."""
@@ -110,6 +137,22 @@ class Lifecycle:
         if quorum > 1 and not self._finished():
             reason = f"it is cut off with fewer learners than the quorum of {quorum}"
             self._wait_or_abort(lambda: self._count_linked() >= quorum, reason, network.stall_timeout)
+        if network.status.missed_steps and not self._finished():
+            self._check_missed_steps()
+
+    def _check_missed_steps(self) -> None:
+        """If no learner has better weights, keep these. If they are too old for the step, restart."""
+        own, others = self._network.status, [peer.status for peer in self._network.training().values()]
+        if min([own, *others], key=lambda status: (status.missed_steps, status.place)) is own:
+            if own.missed_steps > self.slack:
+                reason = f"its weights lack {own.missed_steps} steps, and all learners that had these are lost"
+                self._abort(f"{reason}. Its replacement resumes from the newest checkpoint", RESTART)
+            self._network.note(missed_steps=0)
+
+    def exit_if_signaled(self) -> None:
+        """Call it while this learner cannot save: a deferred signal would wait for a checkpoint that may never come."""
+        if number := self.signals and self.signals.ending():
+            self._abort("it is told to end, and cannot save a checkpoint now", 128 + number)
 
     def _count_linked(self) -> int:
         """Newcomers count too: they get their state in this learner's next step."""
@@ -124,9 +167,13 @@ class Lifecycle:
             self._wait_or_abort(lambda: self._network.peers, reason, self._options.silence)
 
     def _wait_or_abort(self, done: Callable[[], object], reason: str, timeout: float) -> None:
+        def is_over() -> object:
+            if not (result := done() or self.is_done()):
+                self.exit_if_signaled()
+            return result
+
         with suppress(StallError):
-            describe = f"learner {self._network.status.place} waits: {reason}"
-            self._network.wait_for(lambda: done() or self.is_done(), lambda: describe, timeout)
+            self._network.wait_for(is_over, lambda: f"learner {self._network.status.place} waits: {reason}", timeout)
         if not done():
             self._abort(*(("the job has ended without it", 0) if self.is_done() else (reason, CUT_OFF)))
 
@@ -148,7 +195,7 @@ class Lifecycle:
         return False
 
     def _abort(self, reason: str, status: int = BAD_INPUT) -> NoReturn:
-        """Exit with a status after which the launcher starts no replacement."""
+        """Exit without writing anything. After the default status the launcher starts no replacement."""
         self._is_aborted = True
         log.error("learner %d stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
         raise LeftOver(status)
@@ -164,7 +211,7 @@ class Lifecycle:
         if own.stage == Stage.TRAINING and (problem := self._finish()):
             log.error("learner %d fails: %s", own.place, problem)
             sys.stdout.flush()
-            os._exit(1)  # an exit handler has no other way to change the status
+            os._exit(RESTART)  # an exit handler has no other way to change the status
         if own.record:
             Path(own.record).with_suffix(".finished").touch()
         network.leave()

@@ -21,6 +21,7 @@ from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.lifecycle import LeftOver, Lifecycle
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
+from horovod_dpsgd.job.elastic.options import CUT_OFF
 from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
 from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.elastic.swap import MEAN, WEIGHTS, advance
@@ -29,6 +30,7 @@ from horovod_dpsgd.job.learners import STALL_TIMEOUT
 log = logging.getLogger(__name__)
 
 DISCOVERY_SECONDS = 3 * HEARTBEAT  # seconds in which a running job finds a rendezvous port that has just opened
+REUNION = 3  # times `silence`: how long a replacement without a checkpoint waits for the other learners of its job
 REQUEST, REPLY = ("request",), ("reply",)  # tags
 EARLY_NUMBERS = 1024  # in all means before the job begins. Every heartbeat carries them, for later learners
 
@@ -42,7 +44,7 @@ class Membership:
 
     def __init__(self, network: Network) -> None:
         self.network, self.options = network, network.options
-        self._started = time.monotonic()
+        self._started = self._ready_at = time.monotonic()
         self.lifecycle, self.health, self.count = Lifecycle(network), Health(network), BatchCount(network)
         self.mean_index: Callable[[int], int] = lambda step: step
         self.place = self._take_place()
@@ -150,10 +152,19 @@ class Membership:
         """`fetch` the job's state, or return None if this learner is to begin the job. step: of its checkpoint."""
         self._note_joined()
         self.network.announce(stage=Stage.READY, step=step)
+        earlier_size, self._ready_at = self.lifecycle.earlier_size(), time.monotonic()
+
+        def why_wait() -> str | None:
+            if self.network.training():
+                return self._why_not_fetch()
+            return self._why_not_begin_again(earlier_size) or self._why_not_begin()
+
         while True:
             with self.network.changed:
-                self._wait_while(lambda: self._why_not_fetch() if self.network.training() else self._why_not_begin())
+                self._wait_while(why_wait)
                 if not self.network.training():
+                    if self.lifecycle.is_replacement():
+                        log.warning("learner %d finds no running job, and begins it again at step %d", self.place, step)
                     return None
             if (state := self.fetch(part, **details)) is not None:
                 return state
@@ -180,6 +191,20 @@ class Membership:
         parent = self._parent()
         return f"{parent} gets the state first" if parent and not parent.trains else None
 
+    def _why_not_begin_again(self, earlier_size: int) -> str | None:
+        """A replacement that finds nobody cannot tell a job that has died from one that has ended and saved its model.
+
+        Without a checkpoint it would train a new one from step 0, and overwrite that. If all are back, none has ended.
+        """
+        placed = self._placed()
+        if len(placed) >= earlier_size or any(status.step for status in placed):
+            return None
+        reason = f"{len(placed)} of the job's {earlier_size} learners are back, and none has a checkpoint"
+        if time.monotonic() < self._ready_at + REUNION * self.options.silence:
+            return reason
+        log.error("learner %d does not begin the job again, since it may have ended: %s", self.place, reason)
+        raise LeftOver(CUT_OFF)
+
     def _why_not_begin(self) -> str | None:
         self.check_place()
         if reason := self._why_too_few():
@@ -193,6 +218,7 @@ class Membership:
     def begin_job(self, step: int) -> None:
         """Train from this learner's own state. The others fetch it."""
         self.count.restart(step)
+        self.network.note(missed_steps=0)
         self._train_from(step)
 
     def wait_for_request(self) -> bool:
@@ -250,6 +276,7 @@ class Membership:
         while peers := sorted(self.network.training().values(), key=lambda peer: peer.status.step):
             peers = [peer for peer in peers if peer.status.step >= self._resumed()] or peers
             peers = [peer for peer in peers if peer.status.is_healthy] or peers
+            peers = [peer for peer in peers if not peer.status.missed_steps] or peers
             donor, parent = peers[len(peers) // 2], self._parent()
             if parent and parent in peers and parent.status.step == donor.status.step:
                 donor = parent
@@ -260,10 +287,15 @@ class Membership:
 
     def _ask(self, peer: Peer, part: str, details: dict[str, Any]) -> Message | None:
         tag = (*REPLY, part)
+
+        def is_over() -> bool:
+            self.lifecycle.exit_if_signaled()
+            return tag in peer.inbox or not peer.trains
+
         with self.network.changed:
             peer.inbox.pop(tag, None)  # the late reply to a request that was aborted
             peer.post(Message({"tag": REQUEST, "part": part} | details))
-            self.network.wait_for(lambda: tag in peer.inbox or not peer.trains, lambda: f"no state yet from {peer}")
+            self.network.wait_for(is_over, lambda: f"no state yet from {peer}")
             return peer.inbox.pop(tag, None)
 
     def requests(self) -> list[dict[str, Any]]:

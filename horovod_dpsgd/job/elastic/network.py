@@ -20,6 +20,7 @@ from horovod_dpsgd.job.elastic.events import EventLog
 from horovod_dpsgd.job.elastic.link import Link, Message, new_bytes
 from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.job.elastic.mesh import Mesh
+from horovod_dpsgd.job.elastic.monitoring import Pace, newest_checkpoint, report
 from horovod_dpsgd.job.elastic.options import Address, Options
 from horovod_dpsgd.job.elastic.peer import Outbox, Peer, Stage
 from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
@@ -56,7 +57,7 @@ class Network(Mesh):
         self._last_active = time.monotonic()
         self._empty_since = time.monotonic()
         self._late: Callable[[], Iterable[Peer]] = tuple
-        self._steps: deque[tuple[float, int]] = deque(maxlen=20)  # the latest, and when the heartbeat saw them
+        self.pace = Pace()
         self._hosts_of_lost: dict[int | None, Address] = {}  # by place, so that they do not pile up
         background.loop().call_soon_threadsafe(self._start)
 
@@ -66,12 +67,20 @@ class Network(Mesh):
             peers = sorted(self.peers.values(), key=lambda peer: -peer.status.born)
             return {peer.status.place: peer for peer in peers if peer.trains and peer.status.place is not None}
 
-    def note(self, **changes: Any) -> None:
+    def set_status(self, **changes: Any) -> None:
         """Change this learner's status. Others receive it with the next heartbeat."""
         with self.changed:
-            self._raise_failure()
             self.status = self.status._replace(**changes)
-            self._last_active = time.monotonic()
+
+    def note(self, **changes: Any) -> None:
+        """Like `set_status`, but it also shows that the script does not hang."""
+        self._raise_failure()
+        self.set_status(**changes)
+        self._last_active = time.monotonic()
+
+    def note_average(self, distance: float) -> None:
+        self.set_status(distance=float(f"{distance:.2g}") if math.isfinite(distance) else None)
+        self.pace.note_average()
 
     def note_awake(self) -> None:
         with self.changed:
@@ -176,7 +185,7 @@ class Network(Mesh):
         for service in self._services:
             service.cancel()
         with self.changed:
-            self.status = self.status._replace(stage=Stage.ENDED)
+            self.set_status(stage=Stage.ENDED)
             for peer in self.peers.values():
                 peer.link.interrupt()
 
@@ -184,7 +193,8 @@ class Network(Mesh):
         while True:
             with self.changed:
                 self.note_awake()
-                self._note_progress()
+                self.set_status(waits_for=[peer.status.place for peer in self._late()])
+                self.set_status(**self.pace.measure(self.status, has_partners=bool(self.training())))
                 self._send_status(*self.peers.values())
                 self._drop_silent()
                 self._end_if_hung()
@@ -193,15 +203,6 @@ class Network(Mesh):
                     self._discover_peers()
                     self._warn_of_absent()
             await asyncio.sleep(HEARTBEAT)
-
-    def _note_progress(self) -> None:
-        now, step, steps = time.monotonic(), self.status.step, self._steps
-        if self.status.stage != Stage.TRAINING:  # its step is about to jump
-            steps.clear()
-        elif not steps or steps[-1][1] != step:
-            steps.append((now, step))
-        speed = float(f"{(step - steps[0][1]) / (now - steps[0][0]):.3g}") if len(steps) > 1 else None
-        self.status = self.status._replace(speed=speed, waits_for=[peer.status.place for peer in self._late()])
 
     def _drop_silent(self) -> None:
         for peer in self.peers.values():
@@ -243,19 +244,7 @@ class Network(Mesh):
 
     def _report(self) -> dict[str, Any]:
         statuses = {self.address: self.status} | {peer.address: peer.status for peer in self.peers.values()}
-        learners = [
-            {"place": status.place, "host": status.host, "address": str(address), "step": status.step}
-            | {"stage": Stage(status.stage).name.lower(), "steps_per_second": status.speed}
-            | {"waits_for": status.waits_for, "waited_seconds": round(status.waited, 1)}
-            | {"link_kbits_per_second": [rate or None for rate in status.link_kbits]}
-            for address, status in sorted(statuses.items(), key=lambda item: (item[1].place is None, item[1].place))
-        ]
-        saved = [status.checkpoint for status in statuses.values() if status.checkpoint]
-        return {
-            "learners": learners,
-            "empty_places": self._empty_places(),
-            "checkpoint": max(saved, key=lambda checkpoint: checkpoint["time"], default=None),
-        }
+        return report(statuses, self._empty_places())
 
     def _end_if_hung(self) -> None:
         """End this process if its script hangs. Its heartbeats would keep the others waiting forever."""
@@ -332,6 +321,7 @@ class Network(Mesh):
                 peer.hear(message.header, is_urgent)
                 if peer.status == before:  # the second copy, which need not wake anybody
                     return
+                self.set_status(checkpoint=newest_checkpoint(self.status, peer.status))  # it outlasts its writer
                 self.has_seen_end |= trained and peer.status.stage == Stage.FINISHED
                 if peer.trains and not trained:
                     self._send_status(peer)  # so that it knows which indices not to wait for

@@ -33,13 +33,16 @@ class Status(NamedTuple):
     born: when it started. If two learners want the same place, the older one gets it.
     sent: for each kind of swap, the last index for which it has sent all that it ever will (see `swap`).
     waited: the seconds for which it has been waiting for others.
-    waits_for: the places of those learners. speed: its recent steps per second.
-    checkpoint: the last one that it knows of, as {"step": ..., "path": ..., "time": seconds since the epoch}.
+    waits_for: the places of those learners. speed, batch_speed: its recent steps and own batches per second.
+    checkpoint: the last one that it knows of, with "step", "path", "host" and "time" in seconds since the epoch.
     batches: in an asynchronous job, how many were trained at each place (see `count`).
     link_kbits: in such a job, the kbit/s that its exchanges get with each place; 0 if that is not known.
     compute: the median seconds of its steps, without waiting.
     is_first, is_healthy: see `lifecycle` and `health`. record: the file where the launcher records its exit status.
-    resumed: the step of its checkpoint, if that was ahead of the job. save_at: the step at which it asks for one.
+    resumed: the step of its checkpoint, if that was ahead of the job.
+    save_at: the step at which it asks for a checkpoint; in an asynchronous job, the number of all learners' batches.
+    missed_steps: not 0 while it waits for a partner's weights: the steps of the job that its own weights lack.
+    distance: from the partner of its last average, relative to the weights. unaveraged: the seconds since then.
     means: the results of the means before the job began. offer: its numbers for the next of them.
     """
 
@@ -55,11 +58,15 @@ class Status(NamedTuple):
     host: str = ""
     waits_for: Sequence[int | None] = ()
     speed: float | None = None
+    batch_speed: float = 0.0
     is_first: bool = False
     is_healthy: bool = True
     record: str = ""
     resumed: int = 0
     save_at: int = 0
+    missed_steps: int = 0
+    distance: float | None = None
+    unaveraged: int | None = None
     means: Sequence[list[float]] = ()
     offer: list[float] | None = None
     link_kbits: Sequence[int] = ()

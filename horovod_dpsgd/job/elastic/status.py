@@ -22,7 +22,18 @@ from horovod_dpsgd.job.elastic.handshake import HANDSHAKE_TIMEOUT, Handshake
 from horovod_dpsgd.terminal.command_line import OneLineParser, complain, exit_on_user_error
 
 PROGRAM = "horovod-dpsgd status"
-COLUMNS = ("place", "host", "address", "stage", "step", "steps_per_second", "waits_for")
+COLUMNS = {  # the key in the report, its heading, and the format of its value
+    "place": ("place", "{}"),
+    "host": ("host", "{}"),
+    "address": ("address", "{}"),
+    "stage": ("stage", "{}"),
+    "step": ("step", "{}"),
+    "steps_per_second": ("steps per second", "{}"),
+    "batch_share": ("batches", "{:.0%}"),
+    "distance": ("distance", "{:.2%}"),
+    "seconds_since_average": ("averaged", "{} s ago"),
+    "waits_for": ("waits for", "{}"),
+}
 
 
 async def ask(meet: Sequence[options.Address], secret: str) -> Any:
@@ -43,12 +54,13 @@ async def ask(meet: Sequence[options.Address], secret: str) -> Any:
 
 def describe(report: dict[str, Any]) -> str:
     """Return a table of the learners, with the empty places, the last checkpoint and the links' rates below it."""
-    rows = [[name.replace("_", " ") for name in COLUMNS]]
-    rows += [[_cell(learner[name]) for name in COLUMNS] for learner in report["learners"]]
+    rows = [[heading for heading, _ in COLUMNS.values()]]
+    rows += [[_cell(each.get(key), form) for key, (_, form) in COLUMNS.items()] for each in report["learners"]]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-    saved = report["checkpoint"]
-    checkpoint = saved and f"{saved['path']}, step {saved['step']}, {time.time() - saved['time']:.0f} s ago"
+    if checkpoint := report["checkpoint"]:
+        age, host = time.time() - checkpoint["time"], checkpoint.get("host")
+        checkpoint = f"{checkpoint['path']}, step {checkpoint['step']}, {age:.0f} s ago, on {host}"
     lines += [f"empty places: {_cell(report['empty_places'])}", f"last checkpoint: {_cell(checkpoint)}"]
     for learner in report["learners"]:
         rates = enumerate(learner["link_kbits_per_second"])
@@ -57,10 +69,10 @@ def describe(report: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def _cell(value: object) -> str:
-    if isinstance(value, list):
+def _cell(value: object, form: str = "{}") -> str:
+    if isinstance(value, list | tuple):
         return ",".join(map(str, value)) or "-"
-    return "-" if value is None else str(value)
+    return "-" if value is None else form.format(value)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

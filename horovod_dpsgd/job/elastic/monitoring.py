@@ -1,0 +1,82 @@
+"""How well a job is doing: what a learner measures of itself for its heartbeats, and the report of all learners."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from typing import Any
+
+from horovod_dpsgd.job.elastic.options import Address
+from horovod_dpsgd.job.elastic.peer import Stage, Status
+
+log = logging.getLogger(__name__)
+
+LONELY_SECONDS, LONELY_BATCHES = 30.0, 20  # without an average, after which a learner warns
+
+
+class Pace:
+    """Measures how fast a learner trains, and how long ago it has averaged. Warns once if that is long.
+
+    local_steps: the batches between two averages.
+    """
+
+    def __init__(self) -> None:
+        self.local_steps, self._has_warned = 1, False
+        self._seen: deque[tuple[float, int, int]] = deque(maxlen=20)  # the time, step and batches at the latest changes
+        self._averaged_at: float | None = None
+        self._lonely_since: tuple[float, int] | None = None  # the time and the batches
+
+    def note_average(self) -> None:
+        self._averaged_at, self._lonely_since = time.monotonic(), None
+
+    def measure(self, status: Status, has_partners: bool) -> dict[str, Any]:
+        """Return the fields of the status for this heartbeat."""
+        now, step, seen = time.monotonic(), status.step, self._seen
+        counts = status.batches[1:]  # only an asynchronous job has them
+        batches = counts[status.place or 0] if counts else step
+        if status.stage != Stage.TRAINING:  # its step is about to jump
+            seen.clear()
+        elif not seen or seen[-1][1:] != (step, batches):
+            seen.append((now, step, batches))
+        since, first = self._lonely_since = (seen and has_partners and self._lonely_since) or (now, batches)
+        is_long = now - since > LONELY_SECONDS and batches - first > LONELY_BATCHES * self.local_steps
+        if is_long and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "learner %d has not averaged for %.0f s and %d batches, although other learners train. If its links "
+                'are slow, pass compression="auto". `horovod-dpsgd status` shows all learners',
+                status.place, now - since, batches - first,
+            )  # fmt: skip
+        fields: dict[str, Any] = {"speed": None, "batch_speed": 0.0}
+        if len(seen) > 1:
+            speeds = ((new - old) / (now - seen[0][0]) for old, new in zip(seen[0][1:], (step, batches), strict=True))
+            fields = {name: float(f"{speed:.3g}") for name, speed in zip(fields, speeds, strict=True)}
+        return fields | {"unaveraged": self._averaged_at and round(now - self._averaged_at)}
+
+
+def report(statuses: dict[Address, Status], empty_places: list[int]) -> dict[str, Any]:
+    """Return what `horovod-dpsgd status --json` prints. docs/elastic-cluster.md has the schema."""
+    all_batches = sum(status.batch_speed for status in statuses.values())
+    learners = [
+        {
+            "place": status.place,
+            "host": status.host,
+            "address": str(address),
+            "stage": Stage(status.stage).name.lower(),
+            "step": status.step,
+            "steps_per_second": status.speed,
+            "batch_share": round(status.batch_speed / all_batches, 3) if all_batches else None,
+            "distance": status.distance,
+            "seconds_since_average": status.unaveraged,
+            "waits_for": status.waits_for,
+            "waited_seconds": round(status.waited, 1),
+            "link_kbits_per_second": [rate or None for rate in status.link_kbits],
+        }
+        for address, status in sorted(statuses.items(), key=lambda item: (item[1].place is None, item[1].place))
+    ]
+    return {"learners": learners, "empty_places": empty_places, "checkpoint": newest_checkpoint(*statuses.values())}
+
+
+def newest_checkpoint(*statuses: Status) -> dict[str, Any] | None:
+    return max(filter(None, (status.checkpoint for status in statuses)), key=lambda each: each["time"], default=None)
