@@ -95,6 +95,7 @@ class Algorithm(ABC):
 
     optimizer: the optimizer whose `param_groups` hold the learning rate.
     topology: which learners mix their weights at each step; None if the algorithm mixes no weights.
+    topology_name: its name in results and saved states.
     exposed_seconds: exposed communication of the last step: the time that computation did not hide.
     asynchronous: whether learners take steps at their own pace, so that some take more than others.
     """
@@ -102,6 +103,7 @@ class Algorithm(ABC):
     name: str
     asynchronous = False
     topology: Topology | None = None
+    topology_name: str | None = None
     exposed_seconds = 0.0
 
     def __init__(

@@ -33,7 +33,7 @@ from horovod_dpsgd.topology import Topology
 class Decentralized(Adaptable):
     """The base of DPSGD and AD-PSGD.
 
-    exchange: mixes this rank's `part` of the weights with its `counterparts`, as `settings.topology` says.
+    exchange: mixes this rank's `part` of the weights with its `counterparts`, which are the ranks of `topology`.
     replica: the ranks of this learner, if it has several.
     has_updated: whether the last step has applied its update. A learner leaves it out if one of its ranks does.
     Raises ValueError without a topology, and if the learners' topologies differ.
@@ -55,8 +55,8 @@ class Decentralized(Adaptable):
             raise ValueError(f"{self.name} needs a topology")
         self.replica = replica or Replica(optimizer, model, learners)
         self.counterparts = replace(self.replica.counterparts, while_waiting=learners.while_waiting)
-        self.topology_of_learners, self.topology = settings.topology, self.replica.of_ranks(settings.topology)
-        check_agreement(self.topology, learners)
+        self.topology, self.topology_name = settings.topology, settings.topology.name + self.replica.topology_suffix
+        check_agreement(self.topology, self.counterparts.size, learners)
         super().__init__(optimizer, model, learners, settings)
         is_enabled, step = bool(settings.rescale_updates), None if self.asynchronous else lambda: self.step
         whole, may_warn = self.replica.script_optimizer, self.counterparts.rank == self.replica.rank == 0
@@ -65,7 +65,7 @@ class Decentralized(Adaptable):
         is_in_step = not (self.asynchronous or settings.mixing_delay)
         compares = is_in_step and self.rescaler.is_active and self.counterparts.size > self._steps_per_average()
         all_compare = all(learners.permanent.gather(compares))
-        self._sketches = Sketches(self.rescaler, self.counterparts, settings.topology) if all_compare else None
+        self._sketches = Sketches(self.rescaler, self.counterparts, self.topology) if all_compare else None
         self._make_exchange_of_part()
 
     def _make_exchange_of_part(self) -> None:
@@ -88,7 +88,7 @@ class Decentralized(Adaptable):
         """Return the codec for `part` that `settings.compressed` asks for. Arguments: see `ModuloCodec`."""
         if not (ratio := self.settings.compression_ratio):
             return CopyCodec(self.part, bool(self.settings.compressed))
-        groups, topology = self._groups_of(self._origins), topology or self.topology_of_learners
+        groups, topology = self._groups_of(self._origins), topology or self.topology
         is_bounded = self.rescaler.traits.is_like_adam
         return ModuloCodec(self.part, ratio, topology, groups, device, has_bounded_updates=is_bounded)
 
@@ -225,14 +225,14 @@ class Decentralized(Adaptable):
     join = catch_up
 
 
-def check_agreement(topology: Topology, learners: Learners) -> None:
+def check_agreement(topology: Topology, size: int, learners: Learners) -> None:
     """Raise ValueError on all learners unless they mix by the same symmetric, doubly stochastic matrices. Collective.
 
     Otherwise a learner could read the weights of one that does not wait for it, and overwrites them. The matrices of
-    the first steps are compared.
+    the first steps are compared. size: the number of learners, each of which may have several ranks.
     """
-    if topology.size != learners.size:
-        raise ValueError(f"the topology is for {topology.size} learners, but there are {learners.size}")
+    if topology.size != size:
+        raise ValueError(f"the topology is for {topology.size} learners, but there are {size}")
     digest, is_valid = hashlib.sha256(), True  # learners compare digests: all matrices of n learners have n^3 numbers
     for step in range(max(4, topology.period)):
         matrix = topology.matrix(step)

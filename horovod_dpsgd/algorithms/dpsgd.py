@@ -55,13 +55,13 @@ class DPSGD(Decentralized):
             self.outer.restart(self.parameters)
 
     def make_exchange(self) -> gossip.Exchange:
-        settings, topology = self.settings, self.topology_of_learners
+        settings = self.settings
         codec = self.make_codec() if settings.compressed else False
         ahead = settings.ahead and not settings.mix_after_update and self.replica.size == 1
-        return gossip.create(self.counterparts, self.part, topology, codec, ahead, settings.mixing_delay)
+        return gossip.create(self.counterparts, self.part, self.topology, codec, ahead, settings.mixing_delay)
 
     def _exchange_of(self, moments: FlatParameters) -> gossip.Exchange:
-        return gossip.create(self.learners, moments, self.topology, bool(self.settings.compressed))
+        return gossip.create(self.counterparts, moments, self.topology, bool(self.settings.compressed))
 
     def _exchanges(self) -> list[gossip.Exchange]:
         return [self.exchange, self.moments.exchange] if self.moments else [self.exchange]
@@ -86,7 +86,7 @@ class DPSGD(Decentralized):
         are_published: whether a delayed exchange has already published the old weights. Its average is then skipped.
         """
         self._loaded = loaded
-        self.exchange._keeps_weights |= are_published and bool(self.topology.partners(self.step, self.learners.rank))
+        self.exchange._keeps_weights |= are_published and self.exchange._exchanges_at(self.step)
 
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         self.exchange.is_unchanged = False  # the update comes first, and is added to the average

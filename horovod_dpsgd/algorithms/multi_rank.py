@@ -27,32 +27,8 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import process_groups
 from horovod_dpsgd.pytorch.optimizers import parameters_of
-from horovod_dpsgd.topology import Topology
 
 _gradients: dict[object, LearnerGradients] = {}  # all optimizers of a learner share one
-
-
-class Counterparts(Topology):
-    """A topology of learners, expanded to their ranks: a rank's partners have the same local rank in other learners."""
-
-    def __init__(self, inner: Topology, members: list[list[int]]) -> None:
-        if inner.size != len(members):
-            raise ValueError(f"the topology is for {inner.size} learners, but there are {len(members)}")
-        super().__init__(len(members) * len(members[0]), inner.seed)
-        self.name, self.local_steps = f"{inner.name} of {len(members[0])} ranks each", inner.local_steps
-        self._inner, self._members = inner, members
-        self._coordinates = {rank: (j, k) for j, ranks in enumerate(members) for k, rank in enumerate(ranks)}
-
-    @property
-    def period(self) -> int:
-        return self._inner.period
-
-    def exchange(self, step: int) -> int | None:
-        return self._inner.exchange(step)
-
-    def row(self, step: int, rank: int) -> dict[int, float]:
-        learner, local_rank = self._coordinates[rank]
-        return {self._members[other][local_rank]: share for other, share in self._inner.row(step, learner).items()}
 
 
 class Replicated(Replica):
@@ -66,11 +42,10 @@ class Replicated(Replica):
     ) -> None:
         super().__init__(optimizer, model, learners)
         (own,) = (ranks for ranks in members if learners.rank in ranks)
-        self.rank, self.size, self._members = own.index(learners.rank), len(own), members
+        self.rank, self.size, self.topology_suffix = own.index(learners.rank), len(own), f" of {len(own)} ranks each"
         self.counterparts = learners.counterparts([ranks[self.rank] for ranks in members])
         self.updated_by: int | None = None
         self._root: int | None = None
-        self._share: Share | None = None
         permanent = learners.permanent
         self._is_elastic = permanent is not learners  # DDP's group is then the learner, and no rank calls `join()`
         device = parameters_of(optimizer)[0].device
@@ -82,21 +57,16 @@ class Replicated(Replica):
         self.gradients.ranks = replace(self.gradients.ranks, stall_timeout=permanent.stall_timeout)
         self.gradients.add(optimizer, model)
 
-    def of_ranks(self, topology: Topology) -> Topology:
-        return Counterparts(topology, self._members)
-
     def own_part(self, parameters: FlatParameters) -> tuple[FlatParameters, list[Tensor]]:
         self._parameters, self._share = parameters, Share(parameters, self.gradients.group, self.gradients.wait)
         self.state_key = self._share.name
         return self._share.parameters, self._share.origins
 
     def read(self) -> None:
-        if self._share:
-            self._share.read()
+        self._share.read()
 
     def write_back(self) -> None:
-        if self._share:
-            self._share.write_back()
+        self._share.write_back()
 
     def bytes_sent(self, has_exchanged: bool, between_nodes: bool) -> int:
         """A ring all-reduce of the gradients, and half that for the weights."""
@@ -133,7 +103,7 @@ class Replicated(Replica):
         return update and not status.skips_update
 
     def after_update(self, rescaler: Any) -> None:
-        if self._share and self._root is not None:
+        if self._root is not None:
             self._share.broadcast(self._parameters.parameters, self._root)
             rescaler.load_state_dict(self.gradients.ranks.broadcast(rescaler.state_dict(), self._root))
             self.updated_by = self._root

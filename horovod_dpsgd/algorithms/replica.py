@@ -23,7 +23,6 @@ from torch.nn.parallel import DistributedDataParallel
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.pytorch import ddp
-from horovod_dpsgd.topology import Topology
 
 State = dict[str, Any]
 
@@ -34,20 +33,18 @@ class Replica:
     optimizer, model, learners: the arguments for the algorithm. script_optimizer: the one that the script has wrapped.
     counterparts: the ranks with which this one exchanges its part. rank, size: among those that exchange together.
     state_key: the entry of a state dict for the state of this rank's exchange, if that fits no other rank.
+    topology_suffix: what results and saved states add to the name of the topology.
     """
 
     rank, size, is_sharded = 0, 1, False
     state_key: str | None = None
+    topology_suffix = ""
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners) -> None:
         self.optimizer = self.script_optimizer = optimizer
         self.model, self.learners, self.counterparts = model, learners, learners
 
     # The weights
-
-    def of_ranks(self, topology: Topology) -> Topology:
-        """Return the topology among `learners` that one among `counterparts` amounts to."""
-        return topology
 
     def own_part(self, parameters: FlatParameters) -> tuple[FlatParameters, list[Tensor]]:
         """Return what this rank exchanges, and for each of these tensors the parameter that it is a part of."""

@@ -105,7 +105,7 @@ class StateSync:
         self.is_reached = False
         self.saved_weights = SavedWeights(algorithm)
         learners, topology = algorithm.learners, algorithm.topology
-        mixing = f"{topology.name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
+        mixing = f"{algorithm.topology_name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
         self.progress = Progress(learners.size)
         self._is_elastic = learners.permanent is not learners  # there any learner resumes from the state of any other
         self._loaded = Loaded(f"learner {learners.permanent.rank} of {learners.size}, topology {mixing}")

@@ -310,6 +310,7 @@ def resumed():
     mixing = {"compression": 4, "local_steps": 2, "mixing_delay": 1}
     train(model := Network(), optimizer := wrap(model, **mixing), range(3))
     state = optimizer.state_dict()
+    assert state["decentralized"]["saved_by"].endswith(f"topology matching of {K} ranks each, seed 0")  # as released
     train(model, optimizer, range(3, 7))
     optimizer.close()
     optimizer = wrap(again := Network(), **mixing)

@@ -54,7 +54,7 @@ class ErasedAverageCheck(StepObserver):
         algorithm = self._algorithm
         exchange, every = algorithm.topology.exchange(algorithm.step), EVERY[algorithm.parameters.device.type == "cpu"]
         if exchange is not None and (self._seen or exchange % every == every - 1) and self._suspects.any():
-            has_partners = algorithm.topology.partners(algorithm.step, algorithm.learners.rank)
+            has_partners = algorithm.topology.partners(algorithm.step, algorithm.counterparts.rank)
             self._unmixed = self._sample.read() if has_partners else None
 
     def before_update(self) -> None:
