@@ -38,7 +38,7 @@ class ADPSGD(Decentralized):
     exchange: PairAveraging | ElasticPairs
 
     def make_exchange(self) -> PairAveraging | ElasticPairs:
-        learners, topology, is_auto = self.counterparts, self.topology_of_learners, self.settings.compressed == "auto"
+        learners, topology, is_auto = self.counterparts, self.topology, self.settings.compressed == "auto"
         is_elastic = isinstance(learners, ElasticLearners)  # under MPI the weights that are coded are in host memory
         # Whatever the topology, a learner has one partner in a step
         make_codec = partial(self.make_codec, Matching(2), None if is_elastic else torch.device("cpu"))
@@ -57,7 +57,7 @@ class ADPSGD(Decentralized):
         return self.exchange.skipped
 
     def begin_step(self) -> None:
-        rank, step, topology = self.counterparts.rank, self.exchange.step, self.topology_of_learners
+        rank, step, topology = self.counterparts.rank, self.exchange.step, self.topology
         restrict(topology, self.counterparts.training())
         partner = topology.partner(step, rank)
         round_ = step // topology.period  # every pair averages at most once in a round
@@ -90,7 +90,7 @@ class ADPSGD(Decentralized):
 
         With several possible partners this is the expected value, since each draws its own partner.
         """
-        partners = self.topology_of_learners.partners(step, self.counterparts.rank)
+        partners = self.topology.partners(step, self.counterparts.rank)
         distant = len(self.counterparts.on_other_nodes(partners))
         near = 0 if between_nodes else len(partners) - distant
         return (self.parameters.nbytes * near + self.exchange.coding.nbytes * distant) // max(1, len(partners))

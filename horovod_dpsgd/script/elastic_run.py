@@ -434,7 +434,7 @@ def _layout(algorithm: Decentralized) -> dict[str, Any]:
         "number of ranks": ranks_per_learner(),
         "model": zlib.crc32(repr(model).encode()),
         "memory format": zlib.crc32(repr(algorithm.parameters.strides).encode()),  # messages are in the order of memory
-        "topology": f"{topology.name} with seed {topology.seed}",
+        "topology": f"{algorithm.topology_name} with seed {topology.seed}",
     }
     for key, value in options.items():
         layout[f"option {key}"] = [float(value(step)) for step in range(4)] if callable(value) else value

@@ -162,10 +162,10 @@ class SkipDetector:
 
     def is_ahead(self) -> bool:
         """Return whether a presumed skip was wrong: another script has continued without taking the next step."""
-        if not (self._presumed and (topology := self._algorithm.topology)):
+        if not (self._presumed and isinstance(self._algorithm, DPSGD)):
             return False
         # Weights must not be sent for a step that the others never reach. Usually the last exchange rules that out
-        step, rank = self._algorithm.step, self._learners.rank
+        topology, step, rank = self._algorithm.topology, self._algorithm.step, self._algorithm.counterparts.rank
         if topology.partners(step, rank) and not topology.partners(step - 1, rank) and self.was_ahead():
             return True
         return False in self.reports.answers(self._question(self.reports.steps), is_fresh=True).values()

@@ -41,7 +41,7 @@ def result_of(
         "task": recipe.task,
         "model": recipe.model,
         "algo": recipe.algo,
-        "topology": algorithm.topology.name if algorithm.topology else None,
+        "topology": algorithm.topology_name,
         "optimizer": recipe.optimizer,
         "learners": learners.size,
         "global_batch": recipe.batch_size,
