@@ -50,7 +50,6 @@ class DPSGD(Decentralized):
         super().__init__(optimizer, model, learners, settings, replica)
         self.moments = MixedMoments(optimizer, self._exchange_of) if settings.mix_moments else None
         self.outer = OuterUpdate(settings.outer) if settings.outer else None
-        self._loaded: list[torch.Tensor] = []
         if self.outer:
             self.outer.restart(self.parameters)
 
@@ -66,15 +65,49 @@ class DPSGD(Decentralized):
     def _exchanges(self) -> list[gossip.Exchange]:
         return [self.exchange, self.moments.exchange] if self.moments else [self.exchange]
 
+    # A step
+
     def begin_step(self) -> None:
         if not self.settings.mix_after_update:
             self._publish()  # w_j(t)
+
+    def end_step(self, update: bool = True) -> None:
+        update = self.has_updated = self.replica.agree_on_update(update)
+        if update:
+            self.clip_gradients()
+        if self.settings.mix_after_update:
+            self._update(update)  # w_j(t) - alpha grad L_j(w_j(t))
+            self._publish()
+            self._mix()  # sum_k T_t[j,k] (w_k(t) - alpha grad L_k(w_k(t)))
+        else:
+            self._mix()  # sum_k T_t[j,k] w_k(t)
+            self._update(update)  # - alpha grad L_j(w_j(t))
+        if self.outer and self.topology.exchange(self.step) is not None:
+            self.outer.step()
+        self.step += 1
+        self.compare_gradients()
+        if self.exchange.ahead:
+            self.exchange.publish()  # w_j(t+1)
 
     def _publish(self) -> None:
         self.replica.read()
         self.exchange.publish()
         if self.moments:
             self.moments.publish()
+
+    def _mix(self) -> None:
+        if self.moments:
+            self.moments.mix()
+        self.replica.read()
+        if self.exchange.mix():
+            self.replica.write_back()
+        self.exposed_seconds = sum(exchange.exposed_seconds for exchange in self._exchanges())
+
+    def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
+        own = sum(exchange.bytes_sent(step, between_nodes) for exchange in self._exchanges())
+        return own + self.replica.bytes_sent(self.exchange.is_due(step), between_nodes)
+
+    # What a script may do to a step
 
     def keep_restored_weights(self) -> bool:
         self.replica.read()
@@ -85,60 +118,30 @@ class DPSGD(Decentralized):
 
         are_published: whether a delayed exchange has already published the old weights. Its average is then skipped.
         """
-        self._loaded = loaded
-        self.exchange._keeps_weights |= are_published and self.exchange._exchanges_at(self.step)
+        if self.outer:
+            self.outer.loaded = loaded
+        self.exchange.keeps_weights |= are_published and self.exchange.is_due(self.step)
 
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         self.exchange.is_unchanged = False  # the update comes first, and is added to the average
         return super().closure(closure)
-
-    def end_step(self, update: bool = True) -> None:
-        update = self.has_updated = self.replica.agree_on_update(update)
-        if update:
-            self.clip_gradients()
-        if self.settings.mix_after_update:
-            self._update(update)
-            self._publish()
-            self._mix()
-        else:  # w_j(t+1) = sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))
-            self._mix()
-            self._update(update)
-        if self.outer and self.topology.exchange(self.step) is not None:
-            self.outer.step(self._loaded)
-        self._loaded = []
-        self.step += 1
-        self.compare_gradients()
-        if self.exchange.ahead:
-            self.exchange.publish()
 
     def postpone_average(self, update: bool) -> None:
         """Finish an `end_step` whose wait for the partners was aborted. The next one takes this step's average."""
         self.exchange.postpone()
         self._update(update and not self.settings.mix_after_update)
 
-    def _mix(self) -> None:
-        if self.moments:
-            self.moments.mix()
-        self.replica.read()
-        is_due = self.exchange._exchanges_at(self.step)
-        self.exchange.mix()
-        if is_due:
-            self.replica.write_back()
-        self.exposed_seconds = sum(exchange.exposed_seconds for exchange in self._exchanges())
-
-    def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
-        own = sum(exchange.bytes_sent(step, between_nodes) for exchange in self._exchanges())
-        return own + self.replica.bytes_sent(self.exchange._exchanges_at(step), between_nodes)
-
-    def _settle_exchanges(self) -> None:
-        for exchange in self._exchanges():
-            exchange.settle()
-
     def take_new_parameters(self) -> bool:
         keeps_weights = super().take_new_parameters()
         if self.outer:
             self.outer.set_parameters(self.parameters)
         return keeps_weights
+
+    # Saving and resuming
+
+    def _settle_exchanges(self) -> None:
+        for exchange in self._exchanges():
+            exchange.settle()
 
     def _restart_exchanges(self) -> None:
         for exchange in self._exchanges():

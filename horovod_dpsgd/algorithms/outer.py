@@ -10,7 +10,6 @@ eta = 1 and mu = 0 the outer optimizer changes nothing.
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Any
 
 import torch
@@ -22,17 +21,20 @@ from horovod_dpsgd.pytorch.state import own_names
 
 
 class OuterUpdate:
-    """The outer optimizer of one learner. Its state is twice the size of the model."""
+    """The outer optimizer of one learner. Its state is twice the size of the model.
+
+    loaded: weights that the script has replaced in this round. They start again from where they are.
+    """
 
     def __init__(self, outer: Outer) -> None:
         self.outer = outer
-        self._starts: list[Tensor] = []  # x_j, one tensor for each parameter
+        self.loaded: list[Tensor] = []
 
     @torch.no_grad()
     def restart(self, parameters: FlatParameters) -> None:
         """Begin the first round with the current weights, and without momentum."""
         self._weights, self._names = parameters.parameters, parameters.names
-        self._starts = [p.detach().clone() for p in self._weights]
+        self._starts = [p.detach().clone() for p in self._weights]  # x_j
         self._optimizer = torch.optim.SGD(
             self._starts, self.outer.lr, self.outer.momentum, nesterov=self.outer.momentum > 0
         )
@@ -48,12 +50,9 @@ class OuterUpdate:
         self._optimizer.state.update({start: state[start] for start in self._starts if start in state})
 
     @torch.no_grad()
-    def step(self, loaded: Collection[Tensor] = ()) -> None:
-        """Apply the outer update at the end of a round, when the weights are mixed.
-
-        loaded: weights that the script has replaced in this round. They start again from where they are.
-        """
-        replaced = set(map(id, loaded))
+    def step(self) -> None:
+        """Apply the outer update at the end of a round, when the weights are mixed."""
+        replaced, self.loaded = set(map(id, self.loaded)), []
         for start, weights in zip(self._starts, self._weights, strict=True):
             if id(weights) in replaced:
                 start.copy_(weights)

@@ -46,7 +46,7 @@ class AllReduceExchange(Exchange):
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         """Return the bytes of a ring all-reduce of the weights."""
-        nbytes = self._sent.nbytes if self._exchanges_at(step) else 0
+        nbytes = self._sent.nbytes if self.is_due(step) else 0
         return self.learners.ring_all_reduce_bytes(nbytes, between_nodes)
 
     def _buffer(self, step: int) -> Tensor:

@@ -54,7 +54,7 @@ class ElasticExchange(PartnerExchange):
             self._whole: dict[int, Tensor] = {}  # the messages that `_received` are parts of
             self._stragglers = StragglerCheck(self._network, self.topology.local_steps)
 
-    def _exchanges_at(self, step: int) -> bool:
+    def is_due(self, step: int) -> bool:
         return self.topology.exchange(step) is not None  # also without a partner: others may take this one for theirs
 
     def _buffer(self, step: int) -> Tensor:

@@ -49,6 +49,7 @@ class Exchange(ABC):
     ahead: nothing changes the weights between `publish` and `mix`, as in the training loop.
     delay: the steps between publishing and mixing. Exchanges must be more than this many steps apart.
     is_unchanged: whether the weights are known to be the published ones, which spares `mix` a comparison.
+    keeps_weights: whether the next exchange leaves this learner's weights as they are.
     exposed_seconds: exposed communication of the last step: time spent copying, waiting and mixing.
     """
 
@@ -86,10 +87,14 @@ class Exchange(ABC):
         """Start or restart at `step` with the model's current weights. Collective. Call `settle` before."""
         self.step = step
         self.exposed_seconds = self._publishing_seconds = 0.0
-        self._keeps_weights = self.is_unchanged = False
+        self.keeps_weights = self.is_unchanged = False
         self._copied_at: int | None = None  # the step for which the weights were copied last
         self._published = step - 1  # the last step whose weights others can read
         self._due = step - 1  # the step that mixes the weights that were published last
+
+    def is_due(self, step: int) -> bool:
+        """Return whether this learner and others mix each other's weights at `step`."""
+        return self.topology.exchange(step) is not None
 
     def publish(self, message: Tensor | None = None) -> None:
         """Let others read the current weights, if an exchange is due. Only the first call in a step has an effect.
@@ -100,7 +105,7 @@ class Exchange(ABC):
             return
         start = time.perf_counter()
         due = range(max(self.step, self._due + 1), self.step + self.delay + 1)
-        if (next_due := next(filter(self._exchanges_at, due), None)) is not None:
+        if (next_due := next(filter(self.is_due, due), None)) is not None:
             self._due, self._copied_at = next_due, self.step if message is None else None
             self._own = self._copy_out(message)
             self._start()
@@ -127,27 +132,28 @@ class Exchange(ABC):
         self.is_unchanged = self._equals_published()
         if not self.is_unchanged:
             are_near = map(_is_near, self.parameters.parameters, self.parameters.views(self._own))
-            self._keeps_weights = not (torch.stack([*are_near]).all() if self._gpu else all(are_near))
+            self.keeps_weights = not (torch.stack([*are_near]).all() if self._gpu else all(are_near))
         self._publishing_seconds += time.perf_counter() - start
-        return self._keeps_weights
+        return self.keeps_weights
 
-    def mix(self) -> None:
-        """Wait for the others' weights, if this step mixes some, then mix them into the model's, in place."""
+    def mix(self) -> bool:
+        """Wait for the others' weights, and mix them into the model's, in place. Returns whether that was due."""
         self.is_unchanged |= self.ahead or self._published != self.step
         self.publish()
         start = time.perf_counter()
-        if self._exchanges_at(self.step):
+        if is_due := self.is_due(self.step):
             self._wait_for_others()
-            if not self._keeps_weights:
+            if not self.keeps_weights:
                 self._mix_arrived()
-            self._keeps_weights = False
+            self.keeps_weights = False
         self.step += 1
         self.is_unchanged = False
         self._end()
         for later in range(self.codec.observed_updates):
-            if self._exchanges_at(due := self.step + later + self.delay):
+            if self.is_due(due := self.step + later + self.delay):
                 self.codec.observe(self._number(due), later + 1, self.parameters.parameters)
         self.exposed_seconds = self._publishing_seconds + time.perf_counter() - start
+        return is_due
 
     def _equals_published(self) -> bool:
         return (self._gpu or self.parameters).equal(self._own)
@@ -239,10 +245,6 @@ class Exchange(ABC):
     def _allocate(self) -> None:
         """Allocate buffers, and what connects the learners. Collective."""
         return None
-
-    def _exchanges_at(self, step: int) -> bool:
-        """Return whether this learner and others mix each other's weights at `step`."""
-        return self.topology.exchange(step) is not None
 
     @abstractmethod
     def _buffer(self, step: int) -> Tensor:

@@ -50,7 +50,7 @@ class PartnerExchange(Exchange):
         counted = self.learners.on_other_nodes(partners) if between_nodes else partners
         return len(counted) * self.codec.nbytes
 
-    def _exchanges_at(self, step: int) -> bool:
+    def is_due(self, step: int) -> bool:
         return bool(self.topology.partners(step, self.learners.rank))
 
     @property
