@@ -90,8 +90,8 @@ class FlatParameters:
 
     def equal(self, flat: Tensor) -> bool:
         """Return whether `flat` [numel] holds the parameters, rounded to its dtype."""
-        pairs = zip(self.parameters, self.views(flat), strict=True)
-        return all(_equal(p.detach().to(flat), view) for p, view in pairs)
+        places = zip(self.parameters, self._view_strides, self.offsets, strict=True)
+        return all(_equal(p, flat, strides, offset) for p, strides, offset in places)
 
     def scatter(self, flat: Tensor) -> None:
         """Copy `flat` [numel] to the parameters, in place."""
@@ -121,11 +121,14 @@ def copy_by_dtype(destinations: list[Tensor], sources: list[Tensor]) -> None:
         torch._foreach_copy_(list(compress(destinations, chosen)), list(compress(sources, chosen)))
 
 
-def _equal(p: Tensor, view: Tensor) -> bool:
-    """Compare a tensor with a view of a flat buffer, of the same shape and dtype."""
-    if type(p) is not Tensor or not p.is_cpu or p.stride() != view.stride():
-        return torch.equal(p, view)
-    return bool(_memcmp(p.data_ptr(), view.data_ptr(), view.nbytes) == 0)
+def _equal(p: Tensor, flat: Tensor, strides: tuple[int, ...], offset: int) -> bool:
+    """Compare a parameter with its place in a flat buffer. Usually that needs no view, which would take longer."""
+    if p.dtype != flat.dtype or not (p.is_cpu and flat.is_cpu):
+        p = p.detach().to(flat)
+    is_plain = type(p) in (Tensor, nn.Parameter) and p.is_cpu
+    if is_plain and p.stride() == strides and offset + p.numel() <= flat.numel():
+        return bool(_memcmp(p.data_ptr(), flat.data_ptr() + offset * flat.itemsize, p.nbytes) == 0)
+    return torch.equal(p.detach(), flat.as_strided(p.shape, strides, flat.storage_offset() + offset))
 
 
 def scratch_elements(nbytes: int, dtype: torch.dtype) -> int:

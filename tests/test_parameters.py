@@ -62,6 +62,16 @@ def test_gather_then_views_gives_the_parameters_back(model):
         assert torch.equal(view, p)
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_change_of_any_parameter_s_last_number_is_seen(dtype):
+    parameters = FlatParameters(Odd())
+    flat = torch.zeros(2, parameters.numel, dtype=dtype)[1]
+    for p in (p for p in parameters.parameters if p.numel()):
+        assert parameters.equal(parameters.gather(out=flat))
+        p.data[(-1,) * p.dim()] += 1
+        assert not parameters.equal(flat)
+
+
 @pytest.mark.parametrize("model", [small_model(), Odd(), Odd(torch.float64)])
 def test_layout_is_aligned_and_as_small_as_alignment_allows(model):
     parameters = FlatParameters(model)

@@ -59,14 +59,14 @@ class PartnerExchange(Exchange):
 
     def _write_rate(self, message: Tensor) -> None:
         if self.observer is not None:
-            _rate_in(message).fill_(self.observer.rate)
+            _rate_in(message).value = self.observer.rate
 
     def _observe(self, messages: dict[int, Tensor]) -> None:
         """Show the observer the partners' weights, and the learning rates in their messages."""
         if self.observer is not None and self.learners.rank == 0:
             for k, partner_weights in self._partner_weights.items():
                 self.observer.weights(self._own, k, partner_weights)
-                self.observer.rates(k, _rate_in(messages[k]).item())
+                self.observer.rates(k, _rate_in(messages[k]).value)
 
     def _arrived(self) -> Iterable[tuple[Tensor, Tensor]]:
         return ((self._own, weights) for weights in self._partner_weights.values())
@@ -103,5 +103,6 @@ def _halve_if_finite(out: list[Tensor], ones: list[Tensor], others: list[Tensor]
     return True
 
 
-def _rate_in(message: Tensor) -> Tensor:
-    return message.view(torch.float64)[-1]
+def _rate_in(message: Tensor) -> ctypes.c_double:
+    """Return the last 8 bytes of a message in host memory. Indexing the tensor would add 0.1 ms to a step."""
+    return ctypes.c_double.from_address(message.data_ptr() + message.nbytes - 8)

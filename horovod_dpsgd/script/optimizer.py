@@ -159,7 +159,8 @@ class DecentralizedOptimizer(Wrapper):
         """
         if callable(closure):
             return self._step_with_closure(closure, *args, **kwargs)
-        args = args if closure is None and not args else (closure, *args)
+        if closure is not None or args:  # the wrapped optimizer's first argument may be something else
+            args = (closure, *args)
         if not getattr(self, "state", None) and is_called_by_dcp():  # which only lets the optimizer make its state
             return self.optimizer.step()
         with self._inside("step()"):
