@@ -16,7 +16,7 @@ from horovod_dpsgd.algorithms.masters import SEARCH_STEPS, Masters, is_narrow
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
-from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
+from horovod_dpsgd.pytorch.tensors import is_wrapper
 
 
 class Adaptable(Algorithm):
@@ -70,9 +70,6 @@ class Adaptable(Algorithm):
 
     def _open_exchange(self) -> None:
         """Make what depends on `parameters`. Collective."""
-
-    def _common(self, named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
-        return dict(unwrapped(super()._common(named).items()))
 
     def _trained(self) -> list[torch.Tensor]:
         """Return the parameters that the optimizer updates. A script may freeze them between backward and `step()`."""

@@ -26,6 +26,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch.tensors import unwrapped
 from horovod_dpsgd.topology import Topology, lazy
 
 
@@ -122,9 +123,9 @@ class Algorithm(ABC):
         return self._common(self.model.named_parameters()) | self.parameters.named()
 
     def _common(self, named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
-        """Return these tensors of the model, except those that DDP is told to ignore, which stay local."""
+        """Return these tensors of the model, `unwrapped`, except those that DDP is told to ignore, which stay local."""
         own = ddp.ignored(self.model)
-        return {name: t for name, t in named if id(t) not in own}
+        return dict(unwrapped((name, t) for name, t in named if id(t) not in own))
 
     def broadcast_weights(self) -> None:
         """Broadcast rank 0's weights and buffers to all learners. Collective.

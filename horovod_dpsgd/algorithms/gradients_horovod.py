@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.algorithms.gradients import Gradients
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.gossip.buckets import grouped
 from horovod_dpsgd.system.processes import at_orderly_exit
 
 BUCKET_BYTES = 25 * 2**20  # the default of PyTorch's DistributedDataParallel
@@ -76,16 +77,7 @@ def buckets(parameters: Sequence[Tensor], nbytes: int = BUCKET_BYTES) -> list[li
     time. This changes the rounding of sums, so two runs with the same seed drift apart. Fixed buckets make runs
     repeatable, and still overlap with the backward pass.
     """
-    groups: list[list[Tensor]] = []
-    free = 0
-    for p in reversed(parameters):
-        size = p.numel() * p.element_size()
-        if size > free or not groups:
-            groups.append([])
-            free = nbytes
-        groups[-1].append(p)
-        free -= size
-    return groups
+    return grouped(parameters[::-1], [p.nbytes for p in parameters[::-1]], nbytes)
 
 
 def check_built_for(device: torch.device) -> None:

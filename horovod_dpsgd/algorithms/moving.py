@@ -40,6 +40,13 @@ class Followers:
         near = (p.to(buffer) for p in self._weights[tuple(buffer.shape)])
         return any(bool((buffer - p).norm() < p.norm()) for p in near)
 
+    def to_average(self, tensors: Sequence[Tensor], learners: Learners) -> list[Tensor]:
+        """Return the tensors that differ between learners, except `buffers` that follow no weight. Collective."""
+        masks = {id(b) for b in self.buffers if not self.follows(b)}
+        gathered = learners.gather([(fingerprint(t), id(t) in masks) for t in tensors])
+        pairs = zip(tensors, zip(*gathered, strict=True), strict=True)
+        return [t for t, everyone in pairs if len(set(everyone)) > 1 and not any(is_mask for _, is_mask in everyone)]
+
 
 def moving_averages(
     model: nn.Module, others: Sequence[nn.Module], trained: Iterable[Tensor], learners: Learners
@@ -51,10 +58,7 @@ def moving_averages(
     known = {id(p) for p in trained}
     frozen = [p for p in model.parameters() if id(p) not in known and p.is_floating_point() and not is_wrapper(p)]
     followers = Followers(model, [model, *others])
-    fingerprints = [(fingerprint(p), True) for p in frozen]
-    fingerprints += [(fingerprint(b), followers.follows(b)) for b in followers.buffers]
-    pairs = zip([*frozen, *followers.buffers], zip(*learners.gather(fingerprints), strict=True), strict=True)
-    return [t for t, everyone in pairs if len(set(everyone)) > 1 and all(follows for _, follows in everyone)]
+    return followers.to_average([*frozen, *followers.buffers], learners)
 
 
 def fingerprint(tensor: Tensor) -> int:

@@ -7,28 +7,27 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.gossip.blocks import cut
 from horovod_dpsgd.parameters import copy_by_dtype
 
 
 def in_buckets(tensors: Sequence[Tensor], limit: int, dtype: torch.dtype, device: torch.device) -> Iterator[Tensor]:
     """Yield copies of the tensors' elements, at most `limit` at a time, and write back what the caller leaves there."""
-    buckets: list[list[Tensor]] = []
-    free = -1
     # `data`, because a write that autograd counts would look like clipping to `script.passes`
-    for piece in (piece for t in tensors for piece in _pieces(t.data, limit)):
-        if piece.numel() > free:
-            buckets.append([])
-            free = limit
-        buckets[-1].append(piece)
-        free -= piece.numel()
+    all_pieces = [piece for t in tensors for piece in _pieces(t.data, limit)]
     scratch = torch.empty(min(limit, sum(t.numel() for t in tensors)), dtype=dtype, device=device)
-    for pieces in buckets:
+    for pieces in grouped(all_pieces, [piece.numel() for piece in all_pieces], limit):
         sizes = [piece.numel() for piece in pieces]
         flat = scratch[: sum(sizes)]
         views = [part.view(piece.shape) for part, piece in zip(flat.split(sizes), pieces, strict=True)]
         torch._foreach_copy_(views, pieces)
         yield flat
         copy_by_dtype(pieces, views)
+
+
+def grouped(tensors: Sequence[Tensor], sizes: list[int], limit: int) -> list[list[Tensor]]:
+    """Return consecutive tensors in groups whose sizes add up to at most `limit`. A larger tensor is alone."""
+    return [[tensors[index] for index, _, _ in block] for block in cut(sizes, limit, uncut=[True] * len(sizes))]
 
 
 def _pieces(tensor: Tensor, limit: int) -> list[Tensor]:

@@ -14,6 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from horovod_dpsgd.pytorch.optimizers import parameters_of
+
 WRAPPERS = ("_orig_mod", "module", "_checkpoint_wrapped_module")  # in the names of tensors
 
 
@@ -49,7 +51,7 @@ def own_names(saved: Iterable[str], own: Iterable[str]) -> dict[str, str]:
 def by_number(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> dict[int, Tensor]:
     """Return the optimizer's parameters, by the numbers that they have in a state dict."""
     numbers = (number for group in state.get("param_groups", ()) for number in group["params"])
-    return dict(zip(numbers, (p for group in optimizer.param_groups for p in group["params"]), strict=False))
+    return dict(zip(numbers, parameters_of(optimizer), strict=False))
 
 
 def load_unrounded(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from horovod_dpsgd.algorithms.averaging import restored
+from horovod_dpsgd.pytorch.optimizers import parameters_of
 
 
 def is_training(optimizer: Any) -> bool | None:
@@ -32,7 +33,7 @@ def evaluating(optimizer: Any) -> Iterator[None]:
     if was_training is None:
         yield
         return
-    with restored(p for group in optimizer.param_groups for p in group["params"]):
+    with restored(parameters_of(optimizer)):
         optimizer.eval()
         try:
             yield

@@ -53,13 +53,8 @@ def start_from_mean(model: nn.Module, learners: Learners) -> bool:
     if len(set(map(len, unchanged))) > 1:
         return False  # their models differ, which is an error later
     kept = [t for t, everywhere in zip(tensors, map(all, zip(*unchanged, strict=True)), strict=True) if everywhere]
-    followers = Followers(model, [model])
-    masks = {id(b) for b in followers.buffers if not followers.follows(b)}  # or something else that has no mean
-    everyone = zip(*learners.gather([(checksum([t]), id(t) in masks) for t in kept]), strict=True)
     # Frozen ones may differ too, if they have been trained; those that are equal stay so to the bit
-    differ = [
-        t for t, pairs in zip(kept, everyone, strict=True) if len(set(pairs)) > 1 and not any(mask for _, mask in pairs)
-    ]
+    differ = Followers(model, [model]).to_average(kept, learners)
     statistics = {id(b) for b in running_statistics(model)}
     averaging.average_([t for t in differ if id(t) not in statistics], learners)
     averaging.average_([t for t in differ if id(t) in statistics], learners, torch.float64)
