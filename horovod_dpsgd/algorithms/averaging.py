@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.gossip.buckets import in_buckets
-from horovod_dpsgd.job.groups import Group, nccl
+from horovod_dpsgd.job.groups import nccl
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import difference, running_statistics, scratch_elements
 from horovod_dpsgd.pytorch import ddp
@@ -76,19 +76,14 @@ def average_(tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype =
     wide = functools.reduce(torch.promote_types, (t.dtype for t in tensors), dtype)
     what = f"a mean of {sum(t.numel() for t in tensors)} numbers in {len(tensors)} tensors"
     if gpus := nccl.borrow(learners, what):
-        _average_on_gpus(tensors, learners, gpus, wide)
-        return
-    mean = learners.flat_mean(tensors, wide)
-    for t, part in zip(tensors, mean.split([t.numel() for t in tensors]), strict=True):
-        t.copy_(part.view(t.shape))
-
-
-def _average_on_gpus(tensors: Sequence[Tensor], learners: Learners, gpus: Group, dtype: torch.dtype) -> None:
-    """Average by NCCL, in buckets that are small next to the tensors."""
-    limit = scratch_elements(sum(t.nbytes for t in tensors) // 2, dtype)  # a saved copy is held, too
-    for total in in_buckets(tensors, limit, dtype, gpus.device):
-        learners.wait_until(gpus.all_reduce(total), "a mean")
-        total.div_(learners.size)
+        limit = scratch_elements(sum(t.nbytes for t in tensors) // 2, wide)  # a saved copy is held, too
+        for total in in_buckets(tensors, limit, wide, gpus.device):
+            learners.wait_until(gpus.all_reduce(total), "a mean")
+            total.div_(learners.size)
+    else:
+        mean = learners.flat_mean(tensors, wide)
+        for t, part in zip(tensors, mean.split([t.numel() for t in tensors]), strict=True):
+            t.copy_(part.view(t.shape))
 
 
 def consensus_distance(algorithm: Algorithm, is_sharded: bool = False) -> float:

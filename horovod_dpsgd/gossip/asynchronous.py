@@ -23,7 +23,6 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.codec import CopyCodec
 from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.exchange import looks_finite, mix_into
 from horovod_dpsgd.gossip.messages import IDLE, MOVING, Job, MPIMessages, completion
@@ -33,7 +32,6 @@ from horovod_dpsgd.gossip.window import Window
 from horovod_dpsgd.job.groups.mpi import all_done
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, difference
-from horovod_dpsgd.topology import Matching
 
 AVERAGES = 0  # the counter: how many averages have changed x_j; written under its lock
 HEADER, PAYLOAD = 1, 2  # message tags
@@ -46,14 +44,11 @@ class PairAveraging(PairProtocol[int]):
         gradient was taken, and the update. The step's own average counts; under DPSGD it would be 1 for all steps.
     exposed_seconds: exposed communication of the last step: waiting for locks, and averaging.
     ahead: only the block of `mixed` changes w_j. If False, changes to w_j since the last step are added to x_j.
-    coding: of the messages between nodes. By default they are exact copies.
+    coding: of the messages between nodes.
     """
 
-    def __init__(
-        self, learners: Learners, parameters: FlatParameters, ahead: bool = False, coding: PairCoding | None = None
-    ) -> None:
-        exact = partial(CopyCodec, parameters)
-        super().__init__(parameters, coding or PairCoding(parameters, exact, False, Matching(learners.size), 0))
+    def __init__(self, learners: Learners, parameters: FlatParameters, ahead: bool, coding: PairCoding) -> None:
+        super().__init__(parameters, coding)
         self.learners = learners
         self.window = Window(learners, lambda _: [parameters.numel], parameters.dtype)
         self.shared = self.window.areas[0].zero_()  # copies skip the padding

@@ -40,20 +40,15 @@ def create(
     Raises ValueError for `hierarchical` on a GPU, for `compressed` with a topology that sums weights on the way, and
     for a delay that is not below the topology's local steps.
     """
-    check_fit(topology, compressed, delay)
+    if delay >= topology.local_steps:
+        raise ValueError(f"mixing_delay {delay} must be below local_steps, which are {topology.local_steps}")
+    if compressed and topology.summed:
+        raise ValueError(f"topology {topology.name} exchanges no compressed weights: choose one with few partners")
     kind = _kind(learners, parameters, topology, compressed)
     try:
         return kind(learners, parameters, topology, compressed, ahead, delay)
     except NoSharedMemory:  # the next one can do without, and logs that
         return HostMemoryExchange(learners, parameters, topology, compressed, ahead, delay)
-
-
-def check_fit(topology: Topology, compressed: bool | Codec, delay: int) -> None:
-    """Raise ValueError if the topology does not allow this compression or delay."""
-    if delay >= topology.local_steps:
-        raise ValueError(f"mixing_delay {delay} must be below local_steps, which are {topology.local_steps}")
-    if compressed and topology.summed:
-        raise ValueError(f"topology {topology.name} exchanges no compressed weights: choose one with few partners")
 
 
 def _kind(

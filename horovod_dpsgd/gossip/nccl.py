@@ -29,7 +29,7 @@ class NcclExchange(PartnerExchange):
         self._rate = torch.zeros(HEADER_BYTES, dtype=torch.uint8, device="cpu")
         self._rate_swap: Pending | None = None
         peers = self._peers()
-        self._gpus = NcclGroup.of(cast(TorchGroup, self.learners.group), self.parameters.device, len(peers))
+        self._gpus = NcclGroup(cast(TorchGroup, self.learners.group), self.parameters.device, len(peers))
         self._sent = torch.zeros(self.codec.numel, dtype=self.codec.dtype, device=self._gpus.device)
         self._inboxes: list[Tensor] = []
         # NCCL connects two GPUs at their first message, and blocks the host until both are ready. PyTorch wants all

@@ -26,8 +26,7 @@ class Observer(Protocol):
     rate: this learner's learning rate, which partners can read.
     """
 
-    @property
-    def rate(self) -> float: ...
+    rate: float
 
     def weights(self, weights: Tensor, partner: int, partner_weights: Tensor) -> None: ...
 

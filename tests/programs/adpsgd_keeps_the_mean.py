@@ -19,6 +19,8 @@ from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms.adpsgd import ADPSGD, initiates
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.gossip import PairAveraging
+from horovod_dpsgd.gossip.codec import CopyCodec
+from horovod_dpsgd.gossip.pair_coding import PairCoding
 from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
@@ -40,7 +42,8 @@ def check(learners: Learners) -> None:
     )
     parameters = FlatParameters(net)
     graph = topology.create("matching", learners.size, seed=11)
-    pairs = PairAveraging(learners, parameters)
+    exact = PairCoding(parameters, lambda: CopyCodec(parameters), False, graph, learners.rank)
+    pairs = PairAveraging(learners, parameters, False, exact)
     delays = random.Random(learners.rank)
     weights = net.weights.detach()
     added = 3 * learners.rank

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from torch import Tensor
@@ -36,7 +37,7 @@ class Alone(Group):
     def all_to_all(self, out: Tensor, own: Tensor) -> Done:
         return self.all_reduce(out, own)
 
-    def duplicate(self) -> Alone:
+    def among(self, ranks: Sequence[int]) -> Alone:
         return self
 
     def mailbox(self) -> NoMail:

@@ -76,18 +76,18 @@ class Group(ABC):
     def all_to_all(self, out: Tensor, own: Tensor) -> Done:
         """Send row k of `own` [size, ...] to learner k, and receive its row for this learner in row k of `out`."""
 
-    @abstractmethod
     def duplicate(self) -> Group:
         """Return a group of the same learners whose operations may be started in another order. Collective."""
+        return self.among(range(self.size))
 
     @property
     def on_host(self) -> Group:
         """The same learners, for tensors in host memory."""
         return self
 
+    @abstractmethod
     def among(self, ranks: Sequence[int]) -> Group:
         """Return a group of this learner and some others, in this order. Collective: each names its own group."""
-        return self.duplicate()  # a single learner has no others
 
     @abstractmethod
     def mailbox(self) -> Mailbox:

@@ -20,17 +20,13 @@ if TYPE_CHECKING:
 class NcclGroup(TorchGroup):
     """NCCL pairs operations by their order alone, and runs those of a communicator one after the other."""
 
-    _parent: TorchGroup
-    _started: Counter[int]  # operations, by each learner that takes part in them
-    _last: Done
-
-    @classmethod
-    def of(cls, parent: TorchGroup, device: torch.device, peers: int = 0) -> NcclGroup:
+    def __init__(self, parent: TorchGroup, device: torch.device, peers: int = 0) -> None:
         """Connect the GPUs of a group's learners. Collective. peers: with how many this learner will swap tensors."""
-        group = cls(parent.new_store(0), parent.rank, parent.size, device, parent.notices, peers)
-        group._parent, group._started, group._last = parent, Counter(), lambda: True
-        parent.on_gpus.append(group)
-        return group
+        super().__init__(parent.new_store(0), parent.rank, parent.size, device, parent.notices, peers)
+        self._parent = parent
+        self._started: Counter[int] = Counter()  # operations, by each learner that takes part in them
+        self._last: Done = lambda: True
+        parent.on_gpus.append(self)
 
     @property
     def on_host(self) -> Group:
@@ -81,7 +77,7 @@ def takes_nccl(group: Group, device: torch.device) -> bool:
 
 def duplicate_for(group: Group, device: torch.device) -> Group:
     """Return a duplicate of a group that takes tensors on `device`, or else one for host memory. Collective."""
-    return NcclGroup.of(cast(TorchGroup, group), device) if takes_nccl(group, device) else group.duplicate()
+    return NcclGroup(cast(TorchGroup, group), device) if takes_nccl(group, device) else group.duplicate()
 
 
 def borrow(learners: Learners, what: str) -> Group | None:

@@ -158,9 +158,6 @@ class TorchGroup(Group):
                 return RuntimeError(self.notices.get(ENDED).decode())
         return RuntimeError(f"another learner has ended, or cannot be reached any more: {error}")
 
-    def duplicate(self) -> TorchGroup:
-        return self.among(range(self.size))
-
     def among(self, ranks: Sequence[int]) -> TorchGroup:
         return TorchGroup(self.new_store(ranks[0]), ranks.index(self.rank), len(ranks), notices=self.notices)
 

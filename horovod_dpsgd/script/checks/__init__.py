@@ -37,21 +37,21 @@ class RuntimeChecks:
         else:
             self.partners = PartnerCheck(algorithm)
         self.unaveraged = UnaveragedCheck(algorithm, exchanged)
-        self.observers: list[StepObserver] = [self.unaveraged]
+        self.observers: list[StepObserver] = [AfterFirstStep(self.unaveraged.find_unexchanged)]
         if isinstance(algorithm, Decentralized):
             self.observers += [self.partners, ErasedAverageCheck(algorithm, refuse)]
             self.observers.append(DriftCheck(algorithm, exchanged, is_first))
             if is_first and job_rank == algorithm.replica.rank == 0 and algorithm.learners.size > 1:
-                self.observers.append(RescalingHint(algorithm))
+                self.observers.append(AfterFirstStep(algorithm.suggest_rescaling))
 
 
-class RescalingHint(StepObserver):
-    """Suggests `rescale_updates` after the first step, when the optimizer has its state."""
+class AfterFirstStep(StepObserver):
+    """Calls `check` once, when the parameters have had gradients and an elastic learner has joined its job."""
 
-    def __init__(self, algorithm: Decentralized) -> None:
-        self._algorithm, self._is_due = algorithm, True
+    def __init__(self, check: Callable[[], None]) -> None:
+        self._check, self._is_due = check, True
 
     def end_step(self) -> None:
         if self._is_due:
             self._is_due = False
-            self._algorithm.suggest_rescaling()
+            self._check()

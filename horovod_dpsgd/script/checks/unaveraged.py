@@ -13,23 +13,19 @@ from horovod_dpsgd.parameters import running_statistics
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import non_persistent_buffers
 from horovod_dpsgd.script.frozen_weights import is_plain
-from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.warnings import listed, log
 
 
-class UnaveragedCheck(StepObserver):
+class UnaveragedCheck:
     """Warns once about each tensor that is not averaged. exchanged: returns the parameters of all optimizers."""
 
     def __init__(self, algorithm: Algorithm, exchanged: Callable[[], Iterable[Tensor]]) -> None:
         self._algorithm, self._exchanged = algorithm, exchanged
-        self._is_first_step = True
         self._reported: set[str] = set()
 
-    def end_step(self) -> None:
-        """After the first step, warn of parameters that have gradients, but that no optimizer exchanges."""
-        if not self._is_first_step:
-            return
-        self._is_first_step, model = False, self._algorithm.model
+    def find_unexchanged(self) -> None:
+        """Warn of parameters that have gradients, but that no optimizer exchanges."""
+        model = self._algorithm.model
         held = {id(p): p for p in self._exchanged()}
         ids = {id(p) for p in model.parameters()}
         copied = {p.shape for p in held.values() if id(p) not in ids}  # by an optimizer of copies (Apex's O2)
