@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.nlp.language_task import LanguageTask
-from benchmarks.nlp.texts import Part, PlainText, Text
+from benchmarks.nlp.texts import Part, Text
 from benchmarks.nlp.tokenizing import Encoder, TrainedTokenizer
 from horovod_dpsgd.training.recipe import Recipe
 
@@ -44,7 +44,7 @@ def task(name: str, data_dir: Path | None, **data_options) -> LanguageTask:
 
 
 def encoder_of(text: Path) -> Encoder:
-    return TrainedTokenizer(PlainText((text / "train.txt",)), 300).encoder()
+    return TrainedTokenizer(Text((text / "train.txt",)), 300).encoder()
 
 
 def lines_in(text: Text) -> list[str]:

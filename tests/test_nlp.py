@@ -20,7 +20,7 @@ import benchmarks.nlp
 from benchmarks.nlp import corpora, encoder_task, language_task, prepare, texts, token_files, unigram
 from benchmarks.nlp.language_task import DataOptions, LanguageTask
 from benchmarks.nlp.tasks import TASKS
-from benchmarks.nlp.texts import PlainText
+from benchmarks.nlp.texts import Text
 from benchmarks.nlp.tokenizing import Encoder, TrainedTokenizer
 from benchmarks.options import parse
 from horovod_dpsgd.errors import DataError, RecipeError
@@ -71,7 +71,7 @@ def test_a_wrong_model_is_named_before_training(text):
 
 
 def test_tokens_are_those_of_all_lines(text):
-    source = PlainText((text / "train.txt",))
+    source = Text((text / "train.txt",))
     tokenizing = TrainedTokenizer(source, 300)
     tokens = token_files.load(source, tokenizing, "train")
     expected = tokens_of(tokenizing.encoder(), lines("train"))
@@ -84,7 +84,7 @@ def test_tokens_are_those_of_all_lines(text):
 
 def test_large_vocabularies_take_four_bytes(text, monkeypatch):
     monkeypatch.setattr(Encoder, "encode_parts", lambda self, parts: np.full(len(parts), 70_000))
-    source = PlainText((text / "valid.txt",))
+    source = Text((text / "valid.txt",))
     tokenizing = TrainedTokenizer(source, 300)
     encoder = tokenizing.encoder()
     encoder.vocabulary = 70_001
@@ -143,7 +143,7 @@ def test_tokenizing_goes_on_where_it_was_interrupted(text, between, monkeypatch)
     monkeypatch.setattr(token_files, "SAVE_SECONDS", -1.0)
     content = between.join(line for line in lines("train") if line)
     (text / "train.txt").write_text(content, encoding="utf-8")
-    source = PlainText((text / "train.txt",))
+    source = Text((text / "train.txt",))
     tokenizing = TrainedTokenizer(source, 300)
     encoder = tokenizing.encoder()
     whole = tokens_of(encoder, content.split("\n"))
@@ -245,7 +245,7 @@ class UnigramModel(nn.Module):
 def task_and_counts(text, monkeypatch):
     monkeypatch.setattr(language_task.models, "logits", lambda model, tokens: model(tokens))
     made = task("text", text)
-    source = PlainText((text / "train.txt",))
+    source = Text((text / "train.txt",))
     return made, token_files.load(source, TrainedTokenizer(source, 300), "text-train").counts
 
 
@@ -331,7 +331,7 @@ def test_prepare_tokenizes_beforehand(text, monkeypatch, capsys):
     prepare.main()
     printed = capsys.readouterr()
     assert "unigram entropy" in printed.out
-    length = sum(len(line) + 1 for line in lines_in(PlainText((text / "train.txt",))))
+    length = sum(len(line) + 1 for line in lines_in(Text((text / "train.txt",))))
     assert f"training a tokenizer on {length:,} characters" in printed.err
     assert f"tokenizing novels-train, {length:,} characters" in printed.err
     monkeypatch.setattr(TrainedTokenizer, "encoder", None)

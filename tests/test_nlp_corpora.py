@@ -14,7 +14,8 @@ from conftest import error_line
 from sample_text import lines, lines_in, task, write
 
 from benchmarks.nlp import corpora
-from benchmarks.nlp.texts import JsonText, PlainText, TableText
+from benchmarks.nlp.tables import arrow_rows, json_rows
+from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError, UserError
 
 pytest.importorskip("tokenizers")
@@ -74,7 +75,7 @@ def test_parquet_files_give_the_same_lines(tmp_path):
         parquet.write_table(pyarrow.table({"text": some}), tmp_path / f"train-0000{number}-of-2.parquet")
     parquet.write_table(pyarrow.table({"text": ["\n".join(lines("valid")) + "\n"]}), tmp_path / "validation.parquet")
     found = corpora.find("text", tmp_path, "valid", may_fetch=False)
-    assert isinstance(found.train, TableText) and len(found.train.paths) == 2
+    assert found.train.reader is arrow_rows and len(found.train.paths) == 2
     assert lines_in(found.train) == lines("train")
     assert lines_in(found.heldout) == lines("valid")
 
@@ -100,7 +101,7 @@ def test_a_text_is_the_same_from_parquet_as_from_a_text_file(tmp_path, kind, pla
     plain.write_bytes("\r\n".join(row.removesuffix("\n").removesuffix("\r") for row in rows).encode())
     found = corpora.find("text", tmp_path, "valid", may_fetch=False)
     expected = ["one", "  two", "three", "four\x0c\u2028five", "", "six"]
-    assert lines_in(found.train) == lines_in(found.heldout) == lines_in(PlainText((plain,))) == expected
+    assert lines_in(found.train) == lines_in(found.heldout) == lines_in(Text((plain,))) == expected
 
 
 @pytest.mark.parametrize("place", ["train.jsonl", "train-01.jsonl.gz", "train/01.jsonl"])
@@ -146,7 +147,7 @@ def test_lists_of_addresses_and_files_about_a_text_are_no_part_of_it(tmp_path, c
     assert "holds no valid part" in words and "--set data_options.heldout=test" in words
     write_files(tmp_path / "urls", {"train.txt": addresses, "valid.txt": "one"})
     words = error_line(DataError, corpora.find, "text", tmp_path / "urls", "valid", False)
-    assert "holds no text to train on, but train.txt, valid.txt: " in words
+    assert "train.txt is a list of addresses, not a text to train on" in words
 
 
 def test_a_text_with_addresses_in_it_is_a_text(tmp_path):
@@ -209,11 +210,11 @@ def test_of_several_texts_none_is_chosen(tmp_path):
 
 def test_json_may_be_an_array(tmp_path):
     write_files(tmp_path, {"train.json": '\n[{"text": "a"},\n {"text": "b\\nc"}]', "valid.json": '[{"text": "a"}, {}]'})
-    assert lines_in(JsonText((tmp_path / "train.json",))) == ["a", "b", "c"]
-    words = error_line(DataError, lambda: lines_in(JsonText((tmp_path / "valid.json",))))
+    assert lines_in(Text((tmp_path / "train.json",), json_rows)) == ["a", "b", "c"]
+    words = error_line(DataError, lambda: lines_in(Text((tmp_path / "valid.json",), json_rows)))
     assert "valid.json, object 2: the object has no column text" in words
     (tmp_path / "valid.json").write_text('[{"text": "a"},\n{"text": ')
-    assert "valid.json, line 2: " in error_line(DataError, lambda: lines_in(JsonText((tmp_path / "valid.json",))))
+    assert "valid.json, line 2: " in error_line(DataError, lines_in, Text((tmp_path / "valid.json",), json_rows))
 
 
 @pytest.mark.parametrize("links", ["links", "links copied as text"])
@@ -258,7 +259,7 @@ def test_a_data_set_may_be_as_datasets_saves_it(tmp_path, form):
 @pytest.mark.parametrize("line", ['{"content": "a"}', '{"text": ["a"]}', '"text"', "a"])
 def test_json_lines_without_text_are_named(tmp_path, line):
     (tmp_path / "some.jsonl").write_text(f'{{"text": "a"}}\n{line}\n')
-    words = error_line(DataError, lambda: lines_in(JsonText((tmp_path / "some.jsonl",))))
+    words = error_line(DataError, lambda: lines_in(Text((tmp_path / "some.jsonl",), json_rows)))
     assert words.startswith(f"{tmp_path}/some.jsonl, line 2: ")
 
 
@@ -268,7 +269,7 @@ def test_parquet_files_that_hold_no_text_are_an_error_line(tmp_path):
 
     path = tmp_path / "some.parquet"
     path.write_bytes(b"PAR1 and no more")
-    assert f"{path} cannot be read: " in error_line(DataError, lambda: lines_in(TableText((path,))))
+    assert f"{path} cannot be read: " in error_line(DataError, lambda: lines_in(Text((path,), arrow_rows)))
     for columns, words in (
         ({"label": [1, 2], "content": ["a", "b"]}, " has no column text, only label, content"),
         ({"text": [0, 2]}, ", row 1: 0 is not text"),
@@ -276,7 +277,7 @@ def test_parquet_files_that_hold_no_text_are_an_error_line(tmp_path):
         ({"text": [b"one", b"caf\xe9"]}, " is not UTF-8 text in line 2"),
     ):
         parquet.write_table(pyarrow.table(columns), path)
-        assert f"{path}{words}" in error_line(DataError, lambda: lines_in(TableText((path,))))
+        assert f"{path}{words}" in error_line(DataError, lambda: lines_in(Text((path,), arrow_rows)))
 
 
 @pytest.mark.parametrize("checksum", ["", "-2d5a1467fff1081b"])
@@ -297,8 +298,8 @@ def test_parquet_files_that_are_missing_are_named(tmp_path, capsys, checksum):
 def test_parquet_files_without_pyarrow_are_an_error_line(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     (tmp_path / "train.parquet").write_bytes(b"")
-    words = error_line(UserError, lambda: lines_in(TableText((tmp_path / "train.parquet",))))
-    assert "needs the pyarrow library: pip install 'horovod_dpsgd[train,nlp]'" in words
+    words = error_line(UserError, lambda: lines_in(Text((tmp_path / "train.parquet",), arrow_rows)))
+    assert "needs the pyarrow library: pip install 'horovod_dpsgd[text]'" in words
 
 
 def test_wikitext_is_fetched_once_by_the_datasets_library(tmp_path, cache, monkeypatch):
@@ -344,7 +345,7 @@ def test_what_cannot_be_fetched_is_said_in_one_line(monkeypatch):
 
 def test_a_text_keeps_its_indentation(tmp_path):
     (tmp_path / "train.txt").write_text("def f(x):\n    return x  \n\tpass\n = Title = \n \n  x \n")
-    assert lines_in(PlainText((tmp_path / "train.txt",))) == [
+    assert lines_in(Text((tmp_path / "train.txt",))) == [
         "def f(x):", "    return x", "\tpass", "= Title =", "", "  x"
     ]  # fmt: skip
 
@@ -357,7 +358,7 @@ def test_other_text_is_not_taken_for_wikitext(tmp_path):
 @pytest.mark.parametrize("name", ["text", "novels"])
 def test_what_is_missing_is_said_in_one_line(text, tmp_path, name):
     assert f"task {name} needs --data-dir" in error_line(DataError, task, name, None)
-    assert "is not a folder" in error_line(DataError, task, name, tmp_path / "nowhere")
+    assert "does not exist" in error_line(DataError, task, name, tmp_path / "nowhere")
     (tmp_path / "empty").mkdir()
     assert "holds no text to train on" in error_line(DataError, task, name, tmp_path / "empty")
     (text / "valid.txt").unlink()

@@ -11,7 +11,7 @@ from conftest import error_line
 from benchmarks.nlp import labelled
 from benchmarks.nlp.tasks import classification
 from horovod_dpsgd import export
-from horovod_dpsgd.errors import DataError, RecipeError, UserError
+from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.training import Recipe, model_folder
 from horovod_dpsgd.training.loop import Trainer
 
@@ -177,7 +177,14 @@ def test_odd_classes_are_kept_with_a_warning(tmp_path, rows, warning):
 @pytest.mark.parametrize(
     ("files", "cause"),
     [
-        ({"a.csv": "review;stars\na;1"}, "has no column text, only review, stars: --set data_options.text_column"),
+        ({"a.csv": "review;stars\na;1"}, "--set data_options.text_column=NAME --set data_options.label_column=NAME"),
+        ({"a.tsv": "text, label\ncalm, flat\t1\ngale\t2"}, "header is separated by ',', but the rows by '\\t'"),
+        *(
+            ({"a.json": json.dumps(whole, indent=indent)}, f"is a single object, with the keys {', '.join(whole)}:")
+            for whole in ({"data": [{"text": "a", "label": 1}]}, {"text": {"0": "a"}, "label": {"0": 1}})
+            for indent in (None, 2)
+        ),
+        ({"a.jsonl": '{"text": {"0": "a"}, "label": {"0": 1}}'}, "if it is a whole column, save the records"),
         ({"a.csv": "text,label\na,1\nb, or c,2"}, "line 3: 3 fields, but 2 in the header"),
         ({"a.csv": 'text,label\n"a,1\nb,2'}, "line 2: unexpected end of data"),
         ({"a.csv": "text,label\na,Calm\nb,calm\nc,calm\nd,Calm"}, "Calm and calm differ only in case"),
@@ -190,8 +197,8 @@ def test_odd_classes_are_kept_with_a_warning(tmp_path, rows, warning):
         ({"train.jsonl": as_json_lines(), "train_raw.jsonl": as_json_lines()}, "(train.jsonl, train_raw.jsonl): keep"),
         ({"train_v1.jsonl": as_json_lines(), "train_v2.jsonl": as_json_lines()}, "could be the train part"),
         ({"train.csv": as_csv(), "dev.csv": as_csv(), "dev2.csv": as_csv()}, "could be the valid part"),
-        ({"a.csv": "calm sea,1\ngale,2"}, "If the file has no header, add a first line that names the columns"),
-        ({"Winds": "1\tcalm sea\n2\tgale"}, "If the file has no header"),
+        ({"a.csv": "calm sea,1\ngale,2"}, "if the file has no header, add a first line that names the columns"),
+        ({"Winds": "1\tcalm sea\n2\tgale"}, "if the file has no header"),
         ({"a.csv": "Winds;\nreport;force\ncalm;1"}, "line 2: the header has no column text, only report, force"),
         ({"a.csv": "Winds, 1998\n\nreport,force\ncalm,1"}, "line 3: the header has no column text, only report, force"),
         ({"a.tsv": '"text"\t"label"\n"1"\t"calm"\t"a"'}, "in R, use write.csv"),
@@ -253,7 +260,7 @@ def test_each_line_is_a_sample_and_padding_changes_nothing(task, tmp_path, capsy
     (tmp_path / "data/train/sea.txt").write_text("sea sea")
     assert not task().continues(made.known_by())
     (tmp_path / "bert/vocab.txt").unlink()
-    assert "bert" in error_line(RecipeError, task)
+    assert "bert" in error_line(DataError, task)
 
 
 @pytest.mark.parametrize("rank", [0, 2])

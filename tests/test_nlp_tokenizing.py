@@ -11,7 +11,7 @@ from conftest import error_line
 from sample_text import encoder_of, lines, lines_in, task, tokens_of
 
 from benchmarks.nlp import texts, tokenizing
-from benchmarks.nlp.texts import PlainText
+from benchmarks.nlp.texts import Text
 from benchmarks.nlp.tokenizing import Encoder, ExistingTokenizer, TrainedTokenizer
 from horovod_dpsgd.errors import DataError
 
@@ -127,10 +127,10 @@ def test_a_long_line_has_the_same_tokens_in_parts(tmp_path, style, monkeypatch):
     encoder = letters(style)
     content = ["ab cd " * 9 + "ab", "", "  ab   cd    ab cd ab cd", "ab"]
     (tmp_path / "train.txt").write_text("\n".join(content))
-    parts = list(PlainText((tmp_path / "train.txt",)).parts())
+    parts = list(Text((tmp_path / "train.txt",)).parts())
     assert len(parts) > 8 and max(len(part.text) for part in parts) <= 10
     assert encoder.encode_parts(parts).tolist() == tokens_of(encoder, content).tolist()
-    assert lines_in(PlainText((tmp_path / "train.txt",))) == content
+    assert lines_in(Text((tmp_path / "train.txt",))) == content
 
 
 def test_work_without_a_progress_bar_is_spoken_of(text, monkeypatch):
@@ -171,4 +171,4 @@ def test_a_tokenizer_that_is_none_is_named(text, tmp_path):
     words = error_line(DataError, task, "text", text, vocabulary=None, tokenizer=str(tmp_path))
     assert "tokenizer.json is damaged or not a tokenizer" in words
     words = error_line(DataError, ExistingTokenizer(str(text), may_fetch=False).encoder)
-    assert f"data_options.tokenizer: {text} cannot be read" in words
+    assert f"the tokenizer of {text} cannot be read" in words

@@ -7,19 +7,19 @@ novels        [novels] train.txt, valid.txt, and test.txt
 text          any of the layouts below: text of your own
 
 Layouts of the training part: wiki.train.tokens or wiki.train.raw; train.txt or train.txt.gz; train*.parquet,
-train*.jsonl or train.csv with a column or key "text"; any of these, .arrow (as `datasets` saves it) and .json below a
-folder train; or with something before it, as ptb.train.txt. The other parts have valid (or validation, val, dev) and
-test in place of train; without them the end of the text is held out. All files may also be in a folder data, or where a
-download from the Hugging Face hub or its cache puts them. A line is a paragraph or a sentence, and its end is a token.
+train*.jsonl or train.csv with `dialogues.LAYOUTS`; any of these, .arrow (as `datasets` saves it) and .json below a
+folder train; with a prefix, as ptb.train.txt; or a single file. The other parts have valid (or validation, val, dev)
+and test in place of train; without them the end of the text is held out. All files may also be in a folder data, or
+where the Hugging Face hub's download or cache puts them. A line is a paragraph or a sentence, and its end is a token.
 """
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.cache import cache_folder, locked
-from benchmarks.nlp import layouts
+from benchmarks.nlp import dialogues, layouts
 from benchmarks.nlp.texts import Text
+from benchmarks.nlp.tokenizing import ExistingTokenizer
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.terminal.installed import require
@@ -40,8 +40,7 @@ class Corpus:
     title: str
     folders: tuple[str, ...] = ()
     words: int = 0
-    help: str = "DIR/train.txt and DIR/valid.txt are expected; for other layouts see benchmarks/nlp/README.md"
-    on_the_hub: tuple[str, str] | None = None
+    help: str = "expected is one file, or train.txt and valid.txt; for other layouts see benchmarks/nlp/README.md"
 
 
 WIKITEXT = "wikitext-103"
@@ -51,7 +50,6 @@ CORPORA = {
         (WIKITEXT, f"{WIKITEXT}-v1", f"{WIKITEXT}-raw", f"{WIKITEXT}-raw-v1"),
         words=100_000_000,  # of 103 million
         help=WIKITEXT_HELP,
-        on_the_hub=ON_THE_HUB,
     ),
     "novels": Corpus("novels", ("novels",)),
     "text": Corpus(""),
@@ -67,60 +65,60 @@ class CorpusFiles:
     heldout: Text | None
 
 
-def find(task: str, data_dir: Path | None, heldout: str, may_fetch: bool) -> CorpusFiles:
-    """Return the corpus of a task. heldout: the part to hold out, "valid" or "test".
+def find(
+    task: str,
+    data_dir: Path | None,
+    heldout: str,
+    may_fetch: bool,
+    column: str | None = None,
+    tokenizing: ExistingTokenizer | None = None,
+) -> CorpusFiles:
+    """Return the corpus of a task. heldout: "valid" or "test"; column, tokenizing: as in `dialogues.select`.
 
     If the corpus is missing, raise DataError, which says where to get it.
     """
     if task not in CORPORA:
         raise DataError(f"unknown task {task!r}: choose one of {', '.join(CORPORA)}")
     corpus = CORPORA[task]
-    if data_dir is None and corpus.on_the_hub:
-        data_dir = _fetched(corpus.on_the_hub, may_fetch)
+    if data_dir is None and task == "wikitext103":
+        data_dir = _fetched_wikitext(may_fetch)
     if data_dir is None:
         raise DataError(f"task {task} needs --data-dir DIR (or --synthetic): {corpus.help}")
-    if not data_dir.is_dir():
-        raise DataError(f"--data-dir {data_dir} is not a folder; {corpus.help}")
-    home = layouts.home(data_dir, corpus.folders)
-    if not home:
-        contents = layouts.contents(data_dir)
-        raise DataError(f"--data-dir {data_dir} holds no text to train on, but {contents}: {corpus.help}")
-    folder, train = home
+    folder, train = layouts.training_part(data_dir, corpus.folders, corpus.help)
+    if not train.reader and layouts.is_url_list(train.paths[0]):
+        raise DataError(f"{train.paths[0]} is a list of addresses, not a text to train on: {corpus.help}")
     kept = layouts.find(folder, heldout)
     if not kept and (other := next((part for part in ("valid", "test") if layouts.find(folder, part)), None)):
         advice = f"--set data_options.heldout={other} uses its {other} part"
         raise DataError(f"{folder} holds no {heldout} part to evaluate on, but {layouts.contents(folder)}: {advice}")
-    for text, remarks in filter(None, (train, kept)) if may_fetch else ():
-        for line in remarks:
+    train, kept = dialogues.select(train, column, tokenizing), kept and dialogues.select(kept, column, tokenizing)
+    for text in filter(None, (train, kept)) if may_fetch else ():
+        for line in text.remarks:
             say(line)
         if code := layouts.encoded_as(text):
             say(f"warning: {text.paths[0]} holds {code}, which are tokenized as text: if they encode a text, give that")
-    return CorpusFiles(corpus.title or layouts.title(folder, data_dir), train.text, kept.text if kept else None)
+    return CorpusFiles(corpus.title or layouts.title(folder, data_dir), train, kept)
 
 
-# ---- from the hub ----
-
-
-def _fetched(on_the_hub: tuple[str, str], may_fetch: bool) -> Path | None:
-    """Return a cache folder with the parts of a data set on the hub. One learner of each node downloads missing ones.
+def _fetched_wikitext(may_fetch: bool) -> Path | None:
+    """Return a cache folder with the parts of WikiText-103. One learner of each node downloads missing ones.
 
     If nodes share a cache, only the first one downloads. Otherwise files would change while another node reads them.
     """
-    folder = cache_folder("texts") / on_the_hub[1]
+    folder = cache_folder("texts") / ON_THE_HUB[1]
     if may_fetch:
         with locked(folder):
             for part in layouts.NAMES:
                 if not (folder / f"{part}.txt").is_file():
-                    rows = _rows(on_the_hub, "validation" if part == "valid" else part)
-                    with atomic_file(folder / f"{part}.txt") as file:
-                        file.writelines((row if row.endswith("\n") else f"{row}\n").encode() for row in rows)
+                    _download("validation" if part == "valid" else part, folder / f"{part}.txt")
     return folder if (folder / "train.txt").is_file() else None
 
 
-def _rows(on_the_hub: tuple[str, str], split: str) -> Iterable[str]:
+def _download(split: str, path: Path) -> None:
     datasets = require("datasets", "downloading without --data-dir", f"pip install datasets, or {WIKITEXT_HELP}")
     try:
-        rows: Iterable[str] = datasets.load_dataset(*on_the_hub, split=split)["text"]
+        rows = datasets.load_dataset(*ON_THE_HUB, split=split)["text"]
     except Exception as error:  # the network, the hub and the library raise many types
-        raise DataError(f"{'/'.join(on_the_hub)} cannot be downloaded ({error})") from error
-    return rows
+        raise DataError(f"{'/'.join(ON_THE_HUB)} cannot be downloaded ({error})") from error
+    with atomic_file(path) as file:
+        file.writelines((row if row.endswith("\n") else f"{row}\n").encode() for row in rows)

@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.nlp import labels, layouts
-from benchmarks.nlp.texts import CsvText, MissingColumn, Table, Text, as_bytes, as_table
+from benchmarks.nlp.tables import MissingColumn, as_bytes
+from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 
 HELD_OUT = 0.1  # of each class, if there is no validation part
-EXPECTED = "a CSV, JSON Lines, parquet or fastText file with texts and labels, train/CLASS/*.txt or train/CLASS.txt"
+EXPECTED = "expected is a labelled CSV, JSON Lines, parquet or fastText file, train/CLASS/*.txt or train/CLASS.txt"
 NOT_A_CLASS = re.compile(r"((?i:read.?me)|LICEN[CS]E|COPYING|CITATION|CHANGELOG)\b")  # but license.txt is a class
 SHARD_NUMBER = re.compile(r"[-_.]?(part|shard|chunk)?[-_.]?\d+(-of-\d+)?(-[\da-f]+)?(?=\.)")
 Say = Callable[[str], None]
@@ -35,8 +36,11 @@ def load(
     data: a folder or a table. columns: the names of the text and label columns. say: gets remarks for the user.
     missing: the labels that mean "no label".
     """
-    folder, train_part, other_part = _parts(data, heldout_part)
-    unread = _unread(data, folder, train_part.text, other_part.text.paths if other_part else (), columns)
+    folder, train_part = layouts.training_part(data, ["passages"], EXPECTED, NOT_A_CLASS, layouts.TABLES)
+    other_part = layouts.find(folder, heldout_part, NOT_A_CLASS)
+    if heldout_part == "test" and not other_part:
+        raise DataError(f"--data-dir {data} has no test part, which data_options.heldout asks for")
+    unread = _unread(data, folder, train_part, other_part.paths if other_part else (), columns)
     train = _samples(train_part, folder, "train", columns, say, missing)
     if other_part:
         heldout = _samples(other_part, folder, heldout_part, columns, say, missing)
@@ -61,22 +65,6 @@ def load(
     return train, heldout, classes
 
 
-def _parts(data: Path, heldout: str) -> tuple[Path, layouts.Part, layouts.Part | None]:
-    """Return the folder of the data, the training part, and the held-out part if there is one."""
-    if not data.exists():
-        raise DataError(f"--data-dir {data} does not exist")
-    folder, train = layouts.home(data, ("passages",), NOT_A_CLASS) or (data, layouts.only_table(data))
-    if not train:
-        raise DataError(
-            f"--data-dir {data} holds {layouts.contents(data)}; expected is {EXPECTED}. "
-            "Of several files, name one train (as train.csv or train.txt), or pass it as --data-dir"
-        )
-    other = layouts.find(folder, heldout, NOT_A_CLASS)
-    if heldout == "test" and not other:
-        raise DataError(f"--data-dir {data} has no test part, which data_options.heldout asks for")
-    return folder, train, other
-
-
 def _unread(data: Path, folder: Path, train: Text, heldout: Sequence[Path], columns: Sequence[str]) -> list[str]:
     """Return the tables beside and above the training files that are not read.
 
@@ -84,13 +72,13 @@ def _unread(data: Path, folder: Path, train: Text, heldout: Sequence[Path], colu
     same name in another format, and other texts.
     """
     first, read = train.paths[0], {*train.paths, *heldout}
-    above = [place for place in first.parents if place.is_relative_to(data)]
-    unread = {table.paths[0]: table for place in above for table in layouts.tables(place) if table.paths[0] not in read}
+    nearby = [path for place in first.parents if place.is_relative_to(data) for path in sorted(place.iterdir())]
+    unread = {text.paths[0]: text for text in layouts.each_file(nearby, layouts.TABLES) if text.paths[0] not in read}
     home = folder / "data" if first.is_relative_to(folder / "data") else folder
     for path, table in unread.items():
         is_above = path.parent in home.parents and not layouts.HELD_OUT_NAME.search(path.name)
         is_twin = layouts.END.sub("", str(path)) == layouts.END.sub("", str(first))
-        if (is_above or is_twin) and table.has(columns):
+        if (is_above or is_twin) and _has(table, columns):
             one, other = ({row[2].strip() for row in _rows(text, folder, "train", columns)} for text in (train, table))
             if one != other:
                 choice = f"pass {path} or {home if is_above else first} as --data-dir, or move one of them away"
@@ -98,12 +86,19 @@ def _unread(data: Path, folder: Path, train: Text, heldout: Sequence[Path], colu
     return [str(path) for path in unread]
 
 
+def _has(table: Text, columns: Sequence[str]) -> bool:
+    try:
+        return any(table.rows(columns))
+    except DataError:  # it may be any file
+        return False
+
+
 def _samples(
-    part: layouts.Part, folder: Path, name: str, columns: Sequence[str], say: Say, missing: Collection[str]
+    part: Text, folder: Path, name: str, columns: Sequence[str], say: Say, missing: Collection[str]
 ) -> list[Sample]:
     """Return the samples that have both a text and a label. Report the files that were read, and skipped rows."""
     samples, skipped, sizes, markers = [], [], Counter[Path](), Counter[str]()
-    for source, place, text, value in _rows(part.text, folder, name, columns):
+    for source, place, text, value in _rows(part, folder, name, columns):
         # A file or folder is never named after a missing value
         label = value.name if isinstance(value, Path) else labels.name_of(value, place, missing)
         sizes[source] += 1
@@ -114,7 +109,7 @@ def _samples(
             if not label and isinstance(value, str) and value.strip() in missing:
                 markers[value.strip()] += 1
     if not samples:
-        raise DataError(f"{part.text.paths[0]} has no texts with labels; expected is {EXPECTED}")
+        raise DataError(f"{part.paths[0]} has no texts with labels; {EXPECTED}")
     files = [f"{path} ({size:,} {'files' if path.is_dir() else 'rows'})" for path, size in sizes.items()]
     for line in (f"{name}: read {layouts.abridged(files, layouts.LISTED)}", *part.remarks):
         say(line)
@@ -132,18 +127,15 @@ def _rows(files: Text, folder: Path, part: str, columns: Sequence[str]) -> Itera
     below = {path: path.relative_to(root).parts for root in roots for path in files.paths if path.is_relative_to(root)}
     if not below:
         _check_shards(files.paths, part)
-    elif not isinstance(files, Table):
+    elif not files.reader:
         yield from _class_files(below)
         return
     try:
-        for path in files.paths:
-            table = files if isinstance(files, Table) else as_table(path)
-            for place, (text, label) in table.rows(path, columns):
-                yield path, f"{path}, {place}", as_bytes(text, path, place).decode(errors="replace"), label
+        for path, place, (text, label) in files.rows(columns):
+            yield path, place, as_bytes(text, place).decode(errors="replace"), label
     except MissingColumn as error:
         advice = "--set data_options.text_column=NAME --set data_options.label_column=NAME selects others"
-        no_header = f". If the file has no header, add a first line that names the columns: {', '.join(columns)}"
-        raise DataError(f"{error}: {advice}{no_header if isinstance(table, CsvText) else ''}") from error
+        raise DataError(f"{error}: {advice}") from error
 
 
 def _check_shards(paths: Sequence[Path], part: str) -> None:

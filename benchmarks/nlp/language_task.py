@@ -15,6 +15,7 @@ from torch.nn import functional as F
 
 from benchmarks.nlp import corpora, layouts, models, token_files, unigram
 from benchmarks.nlp.models import hugging_face
+from benchmarks.nlp.texts import Text
 from benchmarks.nlp.token_files import Tokens
 from benchmarks.nlp.tokenizing import ExistingTokenizer, TokenizerSource, TrainedTokenizer, for_transformers
 from benchmarks.options import Options, parse
@@ -36,6 +37,7 @@ class DataOptions(Options):
     block_size: tokens in a sample.
     vocabulary: train a tokenizer with this many tokens on the text.
     tokenizer: use an existing tokenizer: a file, a folder or a name on the hub.
+    text_column: the column of tables to read (default: the first of `dialogues.LAYOUTS` that they have).
     order: of the blocks in training: "random", reshuffled every epoch, or "sequential", in the order of the text, where
         each learner reads its own stretches.
     heldout: the part of the text to evaluate on.
@@ -45,6 +47,7 @@ class DataOptions(Options):
     block_size: int = Field(256, ge=4)
     vocabulary: int | None = Field(None, ge=300, le=2**31)
     tokenizer: str | None = None
+    text_column: str | None = None
     order: Order = "random"
     heldout: Literal["valid", "test"] = "valid"
     heldout_blocks: int | None = Field(None, gt=0)
@@ -71,7 +74,7 @@ class LanguageTask(Task):
         else:
             train, heldout, title = self._text(may_fetch)
         self.classes = train.vocabulary
-        self.train, self.heldout = (self._blocks(tokens, title) for tokens in (train, heldout))
+        self.train, self.heldout = self._blocks(train, title), self._blocks(heldout, f"{title}, {self.heldout_part}")
         self.entropy = unigram.entropy(train.counts)
         self.tokens_per_word = heldout.per_word
         self.samples = SYNTHETIC_BLOCKS if recipe.synthetic else len(self.train)
@@ -88,17 +91,19 @@ class LanguageTask(Task):
         )
 
     def _text(self, may_fetch: bool) -> tuple[Tokens, Tokens, str]:
-        recipe = self.recipe
-        texts = corpora.find(recipe.task, recipe.data_dir, self.options.heldout, may_fetch)
-        self.tokenizing = tokenizing = self._tokenizing(texts, may_fetch)
-        train = token_files.load(texts.train, tokenizing, f"{recipe.task}-train", verify=may_fetch)
-        if may_fetch:
-            say(f"train: read {layouts.listed(texts.train.paths)} ({train.lines:,} lines)")
-        if texts.heldout:
-            self.heldout_part = f"the {self.options.heldout} part"
-            heldout = token_files.load(texts.heldout, tokenizing, f"{recipe.task}-{self.options.heldout}", may_fetch)
+        recipe, options, existing = self.recipe, self.options, self._existing_tokenizer(may_fetch)
+        texts = corpora.find(recipe.task, recipe.data_dir, options.heldout, may_fetch, options.text_column, existing)
+        self.tokenizing = tokenizing = existing or TrainedTokenizer(texts.train, options.vocabulary or 0)
+
+        def tokens(text: Text, part: str) -> Tokens:
+            loaded = token_files.load(text, tokenizing, f"{recipe.task}-{part}", verify=may_fetch)
             if may_fetch:
-                say(f"{self.options.heldout}: read {layouts.listed(texts.heldout.paths)} ({heldout.lines:,} lines)")
+                say(f"{part}: read {layouts.listed(text.paths)} ({loaded.lines:,} {text.unit})")
+            return loaded
+
+        train = tokens(texts.train, "train")
+        if texts.heldout:
+            self.heldout_part, heldout = f"the {options.heldout} part", tokens(texts.heldout, options.heldout)
         else:
             self.heldout_part = f"the last {HELD_OUT:.0%} of the text"
             train, heldout = train.split(round((1 - HELD_OUT) * len(train.numbers)))
@@ -107,21 +112,22 @@ class LanguageTask(Task):
         least = corpora.CORPORA[recipe.task].words
         if train.words + train.lines < least:
             raise DataError(f"{texts.train.paths[0]} is not {texts.title}: {train.words:,} words; use task text")
+        if may_fetch:
+            say(f"the {texts.train.unit} are joined and cut into blocks; the loss covers all tokens, prompts included")
         return train, heldout, f"{texts.title} ({tokenizing.description})"
 
-    def _tokenizing(self, texts: corpora.CorpusFiles, may_fetch: bool) -> TokenizerSource:
-        options = self.options
+    def _existing_tokenizer(self, may_fetch: bool) -> ExistingTokenizer | None:
+        """Return the tokenizer that the options name, or None if one is to be trained."""
+        options, model = self.options, self.recipe.model
         if options.vocabulary and not options.tokenizer:
             if may_fetch and self.pretrained:
                 say(
                     "the pretrained weights were trained with a different tokenizer: use the model's own tokenizer "
                     "with --set data_options.vocabulary=null"
                 )
-            return TrainedTokenizer(texts.train, options.vocabulary)
-        if options.tokenizer and not options.vocabulary:
-            return ExistingTokenizer(options.tokenizer, may_fetch)
-        if not options.tokenizer and self.recipe.model.startswith(hugging_face.PREFIX):
-            return ExistingTokenizer(self.recipe.model.removeprefix(hugging_face.PREFIX), may_fetch)
+            return None
+        if not options.vocabulary and (options.tokenizer or model.startswith(hugging_face.PREFIX)):
+            return ExistingTokenizer(options.tokenizer or model.removeprefix(hugging_face.PREFIX), may_fetch)
         raise RecipeError("data_options: set either vocabulary (trains a tokenizer) or tokenizer (an existing one)")
 
     def _synthetic(self) -> tuple[Tokens, Tokens, str]:

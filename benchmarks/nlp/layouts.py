@@ -5,13 +5,13 @@ import json
 import os
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice, product
 from pathlib import Path
-from typing import NamedTuple
 
 from benchmarks.litter import is_litter
-from benchmarks.nlp.texts import CsvText, JsonText, PlainText, Table, TableText, Text
+from benchmarks.nlp.tables import Reader, arrow_rows, csv_rows, json_rows
+from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 
@@ -19,14 +19,15 @@ NAMES = {"train": ("train",), "valid": ("valid", "validation", "val", "dev"), "t
 HELD_OUT_NAME = re.compile(rf"(?<![a-z])({'|'.join(NAMES['valid'])}|test)(?![a-z])", re.IGNORECASE)
 SINGLE = ("wiki.{}.tokens", "wiki.{}.raw", "{}.txt", "{}.txt.gz")
 JSON_LINES = ("jsonl", "json", "ndjson", "jsonlines")
-KINDS: dict[str, type[Text]] = {  # by suffix; suffixes are never mixed, as the files may hold the same text
-    ".parquet": TableText,
-    ".arrow": TableText,
-    **{f".{name}{packed}": JsonText for name in JSON_LINES for packed in ("", ".gz", ".zst")},
-    ".txt": PlainText,
-    ".txt.gz": PlainText,
-    **{f".{name}{packed}": CsvText for name in ("csv", "tsv") for packed in ("", ".gz")},
+KINDS: dict[str, Reader | None] = {  # by suffix; suffixes are never mixed, as the files may hold the same text
+    ".parquet": arrow_rows,
+    ".arrow": arrow_rows,
+    **{f".{name}{packed}": json_rows for name in JSON_LINES for packed in ("", ".gz", ".zst")},
+    ".txt": None,
+    ".txt.gz": None,
+    **{f".{name}{packed}": csv_rows for name in ("csv", "tsv") for packed in ("", ".gz")},
 }
+TABLES = [end for end, reader in KINDS.items() if reader]
 ANY_NAME = (".parquet", ".jsonl", ".jsonl.gz")  # train*SUFFIX is data, unlike train_args.json or train_ids.txt
 END = re.compile(rf"({'|'.join(map(re.escape, KINDS))})$", re.IGNORECASE)
 SHARD = re.compile(r"(?P<set>.*?)(?P<number>\d+)-of-(?P<all>\d+)(-[\da-f]+)?\.")  # older names also have a checksum
@@ -42,14 +43,28 @@ SHOWN = 5  # names in a message
 LISTED = 20  # names in the list of the files that a run has read
 
 
-class Part(NamedTuple):
-    """text: the files; remarks: lines for the user about files that are missing or left out."""
+def training_part(
+    data: Path, names: Sequence[str], expected: str, about: re.Pattern[str] = ABOUT, preferred: Collection[str] = KINDS
+) -> tuple[Path, Text]:
+    """Return the folder of the data, and the files named train in it. Otherwise, return the only file with data.
 
-    text: Text
-    remarks: tuple[str, ...] = ()
+    names, about: as in `_home`. expected: for the DataError if there is neither. preferred: the suffixes of data files.
+    """
+    if not data.exists():
+        raise DataError(f"--data-dir {data} does not exist; {expected}")
+    if home := _home(data, names, about):
+        return home
+    held_out = {path for part in ("valid", "test") if (text := find(data, part)) for path in text.paths}
+    files = [path for path in _entries(data) or [data] if path.is_file() and path not in held_out]
+    texts = each_file(files, preferred) or [Text((path,)) for path in files]
+    texts = [text for text in texts if data.is_file() or text.reader or not ABOUT.match(text.paths[0].name)]
+    if len(texts) != 1:
+        choice = "Of several files, name one train (as train.csv or train.txt), or pass it as --data-dir"
+        raise DataError(f"--data-dir {data} holds no text to train on, but {contents(data)}: {expected}. {choice}")
+    return data, texts[0]
 
 
-def home(data_dir: Path, names: Sequence[str], about: re.Pattern[str] = ABOUT) -> tuple[Path, Part] | None:
+def _home(data_dir: Path, names: Sequence[str], about: re.Pattern[str]) -> tuple[Path, Text] | None:
     """Return the folder that holds the training files, and these files. about: as in `find`.
 
     Each level below `data_dir` is searched in turn, folders called one of `names` first.
@@ -87,7 +102,7 @@ def contents(folder: Path) -> str:
     return abridged([entry.name for entry in _entries(folder)]) or "nothing"
 
 
-def find(folder: Path, part: str, about: re.Pattern[str] = ABOUT) -> Part | None:
+def find(folder: Path, part: str, about: re.Pattern[str] = ABOUT) -> Text | None:
     """Return a part of the text in this folder, or in a folder data in it. about: names of files to leave out.
 
     Raises DataError if the files may be those of several texts, or of one text several times.
@@ -97,13 +112,13 @@ def find(folder: Path, part: str, about: re.Pattern[str] = ABOUT) -> Part | None
     for base, name in places:
         for pattern in SINGLE:
             path = base / pattern.format(name)
-            if path.is_file() and not _is_url_list(path):
+            if path.is_file() and not is_url_list(path):
                 return _single(path)
         beside = _by_suffix(path for path in files[base] if path.name.startswith(name))
         below = _by_suffix(_below(base / name))
-        for end, kind in KINDS.items():
+        for end, reader in KINDS.items():
             named = beside[end] if end in ANY_NAME else ()
-            if text := _checked(named, kind, about) or _checked(below[end], kind, about):
+            if text := _checked(named, reader, about) or _checked(below[end], reader, about):
                 return text
     for base, name in places:
         for end, paths in _by_suffix(files[base]).items():
@@ -112,31 +127,18 @@ def find(folder: Path, part: str, about: re.Pattern[str] = ABOUT) -> Part | None
     return None
 
 
-def only_table(place: Path) -> Part | None:
-    """Return the table that `place` is, or the only one in this folder that is not a validation or test part.
-
-    Without a table, the only file counts as one, whatever its name ends with.
-    """
-    parts = filter(None, (find(place, part) for part in ("valid", "test")))
-    others = {path for part in parts for path in part.text.paths}
-    files = [path for path in _entries(place) or [place] if path.is_file() and path not in others]
-    found = [table for table in tables(place) if table.paths[0] not in others]
-    only: Sequence[Text] = found or [PlainText((path,)) for path in files if not ABOUT.match(path.name)]
-    return Part(only[0]) if len(only) == 1 else None
+def each_file(paths: Iterable[Path], ends: Collection[str]) -> list[Text]:
+    """Return a text for each file that has one of these suffixes."""
+    groups = _by_suffix(path for path in paths if path.is_file() and not is_litter(path.name))
+    return [Text((_resolve_link(path),), KINDS[end]) for end in ends for path in groups[end]]
 
 
-def tables(place: Path) -> list[Table]:
-    """Return each table in a folder, or the one that `place` is."""
-    groups = _by_suffix(path for path in _entries(place) or [place] if path.is_file())
-    return [kind((path,)) for end, paths in groups.items() if issubclass(kind := KINDS[end], Table) for path in paths]
-
-
-def _single(path: Path) -> Part:
+def _single(path: Path) -> Text:
     """Return the part in one file. The usual scripts for enwik8 and text8 encode it, and keep the text in NAME.raw."""
-    text, raw = PlainText((_resolve_link(path),)), path.with_name(f"{path.name}.raw")
+    text, raw = Text((_resolve_link(path),)), path.with_name(f"{path.name}.raw")
     if raw.is_file() and (code := encoded_as(text)):
-        return Part(PlainText((_resolve_link(raw),)), (f"{path} holds {code}, not text: {raw.name} is used",))
-    return Part(text)
+        return Text((_resolve_link(raw),), remarks=(f"{path} holds {code}, not text: {raw.name} is used",))
+    return text
 
 
 def encoded_as(text: Text) -> str | None:
@@ -177,12 +179,12 @@ def _named(files: Iterable[Path], name: str, end: str) -> list[Path]:
     return next(iter(texts.values()), [])
 
 
-def _checked(paths: Iterable[Path], kind: type[Text], about: re.Pattern[str]) -> Part | None:
+def _checked(paths: Iterable[Path], reader: Reader | None, about: re.Pattern[str]) -> Text | None:
     """Return the part without the files that are not its text. Raises DataError for files of two uploads."""
     left_out: dict[str, list[Path]] = defaultdict(list)
     kept = []
     for path in sorted(paths, key=lambda path: path.parts):  # comparing paths themselves takes ten times as long
-        if kind is PlainText and (about.match(path.name) or _is_url_list(path)):
+        if not reader and (about.match(path.name) or is_url_list(path)):
             left_out["which are not part of the text"].append(path)
         elif _is_copy(path):
             left_out["copies of others"].append(path)
@@ -193,7 +195,7 @@ def _checked(paths: Iterable[Path], kind: type[Text], about: re.Pattern[str]) ->
     remarks = [
         f"{some[0].parent}: left out {abridged([path.name for path in some])}, {why}" for why, some in left_out.items()
     ]
-    return Part(kind(tuple(map(_resolve_link, kept))), (*remarks, *_missing(kept)))
+    return Text(tuple(map(_resolve_link, kept)), reader, (*remarks, *_missing(kept)))
 
 
 def _missing(paths: Sequence[Path]) -> Iterator[str]:
@@ -228,12 +230,12 @@ def _is_copy(path: Path) -> bool:
     return original.is_file() and filecmp.cmp(original, path, shallow=False)
 
 
-def _is_url_list(path: Path) -> bool:
+def is_url_list(path: Path) -> bool:
     """Return whether a file is a list of URLs or paths, such as the sources of the texts next to it."""
     with path.open("rb") as file:
         if b"/" not in file.read(MAX_CHARACTERS):  # a quick answer for a hundred thousand small files
             return False
-    lines = _first_lines(PlainText((path,)))
+    lines = _first_lines(Text((path,)))
     return bool(lines) and all(map(ADDRESS.fullmatch, lines))
 
 

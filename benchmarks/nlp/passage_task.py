@@ -12,7 +12,7 @@ from torch import Tensor
 from benchmarks.nlp import layouts, token_files
 from benchmarks.nlp.encoder_task import DataOptions, EncoderTask
 from benchmarks.nlp.models import hugging_face
-from benchmarks.nlp.texts import PlainText
+from benchmarks.nlp.texts import Text
 from benchmarks.nlp.tokenizing import ExistingTokenizer
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import say
@@ -44,7 +44,7 @@ class PassageTask(EncoderTask):
         size, texts = self.options.block_size - len(ends), []
         source = ExistingTokenizer(self.encoder, may_fetch)
         for file in files:
-            tokens = token_files.load(PlainText((file,)), source, file.stem, may_fetch).numbers
+            tokens = token_files.load(Text((file,)), source, file.stem, may_fetch).numbers
             if len(tokens) < size:
                 raise DataError(f"{file}: {len(tokens)} tokens are not enough for a passage of {size}")
             texts.append(tokens[: len(tokens) // size * size].reshape(-1, size))

@@ -104,12 +104,9 @@ def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
         manifest = {
             "format": FORMAT,
             "dtype": dtype.name,
-            "tokens": done.tokens,
+            **vars(done),
             "sha256": sha256(path),
-            "words": done.words,
-            "lines": done.lines,
-            "tokenizer": encoder.digest,
-            "inputs": text.inputs(),
+            "inputs": [{"path": str(p.resolve()), "bytes": p.stat().st_size, "sha256": sha256(p)} for p in text.paths],
             "counts": _counts(path, dtype, encoder.vocabulary).tolist(),
         }
     write_whole(folder / "tokenizer.json", encoder.tokenizer.to_str())
@@ -145,7 +142,7 @@ def _encode(folder: Path, text: Text, encoder: Encoder, dtype: np.dtype[Any], na
             file.write(numbers.astype(dtype).tobytes())
             done.tokens += len(numbers)
             done.words += sum(len(part.text.split()) for part in parts)
-            done.lines += sum(part.ends for part in parts)
+            done.lines += sum(part.begins for part in parts)
             done.parts += len(parts)
             progress.update(sum(part.characters for part in parts))
             if time.monotonic() - saved > SAVE_SECONDS:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from benchmarks.cache import cache_folder, fingerprint, key_of, locked
+from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.texts import Part, Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
@@ -146,26 +147,11 @@ class ExistingTokenizer:
         return "given", FORMAT, fingerprint(files) or self.place
 
     def encoder(self) -> Encoder:
-        library, path = _library(), Path(self.place)
+        path = Path(self.place)
         file = path / FILE if path.is_dir() else path
         if file.is_file():
             return Encoder(_read(file))
-        return Encoder(library.Tokenizer.from_str(self._from_transformers()))
-
-    def _from_transformers(self) -> str:
-        """Load a tokenizer in another format (vocab.txt, or vocab.json and merges.txt), or from the hub."""
-        library = require("transformers", f"data_options.tokenizer: {self.place} is not a {FILE}, and so")
-        local = not self.may_fetch or Path(self.place).is_dir()
-        try:
-            tokenizer = library.AutoTokenizer.from_pretrained(self.place, use_fast=True, local_files_only=local)
-            if len(tokenizer) <= len(tokenizer.all_special_ids):  # what transformers makes up if the files are missing
-                raise FileNotFoundError("it has no tokenizer files")
-            return str(tokenizer.backend_tokenizer.to_str())
-        except Exception as error:  # files, the network, the hub and the library raise many types
-            raise DataError(
-                f"data_options.tokenizer: {self.place} cannot be read ({error}); give a folder "
-                "that holds one, or train one: data_options.vocabulary"
-            ) from error
+        return Encoder(hugging_face.tokenizer_of(self.place, self.may_fetch).backend_tokenizer)  # such as vocab.txt
 
 
 # The choice of a tokenizer, before it is loaded or trained. `description` is for results, and the repr of `state()`
@@ -175,11 +161,11 @@ TokenizerSource = TrainedTokenizer | ExistingTokenizer
 
 def for_transformers(tokenizing: TokenizerSource) -> Any:
     """Return the tokenizer as transformers has it: with its special tokens and chat template, if it came with them."""
-    library = require("transformers", "exporting a tokenizer")
     if isinstance(tokenizing, ExistingTokenizer):
         path = Path(tokenizing.place)
         if not path.exists() or any(path.glob("*config.json")):
-            return library.AutoTokenizer.from_pretrained(tokenizing.place, local_files_only=not tokenizing.may_fetch)
+            return hugging_face.tokenizer_of(tokenizing.place, tokenizing.may_fetch)
+    library = require("transformers", "exporting a tokenizer or reading conversations")
     return library.PreTrainedTokenizerFast(tokenizer_object=tokenizing.encoder().tokenizer)
 
 

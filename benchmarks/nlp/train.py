@@ -16,7 +16,7 @@ sys.path.insert(0, str(HERE.parents[1]))
 from benchmarks import early  # noqa: E402
 
 if __name__ == "__main__":
-    early.check_arguments(__doc__, "wikitext103", "train", "nlp")
+    early.check_arguments(__doc__, "wikitext103", "text")
 
     from benchmarks.nlp.tasks import TASKS
     from horovod_dpsgd.training import main

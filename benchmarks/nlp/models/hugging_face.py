@@ -6,8 +6,7 @@ transformers is imported only for these models, because it takes seconds in ever
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,7 +15,7 @@ import torch
 from torch import nn
 
 from benchmarks import lora
-from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.installed import require
 
 if TYPE_CHECKING:
@@ -49,11 +48,10 @@ def named_config(
     Models with new weights get the vocabulary of the text; pretrained ones keep their own. Raises RecipeError if the
     model cannot be read, or if the options, the vocabulary or the number of positions do not fit it.
     """
-    with _reading(name):
-        config = _transformers().AutoConfig.from_pretrained(name, local_files_only=_is_local(name, may_fetch))
-        config.dtype = torch.float32  # many are stored in bfloat16, and new weights would have that type
-        if pretrained and may_fetch:
-            _load(name, config, may_fetch)  # puts it into the cache for the other learners
+    config = _read("AutoConfig", name, may_fetch)
+    config.dtype = torch.float32  # many are stored in bfloat16, and new weights would have that type
+    if pretrained and may_fetch:
+        _pretrained("AutoModelForCausalLM", name, may_fetch, config=config)  # puts it into the cache for the others
     if not pretrained:
         config = _fitted(config, vocabulary, options)
     elif options:
@@ -73,7 +71,7 @@ def make(config: PretrainedConfig, pretrained_name: str | None = None) -> nn.Mod
         if pretrained_name is None:
             model = _transformers().AutoModelForCausalLM.from_config(config)
         else:
-            model = _load(pretrained_name, config, may_fetch=False)
+            model = _pretrained("AutoModelForCausalLM", pretrained_name, may_fetch=False, config=config)
         model = model.float()  # learners store and average float32 weights; --amp computes in bfloat16
         causal = is_causal(model)
     except LIBRARY_ERRORS as error:
@@ -83,17 +81,25 @@ def make(config: PretrainedConfig, pretrained_name: str | None = None) -> nn.Mod
     return model
 
 
+def tokenizer_of(name: str, may_fetch: bool) -> Any:
+    """Return the tokenizer in a folder or on the hub. Raises DataError if it cannot be read."""
+    library = _transformers()
+    try:
+        tokenizer = library.AutoTokenizer.from_pretrained(name, local_files_only=_is_local(name, may_fetch))
+        if len(tokenizer) <= len(tokenizer.all_special_ids):  # what transformers makes up if the files are missing
+            raise FileNotFoundError("it has no tokenizer files")
+    except Exception as error:  # files, the network, the hub and the library raise many types
+        advice = "save one there with save_pretrained. A language model can also train one: data_options.vocabulary"
+        raise DataError(f"the tokenizer of {name} cannot be read ({error}): {advice}") from error
+    return tokenizer
+
+
 def encoder_tokenizer(name: str, option: str, length: int | None, may_fetch: bool) -> Any:
     """Return the tokenizer of a pretrained encoder. It truncates to `length`, by default to what the model takes.
 
     option: the name of `length` in data_options. Raises RecipeError if the model is no encoder, or takes fewer tokens.
     """
-    library, local = _transformers(), _is_local(name, may_fetch)
-    with _reading(name):
-        config = library.AutoConfig.from_pretrained(name, local_files_only=local)
-        tokenizer = library.AutoTokenizer.from_pretrained(name, local_files_only=local)
-    if len(tokenizer) <= len(tokenizer.all_special_ids):  # what transformers makes up if the files are missing
-        raise RecipeError(f"model {PREFIX}{name} has no tokenizer: save it beside the weights, with save_pretrained")
+    config, tokenizer = _read("AutoConfig", name, may_fetch), tokenizer_of(name, may_fetch)
     if tokenizer.cls_token_id is None or tokenizer.sep_token_id is None:
         raise RecipeError(f"model {PREFIX}{name} is not an encoder like BERT: its tokenizer lacks [CLS] or [SEP]")
     positions = getattr(config, "max_position_embeddings", USUAL_LENGTH)
@@ -107,13 +113,12 @@ def classifier(name: str, classes: int, may_fetch: bool) -> Any:
 
     The library reports which weights are new. Only a learner that may fetch shows that.
     """
-    library, local = _transformers(), _is_local(name, may_fetch)
+    library = _transformers()
     verbosity = library.logging.get_verbosity()
     library.logging.set_verbosity(verbosity if may_fetch else logging.ERROR)
     try:
-        with _reading(name):
-            options = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": torch.float32}
-            return _pretrained(library.AutoModelForSequenceClassification, name, local_files_only=local, **options)
+        options = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": torch.float32}
+        return _pretrained("AutoModelForSequenceClassification", name, may_fetch, **options)
     finally:
         library.logging.set_verbosity(verbosity)
 
@@ -135,14 +140,6 @@ def save_config(model: Any, tokenizer: Any, folder: Path, class_names: Sequence[
         model.generation_config.to_json_file(folder / "generation_config.json")
     tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
     return {key: key for key in model.state_dict() if key not in tied}
-
-
-@contextmanager
-def _reading(name: str) -> Iterator[None]:
-    try:
-        yield
-    except LIBRARY_ERRORS as error:
-        raise RecipeError(f"model {PREFIX}{name} cannot be read: {error}") from error
 
 
 @torch.no_grad()
@@ -176,14 +173,18 @@ def _check_positions(config: PretrainedConfig, name: str, positions: int, option
         raise RecipeError(f"model {name} has {longest} positions: data_options.{option} must not be larger")
 
 
-def _load(name: str, config: PretrainedConfig, may_fetch: bool) -> nn.Module:
-    local = _is_local(name, may_fetch)
-    return _pretrained(_transformers().AutoModelForCausalLM, name, config=config, local_files_only=local)
+def _read(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
+    """Call `from_pretrained` of this class of transformers. Raises RecipeError if that fails."""
+    load = getattr(_transformers(), kind).from_pretrained
+    try:
+        return load(name, local_files_only=_is_local(name, may_fetch), **options)
+    except LIBRARY_ERRORS as error:
+        raise RecipeError(f"model {PREFIX}{name} cannot be read: {error}") from error
 
 
-def _pretrained(kind: Any, name: str, **options: Any) -> Any:
+def _pretrained(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
     """Load a model, and note in `new_weights` which weights its files lack, as many lack BERT's pooler."""
-    model, report = kind.from_pretrained(name, output_loading_info=True, **options)
+    model, report = _read(kind, name, may_fetch, output_loading_info=True, **options)
     model.new_weights = set(report["missing_keys"])
     return model
 
@@ -193,6 +194,6 @@ def _is_local(name: str, may_fetch: bool) -> bool:
 
 
 def _transformers() -> Any:
-    transformers = require("transformers", f"a model gpt2 or {PREFIX}NAME", "pip install 'transformers>=4.56,<6'")
+    transformers = require("transformers", "this model or tokenizer", "pip install 'transformers>=4.56,<6'")
     transformers.utils.logging.disable_progress_bar()
     return transformers
