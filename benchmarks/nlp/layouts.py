@@ -204,22 +204,20 @@ def _missing(paths: Sequence[Path]) -> Iterator[str]:
     Raises DataError if there are two sets. That happens when a data set is resharded and downloaded again into the same
     folder: the old shards remain, and each set has the whole text.
     """
-    sets: dict[Path, dict[int, dict[int, Path]]] = defaultdict(lambda: defaultdict(dict))
+    sets: dict[Path, dict[int, Path]] = defaultdict(dict)
+    totals: dict[Path, int] = {}
     for path in paths:
         if match := SHARD.match(path.name):
-            number, total = int(match["number"]), int(match["all"])
-            files = sets[path.parent / match["set"]]
-            if number in files[total] or len(files) > 1:
-                other = next(iter(next(iter(files.values())).values()))
+            name, number, total = path.parent / match["set"], int(match["number"]), int(match["all"])
+            if number in sets[name] or totals.setdefault(name, total) != total:
                 raise DataError(
                     f"{path.parent} holds the files of two uploads, each with the whole text: remove those of the "
-                    f"older one ({other.name}, ... or {path.name}, ...)"
+                    f"older one ({min(sets[name].values()).name}, ... or {path.name}, ...)"
                 )
-            files[total][number] = path
-    for files in sets.values():
-        for total, shards in files.items():
-            if len(shards) < total:
-                yield f"{len(shards)} of {total} files exist, and are used: {next(iter(shards.values()))}, ..."
+            sets[name][number] = path
+    for name, shards in sets.items():
+        if len(shards) < totals[name]:
+            yield f"{len(shards)} of {totals[name]} files exist, and are used: {min(shards.values())}, ..."
 
 
 def _is_copy(path: Path) -> bool:

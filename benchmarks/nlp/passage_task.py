@@ -26,7 +26,13 @@ class PassageTask(EncoderTask):
     """
 
     def read(self, data_dir: Path, may_fetch: bool) -> None:
-        train, valid = _files(data_dir)
+        folder, train, valid = _class_files(data_dir)
+        names = [", ".join(file.name for file in files) or "none" for files in (train, valid)]
+        if len(train) < 2 or names[0] != names[1]:
+            raise DataError(
+                f"{folder} must hold train/CLASS.txt and valid/CLASS.txt for the same two or more classes: "
+                f"train has {names[0]}; valid has {names[1]}"
+            )
         self.class_names = tuple(file.stem for file in train)
         self.tokenizer = hugging_face.encoder_tokenizer(self.encoder, "block_size", self.options.block_size, may_fetch)
         self.parts = {
@@ -62,27 +68,13 @@ class PassageTask(EncoderTask):
 
 def holds_passages(data_dir: Path, options: DataOptions) -> bool:
     """Return whether the data are files of running text, by `DataOptions.class_files`."""
-    folder = _folder(data_dir)
+    folder, train, _ = _class_files(data_dir)
     by_name = options.class_files == "auto" and "passages" in (folder.name, folder.resolve().name)
-    return (by_name or options.class_files == "passages") and len(_class_files(folder, "train")) > 0
+    return (by_name or options.class_files == "passages") and len(train) > 0
 
 
-def _folder(data_dir: Path) -> Path:
-    return data_dir / "passages" if (data_dir / "passages").is_dir() else data_dir
-
-
-def _class_files(folder: Path, part: str) -> list[Path]:
-    return next(filter(None, (sorted(folder.glob(f"{name}/[!.]*.txt")) for name in layouts.NAMES[part])), [])
-
-
-def _files(data_dir: Path) -> tuple[list[Path], list[Path]]:
-    """Return the training texts and the held-out texts, by class. Raises DataError unless the classes are the same."""
-    folder = _folder(data_dir)
-    train, valid = (_class_files(folder, part) for part in ("train", "valid"))
-    names = [", ".join(file.name for file in files) or "none" for files in (train, valid)]
-    if len(train) < 2 or names[0] != names[1]:
-        raise DataError(
-            f"{folder} must hold train/CLASS.txt and valid/CLASS.txt for the same two or more classes: "
-            f"train has {names[0]}; valid has {names[1]}"
-        )
-    return train, valid
+def _class_files(data_dir: Path) -> tuple[Path, list[Path], list[Path]]:
+    """Return the folder of the passages, its training texts and its held-out texts."""
+    folder = data_dir / "passages" if (data_dir / "passages").is_dir() else data_dir
+    train, *valid = (sorted(folder.glob(f"{name}/[!.]*.txt")) for name in ("train", *layouts.NAMES["valid"]))
+    return folder, train, next(filter(None, valid), [])

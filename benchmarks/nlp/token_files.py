@@ -1,7 +1,7 @@
 """Tokenize texts once, and keep one copy of the tokens in memory for all learners of a node.
 
 Each part of a corpus has a folder in the cache. It holds tokens.bin, which every learner maps into memory, and
-manifest.json, which is written last and describes the source. Interrupted work is continued by the next process.
+manifest.json, which has their checksum once they are complete. Interrupted work is continued by the next process.
 """
 
 from __future__ import annotations
@@ -10,12 +10,13 @@ import json
 import os
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from benchmarks.cache import cache_folder, key_of, load_or_create
 from benchmarks.nlp.texts import Part, Text
@@ -25,7 +26,7 @@ from horovod_dpsgd.system.files import sha256, sync, write_whole
 from horovod_dpsgd.terminal.progress import bar, say
 
 FORMAT = 3  # of the cached files: increase it when the same text gives other tokens
-TOKENS, MANIFEST, PARTIAL, PROGRESS = "tokens.bin", "manifest.json", "tokens.partial", "progress.json"
+TOKENS, MANIFEST = "tokens.bin", "manifest.json"
 CHARACTERS = 2**20  # in a batch for the tokenizer
 SAVE_SECONDS = 5.0  # between two saves of the progress: the work that an interruption can cost
 
@@ -82,9 +83,8 @@ def _map(folder: Path, verify: bool) -> Tokens | None:
     try:
         manifest = json.loads((folder / MANIFEST).read_text())
         path, dtype = folder / TOKENS, np.dtype(manifest["dtype"])
-        if path.stat().st_size != manifest["tokens"] * dtype.itemsize:
-            return None
-        if verify and sha256(path) != manifest["sha256"]:
+        checksum = manifest["sha256"]  # only complete tokens have one
+        if path.stat().st_size != manifest["tokens"] * dtype.itemsize or (verify and sha256(path) != checksum):
             return None
         numbers = np.memmap(path, dtype, mode="r") if manifest["tokens"] else np.empty(0, dtype)
         counts = np.array(manifest["counts"], np.int64)
@@ -93,75 +93,61 @@ def _map(folder: Path, verify: bool) -> Tokens | None:
         return None
 
 
-def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
-    dtype = np.dtype(np.uint16 if encoder.vocabulary <= 2**16 else np.uint32)
-    before = text.state()
-    done = _encode(folder, text, encoder, dtype, name)
-    if text.state() != before:
-        raise DataError(f"{text.paths[0]} was changed while it was tokenized")
-    path = folder / PARTIAL
-    with bar(f"computing checksums of {name}", unit=""):
-        manifest = {
-            "format": FORMAT,
-            "dtype": dtype.name,
-            **vars(done),
-            "sha256": sha256(path),
-            "inputs": [{"path": str(p.resolve()), "bytes": p.stat().st_size, "sha256": sha256(p)} for p in text.paths],
-            "counts": _counts(path, dtype, encoder.vocabulary).tolist(),
-        }
-    write_whole(folder / "tokenizer.json", encoder.tokenizer.to_str())
-    (folder / MANIFEST).unlink(missing_ok=True)  # it may belong to damaged tokens, which are replaced now
-    path.replace(folder / TOKENS)
-    write_whole(folder / MANIFEST, json.dumps(manifest))
-    (folder / PROGRESS).unlink(missing_ok=True)
-
-
 @dataclass
 class Progress:
-    """The progress of tokenizing a text."""
+    """The progress of tokenizing a text. Until the work is done, the manifest holds only this."""
 
     tokenizer: str
+    dtype: str
+    counts: ArrayLike
     tokens: int = 0
     words: int = 0
     lines: int = 0
     parts: int = 0  # as `Text.parts` yields them
 
 
-def _encode(folder: Path, text: Text, encoder: Encoder, dtype: np.dtype[Any], name: str) -> Progress:
-    """Tokenize the text into the partial file, and continue if an earlier attempt was interrupted."""
-    done = _saved_progress(folder, encoder.digest, dtype)
+def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
+    """Tokenize the text, and continue if an earlier attempt was interrupted."""
+    path, before, done = folder / TOKENS, text.state(), _resumed(folder, encoder)
     say(f"tokenizing {name}, {text.characters:,} characters, once for all runs")
     todo = text.parts()
     earlier = sum(part.characters for part in islice(todo, done.parts))
-    progress = bar(f"tokenizing {name}", text.characters, "character", earlier)
-    with progress, (folder / PARTIAL).open("ab") as file:
-        file.truncate(done.tokens * dtype.itemsize)
+    with bar(f"tokenizing {name}", text.characters, "character", earlier) as shown, path.open("ab") as file:
+        file.truncate(done.tokens * np.dtype(done.dtype).itemsize)
         saved = time.monotonic()
         for parts in _batches(todo):
             numbers = encoder.encode_parts(parts)
-            file.write(numbers.astype(dtype).tobytes())
+            file.write(numbers.astype(done.dtype).tobytes())
+            done.counts = np.add(done.counts, np.bincount(numbers, minlength=encoder.vocabulary))
             done.tokens += len(numbers)
             done.words += sum(len(part.text.split()) for part in parts)
             done.lines += sum(part.begins for part in parts)
             done.parts += len(parts)
-            progress.update(sum(part.characters for part in parts))
+            shown.update(sum(part.characters for part in parts))
             if time.monotonic() - saved > SAVE_SECONDS:
                 file.flush()
                 os.fsync(file.fileno())
-                write_whole(folder / PROGRESS, json.dumps(vars(done)))
+                write_whole(folder / MANIFEST, json.dumps(vars(done), default=np.ndarray.tolist))
                 saved = time.monotonic()
-    sync(folder / PARTIAL)
-    return done
+    sync(path)
+    if text.state() != before:
+        raise DataError(f"{text.paths[0]} was changed while it was tokenized")
+    with bar(f"computing checksums of {name}", unit=""):
+        inputs = [{"path": str(p.resolve()), "bytes": p.stat().st_size, "sha256": sha256(p)} for p in text.paths]
+        manifest = {"format": FORMAT, "sha256": sha256(path), "inputs": inputs, **vars(done)}
+    write_whole(folder / "tokenizer.json", encoder.tokenizer.to_str())
+    write_whole(folder / MANIFEST, json.dumps(manifest, default=np.ndarray.tolist))
 
 
-def _saved_progress(folder: Path, tokenizer: str, dtype: np.dtype[Any]) -> Progress:
-    """Return the progress of an earlier attempt, if it used the same tokenizer and its tokens are all on disk."""
-    try:
-        done = Progress(**json.loads((folder / PROGRESS).read_text()))
-        size = (folder / PARTIAL).stat().st_size
-    except (OSError, ValueError, TypeError):
-        return Progress(tokenizer)
-    return done if done.tokenizer == tokenizer and size >= done.tokens * dtype.itemsize else Progress(tokenizer)
+def _resumed(folder: Path, encoder: Encoder) -> Progress:
+    """Return the progress of an unfinished attempt, if it used the same tokenizer and its tokens are all on disk."""
+    with suppress(OSError, ValueError, TypeError):
+        done, size = Progress(**json.loads((folder / MANIFEST).read_text())), (folder / TOKENS).stat().st_size
+        if done.tokenizer == encoder.digest and size >= done.tokens * np.dtype(done.dtype).itemsize:
+            return done
+    for name in (MANIFEST, TOKENS):  # they are not overwritten, because another run may have mapped the tokens
+        (folder / name).unlink(missing_ok=True)
+    return Progress(encoder.digest, "uint16" if encoder.vocabulary <= 2**16 else "uint32", [0] * encoder.vocabulary)
 
 
 def _batches(parts: Iterable[Part]) -> Iterator[list[Part]]:
@@ -174,11 +160,3 @@ def _batches(parts: Iterable[Part]) -> Iterator[list[Part]]:
             batch, characters = [], 0
     if batch:
         yield batch
-
-
-def _counts(path: Path, dtype: np.dtype[Any], vocabulary: int) -> np.ndarray:
-    counts = np.zeros(vocabulary, np.int64)
-    with path.open("rb") as file:
-        while piece := file.read(2**20):
-            counts += np.bincount(np.frombuffer(piece, dtype), minlength=vocabulary)
-    return counts

@@ -97,13 +97,12 @@ class TrainedTokenizer:
         return "bpe", FORMAT, self.vocabulary, self.text.state()
 
     def encoder(self) -> Encoder:
-        library = _library()
         folder = cache_folder("tokenizers") / f"bpe-{self.vocabulary}-{key_of(self.state())}"
         with locked(folder):
             try:
                 return Encoder(_read(folder / FILE))
             except DataError:  # missing or damaged
-                return Encoder(self._train(library, folder / FILE))
+                return Encoder(self._train(_library(), folder / FILE))
 
     def _train(self, library: Any, path: Path) -> tokenizers.Tokenizer:
         tokenizer = library.Tokenizer(library.models.BPE())

@@ -20,8 +20,6 @@ from benchmarks.nlp.models.transformer import Shape, Transformer
 from benchmarks.options import parse
 from horovod_dpsgd.errors import RecipeError
 
-__all__ = ["Model", "find", "logits"]
-
 GAIN_STD = 0.02
 
 
