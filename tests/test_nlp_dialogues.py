@@ -78,10 +78,8 @@ def test_of_two_files_none_is_chosen(tmp_path):
     assert "or pass it as --data-dir" in error_line(DataError, task, "text", tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("layout", "suffix"),
-    [(layout, suffix) for layout in RECORDS for suffix in ("jsonl", "json", "parquet", "csv")][:-1],
-)
+@pytest.mark.parametrize("suffix", ["jsonl", "json", "parquet", "csv"])
+@pytest.mark.parametrize("layout", RECORDS)
 def test_every_layout_has_the_tokens_of_the_chat_template(tmp_path, layout, suffix):
     expected = save_tokenizer(tmp_path).apply_chat_template(CHAT, return_dict=True)["input_ids"]
     assert expected.count(0) == 1
@@ -137,7 +135,7 @@ def test_what_cannot_be_rendered_is_named(tmp_path, template, records, cause):
 
 def test_a_run_says_what_it_reads_and_what_the_loss_covers(tmp_path, capsys):
     save_tokenizer(tmp_path)
-    path = write(tmp_path / "a.jsonl", [{"chat": CHAT}] * 20)
+    path = write(tmp_path / "a.csv", [{"chat": CHAT}] * 20)
     task("text", path, vocabulary=None, tokenizer=str(tmp_path / "tokenizer"), text_column="chat")
     said = capsys.readouterr().err
     assert f"read {path} (20 records)" in said and "by the tokenizer's chat template" in said

@@ -1,6 +1,7 @@
 """Turn conversations, and prompts with answers, into the text that a language model is trained on."""
 
 import json
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -16,6 +17,7 @@ PAIRS = (("instruction", INPUT, "output"), ("prompt", "completion"))
 LAYOUTS = (("text",), *CHATS, *PAIRS)  # the columns that are read by default
 ROLES = ("system", "developer", "user", "assistant", "tool")
 SHAREGPT = {"from": "role", "value": "content", "human": "user", "gpt": "assistant"}
+WRITTEN_CHAT = re.compile(r"""\[\s*\{\s*["'](role|content|from|value)["']""")  # a list of messages in a CSV file
 NO_TEMPLATE = (
     "conversations need a chat template, but the tokenizer has none: choose a chat model (--set model=hf:NAME), "
     "or a tokenizer that was saved with a template (--set data_options.tokenizer=FOLDER)"
@@ -27,7 +29,7 @@ def select(text: Text, column: str | None, tokenizing: ExistingTokenizer | None)
     if not (text.reader or column):
         return text
     columns, first = _first_row(text, [(column,)] if column else LAYOUTS)
-    is_chat = columns in CHATS or (isinstance(first, list) and any(isinstance(item, dict) for item in first))
+    is_chat = columns in CHATS or _is_chat(first)
     if not is_chat and columns not in PAIRS:
         return replace(text, reader=text.reader or tables.by_content, columns=columns)
     tokenizer = tokenizing and for_transformers(tokenizing)
@@ -37,6 +39,12 @@ def select(text: Text, column: str | None, tokenizing: ExistingTokenizer | None)
     how = "by the tokenizer's chat template" if template else "as plain text, since the tokenizer has no chat template"
     remark = f"{text.paths[0]}: the records ({', '.join(columns)}) are rendered {how}"
     return Dialogues(text.paths, text.reader, (*text.remarks, remark), columns, tokenizer, template)
+
+
+def _is_chat(value: object) -> bool:
+    if isinstance(value, list):
+        return any(isinstance(item, dict) for item in value)
+    return isinstance(value, str) and bool(WRITTEN_CHAT.match(value))
 
 
 def _first_row(text: Text, layouts: Sequence[tuple[str, ...]]) -> tuple[tuple[str, ...], object]:
@@ -70,7 +78,7 @@ class Dialogues(Text):
                 raise DataError(f"{place}: {error}") from error
 
     def _rendered(self, values: Sequence[Any], system: str, tools: list[Any] | None) -> Part:
-        if self.template and (len(values) == 1 or isinstance(values[0], list)):
+        if self.template and (len(values) == 1 or _is_chat(values[0])):
             messages = [message for value in values for message in _messages(value)]
         elif values[-1] is None:
             raise ValueError(f"the record has no {self.columns[-1]}")
@@ -96,7 +104,7 @@ def _paragraphs(*cells: object) -> str:
 
 def _messages(value: object) -> Iterator[dict[str, Any]]:
     """Yield the messages as templates expect them. These would drop or misprint a malformed one without a word."""
-    if isinstance(value, str) and value.startswith('[{"'):  # in a CSV file
+    if isinstance(value, str) and _is_chat(value):
         value = json.loads(value)
     if not value or not isinstance(value, list) or not all(isinstance(message, dict) for message in value):
         raise ValueError(f'{value!r:.60} is not a list of messages such as {{"role": "user", "content": "Hello"}}')
