@@ -62,4 +62,4 @@ def test_a_run_on_text_is_resumed_bit_for_bit_and_says_what_it_found(mpirun, tmp
 def test_bad_input_is_one_line_and_status_2(mpirun, tmp_path, small):
     done = mpirun(2, TRAIN, *small, "--data-dir", "/nowhere", "--output", tmp_path / "run", status=2)
     (line,) = [line for line in done.stderr.splitlines() if line.startswith("train.py: error")]
-    assert "--data-dir /nowhere is not a folder" in line
+    assert "--data-dir /nowhere does not exist" in line
