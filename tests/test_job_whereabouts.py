@@ -1,4 +1,4 @@
-"""Learners that wait for each other report in which call each of them is. Only the last test uses MPI."""
+"""Learners that wait for each other report in which call each of them is."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from conftest import PROGRAMS
 
 from horovod_dpsgd.job import waiting, whereabouts
 from horovod_dpsgd.job.groups import Mailbox
-from horovod_dpsgd.job.waiting import StallError
-from horovod_dpsgd.job.whereabouts import Whereabouts
+from horovod_dpsgd.job.waiting import CallError, StallError
+from horovod_dpsgd.job.whereabouts import Script, Skip, Whereabouts
 
 SOON = 0.4  # seconds: the stall timeout of these tests; learners report their calls after half of it
 
@@ -177,3 +177,45 @@ def test_averaged_may_take_any_time_but_all_have_to_enter_it(request, launcher):
     done = request.getfixturevalue(launcher)(2, "-c", VALIDATING, status=1)
     assert "went on" in done.stdout, done.stderr
     assert "every learner has to enter averaged() after the same step; learner 1 is in step()" in done.stderr
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize(
+    ("launcher", "way", "skip"),
+    [
+        ("torchrun", "continue, all_reduce", "skipped step() at step 5"),
+        ("torchrun", "last, continue, all_reduce, averaged", "skipped step() at step 8"),
+        ("torchrun", "late, all_reduce", "skipped step() at step 5"),
+        ("torchrun", "counter, averaged", "skipped step() at step 5"),
+        ("mpirun", "last, continue, mean_of, averaged", "skipped step() at step 8"),
+        ("mpirun", "before backward", "may have skipped step() at step 5"),
+    ],
+)
+def test_a_job_that_cannot_go_on_after_a_skip_names_it_without_a_timeout(request, launcher, way, skip):
+    done = request.getfixturevalue(launcher)(2, PROGRAMS / "skips_too_much.py", way, status=1)
+    error = next(line for line in done.stderr.splitlines() if "ends the job" in line)
+    assert f"rank 1 {skip}" in error and "p.grad = None" in error
+    assert ("join()" in error) == skip.startswith("may"), "only a skip that was seen rules out uneven inputs"
+
+
+def test_a_step_that_is_left_out_is_no_skip_until_another_learner_has_begun_it():
+    first, second = learners(2)
+    second.inspect_script = lambda: Script(left_out=Skip(True, 0, 1))
+    assert "skip" not in together(lambda: stall(first, "mean()"), lambda: stall(second, "mean()"))[0]
+    first.steps = 1
+    assert "rank 1 skipped step() at step 0" in stall(first, "step()")
+    second.inspect_script, second._records = Script, {}  # it takes the step, and nobody waits
+    second._mailbox.boxes[1].clear()
+    second.attend()
+    assert "skip" not in first.with_skips("a problem")
+
+
+@pytest.mark.parametrize(
+    ("is_seen", "spare", "error"), [(True, 0, CallError), (True, 1, StallError), (False, 0, StallError)]
+)
+def test_only_a_deadlock_after_a_skip_that_was_seen_ends_a_wait_early(monkeypatch, is_seen, spare, error):
+    monkeypatch.setattr(whereabouts, "LISTEN_EVERY", 0.0)
+    first, second = learners(2)
+    first.steps, second.inspect_script = 1, lambda: Script(1, spare, Skip(is_seen, 0, 1))
+    with first.inside("step()"), pytest.raises(error):
+        first.wait_for(second.attend, late, SOON)

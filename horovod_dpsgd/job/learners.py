@@ -15,7 +15,7 @@ from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.groups import Done, Group, Mailbox
 from horovod_dpsgd.job.groups.group import packed, unpacked
 from horovod_dpsgd.job.placement import Placement
-from horovod_dpsgd.job.waiting import UNEQUAL, PeerLost, wait_until
+from horovod_dpsgd.job.waiting import CallError, PeerLost, wait_until
 from horovod_dpsgd.job.whereabouts import Whereabouts, in_calls
 
 if TYPE_CHECKING:
@@ -28,10 +28,6 @@ Result = TypeVar("Result")
 STALL_TIMEOUT = 300.0  # seconds
 SHORT_WAIT = 0.01  # seconds before `while_waiting` is first called: it would prolong the brief wait of most steps
 SAME_CALL = {"join()": "step()"}  # a learner without batches does in `join` what the others do in `step`
-
-
-class CallError(RuntimeError):
-    """Learners are in different collective calls."""
 
 
 @dataclass(frozen=True)
@@ -134,7 +130,10 @@ class Learners(Placement):
         try:
             self.whereabouts.wait_for(poll, describe, self.stall_timeout)
         except PeerLost as error:
-            raise self.group.lost(error) from error
+            raise RuntimeError(self.whereabouts.with_skips(str(self.group.lost(error)))) from error
+        except RuntimeError as error:  # of many kinds and places, which know nothing of skips
+            error.args = (self.whereabouts.with_skips(str(error)),)
+            raise
 
     def wait_until(self, done: Callable[[], bool], what: str) -> None:
         """Poll `done` until all learners have done their part in `what`, an operation that stall messages name."""
@@ -153,14 +152,7 @@ class Learners(Placement):
         checksum = zlib.crc32(f"{SAME_CALL.get(call, call)}: {what}".encode())
         numbers = torch.tensor([checksum, -checksum, number], device="cpu")
         self.whereabouts.collectives += 1
-        done = self.group.all_reduce(numbers, largest=True)
-
-        def all_arrived() -> bool:
-            if others := self.whereabouts.gone_past():
-                raise CallError(f"every learner has to enter {call} after the same step; {in_calls(others)}. {UNEQUAL}")
-            return done()
-
-        self.wait_until(all_arrived, what)
+        self.wait_until(self.group.all_reduce(numbers, largest=True), what)
         largest, smallest, number = numbers.tolist()
         if largest != -smallest:
             raise CallError(self._describe_mismatch(call, what))
@@ -168,10 +160,11 @@ class Learners(Placement):
 
     def _describe_mismatch(self, call: str, what: str) -> str:
         """Describe the different calls that learners are in. All of them get here, so they can gather the calls."""
-        everyone = self.group.gather(packed((call, what)), lambda done: self.wait_until(done, what))
-        calls = [call for call, _ in everyone]
-        places = calls if len(set(calls)) > 1 else [f"{call}, for {what}" for call, what in everyone]
-        return f"{in_calls(dict(enumerate(places)))}: all learners must make the same calls, in the same order"
+        own = packed((call, what, self.whereabouts.record()))
+        calls, whats, records = zip(*self.group.gather(own, lambda done: self.wait_until(done, what)), strict=True)
+        places = calls if len(set(calls)) > 1 else [f"{call}, for {what}" for what in whats]
+        line = f"{in_calls(dict(enumerate(places)))}: all learners must make the same calls, in the same order"
+        return self.whereabouts.with_skips(line, records)
 
     def barrier(self, what: str = "a barrier") -> None:
         """Wait until all learners have called this.

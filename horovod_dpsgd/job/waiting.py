@@ -24,6 +24,10 @@ class StallError(RuntimeError):
     """Another learner did not do its part within the stall timeout."""
 
 
+class CallError(RuntimeError):
+    """Learners are in different collective calls."""
+
+
 class PeerLost(RuntimeError):
     """A learner that is waited for has ended. `Learners.wait_for` adds the reason, if the learner has left one."""
 

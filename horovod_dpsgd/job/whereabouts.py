@@ -1,6 +1,7 @@
-"""Tell other learners in which call of this library a learner waits, so that stall messages can say it.
+"""Tell other learners where a learner is in its script, so that messages can say why a job cannot go on.
 
-Learners that wait for some seconds send small messages, also between nodes. Shorter waits cost nothing.
+Learners that wait for some seconds send small messages, also between nodes, and the others answer. Shorter waits cost
+nothing.
 """
 
 from __future__ import annotations
@@ -13,40 +14,78 @@ from itertools import groupby
 from typing import NamedTuple
 
 from horovod_dpsgd.job.groups import Mailbox
-from horovod_dpsgd.job.waiting import UNEQUAL, log, wait_until
+from horovod_dpsgd.job.waiting import UNEQUAL, CallError, log, wait_until
 
 TELL_AFTER = 5.0  # seconds of waiting: half the time until the first warning
-LISTEN_EVERY = 5.0  # seconds between polls for messages while not waiting; each learner sends at most two in that time
+LISTEN_EVERY = 1.0  # seconds between polls for messages while not waiting
+CHECK_EVERY = 0.1  # seconds between two searches for a deadlock, in a long wait
 BUSY_NOTICE_EVERY = 60.0  # seconds, at most, between two messages of a learner that is busy
+NAMED_SKIPS = 3  # ranks whose skips a message names
+HOW_TO_SKIP = (
+    "Call optimizer.step() on every rank, for every batch. To leave out an update, precede it with "
+    "`for p in model.parameters(): p.grad = None`"
+)
 
 
-class Wait(NamedTuple):
-    """The call in which a learner waits, and how many collective calls and steps it has begun."""
+class Skip(NamedTuple):
+    """A step at which a rank did not call `step()`. is_seen: False if only the number of its passes suggests that."""
 
+    is_seen: bool
+    step: int
+    rank: int
+
+    def __str__(self) -> str:
+        if self.is_seen:
+            return f"rank {self.rank} skipped step() at step {self.step}"
+        return f"rank {self.rank} may have skipped step() at step {self.step}, where it ran more passes than usual"
+
+
+class Script(NamedTuple):
+    """What the optimizers of a process know about its script.
+
+    collectives: the calls that it has begun in the default process group.
+    spare_steps: how many further steps the others can finish without it.
+    left_out: the current step, if the script has gone on without it. That is a skip only if another has taken it.
+    """
+
+    collectives: int = 0
+    spare_steps: int = 0
+    skip: Skip | None = None
+    left_out: Skip | None = None
+
+
+class Record(NamedTuple):
+    """The call in which a learner has long been waiting, or "", and how many collective calls and steps it began."""
+
+    script: Script
     call: str
     collectives: int
     steps: int
 
 
 class Whereabouts:
-    """The calls in which learners wait, as far as this one knows.
+    """Where the learners are, as far as this one knows.
 
     mailbox: of this learner, used only for this. hosts: of all learners, by rank.
     collectives, steps: the collective calls, and the steps of a script's optimizers, that this learner has begun.
     of_job: the whereabouts of all processes, where these learners are only some of them.
+    inspect_script: any thread may call it. noted_skip: this process's last. Both are used only on `of_job`.
     """
 
     def __init__(self, mailbox: Mailbox, rank: int, hosts: Sequence[str]) -> None:
         self.rank = rank
         self.collectives = self.steps = 0
         self.of_job = self
-        self._mailbox = mailbox
-        self._sending = threading.Lock()
+        self.inspect_script: Callable[[], Script] = Script
+        self.noted_skip: Skip | None = None
+        self._mailbox, self._hosts = mailbox, hosts
+        self._lock = threading.RLock()  # for the mailbox
         self._busy_at, self._busy_notice = 0.0, ""  # the last message of a busy learner
-        self._hosts = hosts
         self._calls: list[str] = []  # the calls that this learner is in, the outermost first
-        self._waiting: dict[int, Wait] = {}  # where others wait, by rank
-        self._next_listening = 0.0
+        self._waits_in = ""
+        self._told: Record | None = None
+        self._records: dict[int, Record] = {}  # of the others, by rank. It is replaced, so reading needs no lock
+        self._next_listening = self._next_check = 0.0
 
     def inside(self, call: str) -> Whereabouts:
         """In `with inside(call):` this learner counts as being in `call`, unless it is in another one already."""
@@ -76,11 +115,6 @@ class Whereabouts:
             has_left.set()
             thread.join()
 
-    def gone_past(self) -> dict[int, str]:
-        """In a collective call: return the calls of the learners that have skipped it and taken more steps."""
-        waits = self._waiting.items()
-        return {rank: w.call for rank, w in waits if w.collectives < self.collectives and w.steps > self.steps}
-
     def wait_for(self, done: Callable[[], bool], describe: Callable[[], str], stall_timeout: float) -> None:
         """Wait like `waiting.wait_until`. Messages also say which call each learner is in; only one learner warns."""
         if done():  # the usual case, in every step
@@ -89,36 +123,86 @@ class Whereabouts:
             return
         job, start = self.of_job, time.perf_counter()
         tell_at = start + min(TELL_AFTER, stall_timeout / 2 or TELL_AFTER)
-        told = False
 
         def poll() -> bool:
-            nonlocal told
             if done():
                 return True
-            if told:
-                for whereabouts in {self, job}:
-                    whereabouts._listen()
+            if self._waits_in:
+                self._listen_in_job()
+                if time.perf_counter() >= self._next_check:
+                    self._check_order()
             elif time.perf_counter() >= tell_at:
-                self._tell(Wait(self._call, self.collectives, self.steps))
-                told = True
+                self._waits_in = self._call
+                self._tell_record()
             return False
 
         def line() -> str:
             if job._busy_at > start:
                 return f"{self.describe()}; {job._busy_notice}"
             advice = f". {UNEQUAL}" if self.steps and self._call == "step()" else ""
-            return f"{self.describe()}; {describe()}{advice}"
+            return self.with_skips(f"{self.describe()}; {describe()}{advice}")
 
-        wait_until(poll, line, stall_timeout, warn=self._warn, busy_at=lambda: job._busy_at)
-        if told:
-            self._tell(None)
+        try:
+            wait_until(poll, line, stall_timeout, warn=self._warn, busy_at=lambda: job._busy_at)
+        except RuntimeError:  # the job ends, and the others' messages are still to name this call
+            self._waits_in = ""
+            raise
+        finally:
+            if self._waits_in:
+                self._waits_in = ""
+                self._tell_record()
+
+    def _check_order(self) -> None:
+        """Raise CallError if another learner makes its calls in another order, so that each waits for the other."""
+        own, self._next_check = self.record(), time.perf_counter() + CHECK_EVERY
+        for rank, other in self._records.items():
+            lacks_collective = other.collectives < own.collectives
+            if lacks_collective and other.call and other.steps > own.steps:
+                where = in_calls({rank: other.call})
+                raise CallError(f"every learner has to enter {own.call} after the same step; {where}. {UNEQUAL}")
+            lacks_step = own.call == "step()" and other.steps + other.script.spare_steps < own.steps
+            is_blocked = other.script.collectives > own.script.collectives and (lacks_collective or lacks_step)
+            # The script's call may be asynchronous, so without a skip the timeout decides
+            if is_blocked and any(skip.is_seen for skip in self._skips()):
+                calls = in_calls({self.rank: own.call, rank: "a collective call of torch.distributed"})
+                raise CallError(f"{calls}, and each waits for the other")
+
+    def attend(self) -> None:
+        """Answer the learners that wait. A thread calls it, because the script may be blocked outside this library."""
+        if time.perf_counter() >= self._next_listening:
+            self._listen()
+        if self._waiting() or (self._told and self._told.script.left_out):  # which may have been taken since
+            self._tell_record()
+
+    def note_skip(self, skip: Skip) -> None:
+        """Tell the others at once, since this process may have ended when they need to know."""
+        self.of_job.noted_skip = skip
+        self._tell_record()
+
+    def with_skips(self, problem: str, records: Sequence[Record] = ()) -> str:
+        """Add to a problem's description which ranks have skipped a step, if any. records: newer than those told."""
+        self._mailbox.refresh()
+        self._listen_in_job()
+        skips = self._skips(records)[:NAMED_SKIPS]
+        if not skips or HOW_TO_SKIP in problem:
+            return problem
+        line = f"{problem.replace(f'. {UNEQUAL}', '')}. Before that, {'; '.join(map(str, skips))}. {HOW_TO_SKIP}"
+        return f"{line}. {UNEQUAL}" if UNEQUAL in problem and not skips[0].is_seen else line
+
+    def _skips(self, records: Sequence[Record] = ()) -> list[Skip]:
+        """Return one skip of each rank that has any. Those that were seen come first, and among them the latest."""
+        records = records or [self.record(), *self._records.values()]
+        most = max(record.steps for record in records)
+        skips = [record.script.skip for record in records]
+        skips += [record.script.left_out for record in records if record.steps < most]
+        return sorted({skip.rank: skip for skip in sorted(filter(None, skips))}.values(), reverse=True)
 
     def describe(self) -> str:
         """Return for instance "learner 0 is in averaged(), learners 1 and 2 in step(); elsewhere: learner 3 on host2".
 
         A learner elsewhere computes, or runs the script's own code.
         """
-        calls = {rank: wait.call for rank, wait in self._waiting.items()} | {self.rank: self._call}
+        calls = self._waiting() | {self.rank: self._call}
         not_waiting = {rank: host for rank, host in enumerate(self._hosts) if rank not in calls}
         elsewhere = [f"{names} on {host}" for names, host in _grouped(not_waiting)]
         return in_calls(calls) + (f"; elsewhere: {', '.join(elsewhere)}" if elsewhere else "")
@@ -133,25 +217,40 @@ class Whereabouts:
 
     def _warn(self, line: str) -> None:
         """Log a warning, unless a learner with a lower rank waits too: its warning is enough."""
-        if all(self.rank < other for other in self._waiting):
+        if all(self.rank < other for other in self._waiting()):
             log.warning(line)
 
-    def _tell(self, news: Wait | str | None) -> None:
-        """Tell the others where this learner waits, why it is busy (a string), or that its wait is over (None)."""
-        with self._sending:
+    def _waiting(self) -> dict[int, str]:
+        return {rank: record.call for rank, record in self._records.items() if record.call}
+
+    def record(self) -> Record:
+        script = self.of_job.inspect_script()  # first: the script may be running, and must not seem to lack a step
+        script = script._replace(skip=self.of_job.noted_skip or script.skip)
+        return Record(script, self._waits_in, self.collectives, self.steps)
+
+    def _tell_record(self) -> None:
+        with self._lock:
+            if (record := self.record()) != self._told:
+                self._told = record
+                self._tell(record)
+
+    def _tell(self, news: Record | str) -> None:
+        """news: a string says why this learner is busy."""
+        with self._lock:
             self._mailbox.announce(news, (other for other in range(len(self._hosts)) if other != self.rank))
 
+    def _listen_in_job(self) -> None:
+        for whereabouts in {self, self.of_job}:
+            whereabouts._listen()
+
     def _listen(self) -> None:
-        """Receive all messages. Each replaces the previous one of its sender."""
         self._next_listening = time.perf_counter() + LISTEN_EVERY
-        while message := self._mailbox.receive():
-            rank, news = message
-            if isinstance(news, str):
-                self._busy_at, self._busy_notice = time.perf_counter(), news
-            elif news:
-                self._waiting[rank] = news
-            else:
-                self._waiting.pop(rank, None)
+        with self._lock:
+            for rank, news in iter(self._mailbox.receive, None):
+                if isinstance(news, str):
+                    self._busy_at, self._busy_notice = time.perf_counter(), news
+                else:
+                    self._records = self._records | {rank: news}
 
 
 def in_calls(calls: dict[int, str]) -> str:

@@ -21,6 +21,8 @@ from horovod_dpsgd.algorithms.multi_rank import Replicated
 from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job.groups import Group
+from horovod_dpsgd.job.whereabouts import Script
+from horovod_dpsgd.pytorch import process_groups
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
 from horovod_dpsgd.script.checks import RuntimeChecks
 from horovod_dpsgd.script.dcp_callers import StateDictCallers
@@ -73,6 +75,7 @@ class Participant:
         self._joined_at = 0  # the step of the last join
         self._thread = threading.current_thread()  # the training thread
         open_in[job].append(self)
+        algorithm.learners.whereabouts.of_job.inspect_script = partial(_inspect_script, job)
         self.note_new_exchange()
 
     @property
@@ -245,6 +248,13 @@ class Participant:
         exchanges = algorithm.topology is not None and algorithm.topology.exchange(algorithm.step) is not None
         return exchanges and (algorithm.settings.mix_after_update or not self.is_published)
 
+    def is_awaited(self) -> bool:
+        """Return whether this learner has a partner in the current step, which cannot finish it yet."""
+        algorithm, topology = self.algorithm, self.algorithm.topology
+        return bool(
+            topology and self._partners_need_this_step() and topology.partners(algorithm.step, algorithm.learners.rank)
+        )
+
     def make_up_for_skips(self, **when: bool) -> None:
         """Average, without an update, once for each step that was skipped here. when: see `SkipDetector.find`."""
         if self.is_stepping or not self.skips.is_suspected(when.get("is_in_step", False)):
@@ -384,6 +394,13 @@ def attend(job: Group, is_waiting: bool = True) -> None:
         participant.joining.attend(is_waiting)
         if is_waiting:
             participant.skips.attend()
+
+
+def _inspect_script(job: Group) -> Script:
+    collectives, participants = process_groups.collectives_of_all_ranks(), open_in[job].copy()
+    skip = max(filter(None, (each.skips.possible_skip() for each in participants)), default=None)
+    left_out = max(filter(None, (each.skips.left_out() for each in participants)), default=None)
+    return Script(collectives, sum(not each.is_awaited() for each in participants), skip, left_out)
 
 
 def _exchanged(job: Group) -> list[Tensor]:

@@ -41,6 +41,7 @@ class PassCounter:
         self._recent: deque[StepCounts] = deque(maxlen=RECENT)
         self.usual = StepCounts()  # the minimum of each count over the recent steps
         self._steps = 0
+        self._steps_by_passes: dict[int, tuple[int, int]] = {}  # how many steps had so many passes, and the last one
         self.is_paused = self._has_ddp = False
         self.reset()
 
@@ -48,7 +49,7 @@ class PassCounter:
         """Count from zero. collectives: their number so far, if it is known."""
         self._ddp_passes: float = 0
         self._rejections: float = 0
-        self._backward_passes = 0
+        self._backward_passes = self._all_forward = self._all_backward = 0
         self._collectives_at_step: float = self.collectives() if collectives is None else collectives
         self._collectives_at_pass = math.inf  # at the first backward pass
         self._gradient: Tensor | None = None  # of the watched parameter, until it is used or discarded
@@ -67,7 +68,26 @@ class PassCounter:
 
     def has_passed_collective(self) -> bool:
         """Return whether a collective call has followed a backward pass, and there were more calls than usual."""
-        return self.collectives() > max(self._collectives_at_pass, self._collectives_at_step + self.usual.collectives)
+        return self.collectives() > self._collectives_at_pass and self.has_extra_collective()
+
+    def irregular_step(self) -> int | None:
+        """Return the last step that had more passes than most. Only messages may rely on that."""
+        history, typical = self._steps_by_passes.copy(), self._typical_passes()
+        return max((last for passes, (_, last) in history.items() if passes > typical), default=None)
+
+    def is_step_due(self) -> bool:
+        """Return whether there have been as many passes since the previous step as most steps had."""
+        return self._passes() >= self._typical_passes()
+
+    def has_extra_collective(self) -> bool:
+        return self.collectives() > self._collectives_at_step + self.usual.collectives
+
+    def _passes(self) -> int:
+        return max(self._all_forward, self._all_backward)  # a script may skip before `backward`, or bypass `forward`
+
+    def _typical_passes(self) -> int:
+        history = self._steps_by_passes.copy()  # the script's thread may change it
+        return max(sorted(history), key=lambda passes: history[passes][0], default=1)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -87,6 +107,10 @@ class PassCounter:
     def note_forward(self, has_ddp: bool, is_synchronized: bool) -> None:
         """Call it before a forward pass of training. is_synchronized: whether DDP would average its gradients."""
         self.check_gradients()
+        is_complete = self._backward_passes >= self.usual.backward_passes  # else reading would stall a GPU in vain
+        if self._gradient is not None and is_complete and not self._gradient.any():  # set to zero in place
+            self._gradient, self.has_discarded = None, True
+        self._all_forward += not self.is_paused
         self._ddp_passes += is_synchronized
         self._has_ddp, self._is_synchronized, self.has_continued = has_ddp, is_synchronized, True
 
@@ -95,6 +119,7 @@ class PassCounter:
             self.check_gradients()
             self._gradient, self._version = gradient, tensors.version(gradient)
             self._backward_passes, self.has_continued = self._backward_passes + 1, True
+            self._all_backward += 1
             self._collectives_at_pass = min(self._collectives_at_pass, self.collectives())
 
     def check_gradients(self) -> None:
@@ -121,9 +146,11 @@ class PassCounter:
         """Call it when another optimizer has stepped: the last backward pass may have been for that one."""
         self._gradient = None
 
-    def note_step(self, collectives_so_far: float) -> None:
+    def note_step(self, step: int, collectives_so_far: float) -> None:
         """Call it when the script begins a step."""
         collectives = collectives_so_far - self._collectives_at_step
+        passes = self._passes()
+        self._steps_by_passes[passes] = self._steps_by_passes.get(passes, (0, 0))[0] + 1, step
         self._steps += 1
         if self._steps == 2:  # the first step lacks the calls that follow a step
             self._recent.clear()
@@ -139,6 +166,7 @@ class PassCounter:
         self._ddp_passes = max(0, self._ddp_passes - taken_at.ddp_passes)
         self._rejections = max(0, self._rejections - taken_at.rejections - 1)
         self._backward_passes *= self.has_gradients
+        self._all_forward = self._all_backward = 0
         self._collectives_at_step, self._collectives_at_pass = taken_at.collectives, math.inf
         self.has_discarded = bool(self._rejections or self._ddp_passes > 1)  # it may have skipped the next step, too
 

@@ -22,9 +22,12 @@ from contextlib import contextmanager
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.job.connecting import connect_any
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.job.whereabouts import HOW_TO_SKIP, Skip
 from horovod_dpsgd.script.passes import PassCounter
 from horovod_dpsgd.script.step_reports import Position, Question, StepReports
+from horovod_dpsgd.script.warnings import log
 
 ANSWER_TIMEOUT = 2.0  # seconds to wait for answers, in addition to twice the time since the previous step
 LONG_WAIT = 0.2  # seconds in a step, after which a learner that has presumed a skip asks whether the others will come
@@ -42,8 +45,8 @@ class SkipDetector:
     is_polled: whether the script has read `steps_taken` since the previous step. Its loop may depend on that number.
     """
 
-    def __init__(self, algorithm: Adaptable, is_enabled: bool = True) -> None:
-        self._algorithm, self._learners = algorithm, algorithm.learners
+    def __init__(self, algorithm: Adaptable, is_enabled: bool) -> None:
+        self._algorithm, self._learners, self._rank = algorithm, algorithm.learners, connect_any().rank
         parameters = algorithm.held_parameters if is_enabled and isinstance(algorithm, DPSGD) else tuple
         self.passes = PassCounter(parameters, self._learners.whereabouts)
         self._presumed = self._uncounted = self._collectives_at_presumption = 0
@@ -102,6 +105,7 @@ class SkipDetector:
             with self.reports.lock:
                 self.reports.begin_step(taken_at)
                 self.passes.note_skipped(taken_at)
+            self._note_skip(Skip(True, self._algorithm.step, self._rank))
         return taken_at is not None
 
     def _is_job_ahead(self, learners: ElasticLearners, timeout: float) -> bool:
@@ -129,7 +133,7 @@ class SkipDetector:
             return False
         with self.reports.lock:
             self.reports.begin_step(position := self.passes.position())
-            self.passes.note_step(position.collectives)
+            self.passes.note_step(self._algorithm.step, position.collectives)
         return True
 
     def end_step(self) -> None:
@@ -155,8 +159,41 @@ class SkipDetector:
     def stop(self) -> None:
         """Remove the hook, and tell the others that this script has ended."""
         self._has_ended = True
+        if not self._learners.group.has_ended:
+            self._note_last_skips()
         self.passes.watch([])
         self.reports.stop()
+
+    # For the messages of a job that cannot go on. None of this changes what is trained
+
+    def possible_skip(self) -> Skip | None:
+        """Return the last skip that the numbers of passes suggest. Any thread may ask."""
+        step = self.passes.irregular_step() if isinstance(self._algorithm, DPSGD) else None
+        return None if step is None else Skip(False, step, self._rank)
+
+    def left_out(self) -> Skip | None:
+        """Return the current step, if the script has run its passes and gone on without it. Any thread may ask."""
+        passes = self.passes
+        has_gone_on = self._has_ended or passes.has_extra_collective()
+        if isinstance(self._algorithm, DPSGD) and passes.is_step_due() and has_gone_on:
+            return Skip(passes.has_gradients or passes.has_discarded, self._algorithm.step, self._rank)
+        return None
+
+    def _note_skip(self, skip: Skip) -> None:
+        """Warn of the first one: a script that hangs or fails in its own collective calls gets no other message."""
+        whereabouts = self._learners.whereabouts
+        has_warned = (earlier := whereabouts.of_job.noted_skip) is not None and earlier.is_seen
+        if skip.is_seen and not has_warned:
+            log.warning("%s. That is harmless unless it also skips a counter or a collective. %s", skip, HOW_TO_SKIP)
+        if skip.is_seen or not has_warned:
+            whereabouts.note_skip(skip)
+
+    def _note_last_skips(self) -> None:
+        left_out, question = self.left_out(), self._question(self.reports.steps)
+        if left_out and self.reports.wait_for_answer(question, True, ANSWER_TIMEOUT):
+            self._note_skip(left_out)
+        elif skip := self.possible_skip():
+            self._note_skip(skip)
 
     # Undoing a wrong guess
 

@@ -151,6 +151,8 @@ class StepReports:
     def _serve(self) -> None:
         while not self._stopped.wait(READ_EVERY):
             self.attend()
+            if not self._learners.group.has_ended:
+                self._learners.whereabouts.attend()
 
     def stop(self) -> None:
         """Send a last report, which answers later questions, and end the thread."""

@@ -201,3 +201,18 @@ def check_a_step_may_be_skipped_on_a_norm_that_the_script_computes() -> None:
         dist.barrier()
     assert optimizer.steps_taken == 6
     optimizer.close()
+
+
+def check_a_skip_is_noticed_if_gradients_are_zeroed_in_place() -> None:
+    model = DistributedDataParallel(layers())
+    optimizer = wrap(model, stall_timeout=20)
+    learners.whereabouts.noted_skip = None  # of earlier checks
+    with warnings() as lines:
+        for step in range(6):
+            problems.loss(model, problems.batch(step, learners.rank)).backward()
+            if learners.rank == 0 or step not in (2, 3):
+                optimizer.step()
+            model.zero_grad(set_to_none=False)
+    assert optimizer.steps_taken == 6
+    assert [line.split(".")[0] for line in lines] == ["rank 1 skipped step() at step 2"] * learners.rank
+    optimizer.close()
