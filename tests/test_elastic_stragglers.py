@@ -100,7 +100,7 @@ def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_p
         pytest.skip("the other combinations are for --soak")
     if not find_spec(name):
         pytest.skip(f"{name} is not installed")
-    options = ["--ranks-per-learner", str(ranks)]
+    options = ["--ranks-per-learner", str(ranks), "--events", str(tmp_path / "events.jsonl")]
     elastic(loaded_python, 2, 2, "elastic_frameworks.py", name, tmp_path, *way, restarts=1, options=options)
     everyone = written(tmp_path, *range(2 * ranks))
     new, old = everyone[::ranks]
@@ -115,3 +115,24 @@ def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_p
         assert {path.parent.name for path in tmp_path.glob("*/optimizer.pt")} == {
             f"checkpoint-{step}" for step in (15, 30, 45, 60)
         }
+    events = map(json.loads, (tmp_path / "events.jsonl").read_text().splitlines())
+    saved = [(event["step"], event["path"]) for event in events if event["event"] == "saved"]
+    assert len(saved) == (4 if name == "transformers" else 1)
+    assert saved[-1] == (60, str(tmp_path / ("checkpoint-60" if name == "transformers" else "state")))
+
+    first, successor, replacement = logged = logged_steps(tmp_path)
+    assert first[0] < 5 and first[-1] < successor[0] <= 32 < replacement[-1] == 60
+    if way:  # here two learners may reach the same step before they hear of each other
+        assert successor[-1] < replacement[0] + 4
+    else:  # the first learner dies in step 20, which its partner may still finish with it
+        assert first + successor + replacement in (list(range(1, 61)), [*range(1, 20), *range(21, 61)])
+    printed = [path.read_text().count("{'loss'") for path in tmp_path.glob("*.out")]
+    assert sorted(filter(None, printed)) == sorted(map(len, logged))
+
+
+def logged_steps(folder):
+    """Returns the steps at which TensorBoard has a loss, for each process that has reported any."""
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    files = [EventAccumulator(str(path)).Reload() for path in folder.rglob("events.out.*")]
+    return sorted([e.step for e in file.Scalars("train/loss")] for file in files if file.Tags()["scalars"])

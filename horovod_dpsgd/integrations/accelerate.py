@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Mapping, Sized
+from collections.abc import Callable, Mapping, Sized
 from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +39,7 @@ from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.validation import LocalUpdates, check_arguments
+from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
 from horovod_dpsgd.system.checkpoint_files import write_state
 
@@ -85,6 +87,7 @@ class DecentralizedAccelerator(Accelerator):
         self._is_elastic, self._trainer_accumulates = processes.is_elastic(), trainer_accumulates
         self.awaits_training_loader = trainer_accumulates is None
         self.training_loader: TrainingLoader | None = None
+        self._start_trackers: Callable[[], None] = self._warn_of_no_trackers
         if self._is_elastic:
             isolate(self)
 
@@ -179,6 +182,30 @@ class DecentralizedAccelerator(Accelerator):
         """As in `Accelerator`. From now on the models hold the mean of the learners. Collective."""
         self.mean.keep()
         return super().free_memory(*objects)
+
+    # Tracking. In an elastic job a process may become the main one at any time, and starts its trackers then
+
+    def init_trackers(self, *args: Any, **kwargs: Any) -> None:
+        """As in `Accelerator`. In an elastic job, call it on every rank."""
+        self._start_trackers = partial(super().init_trackers, *args, **kwargs)  # only the main process does anything
+        self._start_trackers()
+
+    def log(self, *args: Any, **kwargs: Any) -> None:
+        """As in `Accelerator`."""
+        if not self.trackers:
+            self._start_trackers()
+        super().log(*args, **kwargs)
+
+    def get_tracker(self, *args: Any, **kwargs: Any) -> Any:
+        """As in `Accelerator`."""
+        if not self.trackers:
+            self._start_trackers()
+        return super().get_tracker(*args, **kwargs)
+
+    def _warn_of_no_trackers(self) -> None:
+        if self._is_elastic and self.log_with and self.is_main_process:
+            log.warning("this learner is now the main process, but cannot log: call init_trackers() on every rank")
+            self._start_trackers = lambda: None
 
     # Saving
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import FunctionType
 from typing import Any
 
@@ -35,9 +36,15 @@ def isolate(accelerator: Any) -> None:
             # Means before the first step are replayed for late joiners. An empty one cannot be confused with a real one
             learners.mean(torch.zeros(int(learners.leader.stage != Stage.STARTING), device="cpu"))
 
+    def on_main_process(state: Any, function: Callable[..., Any]) -> Callable[..., Any]:
+        """accelerate's decides once, and without its process group would choose every process."""
+        return functools.wraps(function)(lambda *a, **k: function(*a, **k) if state.is_main_process else None)
+
     # The classes are patched, not these objects: accelerate, Trainer and scripts create new `PartialState()` objects
     # wherever they need one, and accelerate has no backend whose main process can change. A process has only one job
     PartialState.wait_for_everyone = wait_for_everyone
+    PartialState.on_main_process = on_main_process
+    PartialState.print = lambda state, *args, **kwargs: state.on_main_process(print)(*args, **kwargs)
     skip_first_batches.__code__ = _skip_first_batches.__code__  # scripts and Trainer have imported it by name
     # accelerate divides the data by the index of one class, and finds the main process by that of the other
     AcceleratorState.process_index = property(lambda _: learners.rank)

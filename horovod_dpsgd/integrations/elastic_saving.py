@@ -51,6 +51,7 @@ def save_state_atomically(accelerator: Any, output_dir: Any, save: Callable[[str
             save(str(partial))
             if is_writer():  # it may have been suspended meanwhile
                 _move(partial, folder)
+                note_checkpoint(accelerator, folder)
                 _delete(*outdated)
         finally:
             project.automatic_checkpoint_naming = is_numbered
@@ -63,6 +64,12 @@ def save_state_atomically(accelerator: Any, output_dir: Any, save: Callable[[str
         write_once(connect(), is_writer, write)
     project.iteration = iteration + folder.exists()
     return Path(output_dir)
+
+
+def note_checkpoint(accelerator: Any, folder: Path) -> None:
+    """Tell `horovod-dpsgd status` and the event log that this learner has written a checkpoint."""
+    for optimizer in accelerator.mean.optimizers:
+        optimizer._run.note_checkpoint(folder.absolute(), optimizer.algorithm.step)
 
 
 def _delete(*folders: Path) -> None:

@@ -15,7 +15,8 @@ from transformers import DefaultFlowCallback, Trainer, TrainerControl, TrainerSt
 from transformers.trainer_callback import ExportableState
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.integrations.elastic_saving import TRAINER_STATE, complete_checkpoint, trainer_state
+from horovod_dpsgd.integrations.elastic_callbacks import ElasticCallbackHandler
+from horovod_dpsgd.integrations.elastic_saving import TRAINER_STATE, complete_checkpoint, note_checkpoint, trainer_state
 from horovod_dpsgd.job.signals import DeferredSignals
 from horovod_dpsgd.script.checkpoint import write_once
 
@@ -28,6 +29,7 @@ class ElasticTrainer(Trainer):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._signals, self._saved_step = DeferredSignals(), 0
+        self.callback_handler.__class__ = ElasticCallbackHandler  # Trainer has no option for another one
         for callback in list(self.callback_handler.callbacks):
             if type(callback).__name__ == "JITCheckpointCallback":  # it would save on one learner, and end the job
                 self.remove_callback(callback)
@@ -83,6 +85,7 @@ class ElasticTrainer(Trainer):
             if trainer_state(folder) in (None, of_earlier_run):  # else a learner has completed it before it died
                 (folder / TRAINER_STATE).unlink(missing_ok=True)
                 save()
+                note_checkpoint(self.accelerator, folder)
 
         with self.accelerator.mean.pinned():
             write_once(dpsgd.init(), lambda: self.args.should_save, write)

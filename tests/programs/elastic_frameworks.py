@@ -46,21 +46,26 @@ def steer(network):
 def by_accelerate():
     from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 
-    accelerator = DecentralizedAccelerator(**options)
+    accelerator = DecentralizedAccelerator(log_with="tensorboard", project_dir=folder, **options)
+    accelerator.init_trackers("logs")
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, total_iters=4 * 30 * ranks)
     loaders = DataLoader(evaluation, 16), DataLoader(training, 4 // ranks, shuffle=True)
     _, optimizer, scheduler, heldout, loader = accelerator.prepare(model, optimizer, scheduler, *loaders)
     for _ in range(4):
         for batch in loader:
-            accelerator.backward(model(**batch)["loss"])
+            accelerator.backward(loss := model(**batch)["loss"])
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
+            accelerator.log({"train/loss": loss.item()}, step=optimizer.optimizer.steps_taken)
+            accelerator.print({"loss": loss.item()})
+    accelerator.save_state(folder / "state")
     with torch.no_grad(), accelerator.averaged():
         seen["evaluated"] = sum(len(accelerator.gather_for_metrics(model(**batch)["index"])) for batch in heldout)
         seen["weights"] = model.weight.tolist()
     accelerator.save_model(model, folder)
+    accelerator.end_training()
     return optimizer.optimizer.steps_taken, scheduler.get_last_lr()[0], accelerator.is_main_process
 
 
@@ -72,8 +77,8 @@ def by_trainer():
     make = decentralized(Trainer, **options)
     arguments = TrainingArguments(
         folder, num_train_epochs=4, per_device_train_batch_size=2 // ranks, gradient_accumulation_steps=2,
-        learning_rate=0.1,
-        eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True, report_to="none", disable_tqdm=True,
+        learning_rate=0.1, logging_steps=1, report_to="tensorboard",
+        eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True, disable_tqdm=True,
     )  # fmt: skip
     trainer = make(model, arguments, train_dataset=training, eval_dataset=evaluation)
     trainer.train()
@@ -82,6 +87,7 @@ def by_trainer():
     return trainer.state.global_step, trainer.lr_scheduler.get_last_lr()[0], trainer.is_world_process_zero()
 
 
+sys.stdout = (folder / f"{os.getpid()}.out").open("w", buffering=1)
 model = Model(4, 1)
 seen["step"], seen["rate"], seen["is_main"] = {"accelerate": by_accelerate, "transformers": by_trainer}[name]()
 (folder / f"{dpsgd.rank()}.json").write_text(json.dumps(seen))
