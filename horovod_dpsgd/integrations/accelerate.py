@@ -31,7 +31,7 @@ from torch.utils.data import SequentialSampler
 
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.integrations import process_group, warn_if_older
-from horovod_dpsgd.integrations.elastic_accelerate import TrainingLoader, isolate
+from horovod_dpsgd.integrations.elastic_accelerate import TrainingLoader, isolate, should_log
 from horovod_dpsgd.integrations.elastic_saving import numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
@@ -194,7 +194,8 @@ class DecentralizedAccelerator(Accelerator):
         """As in `Accelerator`."""
         if not self.trackers:
             self._start_trackers()
-        super().log(*args, **kwargs)
+        if not self._is_elastic or should_log():
+            super().log(*args, **kwargs)
 
     def get_tracker(self, *args: Any, **kwargs: Any) -> Any:
         """As in `Accelerator`."""

@@ -44,7 +44,7 @@ def isolate(accelerator: Any) -> None:
     # wherever they need one, and accelerate has no backend whose main process can change. A process has only one job
     PartialState.wait_for_everyone = wait_for_everyone
     PartialState.on_main_process = on_main_process
-    PartialState.print = lambda state, *args, **kwargs: state.on_main_process(print)(*args, **kwargs)
+    PartialState.print = lambda _state, *args, **kwargs: print(*args, **kwargs) if should_log() else None
     skip_first_batches.__code__ = _skip_first_batches.__code__  # scripts and Trainer have imported it by name
     # accelerate divides the data by the index of one class, and finds the main process by that of the other
     AcceleratorState.process_index = property(lambda _: learners.rank)
@@ -54,6 +54,15 @@ def isolate(accelerator: Any) -> None:
         state._shared_state.update(shared, distributed_type=DistributedType.NO)
     accelerator.dataloader_config.dispatch_batches = False
     accelerator.dataloader_config.use_seedable_sampler = True  # the same order on all learners
+
+
+def should_log() -> bool:
+    """Return whether this is the main process, and the previous one has not finished this step before it gave way."""
+    if not PartialState().is_main_process:
+        return False
+    network = connect().membership.network
+    others = [peer.status for peer in network.training().values()]
+    return not any(other.is_first and other.step >= network.status.step for other in others)
 
 
 def _skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:

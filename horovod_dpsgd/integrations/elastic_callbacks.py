@@ -8,6 +8,8 @@ from typing import Any
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_callback import CallbackHandler
 
+from horovod_dpsgd.integrations.elastic_accelerate import should_log
+
 
 class ElasticCallbackHandler(CallbackHandler):
     """Keeps `state.is_world_process_zero` up to date, and starts the loggers when this process first becomes main.
@@ -22,7 +24,8 @@ class ElasticCallbackHandler(CallbackHandler):
     def call_event(
         self, event: str, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> TrainerControl:
-        is_main, is_local_main = args.process_index == 0, args.local_process_index == 0
+        is_main = should_log() if event == "on_log" else args.process_index == 0
+        is_local_main = args.local_process_index == 0
         if event == "on_train_begin":
             self._began_as_main = self._have_loggers_started = is_main
 
