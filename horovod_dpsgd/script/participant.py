@@ -250,10 +250,9 @@ class Participant:
 
     def is_awaited(self) -> bool:
         """Return whether this learner has a partner in the current step, which cannot finish it yet."""
-        algorithm, topology = self.algorithm, self.algorithm.topology
-        return bool(
-            topology and self._partners_need_this_step() and topology.partners(algorithm.step, algorithm.learners.rank)
-        )
+        if not (isinstance(algorithm := self.algorithm, Decentralized) and self._partners_need_this_step()):
+            return False
+        return bool(algorithm.topology.partners(algorithm.step, algorithm.counterparts.rank))
 
     def make_up_for_skips(self, **when: bool) -> None:
         """Average, without an update, once for each step that was skipped here. when: see `SkipDetector.find`."""
