@@ -13,8 +13,6 @@ At the paper's scale runs need 16 GPUs. To choose the launcher, and to pass argu
     ... --launcher 'mpirun -np {np} --hostfile hostfiles/two-hosts.txt' -- --device cuda --amp
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import shutil

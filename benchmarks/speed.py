@@ -14,8 +14,6 @@ bfloat16 and torch.compile (--only). bfloat16 takes many minutes on a processor 
 of a block of text are counted. See `benchmarks/timing/loops.py` for what is timed.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ The parameters keep their memory. The flat buffer holds copies of all of them in
 learners read them, or to compute with a model's weights as one vector.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import math

@@ -6,8 +6,6 @@ The usual commands only select a channel or convert the format or sample rate. T
 Other commands are run as `pipelines` allows.
 """
 
-from __future__ import annotations
-
 import getopt
 import re
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Speech features: log-mel energies, deltas, and mean and variance normalization for each speaker."""
 
-from __future__ import annotations
-
 import sys
 from io import BytesIO
 from pathlib import Path

@@ -5,8 +5,6 @@
 The paper explains the difficulty of its speech tasks by the many classes of very different frequencies (Section 4.2).
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Classification of speech frames by tied state, with the paper's acoustic model and prepared speech."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import numpy as np

@@ -14,8 +14,6 @@ Between hosts, the bytes that learner 0's host sends on all network interfaces e
 MPI may send more than the payload. Traffic that bypasses the kernel is not counted.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import shutil
 import sys

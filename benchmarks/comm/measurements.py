@@ -1,7 +1,5 @@
 """The measurements of run.py: the command of each, and its results."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Write the results as Markdown: steps.md and exchange.md, with commands, machine and versions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from benchmarks.comm.measurements import EXCHANGE, STEP, Job

@@ -15,8 +15,6 @@ OMPI_MCA_btl_tcp_if_include for Open MPI; `python -m horovod_dpsgd.doctor` says 
 runs/comm-hosts.
 """
 
-from __future__ import annotations
-
 import argparse
 import fnmatch
 import importlib.util

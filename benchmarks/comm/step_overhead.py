@@ -22,8 +22,6 @@ before and after it. Rounds are shortened to fit into --budget, down to one exch
 (--num-batches-per-iter) be a multiple of --local-steps.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import sys

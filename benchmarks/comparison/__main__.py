@@ -11,8 +11,6 @@ demo:   DPSGD and DDP with a straggler and deaths, in three minutes. It needs ne
 Runs that the folder already holds are not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Measure one run: start its launchers, cause its faults, and evaluate snapshots of the weights after its end."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import importlib

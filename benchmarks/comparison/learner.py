@@ -1,7 +1,5 @@
 """The task, and the training loop of each method."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

@@ -1,7 +1,5 @@
 """What the comparison runs: the situations, the methods, and the settings that are tuned."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

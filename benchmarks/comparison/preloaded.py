@@ -8,8 +8,6 @@ as long as on four machines, and would slow down all other learners. So launcher
 The server forks a process with the proxy's arguments, environment and namespaces. If either ends, so does the other.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

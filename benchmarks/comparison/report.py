@@ -1,7 +1,5 @@
 """The table and the figure of the comparison."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

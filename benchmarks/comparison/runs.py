@@ -1,7 +1,5 @@
 """Measure a list of runs, and keep their results in a file from which an interrupted list resumes."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import platform

@@ -17,8 +17,6 @@ So one folder can hold the data of several tasks: DIR/mnist, DIR/cifar10 and so 
 such folders too.
 """
 
-from __future__ import annotations
-
 import hashlib
 import pickle
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """MNIST with a small fully connected network: the task of the paper's Section 2.2."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Iterator
 

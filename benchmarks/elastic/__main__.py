@@ -14,8 +14,6 @@ report:     print the tables of what the folder holds, and draw its figures. The
 Runs that the folder already holds are not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 from importlib.util import find_spec
 from pathlib import Path

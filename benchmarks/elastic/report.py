@@ -1,7 +1,5 @@
 """The tables and the figures of `python -m benchmarks.elastic`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from benchmarks.comparison.plan import NAMES

@@ -7,8 +7,6 @@ asynchronous learner sleeps until its forward and backward pass have taken 0.2 s
 counts as computing, and all of `step()` does not. The result of a synchronous job does not depend on the time.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

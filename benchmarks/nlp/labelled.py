@@ -1,7 +1,5 @@
 """Read texts with class labels: rows of a table, the files in train/CLASS/, or the lines of train/CLASS.txt."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections import Counter, defaultdict

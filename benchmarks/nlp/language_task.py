@@ -1,7 +1,5 @@
 """Causal language modeling: predict the next token, in blocks of a text."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 python -m benchmarks.paper.first_comparison FILE.jsonl      # its table and FILE.png, of runs of benchmarks.stacked
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping, Sequence

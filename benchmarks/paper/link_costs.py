@@ -6,8 +6,6 @@ METHODS_AS_JSON has a list for each method: its name, the steps of the start and
 run. After the start, in which PowerSGD does not compress yet, three blocks are timed. Each learner needs its own host.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -3,8 +3,6 @@
 Each model is trained in full and by LoRA. results/pretrained/README.md says what --data-dir must hold.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -3,8 +3,6 @@
 None of these tasks was used to choose the rule. results/rescaling/README.md has the commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

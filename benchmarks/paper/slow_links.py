@@ -4,8 +4,6 @@ No method here depends on when a message arrives, so the loss does not depend on
 on one host. `link_costs` times the steps of all methods on emulated hosts, one for each learner.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence

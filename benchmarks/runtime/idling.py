@@ -14,8 +14,6 @@ overwrites; between nodes they have been sent long before. On one node `hierarch
 learners after all have computed, so that all wait for the slowest, as under SSGD.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

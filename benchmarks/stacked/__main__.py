@@ -13,8 +13,6 @@ so results agree up to rounding. Exceptions: the noise of SSGD* and dropout are 
 image augmentations of the first seed. Models with BatchNorm are refused.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Stacked networks: the weights of many equal networks in one tensor, and all their losses by one call."""
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 

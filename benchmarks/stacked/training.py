@@ -7,8 +7,6 @@ DPSGD         W <- T W + U(g)            T [n, n]: the step's mixing matrix
               W <- T (W + U(g))          mix_after_update
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 

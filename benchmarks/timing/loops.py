@@ -5,8 +5,6 @@ the last batch is timed: schedule, losses, divergence check, logging. Evaluation
 are not timed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import tempfile

@@ -1,7 +1,5 @@
 """Models with a fixed synthetic batch: torchvision's with ImageNet's shapes, a small language model, and an MLP."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cache, partial

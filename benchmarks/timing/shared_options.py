@@ -3,8 +3,6 @@
 An error is one line, printed by one learner, and exit status 2 on all.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Training steps for timing. For those that communicate, the constructor and `close` are collective."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import torch

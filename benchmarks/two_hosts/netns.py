@@ -14,8 +14,6 @@ mount remains. Worlds do not see each other.
 This needs root, or unprivileged user namespaces.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

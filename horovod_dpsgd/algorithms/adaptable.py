@@ -1,7 +1,5 @@
 """Base class of the algorithms for user scripts, which may add parameters to an optimizer or load a state into it."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -6,8 +6,6 @@
 No learner waits for another's step, so a slow learner does not slow the others down.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Parameters that share memory, such as a decoder tied by `nn.Parameter(encoder.weight.t())`, must be mixed once."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.samples import span

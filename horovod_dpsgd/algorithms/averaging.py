@@ -1,7 +1,5 @@
 """Average a model over learners for the time of a block: to evaluate or save the mean. And the distance from it."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

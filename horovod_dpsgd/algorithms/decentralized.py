@@ -1,7 +1,5 @@
 """The base class of the decentralized algorithms: each learner has its own weights, and an exchange mixes them."""
 
-from __future__ import annotations
-
 import hashlib
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence

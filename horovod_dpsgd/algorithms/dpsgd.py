@@ -8,8 +8,6 @@ overlap with the computation of the gradient. With `mix_after_update` the exchan
     w_j(t+1) = sum_k T_t[j,k] (w_k(t) - alpha grad L_k(w_k(t)))
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Gradient averaging for SSGD: the interface, and the implementation for user scripts."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -6,8 +6,6 @@ For slow links PyTorch's PowerSGD (Vogels et al. 2019, arXiv 1905.13727) sends e
 low-rank factors, and adds the approximation error to the next gradient.
 """
 
-from __future__ import annotations
-
 import inspect
 import time
 from datetime import timedelta

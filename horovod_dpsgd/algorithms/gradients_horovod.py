@@ -1,7 +1,5 @@
 """SSGD's gradients, averaged by Horovod's all-reduce during the backward pass."""
 
-from __future__ import annotations
-
 import atexit
 import math
 import os

@@ -7,8 +7,6 @@ Ranks may be in different phases: one has run out of batches, or has skipped a s
 operations begins with a tiny all-reduce of their `Status`. Ranks that are ahead repeat it until the others catch up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import IntEnum

@@ -5,8 +5,6 @@ so the copies are exchanged instead. Apex, Transformer Engine and custom optimiz
 so they are recognized by their values: rounded to 16 bits, they equal the weights.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 

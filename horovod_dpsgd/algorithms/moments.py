@@ -6,8 +6,6 @@ The optimizer then updates the mixed moments with the local gradient: for Adam m
 g_j. The paper does not say what happens to the moments. Mixing them is an option, and triples the bytes sent for Adam.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ They are frozen parameters or buffers, so they are not exchanged. They still dif
 weights that they track differ.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -8,8 +8,6 @@ So a learner sends one model per step, and all its ranks hold the same weights a
 the exchange, such as the mean of the weights and checkpoints, each rank counts as a learner of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace

@@ -8,8 +8,6 @@ With `complete` this is DiLoCo (Douillard et al. 2023, arXiv 2311.08105). With `
 eta = 1 and mu = 0 the outer optimizer changes nothing.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

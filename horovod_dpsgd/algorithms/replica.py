@@ -10,8 +10,6 @@ that have the same part in other learners. That is so in fixed groups and in ela
 | `script.sharded.Sharded` | have different shards, as under FSDP2 | its shards |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

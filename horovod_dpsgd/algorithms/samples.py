@@ -1,7 +1,5 @@
 """Small samples of tensors: enough to see what happens to weights, at almost no cost."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -9,8 +9,6 @@
 | a script with DPSGD_ALGO=ssgd | after the backward pass, unless the script has DistributedDataParallel (`gradients`) |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any

@@ -3,8 +3,6 @@
 w_a(t+1) = w_a(t) - alpha mean_j grad L_j(w_a(t) + d_j),    d_j ~ N(0, sigma_0^2 I), drawn anew by each learner and step
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

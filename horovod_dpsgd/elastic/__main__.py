@@ -12,8 +12,6 @@ The command forwards SIGUSR1, SIGUSR2 and SIGTERM (and SIGINT, as SIGTERM) to th
 SIGUSR1, it then waits until they have saved a checkpoint and exited.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

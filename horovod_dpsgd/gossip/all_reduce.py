@@ -3,8 +3,6 @@
 Used for the topology `complete` on several nodes, with GPUs, and under torch.distributed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 

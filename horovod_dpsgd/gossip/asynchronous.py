@@ -11,8 +11,6 @@ messages are compressed.
 In both cases one side gains what the other loses, so the mean of all weights, with messages in flight, is preserved.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Mixing may read and write weights several times: to convert a partner's, to take
 block, the weights cross the memory bus only once, and what lies between is small.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Collective operations on many tensors, in buckets that are small next to them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import torch

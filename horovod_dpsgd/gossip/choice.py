@@ -1,7 +1,5 @@
 """Choose the exchange for a topology."""
 
-from __future__ import annotations
-
 from horovod_dpsgd.gossip.all_reduce import AllReduceExchange, CompressedAllReduceExchange
 from horovod_dpsgd.gossip.codec import Codec
 from horovod_dpsgd.gossip.elastic import ElasticExchange

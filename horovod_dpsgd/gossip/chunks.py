@@ -1,7 +1,5 @@
 """A model's weights as rows of equal length, of which a few can be read or changed without touching the others."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import groupby, product

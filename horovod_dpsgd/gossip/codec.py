@@ -6,8 +6,6 @@ Every codec has d(a, b) = -d(b, a). So what one learner gains its partner loses,
 however coarse the messages are. Transports only move messages, and do not look into them.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A counter shared by all learners: each value goes to exactly one of them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

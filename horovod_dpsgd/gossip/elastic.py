@@ -4,8 +4,6 @@ Each learner draws its partners among those that it sees training. After a death
 that for a step. If nothing comes from place k, T[j,k] is added to T[j,j], so mixing still keeps the mean of a pair.
 """
 
-from __future__ import annotations
-
 import logging
 import statistics
 import time

@@ -5,8 +5,6 @@ do during forward and backward (pmodels/mpich#5565, open-mpi/ompi#9759). gloo's 
 a timeout or a warning. The thread runs only in jobs that need messages.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

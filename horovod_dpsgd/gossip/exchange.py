@@ -13,8 +13,6 @@ With a delay d > 0 the copies that are mixed at step t are those of step t - d, 
     w_j <- w_j + sum_k T_t[j,k] p_k(t-d) - p_j(t-d)
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

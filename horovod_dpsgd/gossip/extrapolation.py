@@ -14,8 +14,6 @@ that the pair had at its last exchanges, and fades out beyond that. It also fade
 separating the learners, as when weight decay shrinks a large constant.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

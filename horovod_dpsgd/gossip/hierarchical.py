@@ -10,8 +10,6 @@ A learner thus reads twice the size of the model, however many learners its node
 once. With several nodes, 1 and 2 run in the progress engine, during forward and backward.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -8,8 +8,6 @@ weights of t-2, whose area is written next. Neither event depends on a later ste
 cycle.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

@@ -3,8 +3,6 @@
 The leader's background thread talks to other learners. Each follower has a thread that codes its own part for it.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 import weakref

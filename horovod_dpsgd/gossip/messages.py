@@ -5,8 +5,6 @@ more: first a question whether the weights are published, then with Open MPI 5.0
 (one with MPICH 4.3.2). They also need a window over all nodes, which Open MPI 4.1 cannot create there with threads.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack

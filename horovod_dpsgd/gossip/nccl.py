@@ -4,8 +4,6 @@ Only the weights go through NCCL. The learning rate still travels by gloo: readi
 wait, and gloo notices at once when a partner has ended.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 import torch

@@ -4,8 +4,6 @@ On a CPU small blocks keep the weights in the cache. On a GPU every block costs 
 combined in place, and blocks only bound the size of what has to be copied.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

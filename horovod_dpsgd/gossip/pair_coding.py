@@ -4,8 +4,6 @@ Links are sorted into tiers of similar speed. Each tier has its own exchange in 
 not hold up the near ones. It also has its own codec, whose grids suit the distance between such partners.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

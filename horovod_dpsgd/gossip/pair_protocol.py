@@ -5,8 +5,6 @@ d(sent, received) to its own weights (see `codec`), which keeps their sum. An ex
 in flight: a mean of all learners is right only if all have their answers.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from abc import ABC, abstractmethod

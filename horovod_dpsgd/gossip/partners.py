@@ -1,7 +1,5 @@
 """What exchanges with the few partners of a topology have in common, whatever brings the weights."""
 
-from __future__ import annotations
-
 import ctypes
 import platform
 from collections.abc import Iterable

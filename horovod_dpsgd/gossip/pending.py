@@ -5,8 +5,6 @@ the model's weights plus the corrections so far, and its own correction joins th
 script changes the weights does no harm: whatever two messages hold, their corrections are exactly opposite.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

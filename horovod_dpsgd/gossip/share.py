@@ -1,7 +1,5 @@
 """The share of the weights that one of a learner's ranks exchanges for all of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -3,8 +3,6 @@
 Free space is checked before use, since writing to shared memory that is missing ends in a SIGBUS.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -4,8 +4,6 @@ The host runs ahead of the GPU: when it has queued a step's backward pass, most 
 therefore wait for copies on a separate stream without delaying the computation.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -5,8 +5,6 @@ Every learner has a few int64 counters and some areas of weights, whose meaning 
     [ counters | ... ] [ area 0 ] [ area 1 ] ...        a page of int64, then the weights' dtype
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress

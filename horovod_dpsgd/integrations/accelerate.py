@@ -11,8 +11,6 @@
 As always with accelerate, the data is divided among the learners, and learner 0 writes the files.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections.abc import Callable, Mapping, Sized

@@ -1,7 +1,5 @@
 """accelerate in an elastic job. It must not use its process group, because any learner may be gone."""
 
-from __future__ import annotations
-
 import functools
 import math
 import sys

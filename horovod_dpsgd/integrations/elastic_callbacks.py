@@ -1,7 +1,5 @@
 """Trainer's callbacks in an elastic job. They expect one main process, but here that role passes between learners."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

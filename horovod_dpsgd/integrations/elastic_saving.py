@@ -1,7 +1,5 @@
 """The folders that accelerate and Trainer save in an elastic job, whose learners may die at any time."""
 
-from __future__ import annotations
-
 import glob
 import json
 import logging

@@ -1,7 +1,5 @@
 """Trainer in an elastic job: it logs, evaluates, saves and ends by the step of the job, and not by its own."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import nullcontext

@@ -4,8 +4,6 @@
 one, and under DistributedDataParallel their changes last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 

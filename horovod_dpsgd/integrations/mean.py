@@ -1,7 +1,5 @@
 """Switch models to the mean of the learners, for frameworks that evaluate and save in nested callbacks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 

@@ -1,7 +1,5 @@
 """Make a job of mpirun look like one of torchrun to frameworks: set its variables, and start a process group."""
 
-from __future__ import annotations
-
 import os
 
 import torch

@@ -1,7 +1,5 @@
 """Resume each learner from its own optimizer state, which frameworks do not save: they write only learner 0's."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -10,8 +10,6 @@
 As always with Trainer, the data is divided among the learners, and learner 0 writes the files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, ClassVar, TypeVar, cast
 

@@ -1,7 +1,5 @@
 """Connect the learners of this job, once. Horovod is neither imported nor started here."""
 
-from __future__ import annotations
-
 import functools
 import os
 import sys

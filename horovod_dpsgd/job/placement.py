@@ -1,7 +1,5 @@
 """The ranks, nodes and hosts of a job's learners. Nothing here communicates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Random seeds: the same for all learners, or a stream of its own for each purpose."""
 
-from __future__ import annotations
-
 import random
 import zlib
 

@@ -1,7 +1,5 @@
 """The end of a learner's process: after an exception, or when the script ends."""
 
-from __future__ import annotations
-
 import atexit
 import faulthandler
 import os

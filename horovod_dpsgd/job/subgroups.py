@@ -1,7 +1,5 @@
 """Divide a job's ranks among learners of several ranks each."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections import Counter

@@ -4,8 +4,6 @@ MPI libraries spin while they wait. With more learners than cores, a spinning le
 learner it waits for. So every wait of this library polls here, with backoff.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,7 +1,5 @@
 """The PyTorch internals that this library uses, each in one place. A new release of PyTorch may change any of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 

@@ -1,7 +1,5 @@
 """The backward pass that is running. These functions are for hooks, which autograd calls during that pass."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -1,7 +1,5 @@
 """Models under PyTorch's DistributedDataParallel (DDP): disable its all-reduce, or limit it to a subgroup."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ Its value has to depend on the caller: a script's `is_initialized()` must be tru
 a library that also got true would wait for all ranks in a call that only one makes. PyTorch has no hook for either.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

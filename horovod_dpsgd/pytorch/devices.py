@@ -1,7 +1,5 @@
 """GPUs: which one a device is, and reading small results from one without waiting for it."""
 
-from __future__ import annotations
-
 import os
 
 import torch

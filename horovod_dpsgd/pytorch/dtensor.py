@@ -1,7 +1,5 @@
 """Convert between a sharded tensor (DTensor), this rank's part of it, and the whole tensor."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

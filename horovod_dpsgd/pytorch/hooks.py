@@ -1,7 +1,5 @@
 """Hooks that observe when a model is called or saved. Copies, pickles and compiled graphs do not have them."""
 
-from __future__ import annotations
-
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Look into an optimizer: its tensors, the order of its step hooks, and a small copy of it for trial steps."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections import OrderedDict, defaultdict

@@ -1,7 +1,5 @@
 """PyTorch's process groups: this library's own ones, and those of the script."""
 
-from __future__ import annotations
-
 import os
 from datetime import timedelta
 from importlib import import_module

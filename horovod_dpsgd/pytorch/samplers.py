@@ -1,7 +1,5 @@
 """Find the samplers from which a script is reading. It gives this library no loader unless it uses `epochs()`."""
 
-from __future__ import annotations
-
 import gc
 from typing import Any
 

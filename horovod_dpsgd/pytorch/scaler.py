@@ -3,8 +3,6 @@
 With other optimizers it skips `step()` after an overflow. A learner has to average in that step, too.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Iterable

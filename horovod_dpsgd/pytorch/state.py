@@ -1,7 +1,5 @@
 """How PyTorch saves and loads the state of an optimizer."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """What is inside a tensor: the count of in-place writes to it, and the tensors that a subclass wraps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 

@@ -1,7 +1,5 @@
 """A learner's part in an asynchronous elastic job: its schedulers and its means follow the step of the job."""
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import Any, cast

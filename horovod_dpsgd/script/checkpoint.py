@@ -1,7 +1,5 @@
 """The checkpoint that the library keeps for a script: the mean of the learners, and all that is registered."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import threading

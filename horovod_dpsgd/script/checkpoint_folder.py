@@ -4,8 +4,6 @@ A file's name holds the number of batches trained on (`Progress.batches`). The h
 deletes only lower ones. So no lock is needed, and a writer that was suspended or cut off can do no harm.
 """
 
-from __future__ import annotations
-
 import logging
 import pickle
 import re

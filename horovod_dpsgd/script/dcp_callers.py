@@ -1,7 +1,5 @@
 """Find out whether all ranks call `torch.distributed.checkpoint`'s `get_state_dict`, or rank 0 alone."""
 
-from __future__ import annotations
-
 import time
 
 from horovod_dpsgd.job.learners import Learners

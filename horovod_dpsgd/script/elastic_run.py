@@ -8,8 +8,6 @@ harm the average. It then fetches current weights, and the job waits for that on
 All ranks of a learner run this code together. What depends on other learners is decided inside `Leader.call`.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 import zlib

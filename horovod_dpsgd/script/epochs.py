@@ -1,7 +1,5 @@
 """Epochs that follow the job's step: a learner that resumes or joins continues at the job's position in the data."""
 
-from __future__ import annotations
-
 import copy
 import math
 import time

@@ -1,7 +1,5 @@
 """The model weights in the optimizer's state dict. A large frozen base is left out: the script loads it itself."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Leaving the exchange is collective, so a participant outlives a `DecentralizedOp
 leaves when all learners create their next optimizer, or at exit.
 """
 
-from __future__ import annotations
-
 import os
 
 from torch import nn

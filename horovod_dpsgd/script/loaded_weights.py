@@ -4,8 +4,6 @@ An outer optimizer would treat the jump as progress, and a delayed exchange woul
 were discarded. Small changes in every step, such as clipping, are part of training and do not count.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """The mean of all learners' models in a script."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import TypeAlias

@@ -1,7 +1,5 @@
 """Observe how a script uses its model, to find a DistributedDataParallel around it, or a forgotten `averaged()`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Count a script's passes and collective calls since its previous step, and notice gradients that no step has used."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

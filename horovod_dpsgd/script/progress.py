@@ -1,7 +1,5 @@
 """How far a run has come, in terms that stay valid when it resumes with another number of learners."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from horovod_dpsgd.script.warnings import log

@@ -8,8 +8,6 @@
 The first steps are a trial. They publish in `step()`, and only check whether the earlier point would have been right.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

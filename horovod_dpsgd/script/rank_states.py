@@ -4,8 +4,6 @@ Usually that is little. But a rank has its own shards and its own position in a 
 registered objects, or part of the optimizer's state. None of these is replaced by rank 0's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 `Run` is that of a fixed group. `elastic_run.ElasticRun` adds what it takes to join a job that is running.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -4,8 +4,6 @@ Their `eval()` and `train()` move the model between the two points, by a state t
 mean of the learners' evaluation weights can only be taken after `eval()`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

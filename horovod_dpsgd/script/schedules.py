@@ -1,7 +1,5 @@
 """Keep learning rate schedulers at the job's step, which may advance by zero or several during one local step."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable
 from typing import Any

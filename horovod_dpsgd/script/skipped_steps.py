@@ -13,8 +13,6 @@ so. If that was wrong, this learner is a step ahead. It notices when the others 
 taking its step, and then applies its update without averaging. So no update is lost.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

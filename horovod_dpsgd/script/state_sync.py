@@ -4,8 +4,6 @@ A script may load its checkpoint before or after it wraps the optimizer, and on 
 Horovod, on rank 0 alone. So the learners agree on the state again when the first step begins.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple

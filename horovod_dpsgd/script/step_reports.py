@@ -4,8 +4,6 @@ Nothing is sent until a learner asks. A thread answers, because the script may b
 own, where it waits for the very learner that asks.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ It asks all others to announce every step that they begin, and takes a step for 
 all have taken as many steps as the learner with the most batches, with each optimizer of the model.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from typing import NoReturn

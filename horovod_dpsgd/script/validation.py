@@ -1,7 +1,5 @@
 """Refuse models and optimizers that do not work with DPSGD, with a message that names the cause and an alternative."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any, NoReturn

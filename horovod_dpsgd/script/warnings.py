@@ -1,7 +1,5 @@
 """The logger of all warnings about a script."""
 
-from __future__ import annotations
-
 import logging
 
 log = logging.getLogger(__name__)

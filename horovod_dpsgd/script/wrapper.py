@@ -1,7 +1,5 @@
 """An optimizer around another one: scripts, schedulers and frameworks use it as if it were that one."""
 
-from __future__ import annotations
-
 import copy
 import logging
 from typing import Any

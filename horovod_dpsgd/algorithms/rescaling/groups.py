@@ -1,7 +1,5 @@
 """Give each tensor a learning rate of its own for one update, by splitting the optimizer's parameter groups."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any

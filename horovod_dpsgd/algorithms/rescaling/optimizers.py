@@ -3,8 +3,6 @@
 PyTorch's optimizers are looked up by name. A small copy of any other takes trial steps.
 """
 
-from __future__ import annotations
-
 import logging
 from enum import Enum, auto
 from functools import partial

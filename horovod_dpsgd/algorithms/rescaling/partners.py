@@ -5,8 +5,6 @@ its way before the weights that this partner waits for anyway, and the result do
 job nobody waits for a sketch.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Choose each tensor's factor, and apply it to an optimizer's step."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterator

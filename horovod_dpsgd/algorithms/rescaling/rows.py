@@ -5,8 +5,6 @@ probability p, DDP moves it K = (1 - (1 - p)^n) / p times as often, each time by
 So its factor is K times that for n / K learners: about n if it is rare. Rows are corrected after the update.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import torch

@@ -16,8 +16,6 @@ Muon and LAMB normalize the momentum m = sum_k a_k g_t-k, in which the share of 
     1 - r_m = (1 - r) sum_k a_k^2 |g_t-k|^2 / |m|^2
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Trial steps of a small copy of an optimizer, which show how another library's optimizer updates."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any, NamedTuple
 

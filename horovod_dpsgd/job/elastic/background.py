@@ -1,7 +1,5 @@
 """The threads of the network: one event loop for all connections, and workers for large transfers and for coding."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import threading

@@ -4,8 +4,6 @@ Plain sockets are used because a wait for gloo cannot be interrupted: each learn
 thread and a connection behind. asyncio's streams would copy every tensor, and need the GIL for every piece of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

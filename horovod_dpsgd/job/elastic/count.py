@@ -1,7 +1,5 @@
 """The step of an asynchronous elastic job: the number of batches of all learners, divided by the number of places."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import zip_longest
 

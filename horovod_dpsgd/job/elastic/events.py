@@ -1,7 +1,5 @@
 """Append a learner's events to the file DPSGD_EVENTS as JSON lines, for monitoring. docs/elastic.md has the schema."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

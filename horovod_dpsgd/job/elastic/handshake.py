@@ -17,8 +17,6 @@ A man in the middle can forward the terms, but cannot take part in TLS. The clie
 was signed. The listener accepts only a signed greeting, which the client sends to nobody but that certificate's owner.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import os

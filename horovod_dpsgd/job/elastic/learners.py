@@ -1,7 +1,5 @@
 """The learners of an elastic job, with the interface of a fixed group. The only collective call is the mean."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

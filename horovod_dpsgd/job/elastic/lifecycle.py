@@ -4,8 +4,6 @@ A script that ends with status 0 announces that it has finished. If others conti
 left early or they have missed an early stop. Nobody can tell which, so they fail rather than overwrite a result.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -1,7 +1,5 @@
 """Messages between two learners: a header in JSON, then the bytes of a tensor. Nothing is pickled."""
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Callable

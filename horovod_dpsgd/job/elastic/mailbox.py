@@ -1,7 +1,5 @@
 """Small messages between the learners of an elastic job, with the interface of a fixed group's mailbox."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Check what a peer has sent before it is used. Bad data then ends only its link, and any other exception is a bug."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import UnionType

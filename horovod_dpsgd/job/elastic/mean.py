@@ -8,8 +8,6 @@ finished attempt is therefore the mean of the same learners in all its elements,
 The next check-in says who has finished. If one has not, all repeat the attempt with the learners that are left.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import zlib

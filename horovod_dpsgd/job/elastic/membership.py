@@ -6,8 +6,6 @@ After a network partition, learners behind that step fetch a state like new ones
 learner's step decreases, and one that continued alone does not make the others skip steps.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

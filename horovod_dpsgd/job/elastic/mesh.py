@@ -6,8 +6,6 @@ connection begins with greetings that list the learners that each side is linked
 This is how new learners find the job, and how its parts find each other after a network partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

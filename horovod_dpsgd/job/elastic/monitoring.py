@@ -1,7 +1,5 @@
 """How well a job is doing: what a learner measures of itself for its heartbeats, and the report of all learners."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """A learner's links to all others: their heartbeats and messages, and waiting for these."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -5,8 +5,6 @@ the ranks cannot disagree on the state of the job. They are on one host, and tal
 these open no port, may block in a daemon thread, and outlast the script's `destroy_process_group()`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pickle

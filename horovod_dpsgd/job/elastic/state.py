@@ -1,7 +1,5 @@
 """A state dict as a message: its outline in JSON, and the bytes of its tensors. Unpacking it runs no code."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import Any

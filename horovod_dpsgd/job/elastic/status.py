@@ -5,8 +5,6 @@
 Exits with status 1 if no host of --meet answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -6,8 +6,6 @@ its messages, so no tensor can follow that report. Hence the learner at the lowe
 straggler is never dropped. A tensor is used only if one was sent in return, which keeps the mean of a pair.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Settings for TLS 1.3, with a certificate that lasts as long as the process. `handshake` binds it to the secret."""
 
-from __future__ import annotations
-
 import functools
 import secrets
 import ssl

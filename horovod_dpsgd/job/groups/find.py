@@ -9,8 +9,6 @@
 | nothing | nobody: there is one |
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import re

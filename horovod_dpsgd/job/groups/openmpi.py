@@ -1,7 +1,5 @@
 """Change Open MPI's settings after it has started, by MPI's tools interface (MPI_T)."""
 
-from __future__ import annotations
-
 import ctypes
 
 

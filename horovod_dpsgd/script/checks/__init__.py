@@ -1,7 +1,5 @@
 """The runtime checks, which report mistakes that would silently give a worse model. Each is a `StepObserver`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from torch import Tensor

@@ -6,8 +6,6 @@ weak mixing keeps them. So their distance is not checked. It only serves as a bo
 Now and then the last learner sends the first a sample of some unexchanged weights that have changed. Neither waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import torch

@@ -4,8 +4,6 @@ An update that undoes the average proves nothing by itself, because a learner's 
 back. So an optimizer is refused only if its trial steps have undone a change too (`OptimizerTraits.erases`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import compress
 

@@ -1,7 +1,5 @@
 """Compare learner 0 with its partners, to find learners that train on the same batches or at other learning rates."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections import deque
 from typing import Any

@@ -1,7 +1,5 @@
 """Find parameters that no optimizer exchanges, and buffers that `averaged()` leaves different between learners."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from torch import Tensor
