@@ -111,14 +111,14 @@ def fork_server(python: str | Path, folder: Path, variables: dict[str, str] | No
 
     The program takes a script, -m or -c like `python`, and runs it in a process that the server forks.
     """
-    path, script, program = folder / "socket", Path(__file__).with_name("preloaded.py"), folder / "python"
+    path, program, tests = folder / "socket", folder / "python", REPOSITORY / "tests"
     env = environment() | (variables or {})
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(path))
         listener.listen(64)
-        server = subprocess.Popen([python, script], stdin=listener, env=env, cwd=REPOSITORY)
+        server = subprocess.Popen([python, tests / "preloaded.py"], stdin=listener, env=env, cwd=REPOSITORY)
     # -S leaves out site-packages, which the program does not need
-    program.write_text(f'#!/bin/sh\nexec {python} -S {script} {path} "$@"\n')
+    program.write_text(f'#!/bin/sh\nexec {python} -S {tests}/proxy.py {path} "$@"\n')
     program.chmod(0o755)
     try:
         yield str(program)

@@ -1,6 +1,6 @@
 """A server that has PyTorch loaded and forks learners, because short jobs spend most of their time on loading it.
 
-    mpirun -np 4 python -S tests/preloaded.py SOCKET SCRIPT ARGUMENTS
+    mpirun -np 4 python -S tests/proxy.py SOCKET SCRIPT ARGUMENTS
 
 The launcher starts a small proxy for each learner. The proxy asks the server at SOCKET to fork the learner, which gets
 the proxy's environment, working directory, open files, cores and namespaces. The proxy forwards signals to the learner
@@ -11,61 +11,27 @@ tests that depend on differences between processes: for example, all forks of a 
 the same order.
 """
 
+import atexit
 import ctypes
-import json
+import gc
+import importlib.util
+import inspect
+import marshal
+import multiprocessing.spawn  # noqa: F401 (it notes the real interpreter)
 import os
+import runpy
+import select
 import signal
 import socket
 import struct
 import sys
-from collections.abc import Mapping
 from contextlib import suppress
-from typing import NoReturn
 
-sys.path.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))  # -S leaves out site-packages
+from proxy import FORWARDED, end_as, inherited_files
 
-ENVIRONMENT = dict(os.environ)
-os.environ.pop("DPSGD_MEET", None)  # or the package would load PyTorch, as it does for an elastic learner
+from horovod_dpsgd.system.processes import end_with_parent, uncaught_exception
 
-from horovod_dpsgd.system.processes import end_with_parent, uncaught_exception  # noqa: E402
-
-FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
 PIDFD_OPEN, P_PIDFD = 434, 3  # Linux's numbers. The module os of conda's Python has neither
-
-
-def run_proxy(path: str, words: list[str]) -> NoReturn:
-    """Runs the proxy: requests a learner from the server at `path`, forwards signals to it, and ends as it ends."""
-    end_with_parent()
-    program = os.path.join(os.path.dirname(path), "python")
-    wanted = {"program": program, "words": words, "folder": os.getcwd(), "environment": ENVIRONMENT}
-    request = json.dumps(wanted).encode()
-    with socket.socket(socket.AF_UNIX) as server:
-
-        def forward(number: int, _frame: object) -> None:
-            with suppress(ConnectionError):  # the learner has ended, and its exit status waits in the socket
-                server.sendall(bytes([number]))
-
-        signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED)  # a signal's number must not get into the request
-        for each in FORWARDED:
-            signal.signal(each, forward)
-        server.connect(path)
-        socket.send_fds(server, [struct.pack("I", len(request)), request], _inherited_files(os.environ))
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
-        _end_as(int(server.makefile().readline()))
-
-
-def _inherited_files(environment: Mapping[str, str]) -> list[int]:
-    """The file descriptors that a learner takes over from its proxy. MPICH's launcher communicates through PMI_FD."""
-    return [0, 1, 2, *(int(environment[name]) for name in ("PMI_FD",) if name in environment)]
-
-
-def _end_as(status: int) -> NoReturn:
-    """Ends this process with an exit status or, if `status` is negative, by the signal -status."""
-    if status < 0:
-        with suppress(OSError):  # SIGKILL has no handler
-            signal.signal(-status, signal.SIG_DFL)
-        os.kill(os.getpid(), -status)
-    os._exit(status)
 
 
 def _kill(process: int, number: int) -> None:
@@ -91,7 +57,7 @@ def _move_to(process: int) -> None:
     if "pid" in others and (learner := os.fork()):  # setns moves only children to a PID namespace
         for each in FORWARDED:
             signal.signal(each, lambda number, _frame: _kill(learner, number))
-        _end_as(os.waitstatus_to_exitcode(os.waitpid(learner, 0)[1]))
+        end_as(os.waitstatus_to_exitcode(os.waitpid(learner, 0)[1]))
     end_with_parent()
 
 
@@ -101,20 +67,17 @@ def serve() -> list[str]:
     Returns only in the learners, with the arguments of `python` that each has to run.
     """
     end_with_parent()
-    import atexit
-    import gc
-    import importlib.util
-    import multiprocessing.spawn  # noqa: F401 (it notes the real interpreter)
-    import select
-
     atexit.register(_exit_fast)  # registered first, so that it is called last
+    gc.disable()  # imports leave little garbage
     import numpy as np
-    import torch._dynamo  # noqa: F401 (otherwise the first optimizer of each learner loads it)
 
+    _load_library()
     if importlib.util.find_spec("torchvision"):  # `make test-torch` has the library alone
         _load_training()
+    _index_modules()
     # Otherwise a learner's first garbage collection would write to all loaded objects, and so copy their memory
     gc.freeze()
+    gc.enable()
     listener = socket.socket(fileno=0)
     proxies: dict[socket.socket, int] = {}  # connections to proxies, with the process IDs of their learners
     learners: dict[int, socket.socket] = {}  # pidfds of learners, with the connections to their proxies
@@ -127,7 +90,7 @@ def serve() -> list[str]:
                 if not size:  # the proxy was killed before it could request anything
                     client.close()
                     continue
-                request = json.loads(client.recv(struct.unpack("I", size)[0], socket.MSG_WAITALL))
+                request = marshal.loads(client.recv(struct.unpack("I", size)[0], socket.MSG_WAITALL))
                 process = struct.unpack("3i", client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
                 learner = os.fork()
                 if learner == 0:
@@ -136,7 +99,7 @@ def serve() -> list[str]:
                         each.close()
                     for each in (*learners, *kept):
                         os.close(each)
-                    numbers = _inherited_files(request["environment"])
+                    numbers = inherited_files(request["environment"])
                     for number, file in zip(numbers, files, strict=True):
                         os.dup2(file, number)
                     for each in {*files} - {*numbers}:
@@ -174,6 +137,23 @@ def serve() -> list[str]:
                 client.close()
 
 
+def _load_library() -> None:
+    import torch._dynamo  # otherwise the first optimizer of each learner loads it
+    import torch.distributed.launcher  # noqa: F401
+
+    import horovod_dpsgd.script.optimizer  # noqa: F401
+
+
+def _index_modules() -> None:
+    """Fills the index in which `inspect` looks up the module of a file.
+
+    torchrun calls `inspect.stack()` many times. For each frame of a file that is not in the index, that goes through
+    all loaded modules, which adds up to more than a second.
+    """
+    inspect.getmodule(inspect.currentframe())
+    inspect.modulesbyfile["<frozen runpy>"] = "runpy"
+
+
 def _load_training() -> None:
     import pydantic  # noqa: F401
     import torch.utils.tensorboard  # noqa: F401
@@ -206,8 +186,6 @@ def _exit_fast() -> None:
 
 def run(words: list[str]) -> dict[str, object]:
     """Runs `python words` in this process. Returns the program's globals, which must live until the process ends."""
-    import runpy
-
     if words[0] == "-c":
         sys.argv, sys.path[0] = ["-c", *words[2:]], ""
         names = {"__name__": "__main__"}
@@ -223,14 +201,11 @@ def run(words: list[str]) -> dict[str, object]:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) > 1:
-        run_proxy(sys.argv[1], sys.argv[2:])
-    else:
-        words = serve()
-        status = 1  # after an exception
-        try:
-            names = run(words)
-            status = 0
-        except SystemExit as end:
-            status = end.code if isinstance(end.code, int) else int(end.code is not None)
-            raise
+    words = serve()
+    status = 1  # after an exception
+    try:
+        names = run(words)
+        status = 0
+    except SystemExit as end:
+        status = end.code if isinstance(end.code, int) else int(end.code is not None)
+        raise

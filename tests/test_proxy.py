@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-PRELOADED = Path(__file__).with_name("preloaded.py")
+PROXY = Path(__file__).with_name("proxy.py")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
@@ -18,7 +18,7 @@ def test_a_signal_after_the_learner_has_ended_does_not_change_its_exit_status(tm
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         listener.listen()
-        proxy = subprocess.Popen([sys.executable, "-S", PRELOADED, path, "train.py"], stderr=subprocess.PIPE, text=True)
+        proxy = subprocess.Popen([sys.executable, "-S", PROXY, path, "train.py"], stderr=subprocess.PIPE, text=True)
         server, _ = listener.accept()
     with server:
         assert server.recv(1)  # the request
