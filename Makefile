@@ -34,7 +34,7 @@ help:
 	@echo "make demo   make env, then compare DPSGD and DDP with a straggler and a death every 30 s"
 	@echo "make demo-rates   make env, then compare SSGD and DPSGD over the learning rate"
 	@echo "make check  make env, then the linters and the tests that start no learners"
-	@echo "make test   make env, then the linters and all tests"
+	@echo "make test   make env, then the linters and the tests that CI runs (all but those of make soak)"
 	@echo "make test-torch TORCH=2.4.0   the library's tests with this PyTorch (default: the newest), in .venv-torch"
 	@echo "make soak   slow tests, and the long forms of others; run it when the exchange has changed"
 	@echo "make lint   ruff, mypy and import-linter"
