@@ -61,11 +61,10 @@ def test_each_mean_holds_every_batch_once_and_a_straggler_skips_epochs(loaded_py
 
 
 def test_means_between_deaths_hold_every_batch_once(loaded_python, tmp_path, soak):
-    if not soak:
-        pytest.skip("tests/test_gossip_elastic_pairs.py simulates this")
-    elastic(loaded_python, 3, 3, "elastic_counts.py", tmp_path, 200, "deaths", restarts=100)
+    epochs, deaths, least_pairs = (200, "many-deaths", 31) if soak else (44, "two-deaths", 4)
+    elastic(loaded_python, 3, 3, "elastic_counts.py", tmp_path, epochs, deaths, restarts=100)
     pairs = [pair for pair in itertools.pairwise(means_in(tmp_path)) if pair[0]["members"] == pair[1]["members"]]
-    assert len(pairs) > 30 and len({before["members"] for before, _ in pairs}) > 2
+    assert len(pairs) >= least_pairs and len({before["members"] for before, _ in pairs}) > 2
     for before, after in pairs:
         weights, tally = (torch.tensor(after[key]) - torch.tensor(before[key]) for key in ("weights", "tally"))
         torch.testing.assert_close(weights, tally, rtol=0, atol=0.05)

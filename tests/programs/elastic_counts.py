@@ -2,9 +2,9 @@
 
 So the means of both are equal if no batch is lost or counted twice. A death or a join shifts their difference once.
 Learner 2 is slow, and the answers of learner 1 are late. Learners send themselves signals: SIGUSR1 asks for a
-checkpoint, and with `deaths` SIGKILL ends them, or SIGTERM does after a checkpoint.
+checkpoint, SIGKILL ends them, and SIGTERM does after a checkpoint.
 
-usage: elastic_counts.py FOLDER EPOCHS [deaths]
+usage: elastic_counts.py FOLDER EPOCHS [two-deaths|many-deaths]
 """
 
 import json
@@ -23,7 +23,7 @@ import horovod_dpsgd as dpsgd
 from horovod_dpsgd.job.elastic.peer import Peer
 
 STEPS, EVALUATE_EVERY = 5, 4
-folder, epochs, has_deaths = Path(sys.argv[1]), int(sys.argv[2]), "deaths" in sys.argv
+folder, epochs, deaths = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3:]
 place, size, post = dpsgd.rank(), dpsgd.size(), Peer.post
 chance, mark = random.Random(place), random.Random(os.getpid()).randrange(2**20)  # its mean tells who is in a mean
 
@@ -32,6 +32,12 @@ def post_late(peer, message):
     if place == 1 and message.header.get("kind") == "answer":
         return threading.Timer(0.1, post, [peer, message]).start()
     return post(peer, message)
+
+
+def dies_after(epoch):
+    if deaths == ["two-deaths"]:  # one by each signal, with at least three evaluations before and after each
+        return (place, epoch) in ((1, 11), (2, 23))
+    return deaths and place and len(entered) > 20 and random.Random(epoch).randrange(12) == place
 
 
 class Tally(torch.nn.Module):
@@ -67,7 +73,7 @@ with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(fold
             optimizer.step()
             tally.batches[place] += 1
             tally.batches[-1] = mark
-            assert has_deaths or (per_step.last_epoch, per_epoch.last_epoch) == (step, epoch)
+            assert deaths or (per_step.last_epoch, per_epoch.last_epoch) == (step, epoch)
             per_step.step()
             if place == 0 and tally.batches[0] % 25 == 10 and epoch < epochs - EVALUATE_EVERY:
                 os.kill(os.getpid(), signal.SIGUSR1)
@@ -76,6 +82,6 @@ with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(fold
             with optimizer.averaged(tally):
                 if optimizer.is_first:
                     tally.note("evaluation")
-            if has_deaths and place and len(entered) > 20 and random.Random(epoch).randrange(12) == place:
+            if dies_after(epoch):
                 os.kill(os.getpid(), signal.SIGTERM if epoch // EVALUATE_EVERY % 2 else signal.SIGKILL)
 (folder / f"{place}.json").write_text(json.dumps({"entered": entered, "batches": tally.batches[place].item()}))
