@@ -1,4 +1,4 @@
-"""Every combination of the ways of averaging keeps the learners' mean, or is refused by `mixing.REFUSED`."""
+"""Each combination of the ways of averaging brings learners closer and keeps their mean, or is in `mixing.REFUSED`."""
 
 from __future__ import annotations
 
@@ -22,10 +22,28 @@ OTHERS = (
     {"outer_lr": 1.0, "outer_momentum": 0.0},  # any other outer optimizer is meant to move the mean
 )
 STEPS = 4
+ROUNDS = 20  # of STEPS steps each, in which the learners must come closer. Asynchronous ones may miss each other
+
+
+def distance(own: torch.Tensor) -> float:
+    everyone = torch.stack(learners.gather(own.detach()))
+    return (everyone - everyone.mean(0)).norm().item()
+
+
+def come_closer(model: nn.Linear, optimizer: torch.optim.Optimizer, without_exchange: float) -> bool:
+    """Takes steps that only average, until the learners are clearly closer than they would be without an exchange."""
+    optimizer.zero_grad()
+    for _ in range(ROUNDS):
+        if distance(model.weight) < 0.9 * without_exchange:
+            return True
+        for _ in range(STEPS):
+            optimizer.step()
+    return False
 
 
 def try_all_options(asynchronous: bool) -> None:
     gradients = torch.randn(learners.size, 1, 600, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    without_exchange = distance(RATE * STEPS * gradients[learners.rank])
     for compression, topology, others in itertools.product(COMPRESSIONS, TOPOLOGIES, OTHERS):
         mixing = others | {"compression": compression}
         options = mixing | {"topology": topology, "asynchronous": asynchronous}
@@ -40,6 +58,7 @@ def try_all_options(asynchronous: bool) -> None:
             optimizer.zero_grad()
             model(gradients[learners.rank]).sum().backward()
             optimizer.step()
+        assert come_closer(model, optimizer, without_exchange), options
         with optimizer.averaged():
             error = (model.weight + RATE * STEPS * gradients.mean(0)).abs().max()
         rounds_distances = (compression, topology) == ("bfloat16", "complete")  # see CompressedAllReduceExchange
@@ -47,10 +66,10 @@ def try_all_options(asynchronous: bool) -> None:
         optimizer.close()
 
 
-def check_synchronous_options_keep_the_mean() -> None:
+def check_synchronous_options_bring_learners_closer_and_keep_the_mean() -> None:
     try_all_options(asynchronous=False)
 
 
-def check_asynchronous_options_keep_the_mean() -> None:
+def check_asynchronous_options_bring_learners_closer_and_keep_the_mean() -> None:
     if learners.group.uses_mpi:  # tests/test_gossip_elastic_pairs.py has the elastic jobs
         try_all_options(asynchronous=True)
