@@ -8,7 +8,7 @@ and ends with its exit status. If the proxy ends first, the server kills the lea
 
 This is for tests of what learners do. Tests of how learners start and die let the launcher start them directly. So do
 tests that depend on differences between processes: for example, all forks of a server iterate over a set of strings in
-the same order.
+the same order. If a test depends only on what importing this project does, it sets TESTS_REIMPORT.
 """
 
 import atexit
@@ -138,6 +138,7 @@ def serve() -> list[str]:
 
 
 def _load_library() -> None:
+    import pytest  # noqa: F401
     import torch._dynamo  # otherwise the first optimizer of each learner loads it
     import torch.distributed.launcher  # noqa: F401
 
@@ -168,6 +169,18 @@ def _load_training() -> None:
 
     # Caches the synthetic digits
     MnistTask(Recipe(task="mnist", model="mlp", lr=1, batch_size=1, max_steps=1, synthetic=True))
+
+
+def _forget_project() -> None:
+    """Makes this process import the project again, from its own PYTHONPATH and with its own environment."""
+
+    def is_own(module: str) -> bool:
+        return module.partition(".")[0] in ("horovod_dpsgd", "benchmarks")
+
+    for name in list(filter(is_own, sys.modules)):
+        del sys.modules[name]
+    sys.meta_path[:] = [finder for finder in sys.meta_path if not is_own(finder.__module__)]
+    sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
 
 
 def _exit_fast() -> None:
@@ -202,6 +215,8 @@ def run(words: list[str]) -> dict[str, object]:
 
 if __name__ == "__main__":
     words = serve()
+    if "TESTS_REIMPORT" in os.environ:
+        _forget_project()
     status = 1  # after an exception
     try:
         names = run(words)

@@ -10,6 +10,7 @@ import hashlib
 import json
 import os
 import pickle
+import re
 import signal
 import struct
 import subprocess
@@ -792,8 +793,16 @@ def test_recipes_are_recipes_of_known_tasks(path):
         assert recipe.warmup_from == recipe.base_lr
 
 
+def learners_that_ignore(number: int, folder: Path) -> int:
+    """Counts the learners that write to `folder` and ignore a signal, which kills them while Python still starts."""
+    pattern = f"^[^ ]*python [^ ]*train.py .*{folder}"
+    found = subprocess.run(["pgrep", "-f", pattern], capture_output=True, text=True, check=False).stdout.split()
+    masks = [re.search(r"SigIgn:\s*(\w+)", Path(f"/proc/{each}/status").read_text())[1] for each in found]
+    return sum(int(mask, 16) >> (number - 1) & 1 for mask in masks)
+
+
 @pytest.mark.mpi
-def test_signals_to_the_job_spare_the_workers(folder, tmp_path):
+def test_signals_to_the_job_spare_the_workers_and_a_learner_that_still_starts(folder, tmp_path):
     """mpirun sends signals to the whole process group of a learner, and workers have no signal handlers."""
     recipe_file = tmp_path / "recipe.yaml"
     keys = {"task": "folder", "model": "vgg11-plain", "model_options": {"width": 0.25}, "lr": 0.01, "batch_size": 4}
@@ -814,6 +823,8 @@ def test_signals_to_the_job_spare_the_workers(folder, tmp_path):
             assert time.monotonic() < end
             time.sleep(0.05)
 
+    wait_for(lambda: learners_that_ignore(signal.SIGUSR1, tmp_path) == 1)  # it imports PyTorch now
+    job.send_signal(signal.SIGUSR1)  # has no effect, as there is nothing to save yet
     wait_for(lambda: metrics.exists() and metrics.read_text())
     job.send_signal(signal.SIGUSR1)
     wait_for(lambda: list(saved.glob("step-*")))

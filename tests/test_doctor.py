@@ -349,7 +349,7 @@ def test_a_model_that_does_not_fit_fails(mpirun) -> None:
 
 @pytest.mark.mpi
 def test_threads_are_asked_for_between_nodes(mpirun) -> None:
-    done = mpirun(2, *DOCTOR, "--pretend-nodes", status=1, afresh=True, env={"MPI4PY_RC_THREAD_LEVEL": "funneled"})
+    done = mpirun(2, *DOCTOR, "--pretend-nodes", status=1, env={"MPI4PY_RC_THREAD_LEVEL": "funneled"})
     found = printed_findings(done.stdout)
     assert found["thread level"][0] == "FAIL" and found["window"][0] == "skip"
     assert "Traceback" not in done.stderr

@@ -146,8 +146,8 @@ with optimizer.averaged():
 def test_a_job_on_one_host_listens_only_on_the_loopback_interface(tmp_path, loaded_python, ranks, when):
     cluster = {"GLOO_SOCKET_IFNAME": "cluster0", "NCCL_SOCKET_IFNAME": "cluster0", "NCCL_COMM_ID": "cluster:1"}
     options = f"--learners 1 --ranks-per-learner {ranks} --max-restarts 0"
-    python = sys.executable if when == "at its own port" else loaded_python  # that depends on the package's import
-    with started(tmp_path, TRAINS.format(when=when), options, python, **cluster) as command:
+    importing = {"TESTS_REIMPORT": "1"} if when == "at its own port" else {}  # that depends on the package's import
+    with started(tmp_path, TRAINS.format(when=when), options, loaded_python, **cluster, **importing) as command:
         assert command.stdout.readline() == "=lo None\n", command.communicate("\n", HUNG)[1]
         sockets = [each for process in processes_in(tmp_path) for each in process.net_connections()]  # from /proc
         said = command.communicate("\n", HUNG)[1]

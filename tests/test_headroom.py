@@ -136,7 +136,7 @@ for step in range(30):
 
 
 @pytest.mark.mpi
-def test_trials_of_a_shell_script_leave_the_users_files_as_they_were(monkeypatch, tmp_path):
+def test_trials_of_a_shell_script_leave_the_users_files_as_they_were(loaded_python, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
 
     def contents():
@@ -148,7 +148,7 @@ def test_trials_of_a_shell_script_leave_the_users_files_as_they_were(monkeypatch
         (tmp_path / name).write_text(name)
     (tmp_path / "best").symlink_to("linked")
     (tmp_path / "train.py").write_text(SAVES)
-    (tmp_path / "job.sh").write_text(f"#!/bin/sh\nexec {sys.executable} train.py\n")
+    (tmp_path / "job.sh").write_text(f"#!/bin/sh\nTESTS_REIMPORT=1 exec {loaded_python} train.py\n")
     before = contents()
     runs = ScriptRuns(SearchOptions("job.sh", (), f"{shlex.join(mpirun(2))} sh", tmp_path / "runs", steps=10))
     runs.prepare()

@@ -80,10 +80,10 @@ if __name__ == "__main__":
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("launcher", ["mpirun", "torchrun"])
-def test_worker_processes_know_their_learner_and_connect_to_nobody(request, tmp_path, launcher):
+def test_worker_processes_know_their_learner_and_connect_to_nobody(request, tmp_path, soak, launcher):
     """Workers of `spawn` and `forkserver` import the script again, and inherit the launcher's environment variables."""
     (tmp_path / "train.py").write_text(WITH_WORKERS)
-    done = request.getfixturevalue(launcher)(2, tmp_path / "train.py", afresh=True)
+    done = request.getfixturevalue(launcher)(2, tmp_path / "train.py", afresh=soak)
     assert [done.stdout.count(f"a worker of learner {rank}") for rank in (0, 1)] == [3, 3], done.stderr
     assert done.stderr.count("MachineError: this is a worker process of a learner") == 2, done.stderr
 

@@ -1,15 +1,21 @@
 """A learner that fails ends the whole job, with an error that names it. A script that closes nothing ends well."""
 
 import re
+import sys
 
 import pytest
-from conftest import PROGRAMS
+from conftest import HUNG, PROGRAMS, run
+
+from benchmarks import mpi
 
 pytestmark = pytest.mark.mpi
 
 
-def test_an_exception_on_one_learner_ends_the_job(mpirun):
-    done = mpirun(3, PROGRAMS / "failing_learner.py", "exception", 300, "complete", status=None, afresh=True)
+def test_an_exception_on_one_learner_ends_the_job(loaded_python):
+    """The learner that fails is a child of the launcher. The others only wait, so they may be forks."""
+    python = f'[ "${{OMPI_COMM_WORLD_RANK:-$PMI_RANK}}" = 1 ] && exec {sys.executable} "$@"; exec {loaded_python} "$@"'
+    learner = ["sh", "-c", python, "sh", str(PROGRAMS / "failing_learner.py"), "exception", "300", "complete"]
+    done = run([*mpi.mpirun(3), *learner], HUNG, None)
     assert done.returncode != 0
     assert "learner 1 ends the job: ArithmeticError: this learner is meant to fail" in done.stderr
     assert "trained to the end" not in done.stdout

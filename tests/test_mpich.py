@@ -30,7 +30,9 @@ def mpich():
 
 
 def test_it_is_mpich(mpich):
-    assert "MPICH" in mpich(1, "-c", "from mpi4py import MPI; print(MPI.Get_library_version())").stdout
+    """Its launcher starts these learners itself. Those of the other tests are forks."""
+    code = "import horovod_dpsgd as d; n = d.size(); from mpi4py import MPI; print(f'{n}: {MPI.Get_library_version()}')"
+    assert mpich(2, "-c", code, afresh=True).stdout.count("2: MPICH") == 2
 
 
 def test_dpsgd_matches_equation_2(mpich):
@@ -59,9 +61,9 @@ def test_a_learner_that_stops_is_named(mpich):
     assert "the last weights from learner 1 are of step 5; gave up after 3 s" in done.stderr
 
 
-def test_the_training_script_runs_and_goes_on(mpich, tmp_path):
+def test_the_training_script_runs_and_goes_on(mpich, tmp_path, soak):
     options = ["--synthetic", "--batch-size", 300, "--output", tmp_path]
-    mpich(2, REPOSITORY / "benchmarks/cv/train.py", *options, "--algo", "dpsgd", "--max-steps", 6, afresh=True)
+    mpich(2, REPOSITORY / "benchmarks/cv/train.py", *options, "--algo", "dpsgd", "--max-steps", 6, afresh=soak)
     again = mpich(2, REPOSITORY / "benchmarks/cv/train.py", "--max-steps", 9, "--output", tmp_path, "--resume")
     assert "resuming after step 6" in again.stdout + again.stderr
 

@@ -418,11 +418,7 @@ def test_signals_save_and_end_a_run_that_goes_on_as_if_nothing_had_been(loaded_p
         pytest.skip(f"{mpi_library()}: mpirun dies of SIGUSR2")
     run = ["--algo", algo, *map(str, SHORT), "--checkpoint-every", "0", "--slow-learner", "1:20"]
     launcher = ["horovodrun", "-np", "2", "-H", "localhost:2"] if algo == "ssgd" else mpi.mpirun(2)
-    python = sys.executable if algo == "dpsgd" else loaded_python
-    job = start([*launcher, python], *run, "--max-steps", "100000", "--output", tmp_path / "parts")
-    if algo == "dpsgd":  # its learners import PyTorch now
-        wait_for(lambda: learners_that_ignore(signal.SIGUSR1, tmp_path) == 2)
-        job.send_signal(signal.SIGUSR1)  # has no effect, as there is nothing to save yet
+    job = start([*launcher, loaded_python], *run, "--max-steps", "100000", "--output", tmp_path / "parts")
     metrics = tmp_path / "parts/metrics.jsonl"
     wait_for(lambda: metrics.exists() and metrics.read_text())
     job.send_signal(signal.SIGUSR1)
@@ -446,14 +442,6 @@ def test_signals_save_and_end_a_run_that_goes_on_as_if_nothing_had_been(loaded_p
         out, err = whole.communicate(timeout=HUNG)
         assert whole.returncode == 0, out + err
         assert_equal(tmp_path / "whole", tmp_path / "parts", step + 6, 2)
-
-
-def learners_that_ignore(number: int, folder: Path) -> int:
-    """Counts the learners that write to `folder` and ignore a signal, which kills them while Python still starts."""
-    pattern = f"^[^ ]*python [^ ]*train.py .*{folder}"
-    found = subprocess.run(["pgrep", "-f", pattern], capture_output=True, text=True, check=False).stdout.split()
-    masks = [re.search(r"SigIgn:\s*(\w+)", Path(f"/proc/{each}/status").read_text())[1] for each in found]
-    return sum(int(mask, 16) >> (number - 1) & 1 for mask in masks)
 
 
 def start(launcher: list[str], *words: object) -> subprocess.Popen:

@@ -65,7 +65,7 @@ def test_other_versions_are_named(monkeypatch):
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("change", ["library", slow("script")])
-def test_other_code_on_one_learner_is_named_before_anything_is_trained(tmp_path, change):
+def test_other_code_on_one_learner_is_named_before_anything_is_trained(loaded_python, tmp_path, change):
     """Two learners of one job, started from two copies of the repository that differ in a comment."""
     if shutil.which("mpirun") is None:
         pytest.skip(mpi_library())
@@ -79,7 +79,7 @@ def test_other_code_on_one_learner_is_named_before_anything_is_trained(tmp_path,
     parts = []
     for root in (REPOSITORY, other):
         train = str(root / "benchmarks/cv/train.py")
-        parts.append(["-np", "1", "env", f"PYTHONPATH={root}", sys.executable, train, *options])
+        parts.append(["-np", "1", "env", f"PYTHONPATH={root}", "TESTS_REIMPORT=1", loaded_python, train, *options])
     command = ["mpirun", "--oversubscribe", *parts[0], ":", *parts[1]]
     done = subprocess.run(command, capture_output=True, text=True, timeout=HUNG, env=environment())
     assert done.returncode == 2, done.stdout + done.stderr

@@ -16,7 +16,6 @@ from benchmarks.mpi import is_mpich
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 
 WHO_IS_WHERE = str(Path(__file__).with_name("who_is_where.py"))
-FOUR_LEARNERS = [f"learner {rank} of 4 on host{1 + rank // 2} with 2 there, sum 6, {sys.prefix}" for rank in range(4)]
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
 
@@ -26,16 +25,19 @@ def learners(lines: str) -> list[str]:
     return sorted(line[line.index("learner") :] for line in lines.splitlines() if "learner " in line)
 
 
-def mpirun_hosts() -> list[str]:
-    """The options for two learners on each host. Only they differ between Open MPI and MPICH."""
-    return ["-ppn", "2", "-hosts", "host1,host2"] if is_mpich() else ["-H", "host1:2,host2:2"]
+def mpirun_hosts(each: int = 2) -> list[str]:
+    """The options for so many learners on each host. Only they differ between Open MPI and MPICH."""
+    return ["-ppn", str(each), "-hosts", "host1,host2"] if is_mpich() else ["-H", f"host1:{each},host2:{each}"]
 
 
-def test_plain_mpirun_starts_learners_on_both_hosts():
+def test_plain_mpirun_starts_learners_on_both_hosts(soak):
     """`python` has no path. The other host must find that of this environment, not that of the system."""
     pytest.importorskip("horovod")
-    done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), "python", WHO_IS_WHERE], timeout=HUNG)
-    assert learners(done.stdout) == FOUR_LEARNERS, done.stdout + done.stderr
+    each, n = (2, 4) if soak else (1, 2)
+    done = run_on_host1(["mpirun", "-np", str(n), *mpirun_hosts(each), "python", WHO_IS_WHERE], timeout=HUNG)
+    end = f"with {each} there, sum {sum(range(n))}, {sys.prefix}"
+    expected = [f"learner {rank} of {n} on host{1 + rank // each} {end}" for rank in range(n)]
+    assert learners(done.stdout) == expected, done.stdout + done.stderr
 
 
 @pytest.mark.skipif(is_mpich(), reason="the setting is Open MPI's")

@@ -2,6 +2,8 @@
 
 import json
 import re
+import shutil
+import sys
 
 import pytest
 from conftest import HUNG, PROGRAMS, REPOSITORY, mpi_library
@@ -14,10 +16,13 @@ TRAIN = str(REPOSITORY / "benchmarks/cv/train.py")
 
 
 @pytest.mark.parametrize("options", [["dpsgd", "--topology", "hierarchical"], ["adpsgd"], ["ssgd"]])
-def test_every_algorithm_trains_on_both_hosts(loaded_python, tmp_path, options):
+def test_every_algorithm_trains_on_both_hosts(loaded_python, tmp_path, soak, options):
     n, launcher = 4, ["mpirun", "-np", "4", *mpirun_hosts(), loaded_python]
     if options == ["ssgd"]:  # as users type it. horovodrun takes seconds to probe the network, and then becomes mpirun
         n, launcher = 2, ["horovodrun", "-np", "2", "-H", "host1:1,host2:1", "python"]
+        if not soak:  # `python` must still be that of this environment, but a fork trains
+            hand_over = f"import os, sys; assert sys.prefix == {sys.prefix!r}; os.execv(sys.argv[1], sys.argv[1:])"
+            launcher = [loaded_python, shutil.which("horovodrun"), *launcher[1:], "-c", hand_over, loaded_python]
     short = ["--synthetic", "--max-steps", "30", "--output", str(tmp_path)]
     done = run_on_host1([*launcher, TRAIN, "--algo", *options, *short], timeout=HUNG)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
@@ -34,9 +39,8 @@ def test_dpsgd_between_hosts_matches_equation_2(loaded_python):
 
 
 def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
-    hosts = ["-ppn", "4", "-hosts", "host1,host2"] if "ppn" in mpirun_hosts()[0] else ["-H", "host1:4,host2:4"]
     program = str(REPOSITORY / "tests/two_hosts/host_learners.py")
-    done = run_on_host1(["mpirun", "-np", "8", *hosts, loaded_python, program], timeout=HUNG)
+    done = run_on_host1(["mpirun", "-np", "8", *mpirun_hosts(4), loaded_python, program], timeout=HUNG)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     sent = [float(models) for models in re.findall(r"host\d sends ([\d.]+) models", done.stdout)]
     assert len(sent) == 2 and all(0.95 < models <= 1.05 for models in sent), sent
@@ -51,12 +55,8 @@ def test_exchanges_between_hosts_are_never_torn_or_stale(loaded_python, soak):
 
 def test_a_learner_that_stops_on_another_host_is_named(loaded_python):
     program = [str(PROGRAMS / "failing_learner.py"), "stop", "15", "matching"]  # 15 s are enough for the start
-    done = run_on_host1(["mpirun", "-np", "2", *hosts_of_one(), loaded_python, *program], timeout=HUNG)
+    done = run_on_host1(["mpirun", "-np", "2", *mpirun_hosts(1), loaded_python, *program], timeout=HUNG)
     assert done.returncode != 0
     assert re.search(r"learner 0, step \d: nothing new from learner 1 on host2; gave up after 15 s", done.stderr), (
         done.stderr
     )
-
-
-def hosts_of_one() -> list[str]:
-    return ["-ppn", "1", "-hosts", "host1,host2"] if "ppn" in mpirun_hosts()[0] else ["-H", "host1:1,host2:1"]
