@@ -48,9 +48,9 @@ def pytest_collection_modifyitems(config, items):
     """Selects tests by --soak. Puts MPI jobs first and tests marked `alone` last.
 
     MPI jobs take longest. If they come first, all workers of `pytest -n` are done at about the same time, and the tests
-    marked `alone` can begin.
+    marked `alone` can begin. Tests marked `follows` come after the MPI jobs, so that no worker waits for their results.
     """
-    items.sort(key=lambda item: ("alone" in item.keywords, "mpi" not in item.keywords))
+    items.sort(key=lambda item: ("alone" in item.keywords, "follows" in item.keywords, "mpi" not in item.keywords))
 
     def is_selected(item):
         is_slow = item.get_closest_marker("slow") is not None
@@ -227,13 +227,14 @@ def horovodrun(loaded_python: str) -> Job:
 
     def job(n: int, hosts: str, script: Path | str, *arguments: object, status: int | None = 0):
         words = [str(word) for word in (script, *arguments)]
-        return run(["horovodrun", "-np", str(n), "-H", hosts, loaded_python, *words], HUNG, status)
+        launcher = [loaded_python, shutil.which("horovodrun")]  # it imports PyTorch too
+        return run([*launcher, "-np", str(n), "-H", hosts, loaded_python, *words], HUNG, status)
 
     return job
 
 
 # Placements of learners on nodes, by number of learners. 0011: learners 0 and 1 on node 0, learners 2 and 3 on node 1
-PLACEMENTS = [["0"], ["000", "012"], ["0000", "0011"], ["00122"]]
+PLACEMENTS = [["0"], ["000", "012"], ["0011"], ["00122"], slow(["0000"])]
 placements = pytest.mark.parametrize("placements", PLACEMENTS, ids="-".join)
 
 

@@ -21,9 +21,9 @@ pytestmark = [
 ]  # fmt: skip
 SOON = 120.0  # seconds; about ten on an idle machine
 SOAK = REPOSITORY / "tests/reliability/soak.py"
-# This tests how the launcher ends learners, so it must start them itself. Each of them imports PyTorch
-AFRESH = "stopped (SIGSTOP), DPSGD"
-SPINNING = "stopped (SIGSTOP), SSGD"  # Horovod's threads keep both cores busy until the job is aborted
+STOPPED = "stopped (SIGSTOP), DPSGD"
+# In the first, Horovod's threads keep both cores busy. test_training_checkpoint.py also kills learners as the others do
+SLOW = ("stopped (SIGSTOP), SSGD", "killed in forward, DPSGD", "killed in forward, SSGD")
 # Two are enough, as horovodrun becomes mpirun: one learner that is killed, and one that exits
 UNDER_HOROVODRUN = ("killed in the exchange, DPSGD", "an exception")
 
@@ -48,10 +48,15 @@ def check(fault: faults.Fault, outcome: faults.Outcome) -> None:
         assert "Traceback" not in outcome.output
 
 
-@pytest.mark.parametrize("fault", [slow(f) if f.name == SPINNING else f for f in FAULTS], ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", [slow(f) if f.name in SLOW else f for f in FAULTS], ids=lambda fault: fault.name)
 def test_under_mpirun(loaded_python, tmp_path, fault):
-    options = {"learners": 2} if fault.name == AFRESH else {"python": loaded_python}
-    check(fault, faults.inject(fault, tmp_path, **options))
+    check(fault, faults.inject(fault, tmp_path, python=loaded_python))
+
+
+@pytest.mark.slow
+def test_mpirun_ends_a_stopped_learner_that_it_has_started_itself(tmp_path):
+    fault = next(fault for fault in FAULTS if fault.name == STOPPED)
+    check(fault, faults.inject(fault, tmp_path, learners=2))
 
 
 @pytest.mark.parametrize("name", UNDER_HOROVODRUN)

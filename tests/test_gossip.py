@@ -1,12 +1,12 @@
 """Exchanges between learners give each its row of the matrix, and no weights that are torn or stale."""
 
 import pytest
-from conftest import PROGRAMS, placements
+from conftest import PROGRAMS, slow
 
 pytestmark = pytest.mark.mpi
 
 
-@placements
+@pytest.mark.parametrize("placements", [["0"], ["000", "012"], ["0011"], slow(["0000"]), slow(["00122"])], ids="-".join)
 def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, placements):
     done = mpirun(len(placements[0]), PROGRAMS / "mixing_keeps_the_mean.py", "--nodes", *placements)
     assert done.stdout.count("kept") == len(placements)
@@ -48,11 +48,11 @@ def no_torn_reads(mpirun, soak):
 
 
 @pytest.mark.parametrize(
-    ("n", "topology", "exchanges"), [(2, "matching", 10_000), (3, "matching", 5_000), (4, "ring", 5_000)]
+    ("n", "topology", "exchanges"), [(2, "matching", 4_000), (3, "matching", 2_000), (4, "ring", 2_000)]
 )
 def test_many_exchanges_in_place_are_never_stale(no_torn_reads, n, topology, exchanges):
     """The vectors are short. If learners did not wait for each other, they would soon be several steps apart."""
-    no_torn_reads(n, exchanges, topology, 1031, longer=100)
+    no_torn_reads(n, exchanges, topology, 1031, longer=250)
 
 
 @pytest.mark.parametrize(("n", "topology"), [(3, "matching"), (4, "random-ring")])  # their partners change

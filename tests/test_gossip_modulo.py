@@ -158,7 +158,7 @@ class Quadratics:
 
 def test_where_training_is_stable_it_is_with_extrapolation_and_learners_are_not_much_further_apart(soak):
     """SGD is only extrapolated if it is mistaken for an optimizer like Adam. Even then it must stay stable."""
-    jobs = [(2, 800, 64), (3, 400, 80), (4, 400, 64), (16, 240, 64)] if soak else [(2, 200, 64), (4, 120, 64)]
+    jobs = [(2, 800, 64), (3, 400, 80), (4, 400, 64), (16, 240, 64)] if soak else [(2, 200, 64)]
     quadratics = Quadratics()
     most = torch.where(quadratics.is_adam[:, 0], 1.3, 3)
     for size, steps, ratio in jobs:

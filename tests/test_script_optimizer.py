@@ -1,10 +1,11 @@
 """`DecentralizedOptimizer` in scripts of one's own, without the training loop."""
 
+import itertools
 import json
 import re
 
 import pytest
-from conftest import PROGRAMS, REPOSITORY
+from conftest import PROGRAMS, REPOSITORY, slow
 
 
 @pytest.mark.mpi
@@ -28,13 +29,31 @@ JOBS = {
     "two_nodes": ("mpirun", 3, "--nodes", "011"),
     "torchrun": ("torchrun", 2),
 }
-# The job varies fastest, so that the workers of `pytest -n` start different ones
-CASES = [(check, job) for check in CHECKS for job in JOBS if job == "torchrun" or not check.startswith("with_ddp.")]
+# The jobs in which a module's checks run without --soak. Those about how learners communicate run with and without MPI,
+# as do the modules that are not listed.
+WITH_AND_WITHOUT_MPI = ("two_nodes", "torchrun")
+USUAL_JOBS = {
+    **dict.fromkeys(("following", "frozen", "memory", "models", "optimizers"), ("one_node",)),
+    **dict.fromkeys(("compression", "rescaling"), ("two_nodes",)),
+    **dict.fromkeys(("promise", "with_ddp"), ("torchrun",)),
+    **dict.fromkeys(("messages", "random_loops", "weights"), ("one_node", "torchrun")),
+}
 ENOUGH = 3  # checks that fail in a job, before the others are given up
 
 
+def cases():
+    started = set()
+    for check, job in itertools.product(CHECKS, JOBS):
+        module = check.partition(".")[0]
+        if job in USUAL_JOBS.get(module, WITH_AND_WITHOUT_MPI):
+            yield pytest.param(check, job, marks=[pytest.mark.follows] if job in started else [])
+            started.add(job)
+        elif module != "with_ddp":
+            yield slow(check, job)
+
+
 @pytest.mark.mpi
-@pytest.mark.parametrize(("check", "job"), CASES)
+@pytest.mark.parametrize(("check", "job"), list(cases()))
 def test_a_wrapped_model_stays_an_ordinary_model(request, shared_folder, check, job):
     with shared_folder(f"ordinary model, {job}") as folder:
         outcomes = folder / "outcomes.json"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
-from conftest import PROGRAMS, REPOSITORY
+from conftest import PROGRAMS, REPOSITORY, slow
 
 from horovod_dpsgd import training
 from horovod_dpsgd.terminal import command_line
@@ -155,7 +155,7 @@ def test_a_run_that_has_not_learned_yet_can_be_gone_on_with(mpirun, tmp_path):
     assert result(tmp_path)["steps"] == 115
 
 
-@pytest.mark.parametrize(("algo", "n"), [("dpsgd", 16), ("ssgd", 3)])
+@pytest.mark.parametrize(("algo", "n"), [("dpsgd", 4), ("ssgd", 3), slow("dpsgd", 16)])
 def test_horovodrun_starts_learners(horovodrun, tmp_path, algo, n):
     options = ["--algo", algo, "--synthetic", "--max-steps", 6, "--batch-size", 48, "--output", tmp_path]
     horovodrun(n, f"localhost:{n}", "benchmarks/cv/train.py", *options)

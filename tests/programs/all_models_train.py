@@ -1,6 +1,6 @@
 """Trains the models of the paper's CNN tasks by DPSGD, and one also by SSGD and AD-PSGD, on synthetic images.
 
-usage: all_models_train.py FOLDER [large]
+usage: all_models_train.py FOLDER [all]
 """
 
 import math
@@ -18,14 +18,14 @@ from horovod_dpsgd.training.recipe import Recipe
 image_task.SYNTHETIC_HELDOUT = 8
 Trainer._save_checkpoint = Trainer._log_interval  # saves no checkpoints, which would take gigabytes
 PLAIN = ("mlp", "vgg16-plain")  # not models of these tasks; other tests cover them
-# Only with `large`: models with up to a hundred million parameters, and variants that differ in one number
-LARGE = (*({*imagenet.PAPER} - {"resnet50"}), "resnext29-32x4d", "shufflenet-g3", "vgg19")
 BY_ALL = ("efficientnet-b0",)  # chosen because it has unused parameters
+SMALL_FOR_IMAGENET = "mobilenet_v3_small"  # torchvision's, like those of the paper
+FEW = (*BY_ALL, SMALL_FOR_IMAGENET, "vgg11-plain")  # without `all`. test_cv_models.py trains the others in one process
 STEPS = 2  # the second step mixes the weights that were exchanged after the first
 
 
 def train(name: str, algo: str) -> None:
-    if name in imagenet.PAPER:
+    if name in (*imagenet.PAPER, SMALL_FOR_IMAGENET):
         task = {"task": "imagenet", "model": name, "data_options": {"image_size": 64}}  # AlexNet needs 63 pixels
     else:
         task = {"task": "cifar10", "model": name, "model_options": {"width": 0.25}, "data_options": {"image_size": 16}}
@@ -55,12 +55,8 @@ def train(name: str, algo: str) -> None:
 
 learners = problems.start()
 folder = Path(sys.argv[1])
-if "large" in sys.argv:
-    for name in LARGE:
-        train(name, "dpsgd")
-else:
-    for name in sorted({*NAMES} - {*PLAIN, *LARGE}):
-        train(name, "dpsgd")
-    for name in BY_ALL:
-        train(name, "ssgd")
-        train(name, "adpsgd")
+for name in sorted({*NAMES} - {*PLAIN}) if "all" in sys.argv else FEW:
+    train(name, "dpsgd")
+for name in BY_ALL:
+    train(name, "ssgd")
+    train(name, "adpsgd")

@@ -15,7 +15,7 @@ import sys
 import time
 from pathlib import Path
 
-SIZES = {"tiny": (128, 12), "small": (768, 12), "large": (1792, 30)}  # width and layers: 9, 124 and 1,250 million
+SIZES = {"tiny": (32, 12), "small": (768, 12), "large": (1792, 30)}  # width and layers: 2, 124 and 1,250 million
 CODED, ASYNCHRONOUS = {"compression": 64}, {"compression": 64, "asynchronous": True}
 AUTO = {"compression": "auto", "asynchronous": True}
 # Ranks per learner, whether they shard the model, options of the optimizer, and the rate of the link if it is limited
