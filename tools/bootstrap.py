@@ -247,7 +247,8 @@ def horovod_name(mpi: str) -> str:
 
 
 def project_name() -> str:
-    return digest(b"".join((ROOT / file).read_bytes() for file in ("setup.py", "setup.cfg", "pyproject.toml")))
+    files = ("setup.py", "setup.cfg", "pyproject.toml", "horovod_dpsgd/__init__.py")  # the last has the version
+    return digest(b"".join((ROOT / file).read_bytes() for file in files))
 
 
 def digest(content: bytes) -> str:
