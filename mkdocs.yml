@@ -11,11 +11,11 @@ nav:
   - Your own script:
       - From DDP to DPSGD: docs/ddp.md
       - Using DecentralizedOptimizer: docs/library.md
+      - Checkpoints: docs/checkpoints.md
       - Adam and the learning rate: docs/rescaling.md
       - Compression for slow links: docs/compression.md
       - Trainer, accelerate, Lightning: docs/frameworks.md
-      - A host as one learner: docs/hosts.md
-      - Sharded models: docs/sharded.md
+      - Learners of several ranks: docs/hosts.md
       - Examples: examples/README.md
       - API reference: docs/reference.md
   - Choosing:
@@ -27,18 +27,20 @@ nav:
       - Elastic jobs: docs/elastic.md
       - Elastic jobs on a cluster: docs/elastic-cluster.md
       - The secret and encryption: docs/elastic-security.md
-      - Stragglers and frameworks: docs/stragglers.md
+      - Stragglers: docs/stragglers.md
   - Training commands:
       - Recipes, data and runs: docs/training.md
       - Recipe keys: docs/recipe-keys.md
       - Fine-tuning: docs/fine-tuning.md
   - Project:
       - How it works: docs/how-it-works.md
+      - Side effects: docs/side-effects.md
       - Contributing: CONTRIBUTING.md
       - Changelog: CHANGELOG.md
 
-# Pages outside docs/ are reached by links
+# Pages outside docs/ are reached by links. Messages of released versions name sharded.md
 not_in_nav: |
+  /docs/sharded.md
   /benchmarks/
   /hostfiles/
   /patches/
