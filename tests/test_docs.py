@@ -7,7 +7,7 @@ from pathlib import Path
 
 from conftest import REPOSITORY
 
-from horovod_dpsgd import __version__
+from horovod_dpsgd import __version__, mixing
 from horovod_dpsgd.training.recipe import Recipe
 
 FOLDERS = ("docs", "examples", "results", "benchmarks", "hostfiles", "patches")
@@ -40,6 +40,23 @@ def test_every_recipe_key_is_described():
     first_column = re.findall(r"^\|.*?\|", prose(REPOSITORY / "docs/recipe-keys.md"), re.MULTILINE)
     described = re.findall(r"`(\w+)`", "".join(first_column))
     assert set(described) == {*Recipe.model_fields, "lr_scale", "synthetic_lr"}
+
+
+def test_the_table_of_combinations_names_exactly_the_refused_pairs():
+    features = {  # the others have the same name in the table and in `mixing.REFUSED`
+        "asynchronous=True": "asynchronous",
+        "asynchronous=False": "synchronous",
+        'compression="auto"': "compression=auto",
+        'topology="hierarchical"': "hierarchical",
+        "horovod-dpsgd elastic": "elastic",
+    }
+    section = prose(REPOSITORY / "docs/library.md").partition("# Combinations that work")[2].partition("\n#")[0]
+    described = {
+        frozenset(features.get(name, name) for name in (option, other))
+        for option, others in re.findall(r"^\| `(.*?)` \|(.*?)\|", section, re.MULTILINE)
+        for other in re.findall(r"`(.*?)`", others)
+    }
+    assert described == set(map(frozenset, mixing.REFUSED))
 
 
 def definition(module: str, name: str) -> ast.AST:
