@@ -47,12 +47,18 @@ def init() -> Learners:
 
 
 def rank() -> int:
-    """Return this learner's rank, from 0 to `size() - 1`. In an elastic job it is the place that it occupies."""
+    """Return this process's rank in the whole job, from 0 to `size() - 1`.
+
+    In an elastic job with K ranks per learner, it is the learner's place times K, plus the rank within the learner.
+    """
     return init().rank
 
 
 def size() -> int:
-    """Return the number of learners (the world size). In an elastic job it is the maximum number, `--places`."""
+    """Return the number of ranks in the whole job (the world size), which is not the number of learners in general.
+
+    In an elastic job it is `--places` times `--ranks-per-learner`, even while places are empty.
+    """
     return init().size
 
 
