@@ -32,7 +32,7 @@ def __dir__() -> list[str]:
 
 
 def init() -> Learners:
-    """Connect the learners (ranks) of this job, and return them. Later calls return the same object. Collective.
+    """Connect the ranks of this job, and return them. Later calls return the same object. Collective.
 
     The launcher decides whether MPI, `torch.distributed` or the links of an elastic job connect them. In a worker
     process of a learner, such as a `DataLoader`'s, nothing is connected, and the result has only that learner's `rank`,
@@ -63,12 +63,12 @@ def size() -> int:
 
 
 def local_rank() -> int:
-    """Return this learner's rank among the learners on its host."""
+    """Return this process's rank on its host. In an elastic job it is `LOCAL_RANK`."""
     return init().local_rank
 
 
 def local_size() -> int:
-    """Return the number of learners on this host."""
+    """Return the number of ranks on this host. In an elastic job it is `LOCAL_WORLD_SIZE`."""
     return init().local_size
 
 

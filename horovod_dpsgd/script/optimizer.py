@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 class DecentralizedOptimizer(Wrapper):
     """Wrap an optimizer so that `step()` averages the weights with a partner, and then applies the local update.
 
-    All learners (ranks) start from the weights, buffers and optimizer state that rank 0 has at the first step, or from
+    All learners start from the weights, buffers and optimizer state that rank 0 has at the first step, or from
     their mean if a closed optimizer has trained the model before. After that their weights differ, so evaluate and save
     inside `averaged()`. Attributes that this class does not define are forwarded to the wrapped optimizer. With
     `DPSGD_ALGO=ssgd` in rank 0's environment, gradients are averaged instead of weights, as under DDP.

@@ -43,7 +43,7 @@ SHARED_FOLDER_TIMEOUT = 10.0
 def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path, default_recipe: str) -> None:
     """Run a training script: parse the command line, read the recipe, train, and write the run folder.
 
-    On bad input all learners (ranks) exit with status 2 before training starts, and one of them prints the reason.
+    On bad input all ranks exit with status 2 before training starts, and one of them prints the reason.
 
     Args:
         description: The text that `--help` begins with.
