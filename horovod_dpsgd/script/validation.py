@@ -33,7 +33,7 @@ def check_arguments(optimizer: object, model: object, may_be_sharded: bool = Fal
     if is_sharded and not may_be_sharded:
         raise ValueError(
             f"the model is sharded by {'fully_shard' if 'FSDPModule' in classes else 'tensor parallelism'}: give "
-            'DecentralizedOptimizer the mesh over its replicas, as mesh=mesh["replicate"] (docs/sharded.md)'
+            'DecentralizedOptimizer the mesh over its replicas, as mesh=mesh["replicate"] (docs/hosts.md)'
         )
     names = classes & AVERAGE_GRADIENTS
     if hasattr(optimizer, "skip_synchronize"):
@@ -60,7 +60,7 @@ def _refuse(optimizer: object) -> NoReturn:
     raise ValueError(
         f"{type(optimizer).__name__} works together over the ranks, and assumes that their weights or gradients are "
         "equal. Under DPSGD they differ: use its single-device class, or the plain optimizer inside it (for local SGD "
-        "pass local_steps; for a sharded state see docs/sharded.md)"
+        "pass local_steps; for a sharded state see docs/hosts.md)"
     )
 
 
