@@ -60,6 +60,9 @@ class MPIMailbox(Mailbox):
         message = self._messages.improbe(status=status)
         return None if message is None else (status.source, message.recv())
 
+    def refresh(self) -> None:
+        self._messages.Iprobe()  # a probe that finds nothing fetches the messages that have arrived, for the next one
+
     def close(self) -> None:
         _closed.append(self)
 
