@@ -8,7 +8,8 @@ import pytest
 from conftest import REPOSITORY, error_line
 from sample_text import lines_in, task
 
-from benchmarks.nlp import corpora, token_files
+from benchmarks.nlp import corpora, tables, token_files
+from benchmarks.nlp.texts import Text
 from benchmarks.nlp.tokenizing import ExistingTokenizer
 from horovod_dpsgd.errors import DataError
 
@@ -146,3 +147,9 @@ def test_the_extra_for_text_lacks_only_torchvision():
     (setup := configparser.ConfigParser()).read(REPOSITORY / "setup.cfg")
     train, nlp, text = (set(setup["options.extras_require"][name].split()) for name in ("train", "nlp", "text"))
     assert text == {line for line in train | nlp if not line.startswith("torchvision")}
+
+
+@pytest.mark.parametrize("reader", [None, tables.json_rows])
+def test_texts_that_version_0_3_has_prepared_keep_their_key(tmp_path, reader):
+    (path := tmp_path / "train").write_text("")
+    assert Text((path,), reader).state() == [(str(path.resolve()), 0, path.stat().st_mtime_ns)]

@@ -63,7 +63,8 @@ class Text:
 
     def state(self) -> object:
         """Return a fingerprint that changes when the text does. Its repr is hashed."""
-        return fingerprint(self.paths), self.reader and self.columns
+        files = fingerprint(self.paths)  # alone, it finds the texts that earlier versions have prepared
+        return files if tuple(self.columns) == ("text",) else (files, self.columns)
 
 
 def _column(path: Path, rows: tables.Rows) -> Iterator[str]:
