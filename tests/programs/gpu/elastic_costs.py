@@ -101,10 +101,10 @@ def train(mode, size, seconds, steps):
     model = make_model(size, is_sharded)
     model.forward = lambda: time.sleep(seconds)
     weights = sum(p.numel() for p in model.parameters())
-    plain = torch.optim.SGD(model.parameters(), 0.1)
+    plain = torch.optim.AdamW(model.parameters())  # whose weights are extrapolated, unlike those of SGD
     plain.step = lambda: None  # the update is no cost of the library
     host_memory, gpu_memory, marks = memory("VmRSS"), torch.cuda.memory_allocated(), []
-    optimizer = dpsgd.DecentralizedOptimizer(plain, model, **options)
+    optimizer = dpsgd.DecentralizedOptimizer(plain, model, rescale_updates=False, **options)
     optimizer.participant.checks.partners._weights_checked = True  # as after an update, which makes weights differ
     while (step := optimizer.steps_taken) < 2 * steps:
         if step >= steps:  # "auto" has found its size, and the first state has been handed over
