@@ -68,7 +68,7 @@ class ElasticPairs:
 
     learners: this rank's counterparts.
     step: counts this learner's steps, but jumps ahead to that of a partner. Learners of about the same speed therefore
-        draw the same pairs and average the same share, which brings them a fifth closer than pairs drawn one by one.
+        draw the same pairs and average the same share, which keeps them closer than pairs drawn one by one.
     """
 
     staleness = None
