@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -103,6 +104,21 @@ def test_a_save_in_the_background_is_repeated_if_the_first_learner_dies_in_it(jo
     job.signal(signal.SIGKILL, 0)
     job.until(lambda: list(job.folder.glob("kept/checkpoint-*.pt")))
     assert 100 < saved(job)[0] < 200
+
+
+def test_a_newcomer_stays_at_the_step_of_its_weights_if_the_job_dies_before_it_has_newer_ones(job):
+    options = ["--learners", 1, "--places", 2, "--meet", free_address()]
+    job.start(*options)
+    job.until_together(0)
+    job.write("1.forward", "wake")  # it has the state, and warms up while the job goes on
+    job.start(*options)
+    job.until(lambda: not (job.folder / "1.forward").exists())
+    state_step = job.news(0)["step"]
+    job.until(lambda: job.news(0)["step"] > state_step + 40)
+    job.order("0.do", "die when asked for weights")
+    (job.folder / "wake").touch()
+    job.until(lambda: "learner 1 joins the job" in job.log)
+    assert int(re.search(r"learner 1 joins the job at step (\d+)", job.log)[1]) <= state_step + 20
 
 
 def test_a_result_that_the_first_learner_could_not_write_is_no_success(job):

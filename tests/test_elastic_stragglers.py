@@ -135,3 +135,25 @@ def logged_steps(folder):
 
     files = [EventAccumulator(str(path)).Reload() for path in folder.rglob("events.out.*")]
     return sorted([e.step for e in file.Scalars("train/loss")] for file in files if file.Tags()["scalars"])
+
+
+SIGNALS_ITSELF = """
+import os, signal, sys, torch
+import horovod_dpsgd as dpsgd
+model = torch.nn.Linear(1, 1)
+optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, asynchronous=True)
+with optimizer.checkpointing(sys.argv[1], every=1000):
+    for batch in range(10):
+        if batch in (1, 5):
+            os.kill(os.getpid(), signal.SIGUSR1)
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        if batch == 9:
+            print(*sorted(os.listdir(sys.argv[1])), optimizer.steps_taken)
+"""
+
+
+def test_signals_save_within_a_step_that_lasts_for_many_batches(loaded_python, tmp_path):
+    (tmp_path / "train.py").write_text(SIGNALS_ITSELF)
+    done = elastic(loaded_python, 1, 16, tmp_path / "train.py", tmp_path / "run")
+    assert done.stdout.split() == ["checkpoint-000000000003.pt", "checkpoint-000000000007.pt", "0"]

@@ -4,6 +4,7 @@
     last          the step at which the job ends          PLACE.result  written at the end: the mean's weights
     cut           a place that the others cannot reach    PLACE.do      one of `ACTS`, to do before the next step
 
+A PLACE.WHERE that says "wake" makes it sleep until the file `wake` exists.
 With the keyword `every` the library keeps the checkpoint, in the folder `kept`.
 
 It fits a linear function. Every learner starts from other weights, and checks its learning rate in every step.
@@ -23,6 +24,7 @@ import torch
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.job.elastic.link import PREFIX, PROTOCOL, Link
+from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.network import Network
 
 folder, keywords = Path(sys.argv[1]), json.loads(sys.argv[2])
@@ -39,7 +41,9 @@ def fault(where, last_words=lambda: None):
             if not seconds:
                 last_words()
                 os.kill(os.getpid(), signal.SIGKILL)
-            time.sleep(float(seconds))
+            while seconds == "wake" and not file("wake").exists():
+                time.sleep(0.01)
+            time.sleep(0 if seconds == "wake" else float(seconds))
 
 
 def send(link, message, whole=Link.send):
@@ -70,7 +74,14 @@ def leave():
     raise SystemExit(143)
 
 
+def hand_over(membership, request, state, whole=Membership.hand_over):
+    if request["part"] == "weights":
+        os.kill(os.getpid(), signal.SIGKILL)
+    whole(membership, request, state)
+
+
 ACTS = {
+    "die when asked for weights": lambda: setattr(Membership, "hand_over", hand_over),
     "nan": lambda: model.weight.data[1234].fill_(torch.nan),
     "huge": lambda: model.weight.data[1234, 5].fill_(1e30),
     "sys.exit(0)": lambda: sys.exit(0),
