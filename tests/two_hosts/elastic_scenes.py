@@ -68,6 +68,7 @@ def example(job, hosts):
 
 def fine_tune(job, steps):
     """Trainer on two hosts of two ranks each, asynchronous and compressed, through the death of a rank."""
+    os.environ["HF_HUB_OFFLINE"] = "1"  # these hosts reach no hub, and each request would be retried
     (text := job.folder / "text").write_text("".join(f"Whale {number} sails north. " for number in range(300)))
     options = [f"--steps={steps}", "--block-size=8", f"--output={job.folder}", "--asynchronous", "--compression=64"]
     job.script = lambda: ["tests/programs/elastic_victim.py", job.folder, "examples/fine_tune.py", text, *options]
