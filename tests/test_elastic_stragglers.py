@@ -65,7 +65,10 @@ def test_means_between_deaths_hold_every_batch_once(loaded_python, tmp_path, soa
     elastic(loaded_python, 3, 3, "elastic_counts.py", tmp_path, epochs, deaths, restarts=100)
     pairs = [pair for pair in itertools.pairwise(means_in(tmp_path)) if pair[0]["members"] == pair[1]["members"]]
     assert len(pairs) >= least_pairs and len({before["members"] for before, _ in pairs}) > 2
-    for before, after in pairs:
+    # While a place seems empty, its new learner may have begun to average, and yet have missed the script's mean
+    complete = [(before, after) for before, after in pairs if all(before["tally"])]
+    assert len({before["members"] for before, _ in complete}) > 1
+    for before, after in complete:
         weights, tally = (torch.tensor(after[key]) - torch.tensor(before[key]) for key in ("weights", "tally"))
         torch.testing.assert_close(weights, tally, rtol=0, atol=0.05)
 

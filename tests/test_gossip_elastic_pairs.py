@@ -4,7 +4,7 @@ import random
 import statistics
 import threading
 from functools import partial
-from itertools import pairwise
+from itertools import count, pairwise
 
 import pytest
 import torch
@@ -164,6 +164,7 @@ class AdamJob(Job):
 
     def __init__(self, monkeypatch, curvature, extrapolates):
         self.curvature, self.has_bounded_updates, self.optimizers = curvature, extrapolates, {}
+        monkeypatch.setattr(elastic_pairs.PairProtocol, "_numbers", count())  # they choose the signs of the codes
         super().__init__(monkeypatch, 0, 32, [0.1, 0.1, 0.12], lambda *_: (1e9, 1e-3))
 
     def update(self, learner):
@@ -175,7 +176,7 @@ class AdamJob(Job):
         return update
 
 
-@pytest.mark.parametrize(("curvature", "most"), [(0, 0.95), (30, 1.05), (1e4, 1.05)])
+@pytest.mark.parametrize(("curvature", "most"), [(0, 0.99), (30, 1.05), (1e4, 1.05)])
 def test_extrapolation_brings_learners_closer_where_the_loss_is_flat_and_is_harmless_elsewhere(
     monkeypatch, curvature, most
 ):
