@@ -27,7 +27,7 @@ def clock(monkeypatch):
 
 
 def test_status_shows_recent_shares_distances_and_the_time_since_the_last_average(clock):
-    paces, counts = [monitoring.Pace(), monitoring.Pace()], [0, 0]
+    paces, counts = [monitoring.TrainingMonitor(), monitoring.TrainingMonitor()], [0, 0]
     paces[0].note_average()
     for second in range(40):  # the second learner was as fast as the first for a long time
         clock.now, counts = clock.now + 1, [counts[0] + 3, counts[1] + (3 if second < 15 else 1)]
@@ -44,7 +44,7 @@ def test_status_shows_recent_shares_distances_and_the_time_since_the_last_averag
     [(True, False, 1, 1), (False, False, 1, 0), (True, True, 1, 0), (True, False, 10, 0)],
 )
 def test_a_learner_that_does_not_average_warns_once(clock, caplog, has_partners, averages, batch_seconds, warnings):
-    pace = monitoring.Pace()
+    pace = monitoring.TrainingMonitor()
     for second in range(100):
         clock.now += 1
         if averages and second % 25 == 0:

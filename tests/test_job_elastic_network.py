@@ -518,7 +518,7 @@ def test_status_shows_who_is_waited_for(job, monkeypatch, capsys):
 
     monkeypatch.setenv("DPSGD_SECRET", SECRET)
     job.add_training(1)
-    until(lambda: job[1].pace._seen)
+    until(lambda: job[1].monitor._seen)
     job[1].note(step=7, checkpoint={"step": 5, "path": "runs/a", "time": time.time()})
     in_thread(Swap(job[1], WEIGHTS, [7], torch.ones(1), [0]).wait)
     until(lambda: [(each["step"], each["waits_for"]) for each in learners()] == [(0, []), (7, [0])])

@@ -88,8 +88,9 @@ class Learner:
 
 
 def _chooses_its_port(script: Path) -> bool:
-    """A script that imports the package before `init_process_group` opens no store, whatever this returns."""
-    return script.is_file() and any(word in script.read_bytes() for word in (b"MASTER_PORT", b"tcp://"))
+    """Guess from its text whether a script sets its own port. That matters only before it imports this package."""
+    text = script.read_bytes() if script.is_file() else b""
+    return b"MASTER_PORT" in text or b"tcp://" in text
 
 
 def divide_gpus(learners: int, ranks: int) -> list[dict[str, str]]:

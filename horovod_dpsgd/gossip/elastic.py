@@ -27,7 +27,8 @@ from horovod_dpsgd.topology import restrict
 log = logging.getLogger(__name__)
 
 TIMED = 20  # exchanges. The median of their times is not moved by an evaluation or a checkpoint
-STAYS, STAYS_SECONDS = 3, 10.0  # so many medians in a row, and for so long: a busy host slows any learner for a while
+# A busy host slows any learner for a while, so a straggler must be slow in this many medians in a row, and this long
+STAYS, STAYS_SECONDS = 3, 10.0
 SLOWER, LATER = 1.5, 0.02  # the factor, and the seconds, by which a straggler's step exceeds the usual one
 
 

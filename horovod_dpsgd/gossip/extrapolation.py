@@ -46,7 +46,7 @@ class Extrapolation:
             self.past["last"] = *self.past["earlier"], share
 
     def keep_update(self, share: Tensor) -> None:
-        """Use the update that has led to `share` from now on, for a request that may come before or after the next."""
+        """Keep the last update of `share`. Requests are extrapolated with it, even if they follow the next update."""
         if "last" in self.past:
             update, gain = self._measure(slice(None), share, out=share)
             self.past, self._kept = {}, (update.bfloat16(), gain)

@@ -80,7 +80,7 @@ class ElasticRun(Run):
         self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
         if self._membership:
             self._membership.network.stall_timeout = everyone.stall_timeout
-            self._membership.network.pace.local_steps = self._lag
+            self._membership.network.monitor.local_steps = self._lag
             self._membership.lifecycle.slack = self._stale
 
     @property

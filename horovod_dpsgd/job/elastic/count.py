@@ -81,7 +81,7 @@ class BatchCount:
             # A learner that is ahead has not waited at that stop, but may be waiting at its current step. The jump
             # ends one step before that, so that the script gets there with an ordinary step
             reached = min(reached, max(min(self.stops), furthest - 1))
-        if reached in self.stops:  # a learner that is about to save must come here first
+        if reached in self.stops:  # tell the others now, so that none begins a save before it has reached this step
             network.announce(step=reached)
         return max(step, reached)
 

@@ -42,7 +42,7 @@ class Membership:
 
     def __init__(self, network: Network) -> None:
         self.network, self.options = network, network.options
-        self._started = self._ready_at = time.monotonic()
+        self._started = time.monotonic()
         self.lifecycle, self.health, self.count = Lifecycle(network), Health(network), BatchCount(network)
         self.mean_index: Callable[[int], int] = lambda step: step
         self.place = self._take_place()
@@ -150,12 +150,12 @@ class Membership:
         """`fetch` the job's state, or return None if this learner is to begin the job. step: of its checkpoint."""
         self._note_joined()
         self.network.announce(stage=Stage.READY, step=step)
-        earlier_size, self._ready_at = self.lifecycle.earlier_size(), time.monotonic()
+        earlier_size, deadline = self.lifecycle.earlier_size(), time.monotonic() + REUNION * self.options.silence
 
         def why_wait() -> str | None:
             if self.network.training():
                 return self._why_not_fetch()
-            return self._why_not_begin_again(earlier_size) or self._why_not_begin()
+            return self._why_not_begin_again(earlier_size, deadline) or self._why_not_begin()
 
         while True:
             with self.network.changed:
@@ -189,7 +189,7 @@ class Membership:
         parent = self._parent()
         return f"{parent} gets the state first" if parent and not parent.trains else None
 
-    def _why_not_begin_again(self, earlier_size: int) -> str | None:
+    def _why_not_begin_again(self, earlier_size: int, deadline: float) -> str | None:
         """A replacement that finds nobody cannot tell a job that has died from one that has ended and saved its model.
 
         Without a checkpoint it would train a new one from step 0, and overwrite that. If all are back, none has ended.
@@ -198,7 +198,7 @@ class Membership:
         if len(placed) >= earlier_size or any(status.step for status in placed):
             return None
         reason = f"{len(placed)} of the job's {earlier_size} learners are back, and none has a checkpoint"
-        if time.monotonic() < self._ready_at + REUNION * self.options.silence:
+        if time.monotonic() < deadline:
             return reason
         log.error("learner %d does not begin the job again, since it may have ended: %s", self.place, reason)
         raise LeftOver(CUT_OFF)

@@ -13,7 +13,7 @@ log = logging.getLogger(__name__)
 LONELY_SECONDS, LONELY_BATCHES = 30.0, 20  # without an average, after which a learner warns
 
 
-class Pace:
+class TrainingMonitor:
     """Measures how fast a learner trains, and how long ago it has averaged. Warns once if that is long.
 
     local_steps: the batches between two averages.

@@ -18,7 +18,7 @@ from horovod_dpsgd.job.elastic.events import EventLog
 from horovod_dpsgd.job.elastic.link import Link, Message, new_bytes
 from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.job.elastic.mesh import Mesh
-from horovod_dpsgd.job.elastic.monitoring import Pace, newest_checkpoint, report
+from horovod_dpsgd.job.elastic.monitoring import TrainingMonitor, newest_checkpoint, report
 from horovod_dpsgd.job.elastic.options import Address, Options
 from horovod_dpsgd.job.elastic.peer import Outbox, Peer, Stage
 from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
@@ -55,7 +55,7 @@ class Network(Mesh):
         self._last_active = time.monotonic()
         self._empty_since = time.monotonic()
         self._late: Callable[[], Iterable[Peer]] = tuple
-        self.pace = Pace()
+        self.monitor = TrainingMonitor()
         self._hosts_of_lost: dict[int | None, Address] = {}  # by place, so that they do not pile up
         background.loop().call_soon_threadsafe(self._start)
 
@@ -78,7 +78,7 @@ class Network(Mesh):
 
     def note_average(self, distance: float) -> None:
         self.set_status(distance=float(f"{distance:.2g}") if math.isfinite(distance) else None)
-        self.pace.note_average()
+        self.monitor.note_average()
 
     def note_awake(self) -> None:
         with self.changed:
@@ -192,7 +192,7 @@ class Network(Mesh):
             with self.changed:
                 self.note_awake()
                 self.set_status(waits_for=[peer.status.place for peer in self._late()])
-                self.set_status(**self.pace.measure(self.status, has_partners=bool(self.training())))
+                self.set_status(**self.monitor.measure(self.status, has_partners=bool(self.training())))
                 self._send_status(*self.peers.values())
                 self._drop_silent()
                 self._end_if_hung()
@@ -319,7 +319,7 @@ class Network(Mesh):
                 peer.hear(message.header, is_urgent)
                 if peer.status == before:  # the second copy, which need not wake anybody
                     return
-                self.set_status(checkpoint=newest_checkpoint(self.status, peer.status))  # it outlasts its writer
+                self.set_status(checkpoint=newest_checkpoint(self.status, peer.status))  # in case the writer dies
                 self.has_seen_end |= trained and peer.status.stage == Stage.FINISHED
                 if peer.trains and not trained:
                     self._send_status(peer)  # so that it knows which indices not to wait for
