@@ -96,7 +96,12 @@ class SimulatedNetwork:
     def note(self, **changes):
         self.status = self.status._replace(**changes)
 
-    announce = set_status = note
+    set_status = note
+
+    def announce(self, **changes):
+        self.note(**changes)
+        for network in (learner.network for learner in self.job.living):
+            network.note(saves=max(network.status.saves, self.status.saves))
 
     def note_average(self, distance):
         self.averaged_at.append(self.job.now)
@@ -128,6 +133,7 @@ class Learner:
         self.network = SimulatedNetwork(job, Status(self.number, {}, place, Stage.TRAINING))
         self.count = BatchCount(self.network)
         self.count.restart(0)
+        self.network.note(saves=job.saved_for)
         self.count.saved_for, self.lifecycle = job.saved_for, Lifecycle(self.network)
         self.lifecycle.slack, self.answers_after, self.signaled_for = SLACK, 0, None
         self.build_exchange()

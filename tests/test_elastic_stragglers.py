@@ -141,22 +141,23 @@ def logged_steps(folder):
 
 
 SIGNALS_ITSELF = """
-import os, signal, sys, torch
+import os, signal, sys, time, torch
 import horovod_dpsgd as dpsgd
 model = torch.nn.Linear(1, 1)
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, asynchronous=True)
 with optimizer.checkpointing(sys.argv[1], every=1000):
-    for batch in range(10):
-        if batch in (1, 5):
+    for batch in range(15):
+        if batch in (1, 8):
             os.kill(os.getpid(), signal.SIGUSR1)
+        time.sleep(0.05)  # another thread receives the signal
         model(torch.ones(1)).backward()
         optimizer.step()
-        if batch == 9:
-            print(*sorted(os.listdir(sys.argv[1])), optimizer.steps_taken)
+    print(*sorted(os.listdir(sys.argv[1])), optimizer.steps_taken)
 """
 
 
 def test_signals_save_within_a_step_that_lasts_for_many_batches(loaded_python, tmp_path):
     (tmp_path / "train.py").write_text(SIGNALS_ITSELF)
     done = elastic(loaded_python, 1, 16, tmp_path / "train.py", tmp_path / "run")
-    assert done.stdout.split() == ["checkpoint-000000000003.pt", "checkpoint-000000000007.pt", "0"]
+    first, second, step = (int(word.removeprefix("checkpoint-").removesuffix(".pt")) for word in done.stdout.split())
+    assert 1 <= first <= 4 and 8 <= second <= 11 and step == 0

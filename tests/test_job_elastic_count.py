@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Stage, Status
-from horovod_dpsgd.job.elastic.swap import MEAN
 
 
 class Learner:
@@ -23,6 +22,16 @@ class Learner:
     announce = set_status = note
     training = Network.training
     trains = True
+
+    def wait_for(self, done, describe, late):
+        """The others hear of a request only now."""
+        for peer in late():
+            peer.on_the_way()
+            peer.note(saves=self.status.saves)
+        assert done()
+
+    def on_the_way(self):
+        pass
 
     def train(self, batches):
         for _ in range(batches):
@@ -60,11 +69,11 @@ def batches_until_save(learner, wants_save=False):
         learner.train(1)
 
 
-def test_saves_follow_signals_within_two_batches_although_a_step_lasts_for_sixteen():
+def test_saves_follow_signals_at_once_although_a_step_lasts_for_sixteen():
     one, other = linked(0, 0, places=16)
     one.train(3)
     for _ in range(2):
-        assert (batches_until_save(one, wants_save=True), batches_until_save(other)) == (2, 0)
+        assert (batches_until_save(one, wants_save=True), batches_until_save(other)) == (0, 0)
         assert one.status.step == other.status.step == 0
 
 
@@ -77,9 +86,15 @@ def test_a_learner_goes_to_the_mean_at_which_another_waits_before_it_saves():
     assert batches_until_save(slow, wants_save=True) == 1 and slow.status.step == 7
 
 
-def test_a_learner_that_hears_of_a_save_a_step_too_late_takes_part_in_its_mean():
+def test_all_save_at_the_step_that_one_has_reached_before_it_heard_of_the_request():
     early, late = linked(0, 0)
-    batches_until_save(early, wants_save=True)
-    early.note(sent={MEAN: [0, 1]})
-    assert late.train(4) > early.status.step and late.count.mean_index(late.status.step) == 1
-    assert batches_until_save(late) == 0 and late.count.mean_index(late.status.step) == 0
+    late.on_the_way = lambda: late.train(4)
+    assert batches_until_save(early, wants_save=True) == 1
+    assert batches_until_save(late) == 0 and early.status.step == late.status.step == 2
+
+
+def test_a_request_holds_the_step_only_where_the_script_can_save():
+    fast, slow = linked(0, 0)
+    assert fast.train(10) == 5 and not slow.count.is_save_due(0, wants_save=True)
+    fast.note(batches=[0, 100, 0])
+    assert (slow.train(1), slow.train(1)) == (5, 51)

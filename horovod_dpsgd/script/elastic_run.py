@@ -26,7 +26,6 @@ from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.base import map_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.errors import DataError, MachineError, ModelError
-from horovod_dpsgd.job.elastic.count import NOTICE, next_save
 from horovod_dpsgd.job.elastic.health import Survey, survey
 from horovod_dpsgd.job.elastic.learners import ElasticLearners, refuse
 from horovod_dpsgd.job.elastic.membership import Membership
@@ -48,6 +47,7 @@ log = logging.getLogger(__name__)
 
 WHOLE, WEIGHTS, PROGRESS = "whole", "weights", "progress"  # the parts of a state that a learner can ask for
 STALE = 20  # exchanges: weights that have missed more would set the job back, and are replaced
+NOTICE = 2  # steps of a learner from its signal to the checkpoint: a partner may have begun the next step already
 RELEASE_EVERY = 64  # steps between two releases of the host memory that handovers and saves have used
 
 
@@ -176,7 +176,11 @@ class ElasticRun(Run):
 
     def _is_save_due(self, membership: Membership, last: int, step: int, wants_save: bool) -> bool:
         """A learner that gets a signal announces a step. One that learns of it too late is left out of that mean."""
-        soonest = next_save(membership.network, last, step + NOTICE if wants_save else None)
+        network = membership.network
+        named = [network.status.save_at, *(peer.status.save_at for peer in network.training().values())]
+        soonest = min((at for at in named if at > last), default=None)
+        if wants_save and named[0] <= last:
+            network.announce(save_at=soonest or step + NOTICE)
         return soonest is not None and soonest <= step
 
     # Around each step

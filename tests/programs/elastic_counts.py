@@ -1,8 +1,9 @@
 """Each batch of an asynchronous job adds 1 to a weight of its learner, and to a tally that is averaged only in means.
 
 So the means of both are equal if no batch is lost or counted twice. A death or a join shifts their difference once.
-Learner 2 is slow, and the answers of learner 1 are late. Learners send themselves signals: SIGUSR1 asks for a
-checkpoint, SIGKILL ends them, and SIGTERM does after a checkpoint.
+Learner 2 is slow, the answers of learner 1 are late, and without deaths all messages have a latency. Learners send
+themselves signals: SIGUSR1 asks for a checkpoint just before an evaluation, SIGKILL ends them, and SIGTERM does after a
+checkpoint.
 
 usage: elastic_counts.py FOLDER EPOCHS [two-deaths|many-deaths]
 """
@@ -20,7 +21,8 @@ import torch
 from torch.optim.lr_scheduler import ExponentialLR
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.job.elastic.peer import Peer
+from horovod_dpsgd.job.elastic import background
+from horovod_dpsgd.job.elastic.peer import Outbox, Peer
 
 STEPS, EVALUATE_EVERY = 5, 4
 folder, epochs, deaths = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3:]
@@ -32,6 +34,11 @@ def post_late(peer, message):
     if place == 1 and message.header.get("kind") == "answer":
         return threading.Timer(0.1, post, [peer, message]).start()
     return post(peer, message)
+
+
+def post_with_latency(outbox, message):
+    background.loop().call_soon_threadsafe(background.loop().call_later, 0.02, outbox._queue.put_nowait, message)
+    outbox.posted += 1
 
 
 def dies_after(epoch):
@@ -58,12 +65,14 @@ class Tally(torch.nn.Module):
 
 
 Peer.post = post_late
+if not deaths:
+    Outbox.post = post_with_latency
 model, tally = torch.nn.ParameterList([torch.zeros(size)]), Tally()
 tally.batches[-1] = mark
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, asynchronous=True)
 per_step, per_epoch = (ExponentialLR(optimizer, 1.0) for _ in range(2))
 optimizer.register_state(tally, per_step, per_epoch)
-entered = []
+entered, signal_at = [], STEPS * EVALUATE_EVERY - 2
 with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(folder / "checkpoint", every=10**6):
     for epoch, batches in optimizer.epochs(epochs, range(STEPS)):
         entered.append(epoch)
@@ -75,7 +84,8 @@ with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(fold
             tally.batches[-1] = mark
             assert deaths or (per_step.last_epoch, per_epoch.last_epoch) == (step, epoch)
             per_step.step()
-            if place == 0 and tally.batches[0] % 25 == 10 and epoch < epochs - EVALUATE_EVERY:
+            if place == 0 and optimizer.steps_taken >= signal_at and epoch < epochs - EVALUATE_EVERY:
+                signal_at += STEPS * EVALUATE_EVERY
                 os.kill(os.getpid(), signal.SIGUSR1)
         per_epoch.step()
         if epoch % EVALUATE_EVERY == EVALUATE_EVERY - 1:

@@ -321,7 +321,10 @@ class Network(Mesh):
                     return
                 self.set_status(checkpoint=newest_checkpoint(self.status, peer.status))  # in case the writer dies
                 self.has_seen_end |= trained and peer.status.stage == Stage.FINISHED
-                if peer.trains and not trained:
+                if peer.status.saves > self.status.saves:  # acknowledged here, since the script may be in a long batch
+                    self.set_status(saves=peer.status.saves)
+                    self._send_status(*self.peers.values())
+                elif peer.trains and not trained:
                     self._send_status(peer)  # so that it knows which indices not to wait for
         background.notify_soon(self.changed)
 

@@ -30,6 +30,9 @@ class Stage(IntEnum):
 class Status(NamedTuple):
     """What a learner reports about itself, in every heartbeat.
 
+    Steps, saves and means are agreed on through this one record, and not by messages of their own, because it holds a
+    state instead of an event: whoever joins or reconnects needs only the newest, and a lost message needs no repair.
+
     born: when it started. If two learners want the same place, the older one gets it.
     sent: for each kind of swap, the last index for which it has sent all that it ever will (see `swap`).
     waited: the seconds for which it has been waiting for others.
@@ -40,7 +43,8 @@ class Status(NamedTuple):
     compute: the median seconds of its steps, without waiting.
     is_first, is_healthy: see `lifecycle` and `health`. record: the file where the launcher records its exit status.
     resumed: the step of its checkpoint, if that was ahead of the job.
-    save_at: the step at which it asks for a checkpoint; in an asynchronous job, the number of all learners' batches.
+    save_at: in a synchronous job, the step at which it asks for a checkpoint.
+    saves: in an asynchronous job, how many requests for a checkpoint it has made or heard of (see `count`).
     missed_steps: not 0 while it waits for a partner's weights: the steps of the job that its own weights lack.
     distance: from the partner of its last average, relative to the weights. unaveraged: the seconds since then.
     means: the results of the means before the job began. offer: its numbers for the next of them.
@@ -64,6 +68,7 @@ class Status(NamedTuple):
     record: str = ""
     resumed: int = 0
     save_at: int = 0
+    saves: int = 0
     missed_steps: int = 0
     distance: float | None = None
     unaveraged: int | None = None
