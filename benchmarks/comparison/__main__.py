@@ -1,57 +1,59 @@
-"""Compare DPSGD with DDP and torchft: the time to DDP's held-out loss on MNIST. results/comparison has the method.
+"""Compare DPSGD with DDP and torchft: a small transformer trains for a fixed time. results/comparison has the method.
 
-    python -m benchmarks.comparison --jobs 3 --output runs/comparison
+    python -m benchmarks.comparison --jobs 5 --data-dir TEXT --output runs/comparison
 
-run:    five methods on a fast network, on a slow link, with a straggler, and with all of that and deaths.
+run:    five methods on a fast network, on a slow link, and on that link with a straggler and deaths.
 report: the table and the figure of the runs that have finished. `run` ends with it.
-tune:   each method's grid of settings, by the loss at equal steps. torchft listens on all networks, so put
-        `python -m benchmarks.two_hosts --hosts 1` before this command.
-demo:   DPSGD and DDP with a straggler and deaths, in three minutes. It needs neither emulated hosts nor torchft.
+tune:   each method's settings, by the final loss with a separate seed.
+demo:   the last situation with one seed, in four minutes. It needs no torchft. Where hosts cannot be emulated, it has
+        no slow link and no silent host.
 
 Runs that the folder already holds are not repeated.
 """
 
 import argparse
-import itertools
 import math
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 
 from benchmarks.comparison import plan
-from benchmarks.comparison.report import loss_at_target_step, report
-from benchmarks.comparison.runs import measure_all, read
+from benchmarks.comparison.report import report
+from benchmarks.comparison.runs import TEXT_HELP, measure_all, read
+from benchmarks.two_hosts.netns import why_not
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.terminal.command_line import OneLineParser, count
 
 
 def tune(args: argparse.Namespace) -> str:
-    runs = []
-    for method in args.methods:
-        for values in itertools.product(*plan.GRIDS[method].values()):
-            settings, name = dict(zip(plan.GRIDS[method], values, strict=True)), "-".join(map(str, values))
-            runs.append(replace(plan.reference(plan.TUNING_SEED), situation=name, method=method, settings=settings))
-    results = measure_all(runs, args.output / "tuning.jsonl", args.data_dir, args.jobs)
-    lines = []
-    for method in args.methods:
-        losses = [(loss_at_target_step(r), r["settings"]) for r in results if r["method"] == method]
-        losses.sort(key=lambda pair: (math.isnan(pair[0]), pair[0]))
-        lines += [f"{method} {settings}: {loss:.4f}" for loss, settings in losses]
-    return "\n".join(lines)
+    best = {method: {key: values[0] for key, values in plan.GRIDS[method].items()} for method in args.methods}
+    for stage in range(max(map(len, best.values()))):
+        trials = [
+            plan.trial(method, best[method] | {key: value})
+            for method in best
+            for key, values in list(plan.GRIDS[method].items())[stage : stage + 1]
+            for value in values
+        ]
+        results = measure_all(trials, args.output / "tuning.jsonl", args.data_dir, args.jobs)
+        losses = {(r["method"], r["situation"]): r["losses"][-1] for r in results if math.isfinite(r["losses"][-1])}
+        for run in sorted(trials, key=lambda run: -losses.get((run.method, run.situation), math.inf)):
+            best[run.method] = run.settings
+    return "\n".join(f"{method}: {settings}" for method, settings in best.items())
 
 
 def compare(args: argparse.Namespace) -> str:
     path, runs = args.output / "runs.jsonl", []
     if args.what == "demo":
-        faults = {"seconds": args.seconds or 150, "speeds": plan.STRAGGLER, "deaths": ("killed",)}
-        runs = [plan.planned("a-straggler-and-deaths", method, 0, **faults) for method in ("dpsgd", "ddp")]
-        runs, args.jobs = [*runs, plan.reference(0)], 3
+        faults = plan.SITUATIONS["all-at-once"] | ({"rate": None, "deaths": ("killed",)} if why_not() else {})
+        name = f"{'a-slow-link,-' * bool(faults['rate'])}a-straggler-and-deaths"
+        methods, args.jobs = ("dpsgd", "ddp", "powersgd"), 3
+        runs = [plan.planned(name, method, 0, hosts=not why_not(), **faults) for method in methods]
     elif args.what == "run":
-        for seed, situation, method in itertools.product(range(args.seeds), args.situations, args.methods):
+        for seed, situation, method in product(range(args.seeds), args.situations, args.methods):
             run = plan.planned(situation, method, seed, hosts=True, **plan.SITUATIONS[situation])
             timeout = {"timeout": args.torchft_timeout} if args.torchft_timeout and method in plan.OF_TORCHFT else {}
-            runs.append(replace(run, seconds=args.seconds or run.seconds, settings=run.settings | timeout))
-        if args.seconds or "ddp" not in args.methods or "fast-network" not in args.situations:
-            runs += map(plan.reference, range(args.seeds))
+            runs.append(replace(run, settings=run.settings | timeout))
+    runs = [replace(run, seconds=args.seconds or run.seconds) for run in runs]
     results = measure_all(runs, path, args.data_dir, args.jobs) if runs else read(path)
     table = report(results, args.output / "comparison.png")
     (args.output / "table.md").write_text(table + "\n")
@@ -60,16 +62,16 @@ def compare(args: argparse.Namespace) -> str:
 
 def main() -> None:
     parser = OneLineParser("python -m benchmarks.comparison", description=__doc__)
-    add = parser.add_argument
+    add, situations = parser.add_argument, list(plan.SITUATIONS)
     add("what", nargs="?", choices=["run", "report", "tune", "demo"], default="run", help="default: %(default)s")
     add("--output", type=Path, default=Path("runs/comparison"), metavar="FOLDER", help="default: %(default)s")
-    add("--data-dir", type=Path, metavar="FOLDER", help="of MNIST (default: download it)")
+    add("--data-dir", type=Path, metavar="FOLDER", help=TEXT_HELP)
     add("--methods", nargs="+", choices=plan.GRIDS, default=list(plan.GRIDS), help="default: all")
-    add("--situations", nargs="+", choices=plan.SITUATIONS, default=list(plan.SITUATIONS), help="default: all")
+    add("--situations", nargs="+", choices=situations, default=situations[:3], help="default: the first three")
     add("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")
-    add("--seconds", type=count, metavar="N", help="the time limit of each run (default: that of its situation)")
-    add("--torchft-timeout", type=count, metavar="SECONDS", help="of its all-reduce (default: torchft's, 60)")
-    add("--jobs", type=count, default=1, metavar="N", help="runs at the same time; two cores carry 3 (default: 1)")
+    add("--seconds", type=count, metavar="N", help=f"of each run (default: {plan.Run.seconds})")
+    add("--torchft-timeout", type=count, metavar="SECONDS", help=f"of its all-reduce (default: {plan.TIMEOUT})")
+    add("--jobs", type=count, default=1, metavar="N", help="runs that start together; two cores carry 5 (default: 1)")
     args = parser.parse_args()
     try:
         print(tune(args) if args.what == "tune" else compare(args))

@@ -3,11 +3,10 @@
 import itertools
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, distributed, nn
@@ -15,132 +14,151 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from torch.optim import Optimizer
 
 import horovod_dpsgd as dpsgd
-from benchmarks.comparison.plan import ELASTIC, OF_TORCHFT, Run
-from benchmarks.cv.mnist import Split
+from benchmarks.comparison.plan import OF_TORCHFT, PEERS, TIMEOUT, Run
+from benchmarks.nlp.language_task import LanguageTask
+from horovod_dpsgd.training import recipe_file
 
-BATCH, WARMUP = 128, 10
+WARMUP = 0.2  # of the time
+CLIP_NORM = 0.25
 CHECKPOINT_EVERY = 5  # steps, so that DDP loses little but the time to restart
-FRAGMENT_EVERY = 10  # steps: DiLoCo averages the first layer and the others in turn
 
-Steps = Iterator[tuple[int, nn.Module, Optimizer]]  # before each batch: the job's step, and what to call
+
+class Step(NamedTuple):
+    """What to call for the next batch. batches: how many of all learners the model has been trained on so far."""
+
+    batches: float
+    module: nn.Module
+    optimizer: Optimizer
+    average_gradients: Callable[[], None] = lambda: None
 
 
 class Progress:
     """Memory that the learners share with the process that measures them, with a row for each learner."""
 
-    def __init__(self, run: Run) -> None:
-        self.weights = nn.utils.parameters_to_vector(network(run).parameters()).detach().repeat(len(run.speeds), 1)
-        self.weights.share_memory_()
-        # pids: of the process that has written the row. late: the seconds by which all its batches ended too late.
-        counters = torch.zeros(5, len(run.speeds), dtype=torch.float64).share_memory_().numpy()
-        self.ready, self.pids, self.steps, self.batches, self.late = counters
+    def __init__(self, run: Run, task: LanguageTask) -> None:
+        self.weights = nn.utils.parameters_to_vector(network(run, task).parameters()).detach()
+        self.weights = self.weights.repeat(len(run.speeds), 1).share_memory_()
+        # start: on the monotonic clock, 0 until then. pids: of the process that has written the row.
+        # batches: see `Step`. computed: its own batches. late: the seconds by which these took too long in all.
+        counters = torch.zeros(6, len(run.speeds), dtype=torch.float64).share_memory_().numpy()
+        self.ready, self.start, self.pids, self.batches, self.computed, self.late = counters
 
 
-def network(run: Run) -> nn.Sequential:
+def language_task(text: Path, width: int) -> LanguageTask:
+    """Return the task of the recipe novels-cpu for any text."""
+    keys = {"task": "text", "device": "cpu", "data_dir": text, "data_options": {"heldout_blocks": 1024}}
+    keys["model_options"] = {"width": width, "hidden": 4 * width}
+    return LanguageTask(recipe_file.load("novels-cpu", Path(__file__).parents[1] / "nlp/recipes", keys))
+
+
+def network(run: Run, task: LanguageTask) -> nn.Module:
     torch.manual_seed(run.seed)
-    sizes = itertools.pairwise([784, run.width // 2, run.width, run.width])
-    return nn.Sequential(*(nn.Sequential(nn.Linear(*size), nn.ReLU()) for size in sizes), nn.Linear(run.width, 10))
+    return task.make_model()
 
 
-def inputs(images: Tensor) -> Tensor:
-    return images.flatten(1) / 255
-
-
-def learn(run: Run, index: int, data: Split, progress: Progress, folder: Path) -> None:
+def learn(run: Run, index: int, task: LanguageTask, progress: Progress, folder: Path) -> None:
     """Train until the process is killed. index: of the learner, which a replacement inherits."""
-    model = network(run)
-    adamw = torch.optim.AdamW(model.parameters(), run.settings["lr"], fused=True)
+    model, shares = network(run, task), run.shares()
+    adamw = torch.optim.AdamW(model.parameters(), run.settings["lr"], betas=(0.9, 0.95), fused=True)
     if run.method in OF_TORCHFT:
         steps = by_torchft(run, model, adamw, index)
     else:
-        steps = by_ddp(run, model, adamw, folder) if run.method in ("ddp", "powersgd") else by_dpsgd(run, model, adamw)
-    for step, module, optimizer in steps:
-        # The clock starts when all are ready. An elastic job has waited for all by itself, and its learners must not
-        # stop here, as another may still need their state.
-        progress.ready[slice(None) if run.method in ELASTIC else index] = 1
-        while not progress.ready.all():
-            time.sleep(0.01)
-        due = time.monotonic() + run.batch_seconds / run.speeds[index]
-        for group in optimizer.param_groups:  # this schedule has no end, so it suits a run of any length
-            group["lr"] = run.settings["lr"] * min((step + 1) / WARMUP, (WARMUP / (step + 1)) ** 0.5)
-        generator = torch.Generator().manual_seed(hash((run.seed, index, int(progress.batches[index]))))
-        chosen = torch.randint(len(data.labels), (BATCH,), generator=generator)
-        optimizer.zero_grad()
-        loss = nn.functional.cross_entropy(module(inputs(data.images[chosen])), data.labels[chosen])
-        time.sleep(max(0, due - time.monotonic()))  # before the backward pass, in which DDP waits for the others
-        progress.late[index] += time.monotonic() - due
-        loss.backward()
-        optimizer.step()
-        if run.batch_seconds:  # else the time of a step is measured, and the copy would count
+        steps = by_ddp(run, model, adamw, folder) if run.method in PEERS else by_dpsgd(run, model, adamw)
+    seconds = run.batch_seconds * shares[index] / run.speeds[index]
+    for batches, module, optimizer, average_gradients in steps:
+        progress.ready[index], progress.batches[index], progress.pids[index] = 1, batches, os.getpid()
+        if seconds:  # else the time of a step is measured, and the copy would count
             torch.cat([p.detach().flatten() for p in model.parameters()], out=progress.weights[index])
-        progress.steps[index], progress.pids[index] = step + 1, os.getpid()
-        progress.batches[index] += 1
+        while not progress.start[index]:
+            time.sleep(0.01)
+        began = time.monotonic()
+        generator = torch.Generator().manual_seed(hash((run.seed, index, int(progress.computed[index]))))
+        chosen = torch.randint(task.samples, (round(run.batch * shares[index]),), generator=generator)
+        optimizer.zero_grad()
+        loss = task.loss(module, next(task.train_batches([chosen]))) * shares[index] * len(shares) / sum(shares)
+        # The forward pass takes a third of the time. An all-reduce can overlap with all the rest
+        time.sleep(max(0, began + seconds / 3 - time.monotonic()))
+        progress.late[index] += time.monotonic() - began - seconds / 3
+        loss.backward()
+        average_gradients()
+        nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
+        time.sleep(max(0, began + seconds - time.monotonic()))
+        passed = (time.monotonic() - float(progress.start[index])) / run.seconds
+        for group in optimizer.param_groups:
+            group["lr"] = run.settings["lr"] * max(0, min(passed / WARMUP, (1 - passed) / (1 - WARMUP)))
+        optimizer.step()
+        progress.computed[index] += 1
 
 
-def by_dpsgd(run: Run, model: nn.Module, adamw: Optimizer) -> Steps:
+def by_dpsgd(run: Run, model: nn.Module, adamw: Optimizer) -> Iterator[Step]:
     options: dict[str, Any] = {"asynchronous": True, "compression": "auto"} if run.method == "dpsgd" else {}
     optimizer = dpsgd.DecentralizedOptimizer(adamw, model, rescale_updates=True, **options)
     while True:
-        yield optimizer.steps_taken, model, optimizer
+        yield Step(optimizer.steps_taken * len(run.speeds), model, optimizer)
 
 
-def by_ddp(run: Run, model: nn.Module, adamw: Optimizer, folder: Path) -> Steps:
+def by_ddp(run: Run, model: nn.Module, adamw: Optimizer, folder: Path) -> Iterator[Step]:
     distributed.init_process_group("gloo")
+    # Only now, because the ranks may take longer to start
+    distributed.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT))
     first, path = 0, folder / "checkpoint.pt"
     if path.exists():
         first, state = torch.load(path)
         _load(model, adamw, state)
-    module = nn.parallel.DistributedDataParallel(model)
+    module = nn.parallel.DistributedDataParallel(model, init_sync=False)  # all have loaded the same weights
     if run.method == "powersgd":
         low_rank = powerSGD_hook.PowerSGDState(None, int(run.settings["rank"]), start_powerSGD_iter=2)
         module.register_comm_hook(low_rank, powerSGD_hook.powerSGD_hook)
     else:
         module.register_comm_hook(None, default_hooks.fp16_compress_hook)
     for step in itertools.count(first):
-        yield step, module, adamw
+        yield Step(step * sum(run.shares()), module, adamw)
         if distributed.get_rank() == 0 and (step + 1) % CHECKPOINT_EVERY == 0:
             torch.save((step + 1, _state(model, adamw)), folder / "partial.pt")
             (folder / "partial.pt").rename(path)
 
 
-def by_torchft(run: Run, model: nn.Sequential, adamw: Optimizer, index: int) -> Steps:
+def by_torchft(run: Run, model: nn.Module, adamw: Optimizer, index: int) -> Iterator[Step]:
     import torchft
     from torchft.local_sgd import DiLoCo
 
     class Float16Manager(torchft.Manager):
         """Sends float16, as DDP's hook does. torchft's own quantization needs a GPU."""
 
-        def allreduce(self, tensor: Tensor, should_quantize: bool = False) -> SimpleNamespace:
+        def allreduce(self, tensor: Tensor, should_quantize: bool = False) -> Any:
             work = super().allreduce(half := tensor.half())
-            return SimpleNamespace(wait=lambda: (work.wait(), tensor.copy_(half)))
+            work.get_future().then(lambda _: tensor.copy_(half))
+            return work
 
-    class Averaging(torchft.Optimizer):
+    def average_gradients() -> None:
         """In place of torchft's DistributedDataParallel: in 0.2.0 an assertion in it ends the survivors of a death."""
+        gradients = [p.grad for p in model.parameters() if p.grad is not None]
+        flat = nn.utils.parameters_to_vector(gradients)
+        manager.allreduce(flat).wait()
+        nn.utils.vector_to_parameters(flat, gradients)
 
-        def step(self) -> None:
-            gradients = [p.grad for p in model.parameters() if p.grad is not None]
-            flat = nn.utils.parameters_to_vector(gradients)
-            manager.allreduce(flat).wait()
-            nn.utils.vector_to_parameters(flat, gradients)
-            super().step()
+    def committed() -> float:
+        return float(manager.batches_committed() - manager.current_step() * sum(1 - share for share in run.shares()))
 
-    host = os.environ["COMPARISON_HOST"]
-    limit = {"timeout": timedelta(seconds=run.settings["timeout"])} if "timeout" in run.settings else {}
+    host, timeout = os.environ["COMPARISON_HOST"], timedelta(seconds=run.settings.get("timeout", TIMEOUT))
     store = distributed.TCPStore(host, 0, is_master=True, wait_for_workers=False)
     manager = Float16Manager(
-        torchft.ProcessGroupGloo(**limit), lambda state: _load(model, adamw, state), lambda: _state(model, adamw),
+        torchft.ProcessGroupGloo(timeout), lambda state: _load(model, adamw, state), lambda: _state(model, adamw),
         min_replica_size=1, replica_id=str(index), use_async_quorum=run.method != "diloco", init_sync=False,
-        rank=0, world_size=1, hostname=host, store_addr=host, store_port=store.port, **limit,
+        rank=0, world_size=1, hostname=host, store_addr=host, store_port=store.port, timeout=timeout,
     )  # fmt: skip
     if run.method == "diloco":
-        parts, rate, momentum = [model[:1], model[1:]], run.settings["outer_lr"], run.settings["outer_momentum"]
+        embedding, *others = model.children()  # about half of the weights
+        parts, every = [embedding, nn.ModuleList(others)], int(run.settings["fragment_every"])
+        rate, momentum = run.settings["outer_lr"], run.settings["outer_momentum"]
         outer = [torch.optim.SGD(part.parameters(), rate, momentum, nesterov=True) for part in parts]
-        with DiLoCo(manager, parts, adamw, outer, 2 * FRAGMENT_EVERY, fragment_sync_delay=1, fragment_update_alpha=0.5):
-            for local in itertools.cycle(range(FRAGMENT_EVERY)):
-                yield manager.current_step() * FRAGMENT_EVERY + local, model, adamw
-    optimizer = Averaging(manager, adamw)
+        streaming = {"fragment_sync_delay": 2, "fragment_update_alpha": 0.5, "use_bucketization": True}
+        with DiLoCo(manager, parts, adamw, outer, len(parts) * every, **streaming):
+            for local in itertools.cycle(range(every)):
+                yield Step(committed() * every + local * sum(run.shares()), model, adamw)
+    optimizer = torchft.Optimizer(manager, adamw)
     while True:
-        yield manager.current_step(), model, optimizer
+        yield Step(committed(), model, optimizer, average_gradients)
 
 
 def _state(model: nn.Module, optimizer: Optimizer) -> dict[str, Any]:

@@ -3,60 +3,70 @@
 from dataclasses import dataclass, field
 from typing import Any
 
-TARGET_STEP = 200  # the target is the held-out loss of undisturbed DDP at this step
-FIRST_DEATH, DEATH_EVERY = 15, 30  # seconds
+FIRST_DEATH, DEATH_EVERY = 40, 60  # seconds
+# Seconds after which every method gives up on a silent host. torchft needs more than 10 to heal a replica here
+TIMEOUT = 15
 
 
 @dataclass(frozen=True)
 class Run:
-    """One job. It ends after `seconds`, or after `steps` if they are given."""
+    """One job. Its learning rate reaches 0 after `seconds`, and then it ends."""
 
     situation: str
     method: str
     seed: int
-    seconds: int
     settings: dict[str, float] = field(default_factory=dict)  # the keys of `GRIDS[method]`, and torchft's timeout
-    steps: int | None = None
+    seconds: int = 160
     speeds: tuple[float, ...] = (1, 1, 1, 1)  # of each learner
-    batch_seconds: float = 0.2  # at speed 1
-    width: int = 128
+    batch: int = 8  # sequences of each learner
+    batch_seconds: float = 0.4  # at speed 1
+    width: int = 64
     hosts: bool = False  # each learner has an emulated host
     rate: str | None = None  # of each host's link
     deaths: tuple[str, ...] = ()  # "killed" or "silent", in turn
 
     def faults(self) -> list[tuple[int, str, int]]:
-        """Return the second, the kind and the learner of each death. Learner 0 is spared: it hosts the rendezvous."""
+        """Return the second, the kind and the learner of each death.
+
+        Learner 0 is spared because it hosts the rendezvous, and the last one because it may be the straggler.
+        """
         seconds = range(FIRST_DEATH, self.seconds, DEATH_EVERY) if self.deaths else ()
-        others = len(self.speeds) - 1
+        others = len(self.speeds) - 2
         return [(at, self.deaths[n % len(self.deaths)], 1 + (self.seed + n) % others) for n, at in enumerate(seconds)]
 
+    def shares(self) -> list[float]:
+        """Return the part of a batch that each learner takes. A peer shrinks a straggler's, so that nobody waits."""
+        return [max(1, round(self.batch * speed)) / self.batch if self.method in PEERS else 1 for speed in self.speeds]
 
-STRAGGLER = (1, 1, 1, 0.5)
+
+STRAGGLER, SLOW_LINK = (1, 1, 1, 0.5), "4mbit+25ms"
 SITUATIONS: dict[str, dict[str, Any]] = {
-    "all-at-once": {"seconds": 240, "rate": "4mbit", "speeds": STRAGGLER, "deaths": ("killed", "silent")},
-    "straggler": {"seconds": 120, "speeds": STRAGGLER},
-    "slow-link": {"seconds": 120, "rate": "4mbit"},
-    "fast-network": {"seconds": 70},
-}  # the longest first, so that parallel jobs end at about the same time
+    "fast-network": {},
+    "slow-link": {"rate": SLOW_LINK},
+    "all-at-once": {"rate": SLOW_LINK, "speeds": STRAGGLER, "deaths": ("killed", "silent")},
+    "straggler": {"speeds": STRAGGLER},
+}
 
-RATES = {"lr": (0.007, 0.01, 0.014, 0.02, 0.04)}
+# `tune` tries one setting after the other, each with the best of those before it and the first of those after it
+RATES = {"lr": (0.0015, 0.003, 0.006, 0.012, 0.024)}
 GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
-    "dpsgd": {**RATES},
-    "ddp": {**RATES},
-    "powersgd": {**RATES, "rank": (4, 8)},  # 8 is about what the slow link carries during a batch
-    "torchft": {**RATES},
-    "diloco": {**RATES, "outer_lr": (0.7, 1.0, 1.4), "outer_momentum": (0.5, 0.9)},
+    "dpsgd": RATES,
+    "ddp": RATES,
+    "powersgd": RATES | {"rank": (4, 2, 8, 16)},
+    "torchft": RATES,
+    "diloco": RATES | {"outer_momentum": (0.5, 0.2, 0.9), "outer_lr": (1.0, 0.7, 1.4), "fragment_every": (10, 5, 20)},
 }
 TUNING_SEED = 100
-# The best of each grid, as `python -m benchmarks.comparison tune` prints them
+# As `python -m benchmarks.comparison tune` prints them
 TUNED: dict[str, dict[str, float]] = {
-    "dpsgd": {"lr": 0.01},
-    "ddp": {"lr": 0.014},
-    "powersgd": {"lr": 0.014, "rank": 8},
-    "torchft": {"lr": 0.014},
-    "diloco": {"lr": 0.014, "outer_lr": 1.0, "outer_momentum": 0.9},
+    "dpsgd": {"lr": 0.003},
+    "ddp": {"lr": 0.003},
+    "powersgd": {"lr": 0.003, "rank": 4},
+    "torchft": {"lr": 0.003},
+    "diloco": {"lr": 0.003, "outer_momentum": 0.5, "outer_lr": 1.0, "fragment_every": 10},
 }
 ELASTIC, OF_TORCHFT = ("dpsgd", "elastic"), ("torchft", "diloco")
+PEERS, UNCOMPRESSED = ("ddp", "powersgd", *OF_TORCHFT), ("ddp", "torchft")
 NAMES = {
     "dpsgd": "DPSGD",
     "ddp": "DDP with restarts",
@@ -72,9 +82,10 @@ NAMES = {
 
 def planned(situation: str, method: str, seed: int, **details: Any) -> Run:
     """Return a run with the method's tuned settings."""
-    return Run(situation, method, seed, settings=TUNED.get(method, TUNED["dpsgd"]), **details)
+    return Run(situation, method, seed, TUNED.get(method, TUNED["dpsgd"]), **details)
 
 
-def reference(seed: int) -> Run:
-    """Return a run of undisturbed DDP that needs no emulated hosts, for the target."""
-    return planned("reference", "ddp", seed, seconds=600, steps=TARGET_STEP * 11 // 10, batch_seconds=0.05)
+def trial(method: str, settings: dict[str, float]) -> Run:
+    """Return a run for tuning, on the kind of link that the method is made for."""
+    rate = None if method in UNCOMPRESSED else SLOW_LINK
+    return Run("-".join(map(str, settings.values())), method, TUNING_SEED, settings, hosts=True, rate=rate)

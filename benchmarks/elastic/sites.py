@@ -24,10 +24,10 @@ import torch
 import horovod_dpsgd as dpsgd
 from benchmarks import tasks
 from benchmarks.cache import cache_folder
-from benchmarks.elastic.report import spread
 from benchmarks.timing.measure import bytes_sent
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.report.table import median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count
 from horovod_dpsgd.training import from_recipe, recipe_file
 from horovod_dpsgd.training.task import Part, Sampler
@@ -104,7 +104,7 @@ def main() -> None:
     lines = [f"| | {' | '.join(COLUMNS)} |", "|---" * (len(COLUMNS) + 1) + "|"]
     for method in ("synchronous 64", *(f"asynchronous {compression}" for compression in args.compression)):
         runs = [measure(args, method, seed) for seed in range(args.seeds)]
-        cells = [spread([run[column] for run in runs], decimals) for column, decimals in COLUMNS.items()]
+        cells = [median_and_range([run[column] for run in runs], decimals) for column, decimals in COLUMNS.items()]
         lines.append(f"| {method} | {' | '.join(cells)} |")
     print("\n".join(lines))
 

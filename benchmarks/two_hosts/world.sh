@@ -36,7 +36,7 @@ if [ "$latency" ]; then queue="burst 4k latency $((4 * latency))ms"; else queue=
 limit() { [ "$rate" = - ] || echo "tc qdisc add dev $1 root tbf rate $rate $queue"; }
 cable() { # PORT PID
     [ "$latency" ] || { ip link add "$1" type veth peer name eth0 netns "$2"; return; }
-    python3 "$here/cable.py" "$1" eth0 $((latency / 2)) &
+    python3 "$here/cable.py" "$1" eth0 "$((5 * latency))e-1" & # half of it on each of the two cables
     until ip link show eth0 >/dev/null 2>&1; do
         kill -0 $! 2>/dev/null || { echo "two hosts: a latency needs /dev/net/tun" >&2; exit 90; }
         sleep 0.02
