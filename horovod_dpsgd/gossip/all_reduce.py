@@ -3,7 +3,6 @@
 Used for the topology `complete` on several nodes, with GPUs, and under torch.distributed.
 """
 
-from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import torch
@@ -12,7 +11,8 @@ from torch import Tensor
 from horovod_dpsgd.gossip.blocks import Block
 from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
-from horovod_dpsgd.gossip.messages import completion
+from horovod_dpsgd.gossip.messages import Job, completion
+from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.groups.nccl import NcclGroup, duplicate_for
 from horovod_dpsgd.parameters import difference
 
@@ -21,7 +21,6 @@ class AllReduceExchange(Exchange):
     """Sums copies of all learners' weights: in host memory under MPI, and between GPUs by NCCL."""
 
     def _allocate(self) -> None:
-        self._done: Callable[[], bool] = lambda: True
         dtype = torch.promote_types(self.parameters.dtype, torch.float32)  # MPI cannot add 16-bit floats
         # A group of its own: learners may start this and other collective calls in another order
         self._group = duplicate_for(self.learners.group, self.parameters.device)
@@ -30,16 +29,12 @@ class AllReduceExchange(Exchange):
         if self._group.uses_mpi:
             self._engine = ProgressEngine(self.learners)
 
-    def settle(self) -> None:
-        self.publish()  # or the others would wait for this learner's part of the sum
-        self._wait_for_others()
-
     def finish_messages(self) -> None:
         if isinstance(self._group, NcclGroup):
             self._group.close(self.learners.patient())
             return
         with suppress(RuntimeError):  # a learner has ended before this one, so nobody needs the sum
-            self._wait_for_others()
+            self._finish_transfers()
         super().finish_messages()
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
@@ -54,14 +49,14 @@ class AllReduceExchange(Exchange):
         self._group.free()
 
     def _start(self) -> None:
-        done = self._reduce()
-        self._done = self._engine.submit(completion(done)).done if self._engine else done
+        self._transfers = {self._reduce(): lambda: f"{self._here()}: the all-reduce of the weights"}
 
-    def _reduce(self) -> Callable[[], bool]:
-        return self._group.all_reduce(self._sum, self._sent)
+    def _reduce(self) -> Done:
+        done = self._group.all_reduce(self._sum, self._sent)
+        return self._engine.submit(completion(done)).done if self._engine else done
 
     def _wait_for_others(self) -> None:
-        self.learners.wait_for(self._done, lambda: f"{self._here()}: the all-reduce of the weights")
+        self._finish_transfers()
         self._total = self._sum.to(self.parameters.device)
 
     def _arrived(self) -> list[tuple[Tensor, Tensor]]:
@@ -83,25 +78,21 @@ class CompressedAllReduceExchange(AllReduceExchange):
     averages it in float32, and sends each of the others its distance from that mean. Only this distance is rounded.
     """
 
+    _engine: ProgressEngine
+
     def _allocate(self) -> None:
-        self._done = lambda: True
         self._group, size, numel = self.learners.group.duplicate(), self.learners.size, self.parameters.numel
         self._slices = torch.zeros(size, -(-numel // size), dtype=self.codec.dtype, device="cpu")
         self._sent = self._slices.view(-1)[:numel]
         self._sum = torch.zeros_like(self._sent, dtype=torch.promote_types(self.parameters.dtype, torch.float32))
         self._engine = ProgressEngine(self.learners)  # gloo needs one too, to start the second round
 
-    def _reduce(self) -> Callable[[], bool]:
-        rounds = self._rounds()
-        next(rounds)
-        return lambda: next(rounds, True)
-
-    def _rounds(self) -> Iterator[bool]:
-        """Yield False for as long as messages are on their way."""
+    def _reduce(self) -> Done:
         came = torch.empty_like(self._slices)
-        done = self._group.all_to_all(came, self._slices)
-        yield False
-        yield from iter(done, True)
+        return self._engine.submit(self._second_round(came, self._group.all_to_all(came, self._slices))).done
+
+    def _second_round(self, came: Tensor, have_come: Done) -> Job:
+        yield from completion(have_come)
         distances = difference(came.mean(0, dtype=self._sum.dtype), came).to(self.codec.dtype)
-        yield from iter(self._group.all_to_all(came, distances), True)
+        yield from completion(self._group.all_to_all(came, distances))
         self._sum.copy_(self._sent).add_(came.view(-1)[: len(self._sent)]).mul_(self.learners.size)

@@ -17,7 +17,7 @@ import logging
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -27,6 +27,7 @@ from horovod_dpsgd.gossip.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.on_gpu import SAMPLE, GPUMixer
 from horovod_dpsgd.gossip.staging import Staging
+from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, copy_by_dtype, difference
 from horovod_dpsgd.topology import Topology
@@ -89,6 +90,7 @@ class Exchange(ABC):
         self._copied_at: int | None = None  # the step for which the weights were copied last
         self._published = step - 1  # the last step whose weights others can read
         self._due = step - 1  # the step that mixes the weights that were published last
+        self._transfers: dict[Done, Callable[[], str]] = {}  # that `_start` has begun, each with its stall message
 
     def is_due(self, step: int) -> bool:
         """Return whether this learner and others mix each other's weights at `step`."""
@@ -213,9 +215,14 @@ class Exchange(ABC):
             for weights, old, own in zip(block.weights, before, published, strict=True):
                 torch.where(own.isinf(), old, weights + (old - own), out=weights)
 
-    @abstractmethod
     def settle(self) -> None:
         """Complete what `publish` started, without using it. Collective."""
+        self.publish()  # or the others would wait for this step's weights
+        self._finish_transfers()
+
+    def _finish_transfers(self) -> None:
+        for done, describe in self._transfers.items():
+            self.learners.wait_for(done, describe)
 
     @abstractmethod
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:

@@ -10,7 +10,6 @@ A learner thus reads twice the size of the model, however many learners its node
 once. With several nodes, 1 and 2 run in the progress engine, during forward and backward.
 """
 
-from collections.abc import Callable
 from functools import partial
 
 import torch
@@ -52,15 +51,10 @@ class NodeExchange(Exchange):
         self._inbox = torch.zeros(self.stop - self.start, dtype=parameters.dtype, device="cpu")
         self._engine = ProgressEngine(learners) if learners.nodes > 1 else None
         self._waits_for = [learners.rank]  # the learners that a stall message names
-        self._done: Callable[[], bool] = lambda: True  # whether the averaging that `publish` started has ended
 
     def restart(self, step: int) -> None:
         super().restart(step)
         self.window.reset({PUBLISHED: step, MIXED: step})
-
-    def settle(self) -> None:
-        self.publish()  # or the others would wait for this learner's weights
-        self.learners.wait_for(self._done, lambda: self._nothing_from(self._waits_for))
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         """Return the bytes that learners of this node read from this one, and that it sends to another node."""
@@ -83,10 +77,11 @@ class NodeExchange(Exchange):
         exchange = self.topology.exchange(self._due)
         assert exchange is not None
         job = self._average(self._due, exchange)
-        self._done = self._engine.submit(job).done if self._engine else lambda: next(job, None) is None
+        done = self._engine.submit(job).done if self._engine else lambda: next(job, None) is None
+        self._transfers = {done: lambda: self._nothing_from(self._waits_for)}
 
     def _wait_for_others(self) -> None:
-        self.settle()  # the progress engine does 1 and 2; without an engine they are done here
+        self._finish_transfers()  # the progress engine does 1 and 2; without an engine they are done here
         for k in self._locals:
             has_mixed = partial(self.window.has_reached, k, MIXED, self.step + 1)
             self.learners.wait_for(has_mixed, partial(self._nothing_from, [k]))

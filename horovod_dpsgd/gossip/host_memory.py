@@ -14,7 +14,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.engine import Pending, ProgressEngine
+from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.partners import PartnerExchange
 from horovod_dpsgd.gossip.staging import staging
 from horovod_dpsgd.gossip.window import Window
@@ -57,13 +57,12 @@ class HostMemoryExchange(PartnerExchange):
         super().restart(step)
         self._readers: dict[int, list[int]] = {}  # by step: the partners on this node that may still read its weights
         self._received: dict[int, Tensor] = {}  # the messages of the other partners, by rank
-        self._swap: Pending | None = None
         self.window.reset({PUBLISHED: step - 1, MIXED: step, LEFT: 0})
 
     def settle(self) -> None:
         self.publish()  # or partners would wait for this step's weights
         self._post_published()
-        self._wait_for_messages()
+        self._finish_transfers()
 
     def close(self) -> None:
         self.publish()
@@ -96,7 +95,8 @@ class HostMemoryExchange(PartnerExchange):
             self._inboxes.append(torch.empty_like(area, pin_memory=self.parameters.device.type == "cuda"))
         self._received = dict(zip(away, self._inboxes, strict=False))
         if self._engine and away:
-            self._swap = self._engine.swap(area, self._received, step, self._staging.copied_out)
+            swap = self._engine.swap(area, self._received, step, self._staging.copied_out)
+            self._transfers = {swap.done: lambda: self._nothing_from(away)}
         if self._staging.at_once:
             self._post_published()
 
@@ -112,7 +112,7 @@ class HostMemoryExchange(PartnerExchange):
         near = self._readers[self.step]
         for k in near:
             self.learners.wait_for(partial(self._has_published, k), partial(self._stalled_on_node, k))
-        self._wait_for_messages()
+        self._finish_transfers()
         messages = {k: self._area(k, self.step) for k in near} | self._received
         weights = self._staging.copy_in([message[: self.codec.numel] for message in messages.values()])
         self._partner_weights = dict(zip(messages, weights, strict=True))
@@ -122,10 +122,6 @@ class HostMemoryExchange(PartnerExchange):
         self.window.post(MIXED, self.step)
 
     # Waiting
-
-    def _wait_for_messages(self) -> None:
-        if self._swap:
-            self.learners.wait_for(self._swap.done, lambda: self._nothing_from(self._received))
 
     def _has_published(self, k: int) -> bool:
         """Return whether a partner on this node has published for this step. Raises RuntimeError if it has left."""

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.codec import HEADER_BYTES
-from horovod_dpsgd.gossip.engine import Pending, ProgressEngine
+from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.partners import PartnerExchange
 from horovod_dpsgd.job.groups.nccl import NcclGroup
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
@@ -25,7 +25,6 @@ class NcclExchange(PartnerExchange):
     def _allocate(self) -> None:
         self._engine = ProgressEngine(self.learners)
         self._rate = torch.zeros(HEADER_BYTES, dtype=torch.uint8, device="cpu")
-        self._rate_swap: Pending | None = None
         peers = self._peers()
         self._gpus = NcclGroup(cast(TorchGroup, self.learners.group), self.parameters.device, len(peers))
         self._sent = torch.zeros(self.codec.numel, dtype=self.codec.dtype, device=self._gpus.device)
@@ -33,8 +32,7 @@ class NcclExchange(PartnerExchange):
         # NCCL connects two GPUs at their first message, and blocks the host until both are ready. PyTorch wants all
         # ranks in the first call of a group
         number = torch.zeros(1, device=self._gpus.device)
-        self._swapped = self._gpus.all_reduce(number)
-        self.learners.wait_until(self._swapped, "the start of the exchange")
+        self.learners.wait_until(self._gpus.all_reduce(number), "the start of the exchange")
         for peer in sorted(peers, key=lambda peer: (peer + self.learners.rank) % self.learners.size):
             self.learners.wait_until(self._gpus.swap(number, {peer: number.clone()}), "the start of the exchange")
 
@@ -44,10 +42,6 @@ class NcclExchange(PartnerExchange):
         if graph.relabelled or type(graph) not in TOPOLOGIES.values():
             return set(range(graph.size)) - {rank}
         return {peer for step in range(graph.period) for peer in graph.partners(step, rank)}
-
-    def settle(self) -> None:
-        self.publish()  # or partners would wait for this step's weights
-        self._wait_for_messages()
 
     def finish_messages(self) -> None:
         self._gpus.close(self.learners.patient())
@@ -63,18 +57,14 @@ class NcclExchange(PartnerExchange):
             self._inboxes.append(torch.empty_like(self._sent))
         self._write_rate(self._rate)
         self._rates = {k: torch.empty_like(self._rate) for k in partners}
-        self._rate_swap = self._engine.swap(self._rate, self._rates, self._due)
         self._partner_weights = dict(zip(partners, self._inboxes, strict=False))
-        self._swapped = self._gpus.swap(self._sent, self._partner_weights)
+        rates = self._engine.swap(self._rate, self._rates, self._due)
+        weights = self._gpus.swap(self._sent, self._partner_weights)
+        self._transfers = dict.fromkeys((rates.done, weights), lambda: self._nothing_from(partners))
 
     def _wait_for_others(self) -> None:
-        self._wait_for_messages()
+        self._finish_transfers()
         self._observe(self._rates)
-
-    def _wait_for_messages(self) -> None:
-        if self._rate_swap:
-            for done in (self._rate_swap.done, self._swapped):
-                self.learners.wait_for(done, lambda: self._nothing_from(self._rates))
 
     def _free(self) -> None:
         self._gpus.close(self.learners)
