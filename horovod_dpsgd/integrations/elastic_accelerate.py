@@ -43,7 +43,9 @@ def isolate(accelerator: Any) -> None:
     PartialState.wait_for_everyone = wait_for_everyone
     PartialState.on_main_process = on_main_process
     PartialState.print = lambda _state, *args, **kwargs: print(*args, **kwargs) if should_log() else None
-    skip_first_batches.__code__ = _skip_first_batches.__code__  # scripts and Trainer have imported it by name
+    # accelerate's function builds a plain loader from the data set, and has no hook. That loader would end with this
+    # learner's epoch, not the job's. Replacing the name would miss scripts and Trainer, which have imported it already
+    skip_first_batches.__code__ = _skip_first_batches.__code__
     # accelerate divides the data by the index of one class, and finds the main process by that of the other
     AcceleratorState.process_index = property(lambda _: learners.rank)
     PartialState.process_index = property(index, lambda _state, _index: None)

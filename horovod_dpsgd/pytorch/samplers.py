@@ -1,4 +1,8 @@
-"""Find the samplers from which a script is reading. It gives this library no loader unless it uses `epochs()`."""
+"""Find the samplers from which a script is reading, to refuse an elastic job whose learners would read the same data.
+
+A script gives this library no loader unless it uses `epochs()`, and PyTorch keeps no list of them, so all objects are
+searched. Patching `DataLoader` would affect every loader of the process, and miss those that are already running.
+"""
 
 import gc
 from typing import Any

@@ -11,6 +11,9 @@ If a script makes neither, or a partner already waits for this learner's weights
 then *presumed* if clipped or non-finite gradients were discarded here, and another script took the step without doing
 so. If that was wrong, this learner is a step ahead. It notices when the others reach a collective call or end without
 taking its step, and then applies its update without averaging. So no update is lost.
+
+Waiting for a proof instead would deadlock a script whose partner waits for it. Raising an error instead would end
+scripts that are correct under DDP.
 """
 
 import math
@@ -32,7 +35,7 @@ LONG_WAIT = 0.2  # seconds in a step, after which a learner that has presumed a 
 
 
 class AloneInStep(Exception):
-    """Ends the wait for partners whose scripts do not take this step."""
+    """Ends the wait for partners whose scripts do not take this step. A flag would need a test in every transport."""
 
 
 class SkipDetector:
