@@ -78,15 +78,6 @@ class Participant:
         algorithm.learners.whereabouts.of_job.inspect_script = partial(_inspect_script, job)
         self.note_new_exchange()
 
-    @property
-    def publishes_late(self) -> bool:
-        """Whether the weights are published only when `step()` begins."""
-        return self.timing.is_late
-
-    @publishes_late.setter
-    def publishes_late(self, is_late: bool) -> None:
-        self.timing.is_late = is_late
-
     def publish(self) -> None:
         """Let partners read the current weights. Only the first call for a step has an effect."""
         if not self.is_published:

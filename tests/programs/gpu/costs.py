@@ -60,7 +60,7 @@ def measure(dtype: torch.dtype = torch.float32, is_scaled: bool = False, **optio
         costs["peak_averaged"] = (torch.cuda.max_memory_allocated() - base) / size
     costs["to_host"] = (count("bytes_to_host") - copied) / size
     costs["communicators"] = count("communicators") - communicators
-    assert not optimizer.participant.publishes_late, "that would spare the comparison of weights"
+    assert not optimizer.participant.timing.is_late, "that would spare the comparison of weights"
     optimizer.close()
     return {name: round(value, 3) for name, value in costs.items()}
 

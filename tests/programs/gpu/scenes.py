@@ -220,7 +220,7 @@ def late() -> None:
             (FOLDER / "synchronized").touch()
         dist.all_reduce(loss.detach())
         loss.item()
-    assert optimizer.participant.publishes_late
+    assert optimizer.participant.timing.is_late
     dist.destroy_process_group()
 
 

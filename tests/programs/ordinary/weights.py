@@ -95,7 +95,7 @@ def check_clipping_after_each_step_follows_equation_2() -> None:
             optimizer.step()
             torch.testing.assert_close(problems.flat(model), expected, rtol=0, atol=1e-12)
             model.first.weight.data.clamp_(-0.01, 0.01)
-        assert optimizer.participant.publishes_late != is_hooked
+        assert optimizer.participant.timing.is_late != is_hooked
         optimizer.close()
 
 
@@ -129,7 +129,7 @@ def check_learners_on_nccl_begin_to_publish_late_together() -> None:
                 model.first.weight.data.mul_(0.9)
             time.sleep(0.02 * (step == 15))  # a mailbox is not read twice within 10 ms
             optimizer.step()
-            late.append(optimizer.participant.publishes_late)
+            late.append(optimizer.participant.timing.is_late)
             learners.barrier()
         assert late.index(True) == expected
         optimizer.close()
