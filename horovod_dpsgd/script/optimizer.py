@@ -382,4 +382,4 @@ def _join_exchange(replica: Replica, job: Learners, settings: Settings, kind: st
         algorithm = choice.make_algorithm(replica, learners, settings, kind)
         if not was_trained:
             state_sync.broadcast_state(algorithm)
-        return Participant(algorithm, model, job.group, replica)
+        return Participant(algorithm, model, job.group, job.size, replica)

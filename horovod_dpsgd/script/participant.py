@@ -49,20 +49,20 @@ class StepHooks(Protocol):
 class Participant:
     """What a `DecentralizedOptimizer` shares with other learners and optimizers. Creating one is collective.
 
-    job: all processes. replica: the ranks of this learner.
+    job: all processes. ranks: how many divide the data. replica: the ranks of this learner.
     run: returns the optimizer's hooks, or None once the script has dropped the optimizer (see `lifetime`).
     is_published: whether the algorithm has begun its current step. is_stepping: whether the script has, too.
     shares_parameters: whether another optimizer also averages some parameters, so that an early copy would be stale.
     """
 
-    def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, replica: Replica) -> None:
+    def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, ranks: int, replica: Replica) -> None:
         self.algorithm, self.job, self.replica = algorithm, job, replica
         self.run: Callable[[], StepHooks | None] = lambda: None
         self.usage = ModelUsage(algorithm, model, self._before_training_pass)
         self.timing = PublishTiming(algorithm)
         self.skips = SkipDetector(algorithm, is_enabled=replica.size == 1 or not processes.is_elastic())
         is_in_training = any(other.state_sync.weights_may_differ for other in self.of_model())
-        self.state_sync: StateSync = StateSync(algorithm, is_in_training)
+        self.state_sync: StateSync = StateSync(algorithm, is_in_training, ranks)
         self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
         self.callers = StateDictCallers(algorithm.learners.permanent)
         is_first = not self.of_model()

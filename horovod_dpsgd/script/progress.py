@@ -25,10 +25,6 @@ class Progress:
         self.pending = self.taken = self.own_steps = 0
         self.began_at: int | None = None
 
-    def count_ranks(self, size: int) -> None:
-        """Set the number of processes that divide the data, if a learner has several. Call it before any load."""
-        self._learners = self.size = size
-
     def state_dict(self) -> dict[str, int]:
         return {name: getattr(self, name) for name in SAVED}
 

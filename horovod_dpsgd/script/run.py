@@ -43,7 +43,6 @@ class Run:
     def __init__(self, participant: Participant, everyone: Learners) -> None:
         self.participant, self.algorithm, self.replica = participant, participant.algorithm, participant.replica
         self.everyone, self.progress = everyone, participant.state_sync.progress
-        self.progress.count_ranks(everyone.size)
         self.registered: list[Any] = []
         self.on_step: Callable[[int, int], None] | None = None
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register

@@ -90,16 +90,17 @@ class StateSync:
     """The state dict of a `DecentralizedOptimizer`, and the agreement on the initial state.
 
     weights_may_differ: whether the training of the model has begun, maybe by another optimizer.
+    ranks: the number of processes that divide the data.
     """
 
-    def __init__(self, algorithm: Adaptable, weights_may_differ: bool) -> None:
+    def __init__(self, algorithm: Adaptable, weights_may_differ: bool, ranks: int) -> None:
         self.algorithm = algorithm
         self.weights_may_differ = weights_may_differ
         self.is_reached = False
         self.saved_weights = SavedWeights(algorithm)
         learners, topology = algorithm.learners, algorithm.topology
         mixing = f"{algorithm.topology_name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
-        self.progress = Progress(learners.size)
+        self.progress = Progress(ranks)
         self._is_elastic = learners.permanent is not learners  # there any learner resumes from the state of any other
         self._loaded = Loaded(f"learner {learners.permanent.rank} of {learners.size}, topology {mixing}")
 
