@@ -81,7 +81,7 @@ class TrainingLoader:
 
     def __init__(self, loader: Any, accelerator: Any, passes: int | None) -> None:
         self._loader, self._accelerator, self.passes = loader, accelerator, passes
-        self._stream = self._all_epochs()
+        self._stream = (batch for _, batches in self._epochs() for batch in batches)
         if not isinstance(loader.dataset, IterableDataset):
             loader.dpsgd_seek = self._seek
         self._loaded: tuple[int, int] | None = None  # the checkpoint's step, and its batches since the epoch began
@@ -146,10 +146,6 @@ class TrainingLoader:
         for epoch, batches in self._accelerator.mean.optimizers[0].epochs(sys.maxsize, self._loader, self.steps):
             self._loader.set_epoch(epoch)
             yield epoch, batches
-
-    def _all_epochs(self) -> Iterator[Any]:
-        for _, batches in self._epochs():
-            yield from batches
 
     def _one_pass(self, number: int) -> Iterator[Any]:
         usage, (epoch, batches) = self._accelerator.mean.optimizers[0].participant.usage, next(self._epochs())
