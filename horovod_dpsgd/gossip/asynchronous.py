@@ -14,7 +14,7 @@ In both cases one side gains what the other loses, so the mean of all weights, w
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import cast
 
@@ -55,8 +55,7 @@ class PairAveraging(PairProtocol[int]):
         self.exposed_seconds = 0.0
         self._closed = False
         self._jobs: list[Job] = []  # for messages from and to other nodes
-        self._serving = learners.nodes > 1
-        self._engine = ProgressEngine(learners) if self._serving else None
+        self._engine = ProgressEngine(learners) if learners.nodes > 1 else None
         if self._engine:
             self._messages = cast(MPIMessages, self._engine.messages)
             self._service = self._engine.submit(self._serve())
@@ -72,8 +71,8 @@ class PairAveraging(PairProtocol[int]):
 
     def begin(self, partner: int | None) -> None:
         """Set the partner of this step, or None. If it is on another node, ask it for an average; return at once."""
-        self._partner = partner
-        if partner is not None and not self.learners.shares_memory_with(partner):
+        self._near = partner if partner is not None and self.learners.shares_memory_with(partner) else None
+        if partner is not None and self._near is None:
             self._jobs.append(self._under_own_lock(partial(self._ask, partner)))
 
     @contextmanager
@@ -82,23 +81,24 @@ class PairAveraging(PairProtocol[int]):
 
         Inside the block w_j holds the result, and is to be updated. Afterwards x_j = w_j.
         """
-        partner = self._partner
-        near = partner if partner is not None and self.learners.shares_memory_with(partner) else None
         if (device := self.parameters.device).type != "cpu":  # the locks must not be held during the backward pass
             getattr(torch, device.type).current_stream(device).synchronize()
         if self._engine:
             self.coding.note_step()
             _ = self._service.ended  # raises the exception of `_serve`, if there was one
         start = time.perf_counter()
-        with self._locked({self.learners.rank} | ({near} if near is not None else set())) as held:
-            if near is not None:
-                self._count(self.learners.rank, near)
+        pair = [] if self._near is None else [self.learners.rank, self._near]
+        with ExitStack() as own_lock, ExitStack() as partner_lock:
+            for rank in sorted({self.learners.rank, *pair}):  # in the order of ranks, so that learners cannot deadlock
+                (partner_lock if rank == self._near else own_lock).enter_context(self._locked(rank))
+            for rank in pair:
+                self.window.count(rank, AVERAGES)
             self.staleness[self.averages - self._averages_at_copy] += 1
             self._averages_at_copy = self.averages
             self._add_changes()
-            if near is not None:
-                self._average_with(near)
-                self._unlock(near, held)
+            if self._near is not None:
+                self._average_with(self._near)
+            partner_lock.close()
             self.parameters.scatter(self.shared)
             self.exposed_seconds = time.perf_counter() - start
             yield
@@ -119,10 +119,10 @@ class PairAveraging(PairProtocol[int]):
             return
         if self._engine:
             self.learners.wait_for(self._has_all_answers, self._name_awaited)
-        with self._locked({self.learners.rank}):
+        with self._locked(self.learners.rank):
             self._add_changes()
         self.learners.barrier("the settling of averages")
-        with self._locked({self.learners.rank}):  # the engine sends an answer before it adds its own correction
+        with self._locked(self.learners.rank):  # the engine sends an answer before it adds its own correction
             self.parameters.scatter(self.shared)
         self._save_last()
         self._averages_at_copy = self.averages
@@ -137,7 +137,6 @@ class PairAveraging(PairProtocol[int]):
         """Leave the exchange; the model keeps its weights. Collective."""
         self.settle()
         self._closed = True
-        self._serving = False
         if self._engine:
             self.learners.wait_for(self._service.done, lambda: "the service of averages does not end")
             self._engine.close()
@@ -157,28 +156,13 @@ class PairAveraging(PairProtocol[int]):
         else:  # a difference would not bring back weights that the script has restored
             self.shared.copy_(weights)
 
-    def _count(self, *ranks: int) -> None:
-        """Count an average that changes the weights of these learners. Their locks must be held."""
-        for rank in ranks:
-            self.window.count(rank, AVERAGES)
-
-    # Locks are taken in the order of ranks, so that learners cannot deadlock
-
     @contextmanager
-    def _locked(self, ranks: set[int]) -> Iterator[list[int]]:
-        held: list[int] = []
+    def _locked(self, rank: int) -> Iterator[None]:
+        self.learners.wait_for(partial(self.window.try_lock, rank), partial(self._is_locked, rank))
         try:
-            for rank in sorted(ranks):
-                self.learners.wait_for(partial(self.window.try_lock, rank), partial(self._is_locked, rank))
-                held.append(rank)
-            yield held
+            yield
         finally:
-            for rank in list(held):
-                self._unlock(rank, held)
-
-    def _unlock(self, rank: int, held: list[int]) -> None:
-        held.remove(rank)
-        self.window.unlock(rank)
+            self.window.unlock(rank)
 
     # Between nodes, in the progress engine
 
@@ -194,7 +178,7 @@ class PairAveraging(PairProtocol[int]):
 
         def correct(payload: Tensor, share: float) -> None:
             other = payload.view(codec.dtype)
-            self._count(self.learners.rank)
+            self.window.count(self.learners.rank, AVERAGES)
             if not codec.is_whole or can_average(own, other):
                 codec.correct(header["number"], weights, own, [(other, share)])
 
@@ -217,7 +201,7 @@ class PairAveraging(PairProtocol[int]):
         from mpi4py import MPI
 
         status = MPI.Status()
-        while self._serving or self._jobs:
+        while self._jobs or not self._closed:
             while message := self._messages.world.improbe(tag=HEADER, status=status):
                 self._jobs.append(self._receiving(status.source, *message.recv()))
             for job in list(self._jobs):
