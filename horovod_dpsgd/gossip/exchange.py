@@ -236,6 +236,7 @@ class Exchange(ABC):
         self.settle()
         in_flight = self.in_flight()  # a checkpoint may still ask for it
         self._own = torch.empty(0) if in_flight is None else in_flight.clone()
+        self._transfers = {}  # they refer to this exchange, whose buffers would wait for the garbage collector
         self._free()
         if self._engine:
             self._engine.close()
