@@ -20,9 +20,10 @@ from torch.nn.parallel import DistributedDataParallel
 from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
 from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.errors import ModelError
-from horovod_dpsgd.gossip.share import Share
+from horovod_dpsgd.gossip.blocks import has_strides
+from horovod_dpsgd.gossip.buckets import in_buckets
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import FlatParameters, checksum
+from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters, checksum, scratch_elements
 from horovod_dpsgd.pytorch import process_groups
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 
@@ -41,6 +42,7 @@ class Replicated(Replica):
         super().__init__(optimizer, model, learners)
         (own,) = (ranks for ranks in members if learners.rank in ranks)
         self.rank, self.size, self.topology_suffix = own.index(learners.rank), len(own), f" of {len(own)} ranks each"
+        self.state_key = f"share {self.rank} of {self.size}"
         self.counterparts = learners.counterparts([ranks[self.rank] for ranks in members])
         self.updated_by: int | None = None
         self._root: int | None = None
@@ -55,21 +57,62 @@ class Replicated(Replica):
         self.gradients.ranks = replace(self.gradients.ranks, stall_timeout=permanent.stall_timeout)
         self.gradients.add(optimizer, model)
 
+    # The weights
+
     def own_part(self, parameters: FlatParameters) -> tuple[FlatParameters, list[Tensor]]:
-        self._parameters, self._share = parameters, Share(parameters, self.gradients.group, self.gradients.wait)
-        self.state_key = self._share.name
-        return self._share.parameters, self._share.origins
+        """Cut the weights into an equal row for each rank. The part consists of views of this rank's row."""
+        self._parameters, line = parameters, ALIGNMENT // parameters.dtype.itemsize
+        length = -(-parameters.numel // (self.size * line)) * line
+        # By rank: the index of a parameter, and its elements in the order of memory
+        self._cuts: list[list[tuple[int, slice]]] = [[] for _ in range(self.size)]
+        for index, (p, offset) in enumerate(zip(parameters.parameters, parameters.offsets, strict=True)):
+            for rank in range(offset // length, -(-(offset + p.numel()) // length)):
+                self._cuts[rank].append((index, slice(max(0, rank * length - offset), (rank + 1) * length - offset)))
+        self._find_memory()
+        # A tiny model may leave nothing for this rank
+        self._pieces = self._rows[self.rank] or [torch.zeros(length, dtype=parameters.dtype, device=parameters.device)]
+        origins = [parameters.parameters[index] for index, _ in self._cuts[self.rank]] or parameters.parameters[:1]
+        return FlatParameters(nn.Module(), self._pieces), origins
+
+    def _find_memory(self) -> None:
+        """A parameter that has gaps, or whose memory format the script has changed, is copied."""
+        pairs = zip(self._parameters.parameters, self._parameters.strides, strict=True)
+        self._dense = [
+            p.detach() if has_strides(p, strides) else p.new_empty_strided(p.shape, strides).copy_(p.detach())
+            for p, strides in pairs
+        ]
+        flat = [dense.as_strided((dense.numel(),), (1,)) for dense in self._dense]
+        self._rows = [[flat[index][part] for index, part in cuts] for cuts in self._cuts]
+
+    def _moved(self) -> list[tuple[Tensor, Tensor]]:
+        pairs = zip(self._parameters.parameters, self._dense, strict=True)
+        return [(p, dense) for p, dense in pairs if p.data_ptr() != dense.data_ptr()]
 
     def read(self) -> None:
-        self._share.read()
+        if self._moved():
+            self._find_memory()
+            for piece, view in zip(self._pieces, self._rows[self.rank], strict=False):
+                piece.data = view
 
     def write_back(self) -> None:
-        self._share.write_back()
+        """Give the model every rank's row. Call `read` before the row is changed."""
+        for root, row in enumerate(self._rows):
+            self._broadcast(row, root)
+        for p, copy in self._moved():
+            p.detach().copy_(copy)
+
+    def _broadcast(self, tensors: list[Tensor], root: int) -> None:
+        """Overwrite these parts of the weights with those of rank `root`."""
+        whole, group = self._parameters, self.gradients.group
+        for flat in in_buckets(tensors, scratch_elements(whole.nbytes, whole.dtype), whole.dtype, group.device):
+            self.gradients.wait(group.broadcast(flat, root))
 
     def bytes_sent(self, has_exchanged: bool, between_nodes: bool) -> int:
         """A ring all-reduce of the gradients, and half that for the weights."""
         ring = self.gradients.ranks.ring_all_reduce_bytes(self._parameters.nbytes, between_nodes)
         return ring + has_exchanged * ring // 2
+
+    # The gradients and the update
 
     def take_ddp(self, models: Sequence[DistributedDataParallel]) -> None:
         self.gradients.leave_to(models) if self._is_elastic else self.gradients.confine(models)
@@ -102,7 +145,7 @@ class Replicated(Replica):
 
     def after_update(self, rescaler: Any) -> None:
         if self._root is not None:
-            self._share.broadcast(self._parameters.parameters, self._root)
+            self._broadcast(self._parameters.parameters, self._root)
             rescaler.load_state_dict(self.gradients.ranks.broadcast(rescaler.state_dict(), self._root))
             self.updated_by = self._root
 
