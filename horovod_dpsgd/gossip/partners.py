@@ -89,8 +89,9 @@ class PartnerExchange(Exchange):
 def _halve_if_finite(out: list[Tensor], ones: list[Tensor], others: list[Tensor]) -> bool:
     """Try to average as `mix_into` does, without its pass that looks for infinities; return whether `out` is right.
 
-    lerp turns two equal infinities, as in attention masks, into NaN. Looking for them first costs 1.5 % of a short
-    step, and PyTorch has no kernel for (a + b) / 2 in one pass. The processor's flag shows inf - inf for free.
+    lerp turns two equal infinities, as in attention masks, into NaN. The processor's flag shows inf - inf for free.
+    Every portable way takes a second pass, since PyTorch has no kernel for (a + b) / 2, and looking for infinities
+    costs 1.5 % of a short step. If the flag is raised, or cannot be read, `mix_into` does the work.
     """
     for mixed, one, other in zip(out, ones, others, strict=True):
         _libm.feclearexcept(FE_INVALID)
