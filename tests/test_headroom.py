@@ -21,7 +21,7 @@ from horovod_dpsgd.headroom import __main__ as command
 from horovod_dpsgd.headroom import answer, jobs, judgement, undo
 from horovod_dpsgd.headroom.jobs import ALGORITHMS, SearchOptions
 from horovod_dpsgd.headroom.judgement import of_recipe, of_script
-from horovod_dpsgd.headroom.ladder import MAKERS, Baseline, Rung, ladder
+from horovod_dpsgd.headroom.ladder import Baseline, Rung, ladder
 from horovod_dpsgd.headroom.recipes import FACTS, RecipeRuns
 from horovod_dpsgd.headroom.scripts import FIRST, ScriptRuns, is_warming_up
 from horovod_dpsgd.headroom.search import Boundary, Search, find_boundary, helps
@@ -470,7 +470,7 @@ def test_rungs_that_round_to_the_same_are_one(recipe):
     assert {number: rung.value for number, rung in warmups.items()} == {-5: 8, -4: 6, -3: 5, -2: 4, -1: 3, 0: 2, 1: 1}
 
 
-@pytest.mark.parametrize("over", MAKERS)
+@pytest.mark.parametrize("over", answer.PHRASES)
 @pytest.mark.parametrize("algo", ALGORITHMS)
 def test_every_command_is_one_that_training_takes(over, algo, recipe, tmp_path):
     given = {"compression": "bfloat16", "decay": "cosine", "decay_epochs": [], "epochs": 8, "diagnostics": True}

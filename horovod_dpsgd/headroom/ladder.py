@@ -3,7 +3,6 @@
 From rung to rung the learning rate or batch grows, or the warm-up shrinks, by the same factor. Rung 0 is the recipe's.
 """
 
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from horovod_dpsgd.report.runs import Run
@@ -16,6 +15,7 @@ class Rung(NamedTuple):
 
     value: float
     argv: tuple[str, ...]
+    fits: bool = True  # whether a short run can try it
 
 
 class Baseline:
@@ -42,15 +42,12 @@ def ladder(over: str, base: Baseline, steps: int, factor: float, rungs: int) -> 
     The ladder ends early if a batch would exceed the training set, or have fewer than two samples per learner
     (BatchNorm), if there is no warm-up left, and if the warm-up would exceed 2/3 of `steps`.
     """
-    make = MAKERS[over]
-    middle = make(base, 1, steps)
-    assert middle is not None
-    by_number = {0: middle}
+    by_number = {0: _rung(over, base, 1, steps)}
     for side in (1, -1):
         number = 0
         for exponent in range(1, rungs + 1):
-            rung = make(base, factor ** (side * exponent), steps)
-            if rung is None:
+            rung = _rung(over, base, factor ** (side * exponent), steps)
+            if not rung.fits:
                 break
             if rung.value != by_number[number].value:  # small integers may be rounded to the same value
                 number += side
@@ -58,27 +55,18 @@ def ladder(over: str, base: Baseline, steps: int, factor: float, rungs: int) -> 
     return by_number
 
 
-def _rate(base: Baseline, harder: float, _steps: int) -> Rung:
-    lr = float(f"{base.lr * harder:.4g}")
-    return Rung(lr, _lr_arguments(base, lr))
-
-
-def _batch(base: Baseline, harder: float, steps: int) -> Rung | None:
+def _rung(over: str, base: Baseline, harder: float, steps: int) -> Rung:
+    if over == "lr":
+        lr = float(f"{base.lr * harder:.4g}")
+        return Rung(lr, _lr_arguments(base, lr))
+    if over == "warmup":
+        warmup = max(1, round(max(1, base.warmup) / harder))  # a warm-up of one step is none
+        return Rung(warmup, ("--warmup", str(warmup)), fits=warmup <= MAX_WARMUP * steps)
     unit = base.learners * base.config["accumulate"]
     batch = round(base.batch * harder / unit) * unit
     argv = ("--batch-size", str(batch), *_lr_arguments(base, base.lr * batch / base.batch))
-    fits = 2 * unit <= batch <= base.samples and base.warmup_at(batch) <= MAX_WARMUP * steps
-    return Rung(batch, argv) if harder == 1 or fits else None
-
-
-def _warmup(base: Baseline, harder: float, steps: int) -> Rung | None:
-    warmup = max(1, round(max(1, base.warmup) / harder))  # a warm-up of one step is none
-    argv = ("--warmup", str(warmup))
-    return Rung(warmup, argv) if harder == 1 or warmup <= MAX_WARMUP * steps else None
+    return Rung(batch, argv, fits=2 * unit <= batch <= base.samples and base.warmup_at(batch) <= MAX_WARMUP * steps)
 
 
 def _lr_arguments(base: Baseline, lr: float) -> tuple[str, ...]:
     return ("--lr", f"{lr:.6g}", "--set", f"warmup_from={min(lr, base.config['warmup_from']):.6g}")
-
-
-MAKERS: dict[str, Callable[[Baseline, float, int], Rung | None]] = {"lr": _rate, "batch": _batch, "warmup": _warmup}
