@@ -14,10 +14,11 @@ import random
 import re
 import shutil
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -158,42 +159,36 @@ def load_mean(manifest: Manifest, learners: Learners) -> dict[str, Any]:
     0's. The random state is left out. Every learner reads a part of the files. Raises DataError, on all learners, if
     `read` does on one.
     """
-
-    def without_random(state: dict[str, Any]) -> dict[str, Any]:
-        return {key: part for key, part in state.items() if key != "random"}
-
-    patient = learners.patient()
-    work = partial(_means, manifest, without_random, learners.rank, learners.size)
-    return _nested(_mean_of_means(*patient.all_or_none(work, "reading a checkpoint"), patient))
+    ranks, patient = range(learners.rank, manifest.learners, learners.size), learners.patient()
+    states = ({key: part for key, part in read(manifest, rank).items() if key != "random"} for rank in ranks)
+    means, counts = patient.all_or_none(partial(_means, states), "reading a checkpoint")
+    return _nested(_mean_of_means(means, counts, patient))
 
 
 def mean_model(manifest: Manifest) -> dict[str, torch.Tensor]:
     """Return the mean model of the checkpoint `manifest` as a state dict. Integer entries are rank 0's."""
-    means, _ = _means(manifest, lambda state: state["algorithm"]["model"], 0, 1)
+    means, _ = _means(read(manifest, rank)["algorithm"]["model"] for rank in range(manifest.learners))
     return _nested(means)
 
 
-def _means(
-    manifest: Manifest, part: Callable[[dict[str, Any]], dict[str, Any]], share: int, shares: int
-) -> tuple[dict[Keys, Any], Counter[Keys]]:
-    """Return the means over every `shares`-th saved state from `share` on, and how many tensors went into each.
+def _means(states: Iterable[dict[str, Any]]) -> tuple[dict[Keys, Any], Counter[Keys]]:
+    """Return the means over saved states, and how many tensors went into each.
 
     Only two states are in memory at a time. An entry that some learners lack, such as optimizer state of a parameter
     without gradients, is the others' mean.
     """
     means: dict[Keys, Any] = {}
     counts: Counter[Keys] = Counter()
-    for saved_by in range(share, manifest.learners, shares):
-        for keys, value in _values(part(read(manifest, saved_by))):
-            if isinstance(value, torch.Tensor) and value.is_floating_point():
-                counts[keys] += 1
-                if counts[keys] > 1:
-                    mean, new = means[keys].double(), value.double()
-                    # lerp subtracts, which would turn a mask's -inf into NaN
-                    value = torch.where(mean == new, new, mean.lerp(new, 1 / counts[keys])).to(value.dtype)
-            elif keys in means:
-                continue
-            means[keys] = value
+    for keys, value in chain.from_iterable(map(_values, states)):
+        if isinstance(value, torch.Tensor) and value.is_floating_point():
+            counts[keys] += 1
+            if counts[keys] > 1:
+                mean, new = means[keys].double(), value.double()
+                # lerp subtracts, which would turn a mask's -inf into NaN
+                value = torch.where(mean == new, new, mean.lerp(new, 1 / counts[keys])).to(value.dtype)
+        elif keys in means:
+            continue
+        means[keys] = value
     return means, counts
 
 
