@@ -27,7 +27,7 @@ from horovod_dpsgd.headroom import answer
 from horovod_dpsgd.headroom.jobs import SearchOptions, ShortRuns
 from horovod_dpsgd.headroom.scripts import ScriptRuns
 from horovod_dpsgd.headroom.search import Search
-from horovod_dpsgd.terminal.command_line import RaisingParser, give_up, split_arguments
+from horovod_dpsgd.terminal.command_line import RaisingParser, exit_on_user_error, split_arguments
 from horovod_dpsgd.terminal.installed import check_extra
 
 PROGRAM = "python -m horovod_dpsgd.headroom"
@@ -36,6 +36,7 @@ TRAINING_LOOP = {"horovod_dpsgd.training.main", "horovod_dpsgd.training.cli.main
 QUICK = {"seeds": 1, "factor": 4.0, "rungs": 3}
 
 
+@exit_on_user_error(PROGRAM)
 def main() -> int:
     try:
         options, dry_run = _parse_arguments()
@@ -44,8 +45,6 @@ def main() -> int:
             print(*runs.dry_run(), sep="\n")
         else:
             answer.give(Search(runs))
-    except UserError as error:
-        give_up(error, PROGRAM)
     except KeyboardInterrupt:
         print(f"{PROGRAM}: interrupted; repeat the command to resume", file=sys.stderr)
         return INTERRUPTED

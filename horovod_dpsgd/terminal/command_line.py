@@ -63,12 +63,12 @@ def give_up(reason: object, program: str | None = None, *, speaks: bool = True) 
 
 
 @contextmanager
-def exit_on_user_error(program: str | None = None) -> Iterator[None]:
+def exit_on_user_error(program: str | None = None, *, speaks: bool = True) -> Iterator[None]:
     """Call `give_up` for a UserError in the block, or in the decorated function."""
     try:
         yield
     except UserError as error:
-        give_up(error, program)
+        give_up(error, program, speaks=speaks)
 
 
 def complain(reason: object, program: str | None = None) -> None:

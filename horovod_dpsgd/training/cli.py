@@ -24,7 +24,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.system.processes import environment_local_rank
-from horovod_dpsgd.terminal.command_line import give_up
+from horovod_dpsgd.terminal.command_line import exit_on_user_error
 from horovod_dpsgd.terminal.progress import bar, say
 from horovod_dpsgd.training import checkpoint, model_folder, recipe_file
 from horovod_dpsgd.training.arguments import parser
@@ -55,15 +55,14 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     handler = logging.StreamHandler()
     handler.addFilter(_should_log)
     logging.basicConfig(format="%(message)s", level=logging.INFO, handlers=[handler])
-    try:
+    # All processes find these errors. One per host prints them, because hosts may differ
+    with exit_on_user_error(speaks=environment_local_rank() == 0):
         args = parser(description, default_recipe).parse_args()
         recipe = _recipe(args, recipe_folder, default_recipe)
         if recipe.task not in tasks:
             raise RecipeError(f"unknown task {recipe.task!r}: choose one of {', '.join(tasks)}")
         learners = replace(connect(), stall_timeout=recipe.stall_timeout)
         recipe.check_installed(learners.group.uses_mpi)
-    except UserError as error:  # raised on every process. One per host prints it, because hosts may differ
-        give_up(error, speaks=environment_local_rank() == 0)
 
     hardware.use_threads(learners)
     hardware.use_device(learners, recipe.device)
