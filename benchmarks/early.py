@@ -14,9 +14,13 @@ signal.signal(signal.SIGUSR2, lambda _number, _frame: os._exit(143))
 
 def check_arguments(description: str, default_recipe: str, *extras: str, images: bool = False) -> None:
     """Handle --help, invalid options and missing packages of `extras`, then announce the slow import of PyTorch."""
-    from horovod_dpsgd.system.processes import environment_rank, environment_size  # after the signals are handled
+    # Imported after the signals are handled
+    from horovod_dpsgd.system.processes import environment_local_rank, environment_rank, environment_size
+    from horovod_dpsgd.terminal import command_line, installed
     from horovod_dpsgd.training import arguments
 
-    arguments.parse(description, default_recipe, extras, images)
+    with command_line.exit_on_user_error(speaks=environment_local_rank() == 0):
+        arguments.parser(description, default_recipe).parse_args()
+        installed.check_extra(*extras, images=images)
     if environment_rank() == 0 and environment_size() > 1 and "torch" not in sys.modules:
         print(f"starting {environment_size()} learners: each imports PyTorch", file=sys.stderr, flush=True)

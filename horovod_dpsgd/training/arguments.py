@@ -2,31 +2,13 @@
 
 Needs no PyTorch, so that --help and mistakes are answered at once."""
 
-import argparse
-from collections.abc import Iterable
 from pathlib import Path
 
 from horovod_dpsgd.algorithms import ALGORITHMS, taking
-from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.system.processes import environment_local_rank
-from horovod_dpsgd.terminal import installed
-from horovod_dpsgd.terminal.command_line import RaisingParser, give_up
+from horovod_dpsgd.terminal.command_line import RaisingParser
 from horovod_dpsgd.topology import TOPOLOGIES
 
 OPTIMIZERS = ("sgd", "adam", "adamw", "lamb")
-
-
-def parse(
-    description: str, default_recipe: str, extras: Iterable[str] = (), images: bool = False
-) -> argparse.Namespace:
-    """Parse this process's command line; end the process after --help, or after one line about a mistake in it or about
-    packages of `extras` that are not installed. images: as in `check_extra`."""
-    try:
-        args = parser(description, default_recipe).parse_args()
-        installed.check_extra(*extras, images=images)
-        return args
-    except UserError as error:
-        give_up(error, speaks=environment_local_rank() == 0)
 
 
 def parser(description: str, default_recipe: str) -> RaisingParser:
