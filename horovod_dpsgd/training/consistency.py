@@ -24,16 +24,14 @@ def check_consistency(learners: Learners, recipe: Recipe) -> None:
         "code of horovod_dpsgd": digest({str(path.relative_to(LIBRARY)): path for path in LIBRARY.rglob("*.py")}),
         "recipe": hashlib.sha256(recipe.text().encode()).hexdigest()[:12],
     }
-    modules = {f"code of {name}": digest({name: path}) for name, path in own_modules().items()}
+    modules = {f"code of {name}": digest({name: path}) for name, path in sorted(own_modules().items())}
     everyone = learners.gather((facts, modules))
     first, first_modules = everyone[0]
     for rank, (its, its_modules) in enumerate(everyone):
-        common = first_modules.keys() & its_modules.keys()
-        expected = first | {name: first_modules[name] for name in sorted(common)}
-        its = its | its_modules
-        different = [name for name, value in expected.items() if its.get(name) != value]
+        its = first_modules | its | its_modules  # a module that it has not loaded counts as equal
+        different = {name: value for name, value in (first | first_modules).items() if its.get(name) != value}
         if different:
-            differences = "; ".join(f"{name} {expected[name]}, there {its.get(name)}" for name in different)
+            differences = "; ".join(f"{name} {value}, there {its.get(name)}" for name, value in different.items())
             raise MachineError(
                 f"learner {rank} on {learners.hosts[rank]} differs from learner 0 on {learners.hosts[0]}, "
                 f"which has {differences}: use the same code, recipe and packages on all hosts"
