@@ -62,11 +62,10 @@ class Launcher:
 
     def _forward(self, number: int, _frame: FrameType | None) -> None:
         self.told_to_end |= number != signal.SIGUSR1
-        if self._job is None:
-            if number != signal.SIGUSR1:  # without a job there is nothing to save
-                self._early.append(number)
-        elif self._job.poll() is None:
+        if self._job is not None:
             self._job.send_signal(number)
+        elif number != signal.SIGUSR1:  # without a job there is nothing to save
+            self._early.append(number)
 
 
 def main() -> int:
