@@ -63,22 +63,17 @@ def main() -> int:
     args = parser.parse_args()
     mpi = args.mpi or installed_mpi()
     editable = ("--no-deps", "--no-build-isolation", "-e", ROOT)
-    steps: list[tuple[str, Callable[[], str], Callable[[], object]]] = [
-        # name, function that returns the versions used (a change repeats the step), function that does the step
-        ("venv", lambda: f"Python {platform.python_version()}", make_venv),
-        ("packages", lambda: digest((ROOT / "requirements.txt").read_bytes()), install_packages),
-        ("mpi", lambda: mpi_name(mpi), lambda: install_mpi(mpi)),
-        ("horovod", lambda: horovod_name(mpi), lambda: install_horovod(mpi)),
-        ("project", project_name, lambda: pip("install", *editable, log="project")),
-    ]
-    if args.for_tests and mpi != "mpich":
-        steps.append(("mpich", lambda: f"{MPI_WHEELS['mpich']} {MPI4PY}", install_mpich_beside))
     for folder in VENV.glob("tmp-*"):  # gigabytes, if pip was killed
         shutil.rmtree(folder)
     try:
         check()
-        for name, done_with, do in steps:
-            run_step(name, done_with, do)
+        run_step("venv", f"Python {platform.python_version()}", make_venv)
+        run_step("packages", digest((ROOT / "requirements.txt").read_bytes()), install_packages)
+        run_step("mpi", mpi_name(mpi), lambda: install_mpi(mpi))
+        run_step("horovod", horovod_name(mpi), lambda: install_horovod(mpi))
+        run_step("project", project_name(), lambda: pip("install", *editable, log="project"))
+        if args.for_tests and mpi != "mpich":
+            run_step("mpich", f"{MPI_WHEELS['mpich']} {MPI4PY}", install_mpich_beside)
     except Failed as failure:
         print(f"set-up failed: {failure}", file=sys.stderr)
         return 1
@@ -88,8 +83,9 @@ def main() -> int:
     return 0
 
 
-def run_step(name: str, done_with: Callable[[], str], do: Callable[[], object]) -> None:
-    key, stamp = done_with(), STAMPS / name
+def run_step(name: str, key: str, do: Callable[[], object]) -> None:
+    """Call `do`, unless the step was done before with the same `key`, which names the versions that it uses."""
+    stamp = STAMPS / name
     if stamp.exists() and stamp.read_text() == key:
         print(f"{name:9} done before: {key}")
         return
