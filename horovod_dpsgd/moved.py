@@ -14,9 +14,8 @@ MOVES = {
     ("horovod_dpsgd", "horovod_dpsgd.job"): "groups hardware shutdown waiting whereabouts",
     ("horovod_dpsgd", "horovod_dpsgd.job.groups"): "openmpi",
     ("horovod_dpsgd", "horovod_dpsgd.pytorch"): "ddp forward_hook=hooks",
-    ("horovod_dpsgd", "horovod_dpsgd.script"): (
-        "agreement=state_sync mistakes=warnings optimizer schedule_free sharded starting=state_sync wrapper"
-    ),
+    ("horovod_dpsgd", "horovod_dpsgd.script"): "mistakes=warnings optimizer schedule_free wrapper",
+    ("horovod_dpsgd", "horovod_dpsgd.script.state"): "agreement=state_sync sharded starting=state_sync",
     ("horovod_dpsgd", "horovod_dpsgd.system"): "cgroups files launching limits=cgroups machine processes text_files",
     ("horovod_dpsgd", "horovod_dpsgd.terminal"): "command_line installed progress",
     ("horovod_dpsgd", "horovod_dpsgd.training"): "schedules",
@@ -35,7 +34,7 @@ MOVES = {
         "base=exchange main_memory=host_memory neighbours=host_memory nodes=hierarchical pairs=asynchronous "
         "peers=host_memory progress=engine room=shared_memory slots=exchange"
     ),
-    ("horovod_dpsgd.gossip", "horovod_dpsgd.script"): "joining=uneven_inputs",
+    ("horovod_dpsgd.gossip", "horovod_dpsgd.script.step"): "joining=uneven_inputs",
     ("horovod_dpsgd.groups", "horovod_dpsgd.job.groups"): "alone find group mpi torch_distributed",
     ("horovod_dpsgd.headroom", "horovod_dpsgd.headroom"): (
         "limits=search probe=recipes trials=scripts verdict=answer wish=spec"
@@ -43,11 +42,11 @@ MOVES = {
     ("horovod_dpsgd.job.elastic", "horovod_dpsgd.job.elastic"): "standing=lifecycle",
     ("horovod_dpsgd.report", "benchmarks.paper.landscape"): "landscape_figures=drawing landscapes=drawing",
     ("horovod_dpsgd.script", "horovod_dpsgd.script"): (
-        "agreement=state_sync callers=dcp_callers changes=participant contents=frozen_weights joining=uneven_inputs "
-        "loads=loaded_weights mistakes=warnings refusals=validation skipping=skipped_steps "
-        "uneven=participant usage=model_hooks"
+        "agreement=state.state_sync callers=state.dcp_callers changes=step.participant contents=state.frozen_weights "
+        "drift=checks.drift erased_averages=checks.erased_averages joining=step.uneven_inputs "
+        "lasting=checks.erased_averages loads=step.loaded_weights mistakes=warnings refusals=checks.validation "
+        "skipping=step.skipped_steps uneven=step.participant usage=checks.model_hooks"
     ),
-    ("horovod_dpsgd.script", "horovod_dpsgd.script.checks"): "drift erased_averages lasting=erased_averages",
     ("horovod_dpsgd.training", "horovod_dpsgd.job"): "requests=signals signals",
     ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency instruments=diagnostics outcome=result",
     ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape",

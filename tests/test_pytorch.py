@@ -20,6 +20,6 @@ def test_a_scaler_that_tells_its_scale_in_another_way_is_named(monkeypatch, capl
 
 def test_sharded_models_say_which_release_they_need(monkeypatch):
     monkeypatch.delattr(torch.distributed.fsdp, "FSDPModule", raising=False)
-    monkeypatch.delitem(sys.modules, "horovod_dpsgd.script.sharded", raising=False)
+    monkeypatch.delitem(sys.modules, "horovod_dpsgd.script.state.sharded", raising=False)
     with pytest.raises(MachineError, match=r"sharded models need PyTorch 2\.6"):
-        importlib.import_module("horovod_dpsgd.script.sharded")
+        importlib.import_module("horovod_dpsgd.script.state.sharded")

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from horovod_dpsgd.errors import DataError, MachineError
-from horovod_dpsgd.script.checkpoint_folder import CheckpointFolder
+from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 
 

@@ -6,7 +6,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from horovod_dpsgd.script import epochs
 from horovod_dpsgd.script.epochs import Epochs
-from horovod_dpsgd.script.progress import Progress, progress_in
+from horovod_dpsgd.script.state.progress import Progress, progress_in
 
 
 class Learner:

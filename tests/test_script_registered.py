@@ -7,7 +7,7 @@ from test_script_epochs import Learner
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from horovod_dpsgd.job.elastic.state import pack, unpack
-from horovod_dpsgd.script.registered import DataState
+from horovod_dpsgd.script.state.registered import DataState
 
 
 class Stateful:

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from horovod_dpsgd.job.groups.group import Mailbox
-from horovod_dpsgd.script import uneven_inputs
+from horovod_dpsgd.script.step import uneven_inputs
 
 
 @pytest.fixture

@@ -29,14 +29,14 @@ from torch.utils.data import SequentialSampler
 
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.integrations import process_group, warn_if_older
-from horovod_dpsgd.integrations.elastic_accelerate import TrainingLoader, isolate, should_log
-from horovod_dpsgd.integrations.elastic_saving import numbered_folders, save_state_atomically
+from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolate, should_log
+from horovod_dpsgd.integrations.elastic.saving import numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
 from horovod_dpsgd.script import schedule_free
+from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments
 from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
-from horovod_dpsgd.script.validation import LocalUpdates, check_arguments
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
 from horovod_dpsgd.system.checkpoint_files import write_state

@@ -12,7 +12,7 @@ from horovod_dpsgd.parameters import running_statistics
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.mean import Weights, modules_and_tensors
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
-from horovod_dpsgd.script.state_sync import start_from_mean
+from horovod_dpsgd.script.state.state_sync import start_from_mean
 from horovod_dpsgd.system import processes
 
 

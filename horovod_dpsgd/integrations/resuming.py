@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from horovod_dpsgd.script.state_sync import DECENTRALIZED
+from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 
 
 def load_own(optimizers: Sequence[torch.optim.Optimizer], states: Sequence[dict[str, Any]]) -> None:

@@ -19,7 +19,7 @@ from transformers import Trainer, TrainerCallback
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
-from horovod_dpsgd.integrations.elastic_trainer import ElasticTrainer
+from horovod_dpsgd.integrations.elastic.trainer import ElasticTrainer
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.system import processes

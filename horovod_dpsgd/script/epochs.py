@@ -10,8 +10,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from horovod_dpsgd.script import registered
-from horovod_dpsgd.script.progress import Progress
+from horovod_dpsgd.script.state import registered
+from horovod_dpsgd.script.state.progress import Progress
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
 

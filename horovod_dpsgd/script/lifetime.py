@@ -13,7 +13,7 @@ from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.groups.find import TORCHRUN
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
-from horovod_dpsgd.script.participant import of_model, open_in
+from horovod_dpsgd.script.step.participant import of_model, open_in
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system.processes import is_elastic
 

@@ -11,7 +11,7 @@ from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.moving import moving_averages
 from horovod_dpsgd.pytorch.state import wait_for_staging
 from horovod_dpsgd.script import schedule_free
-from horovod_dpsgd.script.participant import Participant
+from horovod_dpsgd.script.step.participant import Participant
 
 Weights: TypeAlias = nn.Module | Tensor | Iterable["Weights"] | Mapping[str, "Weights"]
 

@@ -27,13 +27,15 @@ from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.pytorch import ddp, devices, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
-from horovod_dpsgd.script import choice, elastic_run, lifetime, mean, state_sync
-from horovod_dpsgd.script.asynchronous_run import AsynchronousRun
-from horovod_dpsgd.script.checkpoint import Checkpoint
+from horovod_dpsgd.script import choice, lifetime, mean
+from horovod_dpsgd.script.checkpoints.checkpoint import Checkpoint
+from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments
+from horovod_dpsgd.script.elastic import run as elastic_run
+from horovod_dpsgd.script.elastic.asynchronous_run import AsynchronousRun
 from horovod_dpsgd.script.epochs import Epochs
-from horovod_dpsgd.script.participant import Participant, attend
 from horovod_dpsgd.script.run import Run
-from horovod_dpsgd.script.validation import LocalUpdates, check_arguments
+from horovod_dpsgd.script.state import state_sync
+from horovod_dpsgd.script.step.participant import Participant, attend
 from horovod_dpsgd.script.wrapper import Wrapper
 from horovod_dpsgd.system import processes
 
@@ -128,7 +130,7 @@ class DecentralizedOptimizer(Wrapper):
             kind = "ssgd" if choice.wants_ssgd(job) else "adpsgd" if asynchronous else "dpsgd"
             members = choice.choose_members(job, job.permanent.size if is_elastic else ranks_per_learner)
             if is_sharded or has_mesh:
-                from horovod_dpsgd.script.sharded import Sharded  # loads much of PyTorch
+                from horovod_dpsgd.script.state.sharded import Sharded  # loads much of PyTorch
 
                 replica: Replica = Sharded(optimizer, module, job, mesh)
             elif kind == "ssgd" or len(members) == job.size:

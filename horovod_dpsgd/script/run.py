@@ -1,6 +1,6 @@
 """A learner's part in the training run: where the run stands, its state, and what happens around each step.
 
-`Run` is that of a fixed group. `elastic_run.ElasticRun` adds what it takes to join a job that is running.
+`Run` is that of a fixed group. `ElasticRun` adds what it takes to join a job that is running.
 """
 
 import weakref
@@ -18,10 +18,11 @@ from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals, Rounds
 from horovod_dpsgd.pytorch import dtensor
-from horovod_dpsgd.script import mean, registered, schedule_free
+from horovod_dpsgd.script import mean, schedule_free
 from horovod_dpsgd.script.asynchronous_requests import Reservations
-from horovod_dpsgd.script.participant import Participant
-from horovod_dpsgd.script.state_sync import DECENTRALIZED, from_root
+from horovod_dpsgd.script.state import registered
+from horovod_dpsgd.script.state.state_sync import DECENTRALIZED, from_root
+from horovod_dpsgd.script.step.participant import Participant
 from horovod_dpsgd.script.warnings import log
 
 

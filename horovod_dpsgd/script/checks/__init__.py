@@ -1,4 +1,4 @@
-"""The runtime checks, which report mistakes that would silently give a worse model. Each is a `StepObserver`."""
+"""The checks for mistakes that would silently give a worse model. Those of each step are `StepObserver`s."""
 
 from collections.abc import Callable, Iterable
 

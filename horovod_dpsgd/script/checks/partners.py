@@ -11,8 +11,8 @@ from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.moving import fingerprints
 from horovod_dpsgd.gossip import PartnerExchange
-from horovod_dpsgd.script.frozen_weights import is_plain
 from horovod_dpsgd.script.observer import StepObserver
+from horovod_dpsgd.script.state.frozen_weights import is_plain
 from horovod_dpsgd.script.warnings import log
 
 EQUAL_UPDATES = 3  # after which weights must be equal: Adam's first update has only the signs of the gradient

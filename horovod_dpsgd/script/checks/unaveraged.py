@@ -10,7 +10,7 @@ from horovod_dpsgd.algorithms.moving import fingerprint
 from horovod_dpsgd.parameters import running_statistics
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import non_persistent_buffers
-from horovod_dpsgd.script.frozen_weights import is_plain
+from horovod_dpsgd.script.state.frozen_weights import is_plain
 from horovod_dpsgd.script.warnings import listed, log
 
 

@@ -76,7 +76,7 @@ CASES = {
 torch.cuda.set_device(dpsgd.local_rank())
 # The first steps copy gigabytes to host memory to make and check an equal start. They are not measured
 mock.patch.object(Learners, "broadcast_").start()
-mock.patch("horovod_dpsgd.script.state_sync.checksum", return_value=0).start()
+mock.patch("horovod_dpsgd.script.state.state_sync.checksum", return_value=0).start()
 # cuFFT does not run on the stand-in. A copy has the same result's memory, and one launch
 mock.patch("horovod_dpsgd.gossip.modulo._fourier", lambda rows, inverse=False: rows.clone()).start()
 for case, arguments in CASES.items():

@@ -16,7 +16,7 @@ from horovod_dpsgd.job.connecting import connect
 
 learners = connect()  # ordinary_model.py has connected them
 RATE = 0.1
-ANSWERING_SOON = patch("horovod_dpsgd.script.step_reports.READ_EVERY", 0.01)  # for checks that skip many steps
+ANSWERING_SOON = patch("horovod_dpsgd.script.step.step_reports.READ_EVERY", 0.01)  # for checks that skip many steps
 
 
 def wrap(model: nn.Module, **kwargs) -> dpsgd.DecentralizedOptimizer:

@@ -11,7 +11,7 @@ from ordinary.common import RATE, expect_from_averaging, learners, mixed, train,
 from torch import nn
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.script.uneven_inputs import Joining
+from horovod_dpsgd.script.step.uneven_inputs import Joining
 
 
 def check_parameters_may_be_unfrozen_before_an_epoch_without_batches() -> None:

@@ -14,7 +14,7 @@ from ordinary.common import RATE, learners, train, warnings, wrap
 from torch import nn
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.script.uneven_inputs import Joining
+from horovod_dpsgd.script.step.uneven_inputs import Joining
 
 
 class Descent(torch.optim.Optimizer):

@@ -120,7 +120,7 @@ def check_learners_on_nccl_begin_to_publish_late_together() -> None:
     """One learner changes its weights after each backward pass: from the beginning, or from step 3 on."""
     for start, expected in ((0, 1), (3, 16)):
         model, late = problems.model(), []
-        with patch("horovod_dpsgd.script.publishing.must_agree", return_value=True):
+        with patch("horovod_dpsgd.script.step.publishing.must_agree", return_value=True):
             optimizer = wrap(model)
         for step in range(18):
             optimizer.zero_grad()

@@ -159,7 +159,7 @@ def check_rank_0_alone_may_get_the_state() -> None:
     model = layers()
     optimizer = dpsgd.DecentralizedOptimizer(torch.optim.Adam(model.parameters()), model)
     train(model, optimizer, 0)
-    with optimizer.averaged(), mock.patch("horovod_dpsgd.script.dcp_callers.CALLER_TIMEOUT", 0.1):
+    with optimizer.averaged(), mock.patch("horovod_dpsgd.script.state.dcp_callers.CALLER_TIMEOUT", 0.1):
         if learners.rank == 0:
             state = get_state_dict(model, optimizer)[1]["state"]
             assert torch.equal(state["0.bias"]["exp_avg"], optimizer.state[model[0].bias]["exp_avg"])
@@ -168,7 +168,7 @@ def check_rank_0_alone_may_get_the_state() -> None:
         get_state_dict(model, optimizer)  # too late for rank 1 to be waited for
     assert ["long after rank 0" in line for line in lines] == [True] * learners.rank
     train(model, optimizer, 1)
-    with mock.patch("horovod_dpsgd.script.dcp_callers.CALLER_TIMEOUT", 600):
+    with mock.patch("horovod_dpsgd.script.state.dcp_callers.CALLER_TIMEOUT", 600):
         assert are_equal_everywhere(get_state_dict(model, optimizer)[1]["state"]["0.bias"]["exp_avg"])
     optimizer.close()
 

@@ -36,11 +36,13 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
 from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch import dtensor, samplers
-from horovod_dpsgd.script import mean, rank_states, registered
-from horovod_dpsgd.script.participant import Participant
-from horovod_dpsgd.script.progress import progress_in
+from horovod_dpsgd.script import mean
+from horovod_dpsgd.script.elastic import rank_states
 from horovod_dpsgd.script.run import Run, stateful
-from horovod_dpsgd.script.state_sync import DECENTRALIZED
+from horovod_dpsgd.script.state import registered
+from horovod_dpsgd.script.state.progress import progress_in
+from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
+from horovod_dpsgd.script.step.participant import Participant
 from horovod_dpsgd.system import processes
 
 log = logging.getLogger(__name__)

@@ -66,7 +66,7 @@ def should_log() -> bool:
 
 
 def _skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:
-    from horovod_dpsgd.integrations.elastic_accelerate import PLAIN_SKIP, TrainingLoader  # it runs in accelerate
+    from horovod_dpsgd.integrations.elastic.accelerate import PLAIN_SKIP, TrainingLoader  # it runs in accelerate
 
     is_ours = type(dataloader) is TrainingLoader
     return dataloader.without_first(num_batches) if is_ours else PLAIN_SKIP(dataloader, num_batches)

@@ -12,7 +12,7 @@ from torch import Tensor
 from horovod_dpsgd.algorithms.moving import fingerprint
 from horovod_dpsgd.job.elastic.ranks import Ranks
 from horovod_dpsgd.pytorch.dtensor import is_sharded
-from horovod_dpsgd.script.frozen_weights import is_plain
+from horovod_dpsgd.script.state.frozen_weights import is_plain
 from horovod_dpsgd.script.warnings import log
 
 # The entry of the differences. For each rank they are a list of [keys, value], or of [keys] for an entry that it lacks

@@ -8,9 +8,9 @@ from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.script.elastic_run import ElasticRun
-from horovod_dpsgd.script.participant import Participant
-from horovod_dpsgd.script.schedules import SchedulerCorrection, schedulers_among
+from horovod_dpsgd.script.elastic.run import ElasticRun
+from horovod_dpsgd.script.elastic.schedules import SchedulerCorrection, schedulers_among
+from horovod_dpsgd.script.step.participant import Participant
 
 log = logging.getLogger(__name__)
 

@@ -25,14 +25,14 @@ from horovod_dpsgd.job.whereabouts import Script
 from horovod_dpsgd.pytorch import process_groups
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
 from horovod_dpsgd.script.checks import RuntimeChecks
-from horovod_dpsgd.script.dcp_callers import StateDictCallers
-from horovod_dpsgd.script.loaded_weights import WeightLoadDetector
-from horovod_dpsgd.script.model_hooks import ModelUsage
+from horovod_dpsgd.script.checks.model_hooks import ModelUsage
 from horovod_dpsgd.script.observer import StepObserver
-from horovod_dpsgd.script.publishing import PublishTiming
-from horovod_dpsgd.script.skipped_steps import AloneInStep, SkipDetector
-from horovod_dpsgd.script.state_sync import StateSync, broadcast_state, catch_up
-from horovod_dpsgd.script.uneven_inputs import Joining
+from horovod_dpsgd.script.state.dcp_callers import StateDictCallers
+from horovod_dpsgd.script.state.state_sync import StateSync, broadcast_state, catch_up
+from horovod_dpsgd.script.step.loaded_weights import WeightLoadDetector
+from horovod_dpsgd.script.step.publishing import PublishTiming
+from horovod_dpsgd.script.step.skipped_steps import AloneInStep, SkipDetector
+from horovod_dpsgd.script.step.uneven_inputs import Joining
 from horovod_dpsgd.system import interrupts, processes
 
 open_in: defaultdict[Group, list[Participant]] = defaultdict(list)  # by job, in the same order on all learners

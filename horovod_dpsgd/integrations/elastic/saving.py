@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.job.elastic.learners import connect
-from horovod_dpsgd.script.checkpoint import write_once
+from horovod_dpsgd.script.checkpoints.checkpoint import write_once
 from horovod_dpsgd.system.files import sync
 
 log = logging.getLogger(__name__)

@@ -13,10 +13,10 @@ from transformers import DefaultFlowCallback, Trainer, TrainerControl, TrainerSt
 from transformers.trainer_callback import ExportableState
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.integrations.elastic_callbacks import ElasticCallbackHandler
-from horovod_dpsgd.integrations.elastic_saving import TRAINER_STATE, complete_checkpoint, note_checkpoint, trainer_state
+from horovod_dpsgd.integrations.elastic.callbacks import ElasticCallbackHandler
+from horovod_dpsgd.integrations.elastic.saving import TRAINER_STATE, complete_checkpoint, note_checkpoint, trainer_state
 from horovod_dpsgd.job.signals import DeferredSignals
-from horovod_dpsgd.script.checkpoint import write_once
+from horovod_dpsgd.script.checkpoints.checkpoint import write_once
 
 BEST = ("best_metric", "best_global_step", "best_model_checkpoint")  # of TrainerState
 

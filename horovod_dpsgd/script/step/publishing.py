@@ -16,7 +16,7 @@ from torch import Tensor
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.moving import fingerprints
-from horovod_dpsgd.script.frozen_weights import is_plain
+from horovod_dpsgd.script.state.frozen_weights import is_plain
 
 REPEAT_WINDOW = 20  # exchanges: a script that changes its weights twice within this many is expected to keep doing it
 NOTICE = 8  # steps between two checks for a learner's request to publish late

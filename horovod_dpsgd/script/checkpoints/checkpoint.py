@@ -20,9 +20,9 @@ from horovod_dpsgd.job.elastic.lifecycle import LeftOver
 from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
-from horovod_dpsgd.script.checkpoint_folder import CheckpointFolder
+from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
 from horovod_dpsgd.script.run import Run
-from horovod_dpsgd.script.state_sync import DECENTRALIZED
+from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.samples import Sample
 from horovod_dpsgd.gossip.exchange import ROUNDING
 from horovod_dpsgd.script.observer import StepObserver
-from horovod_dpsgd.script.publishing import REPEAT_WINDOW
+from horovod_dpsgd.script.step.publishing import REPEAT_WINDOW
 
 JUMP = 0.1  # relative to a tensor's norm: a larger change is a load even if the script changes the tensor often
 

@@ -21,8 +21,8 @@ from horovod_dpsgd.parameters import checksum, running_statistics
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
 from horovod_dpsgd.pytorch.tensors import is_wrapper
-from horovod_dpsgd.script.frozen_weights import SavedWeights
-from horovod_dpsgd.script.progress import Progress, progress_in
+from horovod_dpsgd.script.state.frozen_weights import SavedWeights
+from horovod_dpsgd.script.state.progress import Progress, progress_in
 from horovod_dpsgd.script.warnings import log
 
 DECENTRALIZED = "decentralized"  # the key of DPSGD's own state in a PyTorch state dict

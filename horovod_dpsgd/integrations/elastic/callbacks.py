@@ -6,7 +6,7 @@ from typing import Any
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_callback import CallbackHandler
 
-from horovod_dpsgd.integrations.elastic_accelerate import should_log
+from horovod_dpsgd.integrations.elastic.accelerate import should_log
 
 
 class ElasticCallbackHandler(CallbackHandler):

@@ -26,8 +26,8 @@ from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.job.connecting import connect_any
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.whereabouts import HOW_TO_SKIP, Skip
-from horovod_dpsgd.script.passes import PassCounter
-from horovod_dpsgd.script.step_reports import Position, Question, StepReports
+from horovod_dpsgd.script.step.passes import PassCounter
+from horovod_dpsgd.script.step.step_reports import Position, Question, StepReports
 from horovod_dpsgd.script.warnings import log
 
 ANSWER_TIMEOUT = 2.0  # seconds to wait for answers, in addition to twice the time since the previous step

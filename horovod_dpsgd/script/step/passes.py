@@ -11,7 +11,7 @@ from torch.utils.hooks import RemovableHandle
 
 from horovod_dpsgd.job.whereabouts import Whereabouts
 from horovod_dpsgd.pytorch import hooks, process_groups, tensors
-from horovod_dpsgd.script.step_reports import Position
+from horovod_dpsgd.script.step.step_reports import Position
 
 RECENT = 8  # steps from which the usual counts are taken
 

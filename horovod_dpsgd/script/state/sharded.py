@@ -26,8 +26,8 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.dtensor import local, local_like, sharded_like
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import by_number, own_names
-from horovod_dpsgd.script.registered import sharded_for
-from horovod_dpsgd.script.state_sync import DECENTRALIZED
+from horovod_dpsgd.script.state.registered import sharded_for
+from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 
 try:
     from torch.distributed.fsdp import FSDPModule

@@ -1,0 +1,1 @@
+"""What accelerate and Trainer need in an elastic job, where any learner may be gone."""

@@ -1,0 +1,1 @@
+"""The checkpoints that `checkpointing()` writes and resumes from."""
