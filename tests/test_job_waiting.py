@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from horovod_dpsgd.job import waiting
-from horovod_dpsgd.job.waiting import FIRST_SLEEP, MAX_SLEEP, YIELDS, StallError, wait_until
+from horovod_dpsgd.job.waiting import FIRST_SLEEP, MAX_SLEEP, YIELDS, Backoff, StallError, wait_until
 
 
 class Clock:
@@ -124,7 +124,9 @@ def test_a_process_that_was_stopped_looks_again_before_it_gives_up(clock):
 
 
 def test_backoff_yields_then_doubles_its_sleeps_up_to_the_longest(clock):
-    wait_until(lambda: len(clock.sleeps) == 10, late, 300)
+    backoff = Backoff()
+    for _ in range(YIELDS + 10):
+        backoff.pause()
     assert clock.yields == YIELDS
     assert clock.sleeps == pytest.approx([min(FIRST_SLEEP * 2**i, MAX_SLEEP) for i in range(10)])
 

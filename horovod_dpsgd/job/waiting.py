@@ -30,6 +30,22 @@ class PeerLost(RuntimeError):
     """A learner that is waited for has ended. `Learners.wait_for` adds the reason, if the learner has left one."""
 
 
+class Backoff:
+    """Call `pause()` after every unsuccessful poll. It first yields the core, then sleeps, from 20 us up to 1 ms."""
+
+    def __init__(self) -> None:
+        self.polls = 0
+        self.sleep = FIRST_SLEEP
+
+    def pause(self) -> None:
+        self.polls += 1
+        if self.polls <= YIELDS:
+            os.sched_yield()
+        else:
+            time.sleep(self.sleep)
+            self.sleep = min(2 * self.sleep, MAX_SLEEP)
+
+
 def wait_until(
     done: Callable[[], bool],
     describe: Callable[[], str],
@@ -38,7 +54,7 @@ def wait_until(
     warn: Callable[[str], object] = log.warning,
     busy_at: Callable[[], float] = lambda: 0.0,
 ) -> None:
-    """Poll `done` until it is true. It is not called again after that. The pauses between polls grow up to 1 ms.
+    """Poll `done` until it is true. It is not called again after that.
 
     `describe()` returns one line that names what is waited for. It is passed to `warn` after 10 s, 20 s, 40 s, ..., and
     is the message of the `StallError` raised after `stall_timeout` seconds (0: wait forever). To wait for other
@@ -50,14 +66,9 @@ def wait_until(
         return
     start = time.perf_counter()
     next_warning = FIRST_WARNING
-    yields, sleep = 0, FIRST_SLEEP
+    backoff = Backoff()
     while not done():
-        if yields < YIELDS:
-            os.sched_yield()
-            yields += 1
-        else:
-            time.sleep(sleep)
-            sleep = min(2 * sleep, MAX_SLEEP)
+        backoff.pause()
         waited = time.perf_counter() - start
         if 0 < stall_timeout <= min(waited, time.perf_counter() - busy_at()):
             if done():  # check again: this process itself may have been suspended
