@@ -29,11 +29,12 @@ def tune(args: argparse.Namespace) -> str:
     best = {method: {key: values[0] for key, values in plan.GRIDS[method].items()} for method in args.methods}
     for stage in range(max(map(len, best.values()))):
         trials = [
-            plan.trial(method, best[method] | {key: value})
+            plan.trial(method, best[method] | {key: value}, key)
             for method in best
             for key, values in list(plan.GRIDS[method].items())[stage : stage + 1]
             for value in values
         ]
+        trials.sort(key=lambda run: run.settings["lr"])  # so that different methods run together, as in the comparison
         results = measure_all(trials, args.output / "tuning.jsonl", args.data_dir, args.jobs)
         losses = {(r["method"], r["situation"]): r["losses"][-1] for r in results if math.isfinite(r["losses"][-1])}
         for run in sorted(trials, key=lambda run: -losses.get((run.method, run.situation), math.inf)):

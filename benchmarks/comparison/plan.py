@@ -52,7 +52,7 @@ RATES = {"lr": (0.0015, 0.003, 0.006, 0.012, 0.024)}
 GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
     "dpsgd": RATES,
     "ddp": RATES,
-    "powersgd": RATES | {"rank": (4, 2, 8, 16)},
+    "powersgd": RATES | {"rank": (4, 8, 16)},
     "torchft": RATES,
     "diloco": RATES | {"outer_momentum": (0.5, 0.2, 0.9), "outer_lr": (1.0, 0.7, 1.4), "fragment_every": (10, 5, 20)},
 }
@@ -66,7 +66,7 @@ TUNED: dict[str, dict[str, float]] = {
     "diloco": {"lr": 0.003, "outer_momentum": 0.5, "outer_lr": 1.0, "fragment_every": 10},
 }
 ELASTIC, OF_TORCHFT = ("dpsgd", "elastic"), ("torchft", "diloco")
-PEERS, UNCOMPRESSED = ("ddp", "powersgd", *OF_TORCHFT), ("ddp", "torchft")
+PEERS = ("ddp", "powersgd", *OF_TORCHFT)
 NAMES = {
     "dpsgd": "DPSGD",
     "ddp": "DDP with restarts",
@@ -85,7 +85,8 @@ def planned(situation: str, method: str, seed: int, **details: Any) -> Run:
     return Run(situation, method, seed, TUNED.get(method, TUNED["dpsgd"]), **details)
 
 
-def trial(method: str, settings: dict[str, float]) -> Run:
-    """Return a run for tuning, on the kind of link that the method is made for."""
-    rate = None if method in UNCOMPRESSED else SLOW_LINK
-    return Run("-".join(map(str, settings.values())), method, TUNING_SEED, settings, hosts=True, rate=rate)
+def trial(method: str, settings: dict[str, float], varied: str) -> Run:
+    """Return a run for tuning: of the learning rate on the fast network, and of other settings on the slow link."""
+    situation = "fast-network" if varied == "lr" else "slow-link"
+    name = "-".join(map(str, [situation, *settings.values()]))
+    return Run(name, method, TUNING_SEED, settings, hosts=True, **SITUATIONS[situation])
