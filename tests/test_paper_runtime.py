@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -51,6 +52,12 @@ def test_every_algorithm_runs_everywhere_and_half_of_the_learners_on_each_emulat
     assert words[words.index("--rate") :][:2] == ["--rate", "1gbit"] and "host1:2,host2:2" in words
     # on a cluster no links are emulated
     assert {(job.learners, job.hosts) for job in RUNTIME.jobs("paper", [0])} == {(16, 1)}
+
+
+def test_the_short_experiment_has_three_algorithms_with_and_without_a_straggler_and_a_slow_link():
+    cells = EXPERIMENTS["appendix-f"].cpu
+    found = [(cell.method.arguments[1], cell.link, "--slow-learner" in cell.arguments) for cell in cells]
+    assert sorted(found) == list(product(("adpsgd", "dpsgd", "ssgd"), ("10gbit", "400mbit"), (False, True)))
 
 
 def test_a_run_s_seconds_to_a_loss_are_its_steps_times_their_mean(tmp_path):

@@ -48,7 +48,7 @@ SITUATIONS: dict[str, dict[str, Any]] = {
 }
 
 # `tune` tries one setting after the other, each with the best of those before it and the first of those after it
-RATES = {"lr": (0.0015, 0.003, 0.006, 0.012, 0.024)}
+RATES: dict[str, tuple[float, ...]] = {"lr": (0.0015, 0.003, 0.006, 0.012, 0.024)}
 GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
     "dpsgd": RATES,
     "ddp": RATES,

@@ -4,6 +4,8 @@ At CPU scale: MNIST, with a network that is large enough (7 MB) for a slow link 
 learner and with random delays; and on two emulated hosts, with links of several rates. At the paper's scale: its
 network for CIFAR-10, on the machine or cluster that --launcher names.
 
+`appendix-f` is a short part of this: two learners on two emulated hosts, with and without a straggler and a slow link.
+
 Times are those of steps, without start-up and evaluation. They are only comparable on an otherwise idle machine.
 
 Table 6 (Appendix D) has the sizes of all networks, and the times of a step and an epoch with one learner.
@@ -38,6 +40,7 @@ METHODS = {
     "adpsgd-matching": on_topology("adpsgd", "matching"),
 }
 DISTURBED = {"": (), "slow": ("--slow-learner", "1:4"), "jitter": ("--jitter", "0.5")}
+LABELS = {"slow": "straggler", "jitter": "jitter"}
 EXPLAINED = (
     "Samples a second of all learners, without start-up and evaluation; x SSGD: so many times as fast as SSGD of as "
     "many learners in the same place with the same seed; exposed: communication that a step waited for. slow: learner "
@@ -92,7 +95,7 @@ def _figure(outcomes: Outcomes) -> Figure:
     """Draw the speed relative to SSGD by the number of learners on one host, and by the link between two."""
     panels: dict[str, dict[Cell, str]] = {}  # the place of each cell on the x axis, by title
     for cell in sorted(outcomes.done, key=lambda cell: bool(cell.rung)):  # disturbed settings come last
-        varied, learners = cell.rung or cell.link, f"{cell.learners} learners"
+        varied, learners = "\n".join(filter(None, [cell.link, LABELS.get(cell.rung)])), f"{cell.learners} learners"
         title = ("two emulated hosts" if cell.link else "one host") + (f", {learners}" if varied else "")
         panels.setdefault(title, {})[cell] = varied or learners
     figure, grid = figures.panels(len(panels), figures.SMALL)
@@ -102,9 +105,10 @@ def _figure(outcomes: Outcomes) -> Figure:
             ratios = {x: _beside_ssgd(outcomes, cell) for cell, x in places.items() if cell.method == method}
             medians = {x: float(np.median(values)) for x, values in ratios.items() if values}
             style = looks[method.label] | {"marker": marker, "markersize": 5}
-            if medians and medians.keys() <= DISTURBED.keys():  # these have no order, so no line connects them
+            if any(cell.rung for cell in places):  # these have no order, so no line connects them
                 style["linestyle"] = "none"
-            axes.plot(list(medians), list(medians.values()), label=method.label, **style)
+            if medians:
+                axes.plot(list(medians), list(medians.values()), label=method.label, **style)
         axes.set(ylabel="samples a second, x SSGD", ylim=(0, None))
         axes.set_title(title, fontsize="medium")
     figures.legend_above(figure, grid)
@@ -150,6 +154,10 @@ EXPERIMENTS = [
                     *(cell for n in (2, 4) for link in ("1gbit", "400mbit") for cell in setting(MLP, n, link))],
                paper=[cell for how in DISTURBED for cell in setting(CIFAR10, 16, disturbed=how)],
                about=lambda cell, _run: {"run": cell.name}),
+    Experiment("appendix-f", "appendix-f", "30 min", "a short part of runtime: a straggler and a slow link", _report,
+               cpu=[cell.plus("--max-steps", "60") for link, how in product(("10gbit", "400mbit"), ("", "slow"))
+                    for cell in setting(MLP, 2, link, how) if cell.method != METHODS["ssgd-lamb"]],
+               results="runtime", about=lambda cell, _run: {"run": cell.name}),
     Experiment("table-6", "table-6", "10 min", "all networks: sizes, step and epoch times",
                lambda outcomes: map(model_costs.report, outcomes.loaded.measured), plan=_costs),
 ]  # fmt: skip
