@@ -83,6 +83,7 @@ NETS = [
     TEXT("transformer, WikiText-103", recipe="nlp/wikitext103"),
     Net("784-50-50-10, MNIST", "cv/mnist", {"cpu": 400, "paper": 400}, 60_000),
 ]
+BY_LABEL = {net.label: net for net in NETS}
 
 
 @exit_on_user_error()
@@ -93,7 +94,6 @@ def main() -> None:
         refuse(learners, f"this needs one learner, not {learners.size}")
     os.sched_setaffinity(0, range(os.cpu_count() or 1))  # a launcher may have bound it to one of its cores
     hardware.use_threads(learners)
-    nets = {net.label: net for net in NETS if args.only is None or net.label in args.only}
     device = torch.cuda.get_device_name() if args.device == "cuda" else "cpu"
     setup = {
         "machine": machine.in_words(),
@@ -101,11 +101,8 @@ def main() -> None:
         "torch": torch.__version__,
         "threads": torch.get_num_threads(),
     }
-
-    def measure(point: Point) -> Point:
-        return _costs(nets[point["network"]].load(args.scale, args.device))
-
-    points = [{"network": net.label, "batch": net.batch[args.scale]} for net in nets.values()]
+    points = [{"network": net.label, "batch": net.batch[args.scale]} for net in NETS if net.label in args.only]
+    measure = partial(_costs, scale=args.scale, device=args.device)
     measure_all(points, measure, args.output / POINTS, setup, learners, partial(print, flush=True))
     text = report(load(args.output / POINTS))
     (args.output / REPORT).write_text(f"{text}\n")
@@ -117,22 +114,16 @@ def parser() -> OneLineParser:
     p.add_argument("--output", type=Path, required=True, metavar="DIR")
     p.add_argument("--scale", choices=["cpu", "paper"], default="cpu", help="batch sizes (default: %(default)s)")
     p.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="default: %(default)s")
-    p.add_argument(
-        "--only",
-        nargs="+",
-        choices=[net.label for net in NETS],
-        metavar="NETWORK",
-        help="default: all networks of the table",
-    )
+    help_text = "default: all networks of the table"
+    p.add_argument("--only", nargs="+", choices=BY_LABEL, default=BY_LABEL, metavar="NETWORK", help=help_text)
     return p
 
 
 def report(measured: Points) -> str:
     """Return the table, with a row for each network."""
-    nets = {net.label: net for net in NETS}
     rows = []
     for point in measured.points:
-        net, batch, seconds = nets[point["network"]], point["batch"], point["seconds"]
+        net, batch, seconds = BY_LABEL[point["network"]], point["batch"], point["seconds"]
         step = float(np.median(seconds))
         rows.append(
             [
@@ -147,19 +138,17 @@ def report(measured: Points) -> str:
         )
     setup = measured.setup
     header = ["network", "parameters", "MB (2^20 bytes)", "batch", "step, median (range)", "epoch", "takes"]
-    return "\n\n".join(
-        [
-            f"Steps of one learner, without communication, on {setup['machine']}, device {setup['device']}, "
-            f"{setup['threads']} threads, PyTorch {setup['torch']}: forward, backward and update, float32, synthetic "
-            "data. The time of an epoch is that of its steps only. For text it counts words; the recipe's tokens are "
-            "parts of words, so it has 10 to 20 % more steps.",
-            table.markdown(header, rows),
-        ]
+    return (
+        f"Steps of one learner, without communication, on {setup['machine']}, device {setup['device']}, "
+        f"{setup['threads']} threads, PyTorch {setup['torch']}: forward, backward and update, float32, synthetic "
+        "data. The time of an epoch is that of its steps only. For text it counts words; the recipe's tokens are "
+        f"parts of words, so it has 10 to 20 % more steps.\n\n{table.markdown(header, rows)}"
     )
 
 
-def _costs(recipe: Recipe) -> Point:
-    """Return the number of parameters, their size, and the seconds of each step."""
+def _costs(point: Point, scale: str, device: str) -> Point:
+    """Return the number of parameters of the point's network, their size, and the seconds of each step."""
+    recipe = BY_LABEL[point["network"]].load(scale, device)
     task = tasks.find(recipe.task)(recipe, False)
     parameters, nbytes = count(task)
     timed = Timed(task)
@@ -171,7 +160,7 @@ def count(task: Task) -> tuple[int, int]:
     """Return the number of parameters of the task's model, and their size in bytes."""
     with torch.device("meta"):
         parameters = list(task.make_model().parameters())
-    return sum(p.numel() for p in parameters), sum(p.numel() * p.element_size() for p in parameters)
+    return sum(p.numel() for p in parameters), sum(p.nbytes for p in parameters)
 
 
 if __name__ == "__main__":

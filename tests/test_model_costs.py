@@ -8,7 +8,7 @@ import torch
 from benchmarks import model_costs, tasks
 from benchmarks.paper.points import Points
 
-NETS = {net.label: net for net in model_costs.NETS}
+NETS = model_costs.BY_LABEL
 
 
 @pytest.mark.parametrize(
