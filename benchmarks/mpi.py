@@ -5,24 +5,22 @@ import subprocess
 
 from horovod_dpsgd.errors import UserError
 
+# Without core binding, Horovod's thread need not share its learner's core. horovodrun also turns it off, and MPICH does
+# not bind by default
+UNBOUND = ("--bind-to", "none")
+
 
 def mpirun(learners: int | str) -> list[str]:
     """Return the command that starts `learners` here, on any number of cores. Raises UserError without MPI."""
-    allow_more_than_cores = [] if is_mpich() else ["--oversubscribe"]
-    return ["mpirun", *_unbound(), *allow_more_than_cores, "-np", str(learners)]
+    options = [] if is_mpich() else [*UNBOUND, "--oversubscribe"]
+    return ["mpirun", *options, "-np", str(learners)]
 
 
 def mpirun_on(hosts: str, learners: int | str) -> list[str]:
     """Return the command that starts learners on HOST:SLOTS,HOST:SLOTS. Raises UserError without MPI."""
-    return ["mpirun", *_unbound(), "-np", str(learners), "-hosts" if is_mpich() else "-H", hosts]
-
-
-def _unbound() -> list[str]:
-    """Return the arguments that turn off core binding, so that Horovod's thread need not share its learner's core.
-
-    horovodrun does the same, and MPICH does not bind by default.
-    """
-    return [] if is_mpich() else ["--bind-to", "none"]
+    if is_mpich():
+        return ["mpirun", "-np", str(learners), "-hosts", hosts]
+    return ["mpirun", *UNBOUND, "-np", str(learners), "-H", hosts]
 
 
 @functools.cache
