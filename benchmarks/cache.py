@@ -31,21 +31,18 @@ def key_of(state: object) -> str:
     return hashlib.sha256(repr(state).encode()).hexdigest()[:16]
 
 
-def load_or_create(
-    folder: Path, find: Callable[[], Found | None], make: Callable[[], None], writing: str = "to the cache"
-) -> Found:
+def load_or_create(folder: Path, find: Callable[[], Found | None], make: Callable[[], None], writing: str) -> Found:
     """Return what `find` loads from a cache folder. On a cache miss (None), call `make` first.
 
     If several processes call this together, one runs `make` and the others wait. Raises DataError as `locked` does,
     and if `find` returns None after `make`.
     """
-    data = find()
-    if data is None:
-        with locked(folder, writing):
+    if (data := find()) is not None:
+        return data
+    with locked(folder, writing):
+        if (data := find()) is None:  # another process may have made it in the meantime
+            make()
             data = find()
-            if data is None:
-                make()
-                data = find()
     if data is None:
         raise DataError(f"{folder} does not hold what was just written to it: is the disk full?")
     return data

@@ -35,7 +35,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.report import figures
 from horovod_dpsgd.system.processes import environment_local_rank
-from horovod_dpsgd.terminal.command_line import RaisingParser, count, give_up
+from horovod_dpsgd.terminal.command_line import RaisingParser, count, exit_on_user_error
 
 PICTURES: dict[str, type[Picture]] = {
     "contour": Contour,
@@ -49,11 +49,9 @@ PICTURES: dict[str, type[Picture]] = {
 
 
 def main() -> None:
-    try:
+    with exit_on_user_error(speaks=environment_local_rank() == 0):
         args = _parser().parse_args()
         options = _options(args)
-    except UserError as error:
-        give_up(error, speaks=environment_local_rank() == 0)
     learners = connect()
     hardware.use_threads(learners)
     try:
