@@ -74,15 +74,21 @@ def _column(path: Path, rows: tables.Rows) -> Iterator[str]:
 
 
 def _parts(pieces: Iterable[str]) -> Iterator[Part]:
-    """Split pieces of text into lines, and long lines into parts. Text after the last line end is a line, too."""
+    """Split pieces of text into lines, and long lines into parts. Text after the last line end is a line, too.
+
+    The cuts do not depend on the text that follows later.
+    """
     rest, begins = "", True
     for piece in pieces:
         lines = (rest + piece).split("\n")
         for number, line in enumerate(lines, 1):
-            *cut, rest = _cut(line)
-            for part in cut:
-                yield Part(part, begins, ends=False)
-                begins = False
+            start = 0
+            while len(line) - start > MAX_CHARACTERS:
+                match = BEFORE_A_WORD.match(line, start, start + MAX_CHARACTERS)
+                end = match.end() if match else start + MAX_CHARACTERS
+                yield Part(line[start:end], begins, ends=False)
+                start, begins = end, False
+            rest = line[start:]
             if number < len(lines):  # the last line continues in the next piece
                 yield Part(_bare(rest), begins)
                 begins = True
@@ -98,14 +104,3 @@ def _bare(line: str) -> str:
     bare = line.rstrip(" ")
     padded = len(bare) < len(line) and bare.startswith(" ") and not bare.startswith("  ")
     return bare[1:] if padded else bare
-
-
-def _cut(line: str) -> Iterator[str]:
-    """Yield the line in parts of up to `MAX_CHARACTERS`. The cuts do not depend on the text that follows later."""
-    begin = 0
-    while len(line) - begin > MAX_CHARACTERS:
-        match = BEFORE_A_WORD.match(line, begin, begin + MAX_CHARACTERS)
-        end = match.end() if match else begin + MAX_CHARACTERS
-        yield line[begin:end]
-        begin = end
-    yield line[begin:]
