@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.nlp import layouts, token_files
-from benchmarks.nlp.encoder_task import DataOptions, EncoderTask
+from benchmarks.nlp.encoder_task import EncoderTask
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.texts import Text
 from benchmarks.nlp.tokenizing import ExistingTokenizer
@@ -26,7 +26,7 @@ class PassageTask(EncoderTask):
     """
 
     def read(self, data_dir: Path, may_fetch: bool) -> None:
-        folder, train, valid = _class_files(data_dir)
+        folder, train, valid = class_files(data_dir)
         names = [", ".join(file.name for file in files) or "none" for files in (train, valid)]
         if len(train) < 2 or names[0] != names[1]:
             raise DataError(
@@ -66,14 +66,7 @@ class PassageTask(EncoderTask):
         return tuple(tensor[indices] for tensor in self.parts[part])
 
 
-def holds_passages(data_dir: Path, options: DataOptions) -> bool:
-    """Return whether the data are files of running text, by `DataOptions.class_files`."""
-    folder, train, _ = _class_files(data_dir)
-    by_name = options.class_files == "auto" and "passages" in (folder.name, folder.resolve().name)
-    return (by_name or options.class_files == "passages") and len(train) > 0
-
-
-def _class_files(data_dir: Path) -> tuple[Path, list[Path], list[Path]]:
+def class_files(data_dir: Path) -> tuple[Path, list[Path], list[Path]]:
     """Return the folder of the passages, its training texts and its held-out texts."""
     folder = data_dir / "passages" if (data_dir / "passages").is_dir() else data_dir
     train, *valid = (sorted(folder.glob(f"{name}/[!.]*.txt")) for name in ("train", *layouts.NAMES["valid"]))

@@ -4,17 +4,21 @@ from benchmarks.nlp.corpora import CORPORA
 from benchmarks.nlp.encoder_task import DataOptions
 from benchmarks.nlp.labelled_task import LabelledTask
 from benchmarks.nlp.language_task import LanguageTask
-from benchmarks.nlp.passage_task import PassageTask, holds_passages
+from benchmarks.nlp.passage_task import PassageTask, class_files
 from benchmarks.options import parse
 from horovod_dpsgd.training import Recipe, Task
 from horovod_dpsgd.training.cli import TaskFactory
 
 
 def classification(recipe: Recipe, may_fetch: bool = True) -> Task:
-    """Return the task that classifies passages of running text or labelled texts, whichever the data are."""
-    options = parse(DataOptions, "data_options", recipe.data_options)
-    passages = recipe.data_dir and holds_passages(recipe.data_dir, options)
-    return (PassageTask if passages else LabelledTask)(recipe, may_fetch)
+    """Return the task that classifies passages of running text or labelled texts, by `DataOptions.class_files`."""
+    kind = parse(DataOptions, "data_options", recipe.data_options).class_files
+    if recipe.data_dir:
+        folder, train, _ = class_files(recipe.data_dir)
+        by_name = kind == "auto" and "passages" in (folder.name, folder.resolve().name)
+        if train and (by_name or kind == "passages"):
+            return PassageTask(recipe, may_fetch)
+    return LabelledTask(recipe, may_fetch)
 
 
 TASKS: dict[str, TaskFactory] = {**dict.fromkeys(CORPORA, LanguageTask), "passages": classification}
