@@ -63,7 +63,7 @@ def load(
     return train, heldout, classes
 
 
-def _unread(data: Path, folder: Path, train: Text, heldout: Sequence[Path], columns: Sequence[str]) -> list[str]:
+def _unread(data: Path, folder: Path, train: Text, heldout: Sequence[Path], columns: Sequence[str]) -> list[Path]:
     """Return the tables beside and above the training files that are not read.
 
     Raises DataError if one of them could just as well be the training data: it lies in a folder above, or it has the
@@ -81,7 +81,7 @@ def _unread(data: Path, folder: Path, train: Text, heldout: Sequence[Path], colu
             if one != other:
                 choice = f"pass {path} or {home if is_above else first} as --data-dir, or move one of them away"
                 raise DataError(f"both {path} and {first} could be the training data: {choice}")
-    return [str(path) for path in unread]
+    return list(unread)
 
 
 def _has(table: Text, columns: Sequence[str]) -> bool:
@@ -109,7 +109,7 @@ def _samples(
     if not samples:
         raise DataError(f"{part.paths[0]} has no texts with labels; {EXPECTED}")
     files = [f"{path} ({size:,} {'files' if path.is_dir() else 'rows'})" for path, size in sizes.items()]
-    for line in (f"{name}: read {layouts.abridged(files, layouts.LISTED)}", *part.remarks):
+    for line in (f"{name}: read {layouts.listed(files)}", *part.remarks):
         say(line)
     if skipped:
         say(f"warning: skipped {len(skipped):,} samples without a text or a label; the first is {skipped[0]}")

@@ -79,7 +79,7 @@ def _home(data_dir: Path, names: Sequence[str], about: re.Pattern[str]) -> tuple
                 return named, part
         texts = [(folder, part) for folder in level if (part := find(folder, "train", about))]
         if len(texts) > 1:
-            inside = abridged([str(folder.relative_to(data_dir)) for folder, _ in texts])
+            inside = abridged([folder.relative_to(data_dir) for folder, _ in texts])
             raise DataError(f"--data-dir {data_dir} holds several texts: give the folder of one of them ({inside})")
         if texts:
             return texts[0]
@@ -122,7 +122,7 @@ def find(folder: Path, part: str, about: re.Pattern[str] = ABOUT) -> Text | None
                 return text
     for base, name in places:
         for end, paths in _by_suffix(files[base]).items():
-            if text := _checked(_named(paths, name, end), KINDS[end], about):
+            if text := _checked(_named(base, paths, name, end), KINDS[end], about):
                 return text
     return None
 
@@ -165,7 +165,7 @@ def _by_suffix(files: Iterable[Path]) -> dict[str, list[Path]]:
     return by_suffix
 
 
-def _named(files: Iterable[Path], name: str, end: str) -> list[Path]:
+def _named(folder: Path, files: Iterable[Path], name: str, end: str) -> list[Path]:
     """Return the files with the part in the middle of their names: ptb.train.txt, c4-train.00000-of-01024.json.gz."""
     form = re.compile(rf"(|.*[^a-z\d]){name}{NUMBERED}{re.escape(end)}", re.IGNORECASE)
     texts: dict[str, list[Path]] = defaultdict(list)
@@ -174,7 +174,6 @@ def _named(files: Iterable[Path], name: str, end: str) -> list[Path]:
             texts[match[1]].append(path)
     if len(texts) > 1:
         firsts = abridged([paths[0].name for paths in texts.values()])
-        (folder,) = {path.parent for paths in texts.values() for path in paths}
         raise DataError(f"{folder} holds several texts ({firsts}): move one of them to a folder of its own")
     return next(iter(texts.values()), [])
 
@@ -289,12 +288,12 @@ def _saved(folder: Path) -> list[str]:
         raise DataError(f"{path} is damaged, the list of the Arrow files beside it") from error
 
 
-def listed(paths: Sequence[Path]) -> str:
+def listed(files: Sequence[object]) -> str:
     """Return the files that a run has read, for a message."""
-    return abridged([str(path) for path in paths], LISTED)
+    return abridged(files, LISTED)
 
 
-def abridged(names: Sequence[str], shown: int = SHOWN) -> str:
+def abridged(names: Sequence[object], shown: int = SHOWN) -> str:
     """Return the first few names, for a message."""
     others = f" and {len(names) - shown:,} others" if len(names) > shown else ""
-    return ", ".join(names[:shown]) + others
+    return ", ".join(map(str, names[:shown])) + others

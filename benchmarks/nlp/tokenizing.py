@@ -56,8 +56,7 @@ class Encoder:
     def encode_parts(self, parts: Sequence[Part]) -> np.ndarray:
         """Return the concatenated tokens of lines of which long ones are cut. The cuts do not change the tokens."""
         texts = [part.text if part.begins or not self._adds_space else part.text.removeprefix(" ") for part in parts]
-        if self._unknown != UNKNOWN:
-            texts = [text.replace(UNKNOWN, self._unknown) for text in texts]
+        texts = [text.replace(UNKNOWN, self._unknown) for text in texts]
         numbers: list[int] = []
         encodings = self.tokenizer.encode_batch_fast(texts, add_special_tokens=False)
         for part, encoding in zip(parts, encodings, strict=True):
@@ -70,8 +69,7 @@ class Encoder:
         return list(self.tokenizer.encode(text, add_special_tokens=False).ids)
 
     def _line_end(self) -> list[int]:
-        newline = self.tokenizer.token_to_id(NEWLINE)
-        if newline is not None:
+        if (newline := self.tokenizer.token_to_id(NEWLINE)) is not None:
             return [newline]
         line = self._ids("a")  # with the space that some tokenizers add: it is not part of the line end
         ids, of_unknown = (self._ids(text)[len(line) :] for text in ("a\n", f"a{UNKNOWN_LETTER}"))

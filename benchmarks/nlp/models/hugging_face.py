@@ -5,7 +5,6 @@ transformers is imported only for these models, because it takes seconds in ever
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from copy import deepcopy
 from pathlib import Path
@@ -115,7 +114,7 @@ def classifier(name: str, classes: int, may_fetch: bool) -> Any:
     """
     library = _transformers()
     verbosity = library.logging.get_verbosity()
-    library.logging.set_verbosity(verbosity if may_fetch else logging.ERROR)
+    library.logging.set_verbosity(verbosity if may_fetch else library.logging.ERROR)
     try:
         options = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": torch.float32}
         return _pretrained("AutoModelForSequenceClassification", name, may_fetch, **options)
