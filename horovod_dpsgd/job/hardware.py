@@ -1,18 +1,13 @@
 """A learner's share of its node: CPU cores and a GPU."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import torch
 
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import cgroups
-
-if TYPE_CHECKING:
-    from horovod_dpsgd.job.learners import Learners
 
 log = logging.getLogger(__name__)
 

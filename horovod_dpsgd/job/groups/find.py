@@ -15,7 +15,7 @@ import re
 from collections.abc import Mapping
 
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.job.groups import mpi
+from horovod_dpsgd.job.groups import mpi, torch_distributed
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.groups.group import Group
 from horovod_dpsgd.system import processes
@@ -29,8 +29,6 @@ def find() -> Group:
     if TORCHRUN not in os.environ and processes.is_launched() and (group := _launched_by_mpi()):
         return group
     if _has_rendezvous():
-        from horovod_dpsgd.job.groups import torch_distributed
-
         return torch_distributed.everyone()
     if reason := processes.why_alone():
         raise MachineError(reason)
