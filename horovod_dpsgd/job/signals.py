@@ -225,24 +225,19 @@ class Rounds:
         if step < self._begun_at + max(ROUND_STEPS, self._pace.steps):
             self._arrived()  # MPI advances a reduction only when asked about it
             return Asked.NOTHING
-        request, slowest = self._finish()
+        self.close()
+        request, slowest = self._all.tolist()
         self._pace.adapt(slowest)
         return Asked(request)
 
     def close(self) -> None:
         """End the current round. Collective."""
         if self._arrived is not None:
-            self._finish()
+            self._learners.wait_until(self._arrived, "the all-reduce of checkpoint requests")
+            self._arrived = None
 
     def _begin(self, step: int) -> None:
         microseconds = self._pace.microseconds(step - self._begun_at)
         self._begun_at = step
         self._all = torch.tensor([self._requests.take(), microseconds], device="cpu")
         self._arrived = self._learners.group.all_reduce(self._all, largest=True)
-
-    def _finish(self) -> list[int]:
-        assert self._arrived is not None
-        self._learners.wait_until(self._arrived, "the all-reduce of checkpoint requests")
-        self._arrived = None
-        numbers: list[int] = self._all.tolist()
-        return numbers
