@@ -143,7 +143,6 @@ def _say(line: str) -> None:
 
 
 def _environment(args: argparse.Namespace, index: int, done: Path, rank: int = 0) -> dict[str, str]:
-    cpus = min([len(os.sched_getaffinity(0)), *cgroups.cpu_quotas().values()])
     size = args.ranks_per_learner
     variables = {
         "DPSGD_MEET": ",".join(map(str, args.meet)),
@@ -170,7 +169,7 @@ def _environment(args: argparse.Namespace, index: int, done: Path, rank: int = 0
         "GROUP_WORLD_SIZE": 1,
         "ROLE_NAME": "default",
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
-        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or max(1, int(cpus / (args.learners * size))),
+        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or max(1, int(cgroups.cpus() / (args.learners * size))),
     }
     return os.environ | {name: str(value) for name, value in variables.items()}
 

@@ -57,6 +57,6 @@ class Placement:
 
         MPI may use another algorithm. between_nodes: return 0 if the next learner is on the same node.
         """
-        if between_nodes and not self.on_other_nodes([(self.rank + 1) % self.size]):
+        if between_nodes and self.shares_memory_with((self.rank + 1) % self.size):
             return 0
         return 2 * (self.size - 1) * nbytes // self.size
