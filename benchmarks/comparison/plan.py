@@ -59,11 +59,11 @@ GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
 TUNING_SEED = 100
 # As `python -m benchmarks.comparison tune` prints them
 TUNED: dict[str, dict[str, float]] = {
-    "dpsgd": {"lr": 0.003},
+    "dpsgd": {"lr": 0.006},
     "ddp": {"lr": 0.003},
     "powersgd": {"lr": 0.003, "rank": 4},
-    "torchft": {"lr": 0.003},
-    "diloco": {"lr": 0.003, "outer_momentum": 0.5, "outer_lr": 1.0, "fragment_every": 10},
+    "torchft": {"lr": 0.006},
+    "diloco": {"lr": 0.003, "outer_momentum": 0.2, "outer_lr": 1.4, "fragment_every": 10},
 }
 ELASTIC, OF_TORCHFT = ("dpsgd", "elastic"), ("torchft", "diloco")
 PEERS = ("ddp", "powersgd", *OF_TORCHFT)
