@@ -319,17 +319,16 @@ def test_groups_of_all_learners_are_left_out_in_turn():
     def by_hand(groups):
         g = [gradient(at_mean, group) for group in groups]
         h = [hessian_at(at_mean, group) for group in groups]
-        return [
-            float(LR * g_a @ sum(g) / len(g)) / squared_norm(g),
-            LR**2 / N**2 * sum(squared_norm([each @ d for each in h]) for d in deviations),
-        ]
+        return {
+            "effective_lr": float(LR * g_a @ sum(g) / len(g)) / squared_norm(g),
+            "noise_2_hessian": LR**2 / N**2 * sum(squared_norm([each @ d for each in h]) for d in deviations),
+        }
 
     groups = [batch for shard in shards for batch in shard]
     without = [by_hand(groups[:i] + groups[i + 1 :]) for i in range(len(groups))]
-    rate, eq_5 = intervals.jackknife(by_hand(groups), without)
-    for name, expected in (("effective_lr", rate), ("noise_2_hessian", eq_5)):
-        found = [measured[name], measured[f"{name}_low"], measured[f"{name}_high"]]
-        assert found == pytest.approx(list(expected), rel=1e-8)
+    expected = by_hand(groups)
+    expected |= intervals.jackknife(expected, without)
+    assert {name: measured[name] for name in expected} == pytest.approx(expected, rel=1e-8)
 
 
 # Gradient diversity

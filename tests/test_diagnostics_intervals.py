@@ -31,8 +31,8 @@ def test_intervals_hold_the_truth_as_often_as_they_say():
             [*noise(g_a, each.vector, LR, each.square), each.square]
             for each in (mean.gather(), *mean.without_each_group())
         )
-        estimates = intervals.jackknife(whole, without)
-        held += torch.tensor([low <= true <= high for true, (_, low, high) in zip(truth, estimates, strict=True)])
+        found = intervals.jackknife(dict(enumerate(whole)), [dict(enumerate(rest)) for rest in without])
+        held += torch.tensor([found[f"{at}_low"] <= true <= found[f"{at}_high"] for at, true in enumerate(truth)])
         values.append(whole)
     assert held.min() / 400 >= 0.91
     assert [statistics.median(column) for column in zip(*values, strict=True)] == pytest.approx(truth, rel=0.05)
@@ -47,11 +47,11 @@ class OneLearner:
 
 def test_of_a_mean_the_jackknife_is_the_usual_interval():
     values = [3.0, 5.0, 4.0, 8.0]
-    without = [[(sum(values) - value) / 3] for value in values]
-    [(middle, low, high)] = intervals.jackknife([5.0], without)
+    without = [{"mean": (sum(values) - value) / 3} for value in values]
     average, error = mean_and_error(values)
-    assert middle == pytest.approx(average)
-    assert (high - low) / 2 == pytest.approx(intervals.student_t(3) * error)
+    half_width = intervals.student_t(3) * error
+    expected = {"mean_low": average - half_width, "mean_high": average + half_width}
+    assert intervals.jackknife({"mean": 5.0}, without) == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(
@@ -61,6 +61,7 @@ def test_student_s_quantiles_match_the_table(freedom, quantile):
     assert intervals.student_t(freedom) == pytest.approx(quantile, rel=0.02 if freedom == 3 else 1e-3)
 
 
-def test_without_groups_there_is_a_value_and_no_interval():
-    [(value, low, high)] = intervals.jackknife([2.0], [])
-    assert value == 2 and math.isnan(low) and math.isnan(high)
+@pytest.mark.parametrize("without", [[], [1.0], [1.0, math.inf]])
+def test_without_two_finite_groups_there_is_no_interval(without):
+    found = intervals.jackknife({"x": 2.0}, [{"x": value} for value in without])
+    assert math.isnan(found["x_low"]) and math.isnan(found["x_high"])

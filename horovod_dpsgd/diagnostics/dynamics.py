@@ -22,6 +22,7 @@ approximate it.
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from functools import reduce
 from itertools import chain, islice
 
 from torch import Tensor
@@ -33,6 +34,7 @@ from horovod_dpsgd.job.learners import Learners
 
 Batch = tuple[Tensor, ...]
 Loss = Callable[[Batch], Tensor]
+Numbers = dict[str, float]
 
 
 def measure(
@@ -43,7 +45,7 @@ def measure(
     lr: float,
     sampled: bool = False,
     hessian: bool = False,
-) -> dict[str, float]:
+) -> Numbers:
     """Measure all quantities above at this step, between begin_step and end_step. Collective.
 
     loss: returns the model's mean loss on a batch.
@@ -71,7 +73,7 @@ def measure(
         g_at_mean = learners.mean(_mean(algorithm, parts, own_gradient))
         loss_mean, gradient_mean = _loss_and_gradient(algorithm, loss, train_shard, sampled)
 
-        def quantities(g: Mean) -> dict[str, float]:
+        def quantities(g: Mean) -> Numbers:
             alpha_e, delta = noise(g_a, g.vector, lr, g.square)
             return {
                 "effective_lr": alpha_e,
@@ -126,26 +128,19 @@ def diversity(mean_square: float, g_a: Tensor, size: int) -> float:
 def _mean(algorithm: Algorithm, parts: Sequence[Batch], vector_of: Callable[[Batch], Tensor]) -> Tensor:
     """Return the mean over the parts of this step's batch, with the random numbers that the step will draw."""
     with same_draws(algorithm.parameters):
-        total = vector_of(parts[0])
-        for part in parts[1:]:
-            total += vector_of(part)
-    return total / len(parts)
+        return reduce(Tensor.add_, map(vector_of, parts)) / len(parts)
 
 
-def _estimated(mean: SampleMean, quantities: Callable[[Mean], dict[str, float]]) -> dict[str, float]:
+def _estimated(mean: SampleMean, quantities: Callable[[Mean], Numbers]) -> Numbers:
     """Return the quantities that depend on a mean, with confidence intervals if it is the mean of a sample."""
     numbers = quantities(mean.gather())
-    groups = [list(quantities(rest).values()) for rest in mean.without_each_group()]
+    groups = [quantities(rest) for rest in mean.without_each_group()]
     return _with_intervals(numbers, groups, mean.learners) if mean.sampled else numbers
 
 
-def _with_intervals(numbers: dict[str, float], groups: list[list[float]], learners: Learners) -> dict[str, float]:
+def _with_intervals(numbers: Numbers, groups: list[Numbers], learners: Learners) -> Numbers:
     """Add NAME_low and NAME_high. groups: the same numbers without each of this learner's groups. Collective."""
-    estimates = jackknife(list(numbers.values()), list(chain.from_iterable(learners.gather(groups))))
-    intervals: dict[str, float] = {}
-    for name, estimate in zip(numbers, estimates, strict=True):
-        intervals |= {f"{name}_low": estimate.low, f"{name}_high": estimate.high}
-    return numbers | intervals
+    return numbers | jackknife(numbers, list(chain.from_iterable(learners.gather(groups))))
 
 
 def _loss_and_gradient(
@@ -166,7 +161,7 @@ def _loss_and_gradient(
 
 def _equation_5(
     algorithm: Algorithm, loss: Loss, train_shard: Iterable[Batch], own_deviation: Tensor, lr: float, sampled: bool
-) -> dict[str, float]:
+) -> Numbers:
     """Return the right side of eq. 5. The model must be at w_a. own_deviation: w_j - w_a of this learner j."""
     learners, parameters = algorithm.learners, algorithm.parameters
     first, *more = islice(train_shard, 2)
@@ -183,9 +178,8 @@ def _equation_5(
                 product.add(hessian(deviation).double(), len(batch[0]))
         squares.append([product.gather().square, *(rest.square for rest in product.without_each_group())])
     factor = lr**2 / learners.size**2
-    eq_5, *without_each_group = (factor * sum(of_learners) for of_learners in zip(*squares, strict=True))
-    numbers = {"noise_2_hessian": eq_5}
-    return _with_intervals(numbers, [[value] for value in without_each_group], learners) if sampled else numbers
+    numbers, *groups = ({"noise_2_hessian": factor * sum(of_learners)} for of_learners in zip(*squares, strict=True))
+    return _with_intervals(numbers, groups, learners) if sampled else numbers
 
 
 def _hessian(algorithm: Algorithm, loss: Loss, batch: Batch) -> Product:

@@ -10,7 +10,7 @@ This needs no second pass over the data.
 
 import math
 import statistics
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -21,14 +21,6 @@ from horovod_dpsgd.job.learners import Learners
 
 GROUPS = 10  # the least number of groups of samples, over all learners
 CONFIDENCE = 0.95
-
-
-class Estimate(NamedTuple):
-    """A number with its 95 % confidence interval."""
-
-    value: float
-    low: float
-    high: float
 
 
 class Mean(NamedTuple):
@@ -88,21 +80,21 @@ def groups_per_learner(learners: int) -> int:
     return -(-GROUPS // learners)
 
 
-def jackknife(whole: Sequence[float], without: Sequence[Sequence[float]]) -> list[Estimate]:
-    """Return the confidence intervals of several quantities.
+def jackknife(whole: Mapping[str, float], without: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """Return the 95 % confidence interval of each quantity, as NAME_low and NAME_high.
 
     whole: their values on all samples; without: their values without each of the groups, whose sizes should be similar.
     With less than two groups the intervals are NaN.
     """
-    groups = len(without)
-    half_widths = np.full(len(whole), math.nan)
-    if groups > 1:
-        with np.errstate(invalid="ignore"):  # values are infinite if the model has diverged
-            half_widths = student_t(groups - 1) * (groups - 1) / math.sqrt(groups) * np.std(without, axis=0, ddof=1)
-    return [
-        Estimate(value, float(value - half), float(value + half))
-        for value, half in zip(whole, half_widths, strict=True)
-    ]
+    freedom = len(without) - 1
+    intervals: dict[str, float] = {}
+    for name, value in whole.items():
+        half_width = math.nan
+        if freedom > 0:
+            with np.errstate(invalid="ignore"):  # values are infinite if the model has diverged
+                half_width = student_t(freedom) * math.sqrt(freedom * np.var([rest[name] for rest in without]))
+        intervals |= {f"{name}_low": value - half_width, f"{name}_high": value + half_width}
+    return intervals
 
 
 def student_t(freedom: int) -> float:
