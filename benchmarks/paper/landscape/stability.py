@@ -1,12 +1,11 @@
 """The edge of stability: the largest learning rate at which SGD and DPSGD descend a quadratic loss."""
 
+import math
 from collections.abc import Iterator
 
 import numpy as np
 
 from horovod_dpsgd.topology import Topology
-
-PRECISION = 1e-6  # of a rate, relative
 
 
 def largest_stable_rate(curvature: float, momentum: float = 0.0, topology: Topology | None = None) -> float:
@@ -41,20 +40,11 @@ def _differences(topology: Topology) -> Iterator[tuple[float, float]]:
 
 
 def _limit(b: float, first: float, second: float) -> float:
-    """Return the largest stable rate at curvature 1, for E[T] = `first` and E[T^2] = `second`, by bisection."""
-    low, high = 0.0, 2 * (1 + b)
-    while high - low > PRECISION * high:
-        middle = (low + high) / 2
-        if _growth(middle, b, first, second) <= 1:
-            low = middle
-        else:
-            high = middle
-    return high
+    """Return the largest stable rate a at curvature 1, for E[T] = `first` and E[T^2] = `second`.
 
-
-def _growth(a: float, b: float, first: float, second: float) -> float:
-    """Return the factor by which a step multiplies E[w^2], in the long run."""
-    v2 = np.array([1.0, 2 * b, b * b])  # (b v + w)^2 in terms of w^2, w v and v^2
-    wv = first * np.array([1.0, b, 0.0])  # T w (b v + w)
-    squares = np.array([[second, 0.0, 0.0] - 2 * a * wv + a * a * v2, wv - a * v2, v2])
-    return float(np.abs(np.linalg.eigvals(squares)).max())
+    A step maps E[w^2], E[w v] and E[v^2] linearly. At the limit this map has a fixed point other than 0, which is where
+    a^2 - 2 p a - q = 0.
+    """
+    p = (first * (1 - b**2) + b * (1 - second)) / (1 - first * b)
+    q = (1 - second) * (1 - b**2)
+    return p + math.sqrt(p**2 + q)
