@@ -28,8 +28,7 @@ def main() -> None:
     arguments = p.parse_args()
     with exit_on_user_error(p.prog):
         loaded = _load(arguments.folders)
-    print(table.comparison(loaded, {"step ms": table.step_milliseconds}))
-    sys.stdout.flush()
+    print(table.comparison(loaded, {"step ms": table.step_milliseconds}), flush=True)
     try:
         _draw(loaded, arguments.figure, arguments.html)
     except OSError as error:

@@ -138,11 +138,11 @@ def render(runs: Sequence[Run]) -> str:
         lstrip_blocks=True,
     )
     environment.filters |= {"written": written, "number": _number}
-    logged = {curve.metric: curve for curve in (*LEARNING, *DYNAMICS) if _is_logged(compared, curve)}
+    logged = [curve for curve in (*LEARNING, *DYNAMICS) if _is_logged(compared, curve)]
     with bar("drawing", len(logged), "figure") as progress:  # of hundreds of runs each takes many seconds
-        figures_of = {}
-        for metric, curve in logged.items():
-            figures_of[metric] = _drawn(compared, curve)
+        drawn = {}
+        for curve in logged:
+            drawn[curve] = _drawn(compared, curve)
             progress.update()
     return environment.get_template("page.html").render(
         compared=compared,
@@ -152,9 +152,9 @@ def render(runs: Sequence[Run]) -> str:
         outcome=_outcome(compared),
         head=_head(compared),
         columns=COLUMNS,
-        learning=[figures_of[curve.metric] for curve in LEARNING if curve.metric in logged],
-        missing=[curve.title.lower() for curve in LEARNING if curve.metric not in logged],
-        dynamics=[figures_of[curve.metric] for curve in DYNAMICS if curve.metric in logged],
+        learning=[drawn[curve] for curve in LEARNING if curve in drawn],
+        missing=[curve.title.lower() for curve in LEARNING if curve not in drawn],
+        dynamics=[drawn[curve] for curve in DYNAMICS if curve in drawn],
         learners=_learners(compared),
         staleness=_staleness(compared),
         environment=_environment(compared),

@@ -48,8 +48,7 @@ class Run:
     @property
     def error_percent_by_learner(self) -> np.ndarray:
         """Held-out error of each learner's own weights, percent; empty if it was not measured."""
-        errors = (self.result.get("heldout_by_learner") or {}).get("error_percent") or []
-        return np.array([_number(error) for error in errors])
+        return np.array((self.result.get("heldout_by_learner") or {}).get("error_percent") or [], dtype=float)
 
     @property
     def step_seconds(self) -> float:

@@ -1,28 +1,35 @@
 """Runs as a Markdown table, with median and range over the seeds."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Literal
 
 import numpy as np
 
-from horovod_dpsgd.report.compared import Comparison, Setting
+from horovod_dpsgd.report.compared import Comparison
 from horovod_dpsgd.report.runs import Run
 
 SHOWN = ("learners", "batch_size", "lr")  # keys that have columns of their own, and so are not part of names
-HEADER = ("algorithm", "learners", "batch", "lr", "runs", "diverged", "held-out error %", "held-out loss")
+Columns = Mapping[str, Callable[[Sequence[Run]], str]]  # by heading, a function that makes the cell of a row's runs
+COLUMNS: Columns = {
+    "learners": lambda group: str(group[0].result["learners"]),
+    "batch": lambda group: str(group[0].result["global_batch"]),
+    "lr": lambda group: f"{group[0].result['lr']:g}",
+    "runs": lambda group: str(len(group)),
+    "diverged": lambda group: str(sum(run.result["diverged"] for run in group)),
+    "held-out error %": lambda group: median_and_range([run.error_percent for run in group]),
+    "held-out loss": lambda group: median_and_range([run.heldout_loss for run in group], 4),
+}
 
 
-def comparison(runs: Iterable[Run], extra: Mapping[str, Callable[[Sequence[Run]], str]] | None = None) -> str:
-    """Return a table with one row for all runs that differ only in the seed.
-
-    extra: more columns, as heading and a function that makes the cell of a row's runs.
-    """
-    extra, compared = extra or {}, Comparison(list(runs))
-    rows = [
-        [_name(compared, setting), *_cells(setting.runs), *(cell(setting.runs) for cell in extra.values())]
-        for setting in compared.settings
-    ]
-    return markdown([*HEADER, *extra], rows)
+def comparison(runs: Iterable[Run], extra: Columns | None = None) -> str:
+    """Return a table with one row for all runs that differ only in the seed. extra: more columns."""
+    columns, compared = {**COLUMNS, **(extra or {})}, Comparison(list(runs))
+    rows = []
+    for setting in compared.settings:
+        name = replace(setting, condition=compared.condition(setting.runs[0], known=SHOWN)).name
+        rows.append([name, *(cell(setting.runs) for cell in columns.values())])
+    return markdown(["algorithm", *columns], rows)
 
 
 def step_milliseconds(group: Sequence[Run]) -> str:
@@ -33,11 +40,9 @@ def step_milliseconds(group: Sequence[Run]) -> str:
 
 def markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Return a Markdown table whose columns are aligned in plain text too."""
-    widths = [max(len(row[column]) for row in [header, *rows]) for column in range(len(header))]
+    widths = [max(map(len, column)) for column in zip(header, *rows, strict=True)]
     lines = [header, ["-" * width for width in widths], *rows]
-    return "\n".join(
-        "| " + " | ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)) + " |" for line in lines
-    )
+    return "\n".join("| " + " | ".join(map(str.ljust, line, widths)) + " |" for line in lines)
 
 
 def median_and_range(values: Sequence[float], digits: int = 2, kind: Literal["f", "g"] = "f") -> str:
@@ -63,21 +68,3 @@ def median_low_high(values: Sequence[float]) -> tuple[float, float, float] | Non
         return None
     lost = [np.inf] * (len(values) - len(finite))
     return float(np.median([*finite, *lost])), min(finite), max(finite)
-
-
-def _name(compared: Comparison, setting: Setting) -> str:
-    """Return the name of a row, as "warmup 25: SSGD"."""
-    return ": ".join(filter(None, (compared.condition(setting.runs[0], known=SHOWN), setting.method)))
-
-
-def _cells(group: Sequence[Run]) -> list[str]:
-    first = group[0].result
-    return [
-        str(first["learners"]),
-        str(first["global_batch"]),
-        f"{first['lr']:g}",
-        str(len(group)),
-        str(sum(run.result["diverged"] for run in group)),
-        median_and_range([run.error_percent for run in group]),
-        median_and_range([run.heldout_loss for run in group], 4),
-    ]
