@@ -149,10 +149,9 @@ def legend_below(axes: Axes) -> None:
 
 def surface(points: Sequence[Point], name: str) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return the axes x [m] and y [k] of a grid, and a quantity on it [k, m], masked where missing or not finite."""
-    x, y = (np.unique([p[axis] for p in points]) for axis in ("x", "y"))
+    (x, columns), (y, rows) = (np.unique([p[axis] for p in points], return_inverse=True) for axis in ("x", "y"))
     values = np.full((len(y), len(x)), np.nan)
-    for p in points:
-        values[np.searchsorted(y, p["y"]), np.searchsorted(x, p["x"])] = p[name]
+    values[rows, columns] = [p[name] for p in points]
     return x, y, np.ma.masked_invalid(values)
 
 

@@ -50,9 +50,7 @@ def extreme_eigenvalues(
     products. Equal eigenvalues appear once. If there are fewer than `top` different ones, all are returned. Raises
     FloatingPointError if the loss is not finite.
     """
-    products = 0
-    for ritz in lanczos(apply, start, steps):
-        products += 1
+    for products, ritz in enumerate(lanczos(apply, start, steps), 1):
         errors = np.concatenate([ritz.errors[:1], ritz.errors[-top:]])
         if products > top and errors.max() <= tolerance * ritz.scale:
             break

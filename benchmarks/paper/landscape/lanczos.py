@@ -54,14 +54,10 @@ def lanczos(product: Product, start: Tensor, steps: int) -> Iterator[Ritz]:
         remainder = float(w.norm())
         if not np.isfinite(remainder):
             raise FloatingPointError("a product with the matrix is not finite")
-        ritz = _ritz(diagonal, off_diagonal, remainder)
+        values, vectors = np.linalg.eigh(np.diag(diagonal) + np.diag(off_diagonal, -1))  # it reads the lower triangle
+        ritz = Ritz(values, remainder * np.abs(vectors[-1]), vectors[0] ** 2)
         yield ritz
         if remainder <= INVARIANT * max(ritz.scale, torch.finfo(v.dtype).tiny):
             return
         off_diagonal.append(remainder)
         v = w / remainder
-
-
-def _ritz(diagonal: list[float], off_diagonal: list[float], remainder: float) -> Ritz:
-    values, vectors = np.linalg.eigh(np.diag(diagonal) + np.diag(off_diagonal, 1) + np.diag(off_diagonal, -1))
-    return Ritz(values, remainder * np.abs(vectors[-1]), vectors[0] ** 2)

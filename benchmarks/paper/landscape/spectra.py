@@ -89,12 +89,11 @@ class Density(OfEachRun):
 
     def measure(self, point: Point) -> Point:
         w = self.at(point)
-        start = self.objective.gaussian(generator("density probe", self.options.seed, point["probe"]))
+        numbers = generator("density probe", self.options.seed, point["probe"])
+        start = self.objective.gaussian(numbers).to(self.objective.parameters.dtype)
         try:
             with self.objective.hessian(w) as apply:
-                ritz = hessian.density_probe(
-                    apply, start.to(self.objective.parameters.dtype), self.options.lanczos_steps
-                )
+                ritz = hessian.density_probe(apply, start, self.options.lanczos_steps)
         except FloatingPointError:
             return {"values": [], "weights": []}
         return {"values": ritz.values.tolist(), "weights": ritz.weights.tolist()}
