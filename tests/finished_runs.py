@@ -1,6 +1,7 @@
 """Folders of runs with known numbers, for tests."""
 
 import json
+import math
 
 from benchmarks.paper import launch
 from horovod_dpsgd.report import runs
@@ -14,7 +15,7 @@ def write_run(folder, algo="dpsgd", seed=0, error=2.5, noise_std=0.0, steps=50, 
         "optimizer": "sgd", "learners": 5, "global_batch": 2000, "lr": lr, "seed": seed, "data": "MNIST",
         "heldout": {"loss": None if error is None else 0.1, "error_percent": error}, "step_seconds_median": 0.004,
         "config": {"noise_std": noise_std, "max_steps": steps, "lr": lr, "seed": seed, **config},
-        "diverged": error is None,
+        "diverged": error is None, "chance_loss": math.log(10),
     }  # fmt: skip
     (folder / "result.json").write_text(json.dumps(result))
     dynamics = {"effective_lr": 0.5, "weight_variance": 0.1, "noise": 0.3, "noise_ssgd": 0.1, "noise_2": 0.2}

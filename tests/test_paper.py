@@ -365,8 +365,9 @@ def test_the_best_noise_is_that_of_the_highest_median(tmp_path):
     cells = EXPERIMENTS["noise-injection"].cpu
     noisy = [cell for cell in cells if cell.method.style == "ssgd-star"]
     by_cell = {cell: [write_run(tmp_path, cell, 0, 80.0 - 5 * (cell is noisy[2]))] for cell in cells}
-    assert tables.ACCURACY.best({cell: runs for cell, runs in by_cell.items() if cell in noisy}) == noisy[2]
-    assert tables.LOSS.best({}) is None
+    shown = [run for cell, (run,) in by_cell.items() if cell is noisy[2] or cell not in noisy]
+    assert len(shown) == 3 and tables.ACCURACY.with_best_noise(list(by_cell.values())) == shown
+    assert tables.LOSS.with_best_noise([]) == []
 
 
 @pytest.fixture

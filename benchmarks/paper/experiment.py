@@ -16,6 +16,11 @@ from horovod_dpsgd.report.runs import Run
 
 Scale = Literal["cpu", "paper"]
 Line = Mapping[str, object]  # a line of a CSV: values by column
+RESULTS = (  # the columns of a CSV that all experiments have
+    "algo", "topology", "optimizer", "learners", "global_batch", "lr", "seed", "heldout_loss", "heldout_error_percent",
+    "diverged", "diverged_at_step", "steps", "epochs", "consensus_distance", "step_seconds_median",
+    "exposed_communication_seconds_median", "samples_per_second", "bytes_sent_per_step", "git",
+)  # fmt: skip
 
 
 class Outcomes:
@@ -107,11 +112,5 @@ class Experiment:
 
 def _results(run: Run) -> dict[str, object]:
     """Return a run's results as a line of a CSV; None for what does not apply or is not finite."""
-    keys = ("algo", "topology", "optimizer", "learners", "global_batch", "lr", "seed")
-    heldout = {f"heldout_{key}": run.result["heldout"].get(key) for key in ("loss", "error_percent")}
-    outcome = (
-        "diverged", "diverged_at_step", "steps", "epochs", "consensus_distance", "step_seconds_median",
-        "exposed_communication_seconds_median", "samples_per_second", "bytes_sent_per_step", "git",
-    )  # fmt: skip
-    of_result = run.result.get
-    return {key: of_result(key) for key in keys} | heldout | {key: of_result(key) for key in outcome}
+    result = run.result | {f"heldout_{key}": value for key, value in run.result["heldout"].items()}
+    return {key: result.get(key) for key in RESULTS}

@@ -10,6 +10,7 @@ Runs need their checkpoints until they are measured. Reports need only the point
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from operator import itemgetter
 
 import numpy as np
 
@@ -24,7 +25,7 @@ from benchmarks.paper.measurement import of_landscape
 from benchmarks.paper.points import Point
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import table
-from horovod_dpsgd.report.runs import Run, by_settings
+from horovod_dpsgd.report.runs import Run, by_settings, grouped
 
 LEARNERS = {"cpu": 2, "paper": 16}  # that divide the points
 OPTIONS = {  # of `landscape.py`, for each kind of picture
@@ -167,10 +168,7 @@ def _smoothing_table(measured: MeasuredRuns) -> str:
     keys = ("sigma", "loss", "smoothness", "smoothed_smoothness", "bound")
     rows = []
     for label, group in measured.groups:
-        by_step: dict[int, list[Point]] = {}
-        for run in group:
-            for point in measured.of(run, "smoothing"):
-                by_step.setdefault(point["step"], []).append(point)
+        by_step = grouped((point for run in group for point in measured.of(run, "smoothing")), itemgetter("step"))
         for step, points in sorted(by_step.items()):
             numbers = ([point.get(key, np.nan) for point in points] for key in keys)
             rows.append([label, str(step), *(table.median_and_range(values, 3, "g") for values in numbers)])

@@ -29,7 +29,7 @@ from benchmarks.paper.cells import SSGD, Cell, Method, Net, by_rate, by_warmup, 
 from benchmarks.paper.experiment import Experiment, Line, Outcomes
 from benchmarks.paper.tables import LOSS
 from horovod_dpsgd.report import figures, table
-from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.report.runs import Run, grouped
 
 MNIST = Net("MLP, MNIST", "cv", "mnist")
 AFTER = "mix_after_update=true"
@@ -104,12 +104,11 @@ def _causes(outcomes: Outcomes) -> Iterator[str]:
 
 def _figure(outcomes: Outcomes) -> Figure:
     """Draw a panel for each network that has runs, with a line for each method: its runs, and their median."""
-    by_net = {net: {cell: runs for cell, runs in outcomes.of(net).items() if runs} for net in outcomes.nets}
-    by_net = {net: rows for net, rows in by_net.items() if rows}
+    by_net = grouped(outcomes.done, lambda cell: cell.net)
     drawing, panels = figures.panels(len(by_net))
     for axes, (net, rows) in zip(panels, by_net.items(), strict=True):
-        for at, (cell, runs) in enumerate(rows.items()):
-            losses = [LOSS.of(run) for run in runs]
+        for at, cell in enumerate(rows):
+            losses = [LOSS.of(run) for run in outcomes.done[cell]]
             color = figures.STYLES[cell.method.style]["color"]
             axes.plot(losses, [at] * len(losses), "o", color=color, markersize=4, alpha=0.6)
             axes.plot(np.median(losses), at, "|", color=color, markersize=16, markeredgewidth=2)

@@ -23,7 +23,9 @@ NOISE_GRID = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2)
 BEST_NOISE = 0.05  # of the grid, over five seeds
 PERIODS = (60, 200, 500, 700)  # steps: noise falls fast at first, and alpha_e is reduced until 700 (Section 2.2)
 DYNAMICS = {
-    **{plots.NOISE[name][0]: periods.metric(name) for name in ("noise", "noise_ssgd", "noise_2")},
+    "Delta_DP": periods.metric("noise"),
+    "Delta_S": periods.metric("noise_ssgd"),
+    "Delta(2)": periods.metric("noise_2"),
     **periods.NOISE_RATIOS,
     "alpha_e / alpha": periods.of_peak_rate("effective_lr"),
     "weight variance": periods.metric("weight_variance"),
@@ -64,8 +66,7 @@ def _variant(variant: str, method: Method) -> Cell:
 def _figure_2(outcomes: Outcomes) -> Iterator[str]:
     groups = by_settings(outcomes.loaded.runs)
     noisy = [group for group in groups if group[0].result["algo"] == "ssgd-star"]
-    best = min(noisy, key=_median_error, default=None)
-    shown = [run for group in groups if group not in noisy or group is best for run in group]
+    shown = tables.ACCURACY.with_best_noise(groups)
     columns = {
         "paper %": lambda group: PAPER[group[0].result["algo"]],
         "dead ReLU units %": dead_units.median_percent,
@@ -76,11 +77,6 @@ def _figure_2(outcomes: Outcomes) -> Iterator[str]:
         yield table.comparison(run for group in noisy for run in group)
     figure = plots.figure_2(shown, shown[0].result["lr"])
     yield outcomes.shown(figure, "training loss, effective learning rate, weight variance")
-
-
-def _median_error(group: Sequence[Run]) -> float:
-    """Return the median error. Runs without a finite loss count as 100 %."""
-    return float(np.median(np.nan_to_num([run.error_percent for run in group], nan=100.0)))
 
 
 def _figure_4(outcomes: Outcomes) -> Iterator[str]:
@@ -95,8 +91,7 @@ def _figure_4(outcomes: Outcomes) -> Iterator[str]:
 
 
 def _ends(runs: Sequence[Run]) -> Line:
-    diverged = sum(run.result["diverged"] for run in runs)
-    return {"runs": len(runs), "diverged": diverged, "held-out error %": tables.errors(runs)}
+    return {heading: table.COLUMNS[heading](runs) for heading in ("runs", "diverged", "held-out error %")}
 
 
 def _of_variant(cell: Cell, runs: Sequence[Run]) -> Line:

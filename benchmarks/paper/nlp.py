@@ -9,7 +9,7 @@ transformer, and 16 learners on any number of cores.
 from collections.abc import Iterator
 from functools import partial
 
-from benchmarks.paper import plots, tables
+from benchmarks.paper import tables
 from benchmarks.paper.cells import DPSGD, Net, by_warmup, dpsgd, settings, with_noise
 from benchmarks.paper.experiment import Experiment, Outcomes
 from benchmarks.paper.tables import LOSS
@@ -30,7 +30,7 @@ LADDER = partial(tables.ladder, LOSS, "warm-up")
 def _in_one_panel(outcomes: Outcomes) -> Iterator[str]:
     runs = [run for group in outcomes.runs.values() for run in group]
     yield tables.results_table(outcomes, LOSS)
-    yield outcomes.shown(plots.heldout_loss({outcomes.nets[0].label: runs}), "held-out loss")
+    yield outcomes.shown(LOSS.over_steps({outcomes.nets[0].label: runs}), "held-out loss")
 
 
 EXPERIMENTS = [

@@ -1,7 +1,6 @@
-"""The paper's figures of curves over steps."""
+"""The paper's figures of the effective learning rate and the noise over steps."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -9,26 +8,16 @@ from matplotlib.figure import Figure
 from benchmarks.paper.landscape.drawing import legend_below
 from horovod_dpsgd.report import figures
 from horovod_dpsgd.report.compared import Comparison, Setting
-from horovod_dpsgd.report.figures import Panel, draw, legend_above, looks_of, median_curve, plt
+from horovod_dpsgd.report.figures import draw, legend_above, looks_of, median_curve, plt
 from horovod_dpsgd.report.runs import Run
 
-
-def heldout_accuracy(of: Mapping[str, Sequence[Run]]) -> Figure:
-    """Draw held-out accuracy at w_a, with a panel for each title, as Figures 1a and 9."""
-    figure = _panel_each(of, "heldout_error_percent", "held-out accuracy %")
-    for axes in figure.axes:
-        axes.yaxis.set_major_formatter(lambda error, _position: f"{100 - error:g}")
-        axes.invert_yaxis()
-    return figure
-
-
-def heldout_loss(of: Mapping[str, Sequence[Run]]) -> Figure:
-    """Draw held-out loss at w_a, with a panel for each title, as Figures 1b, 1c, 3 and 10."""
-    return _panel_each(of, "heldout_loss", "held-out loss")
-
-
-def _panel_each(of: Mapping[str, Sequence[Run]], metric: str, axis: str) -> Figure:
-    return figures.curves([Panel(Comparison(runs).settings, metric, axis, title) for title, runs in of.items()])
+NOISE: figures.Styles = {  # by metric of `diagnostics.dynamics`
+    "noise": {"color": "#009E73", "ls": "-", "label": r"$\Delta_{DP}$"},
+    "noise_ssgd": {"color": "#D55E00", "ls": "--", "label": r"$\Delta_S$"},
+    "noise_2": {"color": "#0072B2", "ls": "-.", "label": r"$\Delta^{(2)}$"},
+    "noise_2_first_order": {"color": "#E69F00", "ls": ":", "label": r"$\Delta^{(2)}$, first order in $w_j - w_a$"},
+    "noise_2_hessian": {"color": "#CC79A7", "ls": "--", "label": r"$\alpha^2 \sum H H C$, eq. 5"},
+}
 
 
 def figure_2(runs: Sequence[Run], lr: float) -> Figure:
@@ -52,22 +41,6 @@ def figure_2(runs: Sequence[Run], lr: float) -> Figure:
 
 def _by_algorithm(settings: Iterable[Setting], *algorithms: str) -> list[Setting]:
     return [setting for setting in settings if setting.runs[0].result["algo"] in algorithms]
-
-
-# Metrics of `diagnostics.dynamics`: the name in tables, and the style in figures.
-NOISE: dict[str, tuple[str, dict[str, Any]]] = {
-    "noise": ("Delta_DP", {"color": "#009E73", "linestyle": "-", "label": r"$\Delta_{DP}$"}),
-    "noise_ssgd": ("Delta_S", {"color": "#D55E00", "linestyle": "--", "label": r"$\Delta_S$"}),
-    "noise_2": ("Delta(2)", {"color": "#0072B2", "linestyle": "-.", "label": r"$\Delta^{(2)}$"}),
-    "noise_2_first_order": (
-        "Delta(2), first order in w_j - w_a",
-        {"color": "#E69F00", "linestyle": ":", "label": r"$\Delta^{(2)}$, first order in $w_j - w_a$"},
-    ),
-    "noise_2_hessian": (
-        "right side of eq. 5",
-        {"color": "#CC79A7", "linestyle": "--", "label": r"$\alpha^2 \sum H H C$, eq. 5"},
-    ),
-}
 
 
 def noise_strength(runs: Sequence[Run]) -> Figure:
@@ -94,7 +67,7 @@ def progression(runs: Sequence[Run], lr: float) -> Figure:
 def _draw_noise(axes: Axes, runs: Sequence[Run]) -> None:
     """Draw the noise strengths that were measured, as medians over DPSGD's runs."""
     dpsgd = [run for run in runs if run.result["algo"] == "dpsgd"]
-    for metric, (_, style) in NOISE.items():
+    for metric, style in NOISE.items():
         if dpsgd and len((curve := median_curve(dpsgd, metric))[0]):
             axes.plot(*curve, **style)
     title = "noise in DPSGD" + (f", median of {len(dpsgd)}" if len(dpsgd) > 1 else "")

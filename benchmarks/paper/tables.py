@@ -9,10 +9,10 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.paper import plots
 from benchmarks.paper.cells import Cell
 from benchmarks.paper.experiment import Outcomes
 from horovod_dpsgd.report import figures, table
+from horovod_dpsgd.report.compared import Comparison
 from horovod_dpsgd.report.runs import Run
 
 
@@ -26,7 +26,7 @@ class Measure:
     more_is_better: bool
     learned: Callable[[Run], float]  # how far the run has come from guessing
     caption: str
-    over_steps: Callable[[Mapping[str, Sequence[Run]]], Figure]
+    metric: str  # as runs log it: of an accuracy, the error
 
     def cell(self, runs: Sequence[Run]) -> str:
         """Return "61.20 (60.02 - 63.11)", with the number of collapsed runs if there are any; "-" without runs."""
@@ -36,11 +36,22 @@ class Measure:
         text = table.median_and_range([self.of(run) for run in runs])
         return text + (f", {collapsed} of {len(runs)} collapsed" if collapsed else "")
 
-    def best(self, cells: dict[Cell, list[Run]]) -> Cell | None:
-        """Return the cell with the best median; None if no cell has runs."""
+    def with_best_noise(self, groups: Sequence[list[Run]]) -> list[Run]:
+        """Return the runs of all groups, but of SSGD* only those of the group with the best median."""
+        noisy = [group for group in groups if group[0].result["algo"] == "ssgd-star"]
         sign = -1 if self.more_is_better else 1
-        medians = {cell: float(np.median([self.of(run) for run in runs])) for cell, runs in cells.items() if runs}
-        return min(medians, key=lambda cell: sign * medians[cell]) if medians else None
+        best = min(noisy, key=lambda group: sign * float(np.median([self.of(run) for run in group])), default=None)
+        return [run for group in groups if group is best or group not in noisy for run in group]
+
+    def over_steps(self, of: Mapping[str, Sequence[Run]]) -> Figure:
+        """Draw the curves of runs, with a panel for each title, as Figures 1, 3, 9 and 10."""
+        panels = [figures.Panel(Comparison(runs).settings, self.metric, self.name, title) for title, runs in of.items()]
+        drawing = figures.curves(panels)
+        if self.more_is_better:
+            for axes in drawing.axes:
+                axes.yaxis.set_major_formatter(lambda error, _position: f"{100 - error:g}")
+                axes.invert_yaxis()
+        return drawing
 
 
 def _accuracy(run: Run) -> float:
@@ -64,7 +75,7 @@ ACCURACY = Measure(
     more_is_better=True,
     learned=lambda run: _accuracy(run) - _guessing(run),
     caption="accuracy",
-    over_steps=plots.heldout_accuracy,
+    metric="heldout_error_percent",
 )
 LOSS = Measure(
     "held-out loss",
@@ -73,7 +84,7 @@ LOSS = Measure(
     more_is_better=False,
     learned=lambda run: run.result["chance_loss"] - _loss(run),
     caption="held-out loss",
-    over_steps=plots.heldout_loss,
+    metric="heldout_loss",
 )
 
 
@@ -111,16 +122,15 @@ def limits_table(outcomes: Outcomes, measure: Measure, harder_upwards: bool = Tr
 
 
 def _limit(cells: dict[Cell, list[Run]], harder_upwards: bool, measure: Measure, least: float) -> str:
-    stable = None
+    stable = ""
     rungs = [cell for cell in cells if not cell.baseline]
     for cell in sorted(rungs, key=lambda cell: cell.x, reverse=not harder_upwards):
-        rung, runs = cell.rung, cells[cell]
-        if not runs:
-            return "-" if stable is None else stable
-        if any(run.result["diverged"] or measure.learned(run) < least for run in runs):
-            return f"none (not {rung})" if stable is None else f"{stable} (not {rung})"
-        stable = rung
-    return "-" if stable is None else f"{stable}, the last tried"
+        if not cells[cell]:
+            return stable or "-"
+        if any(run.result["diverged"] or measure.learned(run) < least for run in cells[cell]):
+            return f"{stable or 'none'} (not {cell.rung})"
+        stable = cell.rung
+    return f"{stable}, the last tried" if stable else "-"
 
 
 def figure(outcomes: Outcomes, measure: Measure, xlabel: str) -> Figure:
@@ -128,9 +138,8 @@ def figure(outcomes: Outcomes, measure: Measure, xlabel: str) -> Figure:
     drawing, panels = figures.panels(len(outcomes.nets), figures.SMALL)
     for axes, net in zip(panels, outcomes.nets, strict=True):
         for method in outcomes.methods:
-            if points := {
-                cell.x: list(map(measure.of, runs)) for cell, runs in outcomes.of(net, method).items() if runs
-            }:
+            points = {cell.x: list(map(measure.of, runs)) for cell, runs in outcomes.of(net, method).items() if runs}
+            if points:
                 draw_runs(axes, points, method.label, figures.STYLES[method.style])
         name_places(axes, {cell.x: cell.rung for cell in outcomes.of(net)})
         axes.set(xlabel=xlabel, ylabel=measure.name)
@@ -176,10 +185,7 @@ def best_noise(measure: Measure, outcomes: Outcomes) -> Iterator[str]:
     """Report, for each network, a table of all methods and a figure of their curves, with only the best of SSGD*."""
     for number, net in enumerate(outcomes.nets, 1):
         cells = outcomes.of(net)
-        noisy = {cell: runs for cell, runs in cells.items() if cell.method.style == "ssgd-star"}
-        shown = [
-            run for cell, runs in cells.items() if cell not in noisy or cell == measure.best(noisy) for run in runs
-        ]
+        shown = measure.with_best_noise([runs for runs in cells.values() if runs])
         lines = [[cell.method.label, str(len(runs)), measure.cell(runs)] for cell, runs in cells.items()]
         yield f"{net.label}, {next(iter(cells)).place}:"
         yield table.markdown(["method", "runs", measure.name], lines)
@@ -195,6 +201,4 @@ def curves(measure: Measure, outcomes: Outcomes) -> Iterator[str]:
     yield outcomes.shown(measure.over_steps(panels), f"{measure.caption} over steps")
 
 
-def errors(runs: Sequence[Run]) -> str:
-    """Return median and range of the held-out errors, in percent."""
-    return table.median_and_range([run.error_percent for run in runs])
+errors = table.COLUMNS["held-out error %"]  # returns the cell for some runs: median and range
