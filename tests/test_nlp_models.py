@@ -22,12 +22,12 @@ SMALL = {"width": 24, "hidden": 40, "heads": 4, "layers": 3}
 
 
 def small(**options) -> nn.Module:
-    return models.find("transformer", 50, 12, SMALL | options).make()
+    return models.find("transformer", 50, 12, SMALL | options)()
 
 
 def error_line(name: str, **options) -> str:
     with pytest.raises(RecipeError) as raised:
-        models.find(name, 50, 12, options).make()
+        models.find(name, 50, 12, options)()
     line = str(raised.value)
     assert len(line.splitlines()) == 1, line
     return line
@@ -92,7 +92,7 @@ def test_no_token_sees_what_follows():
 
 def test_weights_begin_as_the_tutorials():
     torch.manual_seed(3)
-    model = models.find("transformer", 5000, 256, {"width": 100, "hidden": 400, "heads": 4, "layers": 3}).make()
+    model = models.find("transformer", 5000, 256, {"width": 100, "hidden": 400, "heads": 4, "layers": 3})()
     for name, p in model.named_parameters():
         if name.endswith("bias"):
             assert not p.any(), name
@@ -110,7 +110,7 @@ def test_weights_begin_as_the_tutorials():
 def test_the_gains_of_layer_norms_begin_as_asked(name, init, std):
     pytest.importorskip("transformers")
     sizes = SMALL if name == "transformer" else {"n_embd": 24, "n_layer": 3, "n_head": 4}
-    gains = torch.cat(models.layer_norm_gains(models.find(name, 50, 12, sizes | {"layer_norm_init": init}).make()))
+    gains = torch.cat(models.layer_norm_gains(models.find(name, 50, 12, sizes | {"layer_norm_init": init})()))
     assert gains.std().item() == pytest.approx(std, rel=0.3)
     assert gains.mean().item() == pytest.approx(1.0 if init == "ones" else 0.0, abs=0.01)
 
@@ -168,7 +168,7 @@ def test_gpt2_comes_in_the_papers_sizes(library):
 
 
 def test_any_key_of_its_configuration_may_be_given(library):
-    model = models.find("gpt2", 50, 12, {"n_embd": 24, "n_layer": 2, "n_head": 4, "activation_function": "relu"}).make()
+    model = models.find("gpt2", 50, 12, {"n_embd": 24, "n_layer": 2, "n_head": 4, "activation_function": "relu"})()
     assert model.config.activation_function == "relu"
     assert models.logits(model, torch.randint(0, 50, (2, 9))).shape == (2, 9, 50)
 
@@ -195,7 +195,7 @@ def llama(library, tmp_path):
 
 def test_a_model_from_a_folder_takes_the_texts_vocabulary(llama):
     folder, saved = llama
-    fresh = models.find(f"hf:{folder}", 50, 12, {"num_hidden_layers": 1}).make()
+    fresh = models.find(f"hf:{folder}", 50, 12, {"num_hidden_layers": 1})()
     assert fresh.config.vocab_size == 50 and len(fresh.model.layers) == 1
     assert models.logits(fresh, torch.randint(0, 50, (2, 9))).shape == (2, 9, 50)
     new_weights, saved_weights = (model.model.layers[0].mlp.up_proj.weight for model in (fresh, saved))
@@ -204,7 +204,7 @@ def test_a_model_from_a_folder_takes_the_texts_vocabulary(llama):
 
 def test_or_its_weights(llama):
     folder, saved = llama
-    taken = models.find(f"hf:{folder}", 50, 12, {"pretrained": True}).make()
+    taken = models.find(f"hf:{folder}", 50, 12, {"pretrained": True})()
     assert {p.dtype for p in taken.parameters()} == {torch.float32}
     tokens = torch.randint(0, 50, (2, 9))
     torch.testing.assert_close(models.logits(taken.eval(), tokens), models.logits(saved.eval(), tokens))
@@ -214,7 +214,7 @@ def test_or_its_weights(llama):
 def test_a_model_that_is_stored_in_bfloat16_trains_in_float32(llama, tmp_path, pretrained):
     _, saved = llama
     saved.to(torch.bfloat16).save_pretrained(tmp_path / "half")
-    model = models.find(f"hf:{tmp_path / 'half'}", 50, 12, {"pretrained": True} if pretrained else {}).make()
+    model = models.find(f"hf:{tmp_path / 'half'}", 50, 12, {"pretrained": True} if pretrained else {})()
     assert {t.dtype for t in (*model.parameters(), *model.buffers())} == {torch.float32}
     weights = model.model.layers[0].mlp.up_proj.weight
     assert torch.equal(weights, weights.bfloat16().float()) == pretrained, "new weights are not rounded"
@@ -246,4 +246,4 @@ def test_a_model_that_sees_what_it_is_to_predict_is_refused(library, tmp_path):
     sizes = {"hidden_size": 24, "intermediate_size": 40, "num_hidden_layers": 2, "num_attention_heads": 4}
     library.BertConfig(**sizes, max_position_embeddings=16).save_pretrained(tmp_path)
     assert "model is not causal" in error_line(f"hf:{tmp_path}")
-    assert models.find(f"hf:{tmp_path}", 50, 12, {"is_decoder": True}).make()
+    assert models.find(f"hf:{tmp_path}", 50, 12, {"is_decoder": True})()

@@ -81,7 +81,7 @@ class LanguageTask(Task):
         self.evaluated = np.arange(used) * available // used  # indices of held-out blocks, evenly spread
         predicted = np.bincount(self.heldout[self.evaluated, 1:].ravel(), minlength=self.classes)
         self.unigram_loss = unigram.cross_entropy(predicted, train.counts)
-        self.model = models.find(recipe.model, self.classes, self.options.block_size, recipe.model_options, may_fetch)
+        self.maker = models.find(recipe.model, self.classes, self.options.block_size, recipe.model_options, may_fetch)
         blocks = f"{available:,}" if used == available else f"{used:,} of {available:,}"
         self.data = (
             f"{title}, {len(train.numbers):,} tokens of {self.classes:,} different ones, unigram entropy "
@@ -147,7 +147,7 @@ class LanguageTask(Task):
     # ---- model ----
 
     def make_model(self) -> nn.Module:
-        return self.model.make()
+        return self.maker()
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         if self.recipe.model == "transformer":

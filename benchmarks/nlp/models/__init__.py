@@ -9,8 +9,9 @@ All have the option layer_norm_init: whether the gains of LayerNorms start at 1 
 weights ("normal", N(0, 0.02)). The tutorial has random gains, and this may be why it needs a warm-up.
 """
 
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 from torch import Tensor, nn
 
@@ -21,6 +22,7 @@ from benchmarks.options import parse
 from horovod_dpsgd.errors import RecipeError
 
 GAIN_STD = 0.02
+Maker = Callable[[], nn.Module]  # returns a new model, whose weights depend on PyTorch's current random state
 
 
 class CommonOptions(lora.Tuning):
@@ -29,27 +31,8 @@ class CommonOptions(lora.Tuning):
     layer_norm_init: Literal["normal", "ones"] | None = None  # None: the model's default
 
 
-class Model(NamedTuple):
-    """A checked choice of a model, from which `make` builds instances."""
-
-    maker: Any
-    layer_norm_init: str | None
-    lora_rank: int = 0
-
-    def make(self) -> nn.Module:
-        """Return a new model. Its weights depend on PyTorch's current random state."""
-        model: nn.Module = self.maker()
-        if self.layer_norm_init is not None:
-            for gain in layer_norm_gains(model):
-                if self.layer_norm_init == "normal":
-                    nn.init.normal_(gain, std=GAIN_STD)
-                else:
-                    nn.init.ones_(gain)
-        return lora.adapted(model, self.lora_rank)
-
-
-def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], may_fetch: bool = True) -> Model:
-    """Return the model with this name and these options, for blocks of up to `positions` tokens.
+def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], may_fetch: bool = True) -> Maker:
+    """Return a function that makes the model with this name and these options, for blocks of up to `positions` tokens.
 
     may_fetch: whether `hf:` models may be downloaded from the hub. Raises RecipeError for an unknown name, and for an
     unknown or invalid option.
@@ -65,17 +48,26 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
         )
     if name == "transformer":
         shape = parse(Shape, "model_options", others)
-        return Model(partial(Transformer, vocabulary, positions, shape), common.layer_norm_init or "normal")
+        return partial(_make, partial(Transformer, vocabulary, positions, shape), common.layer_norm_init or "normal")
+    place = name.removeprefix(hugging_face.PREFIX)
     if name == "gpt2":
         config = hugging_face.gpt2_config(vocabulary, positions, others)
-        return Model(partial(hugging_face.make, config), common.layer_norm_init)
-    if named:
-        place = name.removeprefix(hugging_face.PREFIX)
+    elif named:
         config = hugging_face.named_config(place, vocabulary, positions, others, common.pretrained, may_fetch)
-        maker = partial(hugging_face.make, config, place if common.pretrained else None)
-        return Model(maker, common.layer_norm_init, common.lora_rank)
-    known = f"transformer, gpt2, or {hugging_face.PREFIX}NAME_OR_FOLDER"
-    raise RecipeError(f"unknown model {name!r}: choose {known}")
+    else:
+        raise RecipeError(f"unknown model {name!r}: choose transformer, gpt2, or {hugging_face.PREFIX}NAME_OR_FOLDER")
+    maker = partial(hugging_face.make, config, place if common.pretrained else None)
+    return partial(_make, maker, common.layer_norm_init, common.lora_rank)
+
+
+def _make(maker: Maker, layer_norm_init: str | None, lora_rank: int = 0) -> nn.Module:
+    model = maker()
+    for gain in layer_norm_gains(model):
+        if layer_norm_init == "normal":
+            nn.init.normal_(gain, std=GAIN_STD)
+        elif layer_norm_init == "ones":
+            nn.init.ones_(gain)
+    return lora.adapted(model, lora_rank)
 
 
 def layer_norm_gains(model: nn.Module) -> list[Tensor]:
