@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 from speech import RATE, noise, spoken, vowel
 
-from benchmarks.asr.alignment import Aligner, AlignmentError
+from benchmarks.asr.alignment import Aligner
+from benchmarks.asr.writing import UnusableUtterance
 from horovod_dpsgd.errors import DataError
 
 
@@ -43,14 +44,14 @@ def test_the_pronunciation_that_is_said_is_found(tmp_path, sound):
 
 
 def test_wrong_words_are_not_aligned():
-    with pytest.raises(AlignmentError, match="the aligner found no path"):
+    with pytest.raises(UnusableUtterance, match="the aligner found no path"):
         Aligner().align(spoken("e"), ("go", "forward", "ten", "meters", "and", "then", "turn", "left"))
 
 
 def test_words_that_are_in_no_dictionary_are_named(tmp_path):
     lexicon = tmp_path / "lexicon.txt"
     lexicon.write_text("plugh P L AH G\n")
-    with pytest.raises(AlignmentError) as raised:
+    with pytest.raises(UnusableUtterance) as raised:
         Aligner(lexicon).align(noise(1), ("go", "xyzzy", "plugh", "xyzzy", "frotz"))
     assert (str(raised.value), raised.value.detail) == ("a word not in the dictionary", "xyzzy frotz")
 

@@ -12,8 +12,9 @@ import soundfile
 from speech import RATE, SENTENCES, spoken, write, write_kaldi_style
 
 from benchmarks.asr import audio, features, prepare
-from benchmarks.asr.alignment import Alignment, AlignmentError
+from benchmarks.asr.alignment import Alignment
 from benchmarks.asr.prepared import Prepared, SubSequences
+from benchmarks.asr.writing import UnusableUtterance
 
 
 class FakeAligner:
@@ -27,9 +28,9 @@ class FakeAligner:
     def align(self, sound: np.ndarray, words: tuple[str, ...]) -> Alignment:
         type(self).calls += 1
         if "xyzzy" in words:
-            raise AlignmentError("a word not in the dictionary", "xyzzy")
+            raise UnusableUtterance("a word not in the dictionary", "xyzzy")
         if "stop" in words:
-            raise AlignmentError("the aligner found no path")
+            raise UnusableUtterance("the aligner found no path")
         states = np.full(1 + (len(sound) - 410) // 160, 100 * len(words), np.int32)
         silence = np.zeros(len(states), bool)
         silence[:10] = silence[-10:] = True
@@ -39,7 +40,7 @@ class FakeAligner:
 
 @pytest.fixture
 def fake_aligner(monkeypatch) -> type[FakeAligner]:
-    monkeypatch.setattr(audio, "Aligner", FakeAligner)
+    monkeypatch.setattr(audio, "_aligner", FakeAligner)
     monkeypatch.setattr(audio, "PIECE", 2)
     FakeAligner.calls = 0
     return FakeAligner

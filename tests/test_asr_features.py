@@ -88,10 +88,7 @@ def test_deltas_of_a_line_are_its_slope():
 
 def test_normalised_frames_have_mean_0_and_variance_1():
     frames = np.random.default_rng(0).normal([3, -50, 7], [2, 0.1, 0], (500, 3))
-    gathered = features.MeanAndVariance(3)
-    gathered.add(frames[:200])
-    gathered.add(frames[200:])
-    found = gathered.normalize(frames)
+    found = features.normalized(frames, features.statistics(frames[:200]) + features.statistics(frames[200:]), 1e-6)
     np.testing.assert_allclose(found.mean(0), 0, atol=1e-4)
     np.testing.assert_allclose(found.std(0), [1, 1, 0], atol=1e-4)
 

@@ -14,12 +14,14 @@ import numpy as np
 from pocketsphinx import Decoder
 
 from benchmarks.asr.lexicon import read_lexicon, words_of
+from benchmarks.asr.writing import UnusableUtterance
 
 RATE = 16_000  # samples per second of the audio that the model was trained on
 WORD_BEAMS = (1e-15, 1e-10, None)  # tried in turn; None: the decoder's default, 7e-29
 DITHERS = (0.0, 8.0, 1.0)  # tried in turn on digital silence: standard deviations of noise, in steps of 16 bits
 FRAME = RATE // 100  # samples from one frame to the next
 SILENCE = "SIL"
+FILLERS = ("<", "[")  # how the words for silence and noise begin
 
 
 class Alignment(NamedTuple):
@@ -27,14 +29,6 @@ class Alignment(NamedTuple):
 
     states: np.ndarray
     silence: np.ndarray
-
-
-class AlignmentError(Exception):
-    """No alignment was found. The message is the reason; `detail` may add the words or the file concerned."""
-
-    def __init__(self, reason: str, detail: str = "") -> None:
-        super().__init__(reason)
-        self.detail = detail
 
 
 class Aligner:
@@ -47,19 +41,19 @@ class Aligner:
         self.lexicon = read_lexicon(lexicon) if lexicon else {}
 
     def align(self, sound: np.ndarray, words: tuple[str, ...]) -> Alignment:
-        """Align float32 audio [samples] of 16 kHz with its transcript. Raises AlignmentError if that fails."""
+        """Align float32 audio [samples] of 16 kHz with its transcript. Raises UnusableUtterance if that fails."""
         entries = {word: words_of(word, self._knows) for word in words}
         if unknown := [word for word, entry in entries.items() if entry is None]:
-            raise AlignmentError("a word not in the dictionary", " ".join(unknown))
+            raise UnusableUtterance("a word not in the dictionary", " ".join(unknown))
         words = tuple(entry for word in words for entry in entries[word] or ())
         if not words:
-            raise AlignmentError("no words")
+            raise UnusableUtterance("no words")
         for pcm, beam in product(_versions(sound), WORD_BEAMS):
             try:
                 return _aligned(self._decoder(beam), pcm, words)
             except RuntimeError:  # from the decoder, or from `_aligned` for an incomplete alignment
                 continue
-        raise AlignmentError("the aligner found no path")
+        raise UnusableUtterance("the aligner found no path")
 
     def _knows(self, word: str) -> bool:
         return self._decoder(WORD_BEAMS[0]).lookup_word(word) is not None
@@ -93,7 +87,7 @@ def _aligned(decoder: Decoder, pcm: bytes, words: tuple[str, ...]) -> Alignment:
     decoder.set_align_text(" ".join(words))
     _decode(decoder, pcm)
     labels = [segment.word.partition("(")[0] for segment in decoder.seg() or ()]  # "read(2)": another pronunciation
-    if tuple(word for word in labels if not _is_filler(word)) != words:
+    if tuple(word for word in labels if word and not word.startswith(FILLERS)) != words:
         raise RuntimeError("not all of the words were found")
     decoder.set_alignment()
     _decode(decoder, pcm)
@@ -115,7 +109,3 @@ def _decode(decoder: Decoder, pcm: bytes) -> None:
         decoder.process_raw(pcm, full_utt=True)
     finally:
         decoder.end_utt()
-
-
-def _is_filler(word: str) -> bool:
-    return not word or word.startswith(("<", "["))

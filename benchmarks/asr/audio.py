@@ -28,12 +28,12 @@ import numpy as np
 import torch
 
 from benchmarks.asr import alignment, features
-from benchmarks.asr.alignment import Aligner, AlignmentError
+from benchmarks.asr.alignment import Aligner
 from benchmarks.asr.commands import WHOLE
 from benchmarks.asr.corpora import Spoken
-from benchmarks.asr.features import MELS, MeanAndVariance
+from benchmarks.asr.features import MELS
 from benchmarks.asr.prepared import Manifest
-from benchmarks.asr.writing import PartWriter, PreparedWriter, Utterance, check_free
+from benchmarks.asr.writing import PartWriter, PreparedWriter, UnusableUtterance, Utterance, check_free
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import atomic_file, write_whole
 from horovod_dpsgd.terminal.progress import bar, say
@@ -41,6 +41,7 @@ from horovod_dpsgd.terminal.progress import bar, say
 PIECE = 16  # utterances in a piece: seconds of work
 MAX_MISMATCH = 2  # frames between the lengths of features and alignment, which treat the last samples differently
 UNREADABLE = "audio that cannot be read"  # retried on resume: a program or a permission may have been missing
+MIN_VARIANCE = 1e-6  # so that a constant feature is not divided by about 0
 STREAMS = {"logmel": MELS, "logmel-delta": MELS, "logmel-delta-delta": MELS}
 
 
@@ -97,89 +98,84 @@ class Piece:
 
 # ---- one utterance ----
 
+_aligner = cache(Aligner)  # one in each process
 
-def measure(spoken: Spoken, aligner: Aligner, settings: Settings) -> tuple[np.ndarray, alignment.Alignment]:
-    """Return log-mel features [T, 40] and T aligned states. Raises AlignmentError, and DataError for a damaged file."""
+
+def measure(spoken: Spoken, settings: Settings) -> tuple[np.ndarray, alignment.Alignment]:
+    """Return log-mel features [T, 40] and T states. Raises UnusableUtterance, and DataError for a damaged file."""
     if spoken.audio is None:
-        raise AlignmentError("no audio")
+        raise UnusableUtterance("no audio")
     sound = features.read_audio(spoken.audio, settings.rate, spoken.excerpt)
     frames = features.log_mel(sound, settings.rate)
     if not len(frames):
-        raise AlignmentError("no frames", f"{spoken.audio} has {len(sound)} samples")
-    states, silence = aligner.align(features.resampled(sound, settings.rate, alignment.RATE), spoken.words)
+        raise UnusableUtterance("no frames", f"{spoken.audio} has {len(sound)} samples")
+    sound = features.resampled(sound, settings.rate, alignment.RATE)
+    states, silence = _aligner(settings.lexicon).align(sound, spoken.words)
     length = min(len(frames), len(states))
     if max(len(frames), len(states)) > length + MAX_MISMATCH:
-        raise AlignmentError("another number of frames in the features than in the alignment")
+        raise UnusableUtterance("another number of frames in the features than in the alignment")
     return frames[:length], alignment.Alignment(states[:length], silence[:length])
 
 
-def make_piece(path: Path, utterances: list[Spoken], aligner: Aligner, settings: Settings) -> None:
-    frames, states, silence = [np.empty((0, MELS), np.float32)], [np.empty(0, np.int32)], [np.empty(0, bool)]
-    piece = Piece(frames[0], states[0], silence[0])
+def make_piece(path: Path, utterances: list[Spoken], settings: Settings) -> None:
+    piece = Piece(np.empty((0, MELS), np.float32), np.empty(0, np.int32), np.empty(0, bool))
     for spoken in utterances:
         try:
-            its_frames, its = measure(spoken, aligner, settings)
+            its_frames, its = measure(spoken, settings)
             # A recording may have hundreds of segments: reading all of it for each would take long
             whole = spoken.audio if spoken.excerpt == WHOLE else None
             digest = hashlib.sha256(whole.read_bytes() if whole else its_frames.tobytes())
-        except AlignmentError as problem:
+        except UnusableUtterance as problem:
             piece.skipped.append((spoken.name, str(problem), problem.detail))
             continue
         except (DataError, OSError) as problem:
             piece.skipped.append((spoken.name, UNREADABLE, str(problem)))
             continue
         digest.update(" ".join(spoken.words).encode())
-        frames.append(its_frames)
-        states.append(its.states)
-        silence.append(its.silence)
+        piece.frames = np.concatenate([piece.frames, its_frames])
+        piece.states = np.concatenate([piece.states, its.states])
+        piece.silence = np.concatenate([piece.silence, its.silence])
         piece.names.append(spoken.name)
         piece.speakers.append(spoken.speaker)
         piece.lengths.append(len(its_frames))
         piece.inputs.append(digest.hexdigest())
-    piece.frames, piece.states, piece.silence = (np.concatenate(part) for part in (frames, states, silence))
     piece.save(path)
 
 
 # ---- all utterances ----
 
 
-def make_pieces(
-    folder: Path, parts: dict[str, list[Spoken]], aligner: Aligner, settings: Settings, processes: int
-) -> dict[str, list]:
+def make_pieces(folder: Path, parts: dict[str, list[Spoken]], settings: Settings, processes: int) -> dict[str, list]:
     """Return the files of each part's pieces. Those that do not exist are computed first."""
     files: dict[str, list[Path]] = {name: [] for name in parts}
     missing: list[tuple[Path, list[Spoken]]] = []
-    cached = 0
     for name, utterances in parts.items():
         for start in range(0, len(utterances), PIECE):
             path, work = folder / f"{name}-{start:08}.npz", utterances[start : start + PIECE]
             files[name].append(path)
-            if path.exists() and all(reason != UNREADABLE for _, reason, _ in Piece.load(path).skipped):
-                cached += len(work)
-            else:
+            if not path.exists() or any(reason == UNREADABLE for _, reason, _ in Piece.load(path).skipped):
                 missing.append((path, work))
     total = sum(map(len, parts.values()))
+    cached = total - sum(len(work) for _, work in missing)
     earlier = f", {cached:,} of which are done already" if cached else ""
     say(f"computing features and alignments of {total:,} recordings{earlier}")
     with bar("features and alignments", total, "recording", cached) as progress:
-        for done in _work(missing, aligner, settings, min(processes, len(missing))):
+        for done in _work(missing, settings, min(processes, len(missing))):
             progress.update(done)
     return files
 
 
-def _work(
-    missing: list[tuple[Path, list[Spoken]]], aligner: Aligner, settings: Settings, processes: int
-) -> Iterator[int]:
+def _work(missing: list[tuple[Path, list[Spoken]]], settings: Settings, processes: int) -> Iterator[int]:
     """Compute the missing pieces, and yield the number of utterances of each when it is done."""
     if processes <= 1:
         for path, utterances in missing:
-            make_piece(path, utterances, aligner, settings)
+            make_piece(path, utterances, settings)
             yield len(utterances)
         return
     context = multiprocessing.get_context("forkserver")
     # One thread for each process: by default there is a process for each core
     with ProcessPoolExecutor(processes, context, torch.set_num_threads, (1,)) as pool:
-        jobs = {pool.submit(_piece_of_worker, path, work, settings): len(work) for path, work in missing}
+        jobs = {pool.submit(make_piece, path, work, settings): len(work) for path, work in missing}
         try:
             for job in as_completed(jobs):
                 job.result()
@@ -188,13 +184,6 @@ def _work(
             raise DataError("a worker was killed (out of memory?); repeat the command to resume") from error
         finally:
             pool.shutdown(cancel_futures=True)
-
-
-_aligner_of_worker = cache(Aligner)
-
-
-def _piece_of_worker(path: Path, utterances: list[Spoken], settings: Settings) -> None:
-    make_piece(path, utterances, _aligner_of_worker(settings.lexicon), settings)
 
 
 # ---- the prepared form ----
@@ -207,12 +196,12 @@ def prepare(
 
     Raises DataError if the folder holds pieces of other files or settings, or if no utterance can be used.
     """
-    aligner = Aligner(settings.lexicon)  # first, so that a bad lexicon is reported before the work starts
+    _aligner(settings.lexicon)  # first, so that a bad lexicon is reported before the work starts
     check_free(output)
     folder = output / "pieces"
     with bar("looking for earlier work", unit=""):
         _check_same(folder, parts, settings)
-        files = make_pieces(folder, parts, aligner, settings, processes)
+        files = make_pieces(folder, parts, settings, processes)
     say(f"normalizing the features and writing them to {output}")
     writer = PreparedWriter(output, STREAMS, frame_type)
     senones, silence = _write({"train": writer.train, "heldout": writer.heldout}, files, settings.keep_silence)
@@ -231,20 +220,21 @@ def _write(
 ) -> tuple[np.ndarray, list[int]]:
     """Write the pieces of both parts. Return the senone of each state, and the states that are silence."""
     pieces = [(part, path) for part, paths in files.items() for path in paths]
-    speakers: dict[tuple[str, str], MeanAndVariance] = defaultdict(lambda: MeanAndVariance(sum(STREAMS.values())))
+    speakers: dict[tuple[str, str], np.ndarray] = defaultdict(lambda: np.zeros((2, sum(STREAMS.values()) + 1)))
     senones = silent = np.empty(0, np.int32)
     with bar("writing", 2 * len(pieces), "file") as progress:
         for part, path in pieces:  # the statistics of all utterances are needed before the first can be written
             piece = Piece.load(path)
             silent = np.union1d(silent, piece.states[piece.silence])
             for utterance in piece.utterances(keep_silence):
-                speakers[part, utterance.speaker].add(utterance.frames)
+                speakers[part, utterance.speaker] += features.statistics(utterance.frames)
                 senones = np.union1d(senones, utterance.states)
             progress.update()
         for part, path in pieces:
             piece = Piece.load(path)
             for utterance in piece.utterances(keep_silence):
-                frames = speakers[part, utterance.speaker].normalize(utterance.frames)
+                sums = speakers[part, utterance.speaker]
+                frames = features.normalized(utterance.frames, sums, MIN_VARIANCE).astype(np.float32)
                 writers[part].add(utterance._replace(frames=frames, states=np.searchsorted(senones, utterance.states)))
             for skipped in piece.skipped:
                 writers[part].skip(*skipped)
@@ -275,11 +265,10 @@ def _check_same(folder: Path, parts: dict[str, list[Spoken]], settings: Settings
             key.update(repr((name, spoken, stat and (stat.st_size, stat.st_mtime_ns))).encode())
     path = folder / "made-for"
     try:
-        if path.exists():
-            if path.read_text() != key.hexdigest():
-                raise DataError(f"{folder} was made with other files or settings: remove it, or give another --output")
-        else:
+        if not path.exists():
             folder.mkdir(parents=True, exist_ok=True)
             write_whole(path, key.hexdigest())
+        elif path.read_text() != key.hexdigest():
+            raise DataError(f"{folder} was made with other files or settings: remove it, or give another --output")
     except OSError as error:
         raise DataError(f"cannot write to {folder}: {error.strerror}") from error

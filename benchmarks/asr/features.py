@@ -22,7 +22,6 @@ MIN_INT32_PEAK = 2**-16  # 32-bit integers that never exceed it have the range o
 OVERSHOOT = 0.5  # seconds by which a segment may extend past the end of its recording, as in Kaldi
 USUAL_RATES = range(4_000, 400_000)
 FRAME_SECONDS = 0.025  # length of a frame; a new one begins every 10 ms
-MIN_DEVIATION = 1e-3  # so that a constant feature is not divided by about 0
 
 
 def read_audio(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> np.ndarray:
@@ -81,20 +80,19 @@ def _source(path: Path, excerpt: Excerpt) -> Path | BytesIO:
             file.seek(excerpt.offset)
             header = file.read(8)
             return BytesIO(header + file.read(int.from_bytes(header[4:], "little")))
-        if b"embedded-shorten" in file.read(HEADER):  # a compression of SPHERE files that soundfile does not read
-            return BytesIO(pipelines.output((("sph2pipe", "-f", "wav", str(path)),)))
-    return _with_repaired_header(path)
+        header = file.read(HEADER)
+    if b"embedded-shorten" in header:  # a compression of SPHERE files that soundfile does not read
+        return BytesIO(pipelines.output((("sph2pipe", "-f", "wav", str(path)),)))
+    return _with_repaired_header(path, header)
 
 
-def _with_repaired_header(path: Path) -> Path | BytesIO:
+def _with_repaired_header(path: Path, header: bytes) -> Path | BytesIO:
     """Return the file itself, or its content if it is a WAV whose header was never finished.
 
     Programs that write to a pipe, or are killed, leave 0 as the length of the samples. Here the largest possible length
     replaces it, so that soundfile reads to the end of the file. If the header has the correct file size, 0 is
     correct too: the WAV has no samples, and other chunks follow.
     """
-    with path.open("rb") as file:
-        header = file.read(HEADER)
     before, data, after = header.partition(b"data")
     finished = int.from_bytes(header[4:8], "little") + 8 == path.stat().st_size
     if not header.startswith(b"RIFF") or not after.startswith(bytes(4)) or finished:
@@ -126,21 +124,15 @@ def with_deltas(frames: np.ndarray) -> np.ndarray:
     return torch.cat([static, deltas, functional.compute_deltas(deltas)]).T.numpy()
 
 
-class MeanAndVariance:
-    """Mean and variance of each feature over a speaker's frames, accumulated a few frames at a time."""
+def statistics(frames: np.ndarray) -> np.ndarray:
+    """Return Kaldi's CMVN statistics [2, D + 1] of frames [T, D]: their sums and number, and their sums of squares."""
+    frames = frames.astype(np.float64)
+    return np.array([[*frames.sum(0), len(frames)], [*np.square(frames).sum(0), 0]])
 
-    def __init__(self, dimension: int) -> None:
-        self.count = 0
-        self.sum, self.sum_of_squares = np.zeros(dimension), np.zeros(dimension)
 
-    def add(self, frames: np.ndarray) -> None:
-        frames = frames.astype(np.float64)
-        self.count += len(frames)
-        self.sum += frames.sum(0)
-        self.sum_of_squares += np.square(frames).sum(0)
-
-    def normalize(self, frames: np.ndarray) -> np.ndarray:
-        """Return the frames normalized by the mean and the variance of all frames that were added."""
-        mean = self.sum / self.count
-        deviation = np.sqrt(np.maximum(self.sum_of_squares / self.count - mean**2, 0))
-        return ((frames - mean) / np.maximum(deviation, MIN_DEVIATION)).astype(np.float32)
+def normalized(frames: np.ndarray, sums: np.ndarray, min_variance: float | None) -> np.ndarray:
+    """Subtract the mean, given the `statistics` of a speaker. With `min_variance`, also divide by the deviation."""
+    moments = sums[:, :-1] / sums[0, -1]
+    if min_variance is None:
+        return frames - moments[0]
+    return (frames - moments[0]) / np.sqrt(np.maximum(moments[1] - moments[0] ** 2, min_variance))

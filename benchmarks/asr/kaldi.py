@@ -19,7 +19,8 @@ import os
 import re
 import struct
 import zlib
-from collections.abc import Iterator, Mapping
+from collections import UserDict
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
@@ -28,9 +29,9 @@ import kaldiio
 import numpy as np
 
 from benchmarks.asr import pipelines
-from benchmarks.asr.features import with_deltas
+from benchmarks.asr.features import normalized, with_deltas
 from benchmarks.asr.kaldi_tables import located, one_form, read_table
-from benchmarks.asr.writing import PartWriter, Utterance
+from benchmarks.asr.writing import PartWriter, UnusableUtterance, Utterance
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.progress import bar, say
@@ -87,11 +88,7 @@ class Stream:
     def processed(self, frames: np.ndarray, statistics: np.ndarray | None) -> np.ndarray:
         """Return the processed frames [T, D'] of frames [T, D]. statistics: Kaldi's, [2, D + 1]."""
         if statistics is not None:
-            count = statistics[0, -1]
-            mean = statistics[0, :-1] / count
-            frames = frames - mean
-            if self.variance:
-                frames = frames / np.sqrt(np.maximum(statistics[1, :-1] / count - mean**2, 1e-10))
+            frames = normalized(frames, statistics, 1e-10 if self.variance else None)
         if self.deltas:
             frames = with_deltas(frames)
         return spliced(frames, self.splice)
@@ -106,7 +103,7 @@ def spliced(frames: np.ndarray, context: int) -> np.ndarray:
     return frames[places.clip(0, len(frames) - 1)].reshape(len(frames), -1)
 
 
-class Table(Mapping[str, np.ndarray]):
+class Table(UserDict):
     """The arrays of an scp file by utterance or speaker, read on access. Raises DataError if that fails.
 
     Paths of archives may be relative to the working directory, as in Kaldi, or to the folder of the scp file or one
@@ -117,8 +114,8 @@ class Table(Mapping[str, np.ndarray]):
         if path.suffix == ".ark":
             raise DataError(f"{path} is an archive: give the .scp file that lists its arrays (copy-feats makes one)")
         self.path = path
-        self._arrays = read_table(path)
-        for key, entry in self._arrays.items():
+        self.data = read_table(path)  # where each array is, or the command that writes it
+        for key, entry in self.data.items():
             try:
                 if pipelines.is_command(entry):
                     pipelines.check(pipelines.parse(entry))
@@ -128,7 +125,7 @@ class Table(Mapping[str, np.ndarray]):
 
     def __getitem__(self, key: str) -> np.ndarray:
         try:
-            entry = self._arrays[key]
+            entry = self.data[key]
             if pipelines.is_command(entry):
                 return _array(io.BytesIO(pipelines.output(pipelines.parse(entry))))
             archive, offset, rows, _ = PLACE.split(entry, maxsplit=1)
@@ -137,19 +134,6 @@ class Table(Mapping[str, np.ndarray]):
                 return _array(file, rows or "")
         except UNREADABLE as error:
             raise _unreadable(path=self.path, error=error, key=key) from error
-
-    def __contains__(self, key: object) -> bool:
-        return key in self._arrays
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._arrays)
-
-    def __len__(self) -> int:
-        return len(self._arrays)
-
-
-class UnusableUtterance(Exception):
-    """An utterance cannot be used. The message is the reason."""
 
 
 class KaldiPart:

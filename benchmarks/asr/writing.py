@@ -27,6 +27,14 @@ class Utterance(NamedTuple):
     inputs: bytes
 
 
+class UnusableUtterance(Exception):
+    """An utterance is left out. The message is the reason; `detail` may add the words or the file concerned."""
+
+    def __init__(self, reason: str, detail: str = "") -> None:
+        super().__init__(reason)
+        self.detail = detail
+
+
 class PartWriter:
     """Writes the files of one part. `add` writes frames and states at once, `finish` the tables."""
 
