@@ -59,7 +59,7 @@ def find(entry: str, folder: Path) -> tuple[Path, Excerpt]:
 
 def _resolve_argument(word: str, folder: Path) -> str:
     """Return the path of the file that an argument names, or the argument itself if it is not a file."""
-    path, place = _in_archive(word, folder) if word != STANDARD and not word.startswith("-") else (Path(), WHOLE)
+    path, place = _in_archive(word, folder) if not word.startswith("-") else (Path(), WHOLE)
     if not path.is_file():
         return word
     return str(path) if place.offset is None else f"{path}:{place.offset}"
@@ -77,17 +77,16 @@ def _emulate(stages: Sequence[Sequence[str]]) -> tuple[str, Excerpt] | None:
     """Return the file and the excerpt that a command reads, or None if one of its programs cannot be emulated."""
     file, excerpt = "", WHOLE
     for program, *words in stages:
-        known = KNOWN.get(program.rpartition("/")[2])
         try:
-            sound = known(words) if known else None
-        except (getopt.GetoptError, ValueError):  # options that change the sound in another way
-            sound = None
-        if sound is None or (sound[0] == STANDARD) != bool(file):
+            source, its = KNOWN[program.rpartition("/")[2]](words)
+        except (KeyError, getopt.GetoptError, ValueError):  # another program, or options that change the sound
             return None
-        if file and sound[1].channel:  # the first program has chosen one already, or mixed them
+        if (source == STANDARD) != bool(file):
             return None
-        file = file or sound[0]
-        excerpt = Excerpt(channel=sound[1].channel or excerpt.channel, rate=sound[1].rate or excerpt.rate)
+        if file and its.channel:  # the first program has chosen one already, or mixed them
+            return None
+        file = file or source
+        excerpt = Excerpt(channel=its.channel or excerpt.channel, rate=its.rate or excerpt.rate)
     return (file, excerpt) if file else None
 
 
