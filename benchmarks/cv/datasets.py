@@ -20,13 +20,12 @@ such folders too.
 import hashlib
 import pickle
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from PIL import Image
 
 from benchmarks.cache import fingerprint
 from benchmarks.cv import class_folders, idx, mnist
@@ -83,26 +82,16 @@ CIFAR_HELP = (
 )
 
 
-@dataclass(frozen=True)
-class CifarBatches:
-    """The official pickled batches of 10,000 images in `folder`. md5: the checksum of each, by file name."""
-
-    folder: Path
-    md5: dict[str, str]
-
-    def state(self) -> object:
-        return fingerprint([self.folder / name for name in self.md5])
-
-    def read(self) -> Decoded:
-        batches = [self._read(self.folder / name, md5) for name, md5 in self.md5.items()]
-        pixels = np.concatenate([batch["data"] for batch in batches]).reshape(-1, 3, 32, 32)
-        return Decoded(pixels, np.concatenate([batch["labels"] for batch in batches]).astype(np.int64))
-
-    def _read(self, path: Path, md5: str) -> dict:
-        content = idx.unpacked(path)
-        if hashlib.md5(content, usedforsecurity=False).hexdigest() != md5:
-            raise DataError(f"{path} is damaged ({len(content)} bytes, wrong MD5): unpack it again")
-        return pickle.loads(content, encoding="latin1")  # safe: the MD5 shows that it is the official file
+def _read_cifar(folder: Path, md5: dict[str, str]) -> Decoded:
+    """Decode the official pickled batches of 10,000 images in `folder`. md5: the checksum of each, by file name."""
+    batches = []
+    for name, checksum in md5.items():
+        content = idx.unpacked(folder / name)
+        if hashlib.md5(content, usedforsecurity=False).hexdigest() != checksum:
+            raise DataError(f"{folder / name} is damaged ({len(content)} bytes, wrong MD5): unpack it again")
+        batches.append(pickle.loads(content, encoding="latin1"))  # safe: the MD5 shows that it is the official file
+    pixels = np.concatenate([batch["data"] for batch in batches]).reshape(-1, 3, 32, 32)
+    return Decoded(pixels, np.concatenate([batch["labels"] for batch in batches]).astype(np.int64))
 
 
 def cifar_batches() -> tuple[dict[str, str], dict[str, str]]:
@@ -118,10 +107,13 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     for folder in [folder for root in roots for folder in (root / "cifar-10-batches-py", root)]:
         if not any(folder.glob("*_batch*")):
             continue
-        train, heldout = cifar_batches()
-        if missing := [name for name in (*train, *heldout) if not (folder / name).is_file()]:
+        parts = cifar_batches()
+        if missing := [name for md5 in parts for name in md5 if not (folder / name).is_file()]:
             raise DataError(f"CIFAR-10 in {folder} is incomplete: {', '.join(missing)} missing; {CIFAR_HELP}")
-        return DataSetFiles("CIFAR-10", CifarBatches(folder, train), CifarBatches(folder, heldout))
+        train, heldout = (
+            Source(fingerprint(folder / name for name in md5), partial(_read_cifar, folder, md5)) for md5 in parts
+        )
+        return DataSetFiles("CIFAR-10", train, heldout)
     root = next((root for root in roots if (root / "train").is_dir()), None)
     if root is None:
         raise DataError(f"--data-dir {data_dir} does not hold CIFAR-10: {CIFAR_HELP}")
@@ -134,7 +126,7 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     jpeg = images.path(0).suffix.lower() in (".jpg", ".jpeg")
     title = "CIFAR-10 (JPEG re-encoded)" if jpeg else "CIFAR-10 (image files)"
     remarks = tuple(class_folders.remarks(images, others))
-    return DataSetFiles(title, DecodedFolders(images, 32, cut=False), DecodedFolders(others, 32, cut=False), remarks)
+    return DataSetFiles(title, to_decode(images, 32, cut=False), to_decode(others, 32, cut=False), remarks)
 
 
 # ---- MNIST, Fashion-MNIST, and others in files of the same names ----
@@ -151,70 +143,55 @@ FASHION_LABELS = {  # the first of each part: no checksums of the uncompressed f
 }
 
 
-@dataclass(frozen=True)
-class IdxFiles:
-    """Images and labels as two IDX files, each raw or gzipped."""
-
-    images: Path
-    labels: Path
-
-    def state(self) -> object:
-        return fingerprint([self.images, self.labels])
-
-    def read(self) -> Decoded:
-        images, labels = idx.labelled({path: idx.unpacked(path) for path in (self.images, self.labels)})
-        return Decoded(images[:, None], labels)
-
-
 def find_fashion_mnist(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     data_dir = _given(data_dir, "fashion-mnist", FASHION_HELP)
     parts = _idx_files(data_dir, "Fashion-MNIST", FASHION_HELP, "FashionMNIST/raw")
-    for name, files in parts.items():
-        content = idx.unpacked(files.labels)
+    for name, (_, labels) in parts.items():
+        content = idx.unpacked(labels)
         if hashlib.sha256(content).hexdigest() in mnist.MNIST_SHA256.values():
-            raise DataError(f"{files.labels} is a file of MNIST, not of Fashion-MNIST; use task mnist-images")
-        if idx.parse(content, files.labels, 1)[: len(FASHION_LABELS[name])].tolist() != FASHION_LABELS[name]:
+            raise DataError(f"{labels} is a file of MNIST, not of Fashion-MNIST; use task mnist-images")
+        if idx.parse(content, labels, 1)[: len(FASHION_LABELS[name])].tolist() != FASHION_LABELS[name]:
             raise DataError(
-                f"{files.labels} is not of Fashion-MNIST, but of another data set with files of these names, as KMNIST "
+                f"{labels} is not of Fashion-MNIST, but of another data set with files of these names, as KMNIST "
                 "has them: use --set task=idx"
             )
-    return DataSetFiles("Fashion-MNIST", parts["train"], parts["t10k"])
+    return _idx_data_set("Fashion-MNIST", parts)
 
 
 def find_idx(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     data_dir = _given(data_dir, "idx", IDX_HELP)
     parts = _idx_files(data_dir, "images as IDX files", IDX_HELP)
     folder = data_dir.resolve()
-    return DataSetFiles(folder.parent.name if folder.name == "raw" else folder.name, parts["train"], parts["t10k"])
+    return _idx_data_set(folder.parent.name if folder.name == "raw" else folder.name, parts)
 
 
-def _idx_files(data_dir: Path, title: str, help_line: str, *places: str) -> dict[str, IdxFiles]:
+def _idx_files(data_dir: Path, title: str, help_line: str, *places: str) -> dict[str, list[Path]]:
     """Return the files of both parts, from one of `places`, raw/ or `data_dir`. Raises DataError for a missing one."""
     folder = next((root for root in _roots(data_dir, *places, "raw") if any(root.glob("t*-ubyte*"))), data_dir)
     if missing := [name for names in idx.PARTS.values() for name in names if not idx.find(folder, name)]:
         raise DataError(f"--data-dir {data_dir} does not hold {title}: no {missing[0]}; {help_line}")
-    return {part: IdxFiles(*(idx.find(folder, name)[0] for name in names)) for part, names in idx.PARTS.items()}
+    return {part: [idx.find(folder, name)[0] for name in names] for part, names in idx.PARTS.items()}
 
 
-@dataclass(frozen=True)
-class MnistSplit:
-    """The training part (0) or the held-out part (1) of MNIST, or of its 5,000-digit substitute."""
+def _idx_data_set(title: str, parts: dict[str, list[Path]]) -> DataSetFiles:
+    def read(files: list[Path]) -> Decoded:
+        images, labels = idx.labelled({path: idx.unpacked(path) for path in files})
+        return Decoded(images[:, None], labels)
 
-    source: mnist.MnistSource
-    part: int
-
-    def state(self) -> object:
-        return fingerprint(sorted(path for path in self.source.path.iterdir() if path.is_file())), self.part
-
-    def read(self) -> Decoded:
-        images, labels = mnist.load_mnist(self.source)[self.part]
-        return Decoded(images[:, None].numpy(), labels.numpy())
+    train, heldout = (Source(fingerprint(files), partial(read, files)) for files in parts.values())
+    return DataSetFiles(title, train, heldout)
 
 
 def find_mnist(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     source = mnist.find_mnist(data_dir, allow_download=may_fetch)
-    title = "5,000 digits of MNIST" if source.reduced else "MNIST"
-    return DataSetFiles(title, MnistSplit(source, 0), MnistSplit(source, 1))
+
+    def read(part: int) -> Decoded:
+        images, labels = mnist.load_mnist(source)[part]
+        return Decoded(images[:, None].numpy(), labels.numpy())
+
+    state = fingerprint(sorted(path for path in source.path.iterdir() if path.is_file()))
+    train, heldout = (Source((state, part), partial(read, part)) for part in (0, 1))
+    return DataSetFiles("5,000 digits of MNIST" if source.reduced else "MNIST", train, heldout)
 
 
 # ---- folders of images ----
@@ -226,47 +203,39 @@ IMAGENET_HELP = (
 FOLDER_HELP = "a folder with images as DIR/train/CLASS/*.jpg and DIR/val/CLASS/*.jpg (or test/) is expected"
 
 
-@dataclass(frozen=True)
-class DecodedFolders:
-    """Images of class folders that are decoded into memory as `size` x `size` pixels.
+def to_decode(folders: ClassFolders, size: int, cut: bool) -> Source:
+    """Return the images of class folders, to be decoded into memory as `size` x `size` pixels.
 
     cut: resize the shorter side to `size` and crop the center; without it, images of any other size are an error.
     """
+    return Source((folders.state(), size, cut, folders.ranges), partial(_read_folders, folders, size, cut))
 
-    folders: ClassFolders
-    size: int
-    cut: bool
 
-    def state(self) -> object:
-        return self.folders.state(), self.size, self.cut, self.folders.ranges
+def _read_folders(folders: ClassFolders, size: int, cut: bool) -> Decoded:
+    """Decode the images. Damaged ones are left out. Raises DataError if all are damaged."""
+    pixels = np.empty((len(folders.files), 3, size, size), np.uint8)
+    samples: list[int] = []
+    left_out = []
+    with bar(f"decoding {folders.root}", len(pixels), "image") as progress:
+        for sample in range(len(pixels)):
+            progress.update()
+            try:
+                image = folders.read(sample)
+            except DataError as problem:
+                left_out.append(str(problem))
+                continue
+            if image.size != (size, size):
+                if not cut:
+                    wrong = f"{image.width} x {image.height}"
+                    raise DataError(f"image {folders.path(sample)} is {wrong}, not {size} x {size}")
+                from torchvision.transforms.v2.functional import center_crop, resize
 
-    def read(self) -> Decoded:
-        """Decode the images. Damaged ones are left out. Raises DataError if all are damaged."""
-        pixels = np.empty((len(self.folders.files), 3, self.size, self.size), np.uint8)
-        samples: list[int] = []
-        left_out = []
-        with bar(f"decoding {self.folders.root}", len(pixels), "image") as progress:
-            for sample in range(len(pixels)):
-                progress.update()
-                try:
-                    image = self.folders.read(sample)
-                except DataError as problem:
-                    left_out.append(str(problem))
-                    continue
-                pixels[len(samples)] = self._fitted(image, self.folders.path(sample))
-                samples.append(sample)
-        if not samples:
-            raise DataError(f"none of the {len(pixels)} images below {self.folders.root} can be decoded: {left_out[0]}")
-        return Decoded(pixels[: len(samples)], self.folders.labels[samples], tuple(left_out))
-
-    def _fitted(self, image: Image.Image, path: Path) -> np.ndarray:
-        if image.size == (self.size, self.size):
-            return np.asarray(image).transpose(2, 0, 1)  # the same as below, in half the time
-        if not self.cut:
-            raise DataError(f"image {path} is {image.width} x {image.height}, not {self.size} x {self.size}")
-        from torchvision.transforms import v2
-
-        return v2.Compose([v2.Resize(self.size), v2.CenterCrop(self.size), v2.PILToTensor()])(image).numpy()
+                image = center_crop(resize(image, [size]), [size])
+            pixels[len(samples)] = np.asarray(image).transpose(2, 0, 1)
+            samples.append(sample)
+    if not samples:
+        raise DataError(f"none of the {len(pixels)} images below {folders.root} can be decoded: {left_out[0]}")
+    return Decoded(pixels[: len(samples)], folders.labels[samples], tuple(left_out))
 
 
 def find_imagenet(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
@@ -276,10 +245,10 @@ def find_imagenet(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     if root is None:
         raise DataError(f"--data-dir {data_dir} does not hold ImageNet-1K: no train/ there; {IMAGENET_HELP}")
     train, heldout = class_folders.find_parts(root, heldout=("val",))
-    if len(train.classes) != 1000:
+    if len(train.classes) != IMAGENET.classes:
         raise DataError(f"{train.root} has {len(train.classes)} class folders, not 1,000; task folder accepts any")
-    _check_number(train, "ImageNet-1K", 1_281_167)
-    return DataSetFiles("ImageNet-1K", train, heldout, tuple(class_folders.remarks(train, heldout)))
+    _check_number(train, IMAGENET.title, IMAGENET.samples)
+    return DataSetFiles(IMAGENET.title, train, heldout, tuple(class_folders.remarks(train, heldout)))
 
 
 def find_folder(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
@@ -313,16 +282,11 @@ def _roots(data_dir: Path, *names: str) -> list[Path]:
     return [*(data_dir / name for name in names if (data_dir / name).is_dir()), data_dir]
 
 
-IMAGENET_MEAN, IMAGENET_STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)  # pytorch/examples, imagenet/main.py
-LIKE_IMAGENET = partial(
-    DataSet,
-    channels=3,
-    size=224,
-    mean=IMAGENET_MEAN,
-    std=IMAGENET_STD,
-    augmentation=CropAndFlip(0, True),
-    any_size=True,
-)
+IMAGENET = DataSet(
+    title="ImageNet-1K", samples=1_281_167, classes=1000, channels=3, size=224,
+    mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225),  # pytorch/examples, imagenet/main.py
+    augmentation=CropAndFlip(0, True), find=find_imagenet, any_size=True,
+)  # fmt: skip
 DATA_SETS = {
     "cifar10": DataSet(
         title="CIFAR-10", samples=50_000, classes=10, channels=3, size=32,
@@ -344,8 +308,6 @@ DATA_SETS = {
         mean=(0.1307,), std=(0.3081,),  # tests/test_cv_mnist.py computes them
         augmentation=CropAndFlip(2, False), find=find_mnist,
     ),
-    "imagenet": LIKE_IMAGENET(
-        title="ImageNet-1K", samples=1_281_167, classes=1000, find=find_imagenet
-    ),
-    "folder": LIKE_IMAGENET(title="folder", samples=10_000, classes=10, find=find_folder),
+    "imagenet": IMAGENET,
+    "folder": replace(IMAGENET, title="folder", samples=10_000, classes=10, find=find_folder),
 }  # fmt: skip

@@ -18,7 +18,7 @@ from torch.nn import functional as F
 from benchmarks import lora
 from benchmarks.cv import in_memory, models
 from benchmarks.cv.class_folders import ClassFolders
-from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles, DecodedFolders
+from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles, to_decode
 from benchmarks.cv.images import BatchRequest, Images, first_of_each_class
 from benchmarks.cv.in_memory import InMemoryImages, RandomImages, Source
 from benchmarks.cv.pixels import USUAL, Range, Ranges
@@ -114,7 +114,11 @@ class ImageTask(Task):
                 log.warning(line)
         if self.classes >= TOP5_CLASSES:
             self.other_errors = ("top5",)
-        models.check(**self._model_arguments())  # fail early, while a bad option is still a one-line error
+        fixed = {"name": recipe.model, "classes": self.classes, "image_size": self.size, "channels": self.channels}
+        if clashing := fixed.keys() & recipe.model_options.keys():
+            raise RecipeError(f"model_options: {', '.join(sorted(clashing))} cannot be set there")
+        self.model_arguments: dict[str, Any] = {**fixed, **recipe.model_options}
+        models.check(**self.model_arguments)  # fail early, while a bad option is still a one-line error
         self.pretrained = pretrained = recipe.model_options.get("pretrained", False)
         self.network = models.called(recipe.model, self.size, pretrained)
         statistics = models.statistics(recipe.model, self.channels) if pretrained else (data_set.mean, data_set.std)
@@ -165,7 +169,7 @@ class ImageTask(Task):
                 # Asynchronous learners share a batch counter, so a slow one holds back the batches it prefetches
                 ahead = 1 if ALGORITHMS[self.recipe.algo].asynchronous else 2
                 return OnDiskImages(part, self.size, self.options.workers, ahead, pin=self.recipe.device == "cuda")
-            part = DecodedFolders(part, self.size, cut=True)
+            part = to_decode(part, self.size, cut=True)
         decoded = in_memory.load(part, f"{self.recipe.task}-{name}")
         remarks += (f"{line}: it is left out" for line in decoded.left_out)
         return InMemoryImages(decoded, data_set.augmentation)
@@ -188,21 +192,10 @@ class ImageTask(Task):
     # ---- model ----
 
     def make_model(self) -> nn.Module:
-        return models.make(**self._model_arguments())
+        return models.make(**self.model_arguments)
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         return lora.save_config(model, folder) if self.recipe.model_options.get("lora_rank") else {}
-
-    def _model_arguments(self) -> dict[str, Any]:
-        fixed = {
-            "name": self.recipe.model,
-            "classes": self.classes,
-            "image_size": self.size,
-            "channels": self.channels,
-        }
-        if clashing := fixed.keys() & self.recipe.model_options.keys():
-            raise RecipeError(f"model_options: {', '.join(sorted(clashing))} cannot be set there")
-        return fixed | self.recipe.model_options
 
     # ---- data ----
 

@@ -6,9 +6,9 @@ the operating system's page cache, where they may stay from one run to the next.
 
 import logging
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -32,14 +32,11 @@ class Decoded(NamedTuple):
     left_out: tuple[str, ...] = ()
 
 
-class Source(Protocol):
+class Source(NamedTuple):
     """Files that can be decoded."""
 
-    def state(self) -> object:
-        """Return a fingerprint of the files: it changes when they do. Its repr is hashed."""
-
-    def read(self) -> Decoded:
-        """Decode all files. Raises DataError, with its name, if a required file is missing or damaged."""
+    state: object  # a fingerprint of the files: it changes when they do. Its repr is hashed
+    read: Callable[[], Decoded]  # decodes all files. Raises DataError, with its name, for a missing or damaged one
 
 
 class InMemoryImages(Images):
@@ -79,7 +76,7 @@ def load(source: Source, name: str) -> Decoded:
     damaged or the cache cannot be written.
     """
     cache = cache_folder("images")
-    folder = cache / f"{name}-{key_of((FORMAT, source.state()))}"
+    folder = cache / f"{name}-{key_of((FORMAT, source.state))}"
 
     def decode() -> None:
         log.info("decoding the images of %s, once for all runs, into %s", name, cache)

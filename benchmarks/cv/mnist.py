@@ -18,7 +18,6 @@ import tempfile
 import zipfile
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,8 +53,7 @@ REDUCED_WARNING = """
 BROKEN = (gzip.BadGzipFile, zlib.error, EOFError, tarfile.TarError, zipfile.BadZipFile, LookupError)
 
 
-@dataclass(frozen=True)
-class MnistSource:
+class MnistSource(NamedTuple):
     """A folder with the verified files. origin: where they came from; reduced: whether they are only 5,000 digits."""
 
     path: Path
