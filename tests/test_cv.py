@@ -615,7 +615,7 @@ def test_workers_do_not_load_mpi(folder):
 class LoadedModules:
     def __getitem__(self, request: BatchRequest):
         loaded = sum(name.startswith(("mpi4py.MPI", "horovod.")) for name in sys.modules)
-        return DecodedBatch((torch.tensor([loaded]), torch.zeros(1)))
+        return DecodedBatch(torch.tensor([loaded]), torch.zeros(1))
 
 
 # ---- distribution of samples ----
@@ -670,7 +670,7 @@ def test_first_of_each_class():
 
 def test_decoded_images_are_decoded_once_and_mapped(cifar, monkeypatch):
     task("cifar10", cifar[0])
-    monkeypatch.setattr(datasets.CifarBatches, "read", None)  # the files must not be read again
+    monkeypatch.setattr(datasets, "_read_cifar", lambda *_: pytest.fail("the files were read again"))
     again = task("cifar10", cifar[0])
     for images in (again.train, again.heldout):
         assert isinstance(images.pixels, np.memmap) and not images.pixels.flags.writeable

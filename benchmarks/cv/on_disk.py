@@ -32,7 +32,8 @@ ATTEMPTS = 100  # to find a substitute for a damaged image
 class DecodedBatch(NamedTuple):
     """A batch. damaged: an error line for each of its images that could not be decoded."""
 
-    batch: Batch
+    pixels: Tensor
+    labels: Tensor
     damaged: tuple[str, ...] = ()
 
 
@@ -63,7 +64,7 @@ class Decoder(Dataset):
             samples.append(sample)
             images.append(image)
         labels = torch.from_numpy(self.folders.labels[np.array(samples, np.int64)])
-        return DecodedBatch((self._viewed(images, request.seed), labels), tuple(damaged))
+        return DecodedBatch(self._viewed(images, request.seed), labels, tuple(damaged))
 
     def _substitute(self, damaged: int) -> tuple[int, Image.Image] | None:
         """Return the number of a random substitute for a damaged image, the same every time, and the substitute.
@@ -122,7 +123,7 @@ class OnDiskImages(Images):
             if line not in self._logged:
                 log.warning("%s: it is left out", line)
                 self._logged.add(line)
-        return prepared.batch
+        return prepared.pixels, prepared.labels
 
     def _make_loader(self) -> tuple[DataLoader, _BatchRequests]:
         # Not fork: it would copy a process with active threads and MPI. Not spawn: it would import PyTorch again in
@@ -134,7 +135,6 @@ class OnDiskImages(Images):
             self.decoder,
             batch_size=None,  # a request is a whole batch
             sampler=sampler,
-            collate_fn=_identity,
             num_workers=self.workers,
             prefetch_factor=self.ahead,
             multiprocessing_context=context,
@@ -152,7 +152,3 @@ class _BatchRequests:
 
     def __iter__(self) -> Iterator[BatchRequest]:
         return iter(self.requests)
-
-
-def _identity(batch: object) -> object:
-    return batch
