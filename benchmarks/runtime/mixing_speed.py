@@ -40,19 +40,10 @@ def contraction(name: str, n: int, per_node: int = 1) -> float:
     per_node: learners per node, for `hierarchical`. Raises ValueError for an unknown topology, and for more than
     `EXACT_UP_TO` learners without a closed form.
     """
-    if n == 1 or name == Complete.name:
-        return 0.0
-    if name == Matching.name:
-        diagonal = 0.5 if n % 2 == 0 else (n + 1) / (2 * n)  # of E[T'T]; the other entries of a row are equal
-        return diagonal - (1 - diagonal) / (n - 1)
-    if name == RandomRing.name:
-        return contraction(Matching.name, n) if n == 2 else 1 / 3 - (2 / 3) / (n - 1)
-    if name == Ring.name:
-        return 0.0 if n == 2 else float(np.max(np.square(_ring_eigenvalues(n)[1:])))
+    if (eigenvalues := _eigenvalues(name, n, per_node)) is not None:
+        return float(eigenvalues.max(initial=0.0))
     if name == Exponential.name and n & (n - 1) == 0:
         return 1 - 1 / math.log2(n)  # a step removes the differences along one of log2(n) dimensions
-    if name == Hierarchical.name and n % per_node == 0:
-        return contraction(Matching.name, n // per_node)  # a step removes all differences inside a node
     return _create(name, n, per_node).consensus_contraction()
 
 
@@ -66,28 +57,30 @@ def spread(name: str, n: int, per_node: int = 1) -> float:
 
     It is 0 for one learner. A learner's last update is not mixed yet, and adds 1 - 1/n for any topology.
     """
-    unmixed = 1 - 1 / n
-    if n == 1 or name == Complete.name:
-        return unmixed
-    if name in (Matching.name, RandomRing.name):
-        return unmixed / (1 - contraction(name, n))
-    if name == Ring.name:
-        if n == 2:
-            return unmixed
-        return float(np.sum(1 / (1 - np.square(_ring_eigenvalues(n)[1:])))) / n
+    if (eigenvalues := _eigenvalues(name, n, per_node)) is not None:
+        # in each direction, the noise of past steps adds up to a geometric series
+        return float(np.sum(1 / (1 - eigenvalues))) / n
     if name == Exponential.name and n & (n - 1) == 0:
         # mixing halves a step's noise until it is gone
         return sum(2.0**-age - 1 / n for age in range(n.bit_length() - 1))
-    if name == Hierarchical.name and n % per_node == 0:
-        nodes = n // per_node
-        left = contraction(Matching.name, nodes)
-        return unmixed + (1 - 1 / nodes) / per_node * left / (1 - left)
     return simulated_spread(_create(name, n, per_node))
 
 
-def _ring_eigenvalues(n: int) -> np.ndarray:
-    """Return the eigenvalues [n] of a ring of three or more learners, with weights of 1/3."""
-    return (1 + 2 * np.cos(2 * np.pi * np.arange(n) / n)) / 3
+def _eigenvalues(name: str, n: int, per_node: int) -> np.ndarray | None:
+    """Return all eigenvalues of E[T'T] but the first, [n - 1], if they have a closed form and all steps are alike."""
+    if n == 1 or name == Complete.name or (n == 2 and name in (Ring.name, RandomRing.name)):
+        return np.zeros(n - 1)
+    if name == Matching.name:
+        diagonal = 0.5 if n % 2 == 0 else (n + 1) / (2 * n)  # of E[T'T]; the other entries of a row are equal
+        return np.full(n - 1, diagonal - (1 - diagonal) / (n - 1))
+    if name == RandomRing.name:
+        return np.full(n - 1, 1 / 3 - (2 / 3) / (n - 1))
+    if name == Ring.name:
+        return np.square((1 + 2 * np.cos(2 * np.pi * np.arange(1, n) / n)) / 3)
+    if name == Hierarchical.name and n % per_node == 0:
+        nodes = n // per_node  # they are matched, and a step removes all differences inside them
+        return np.concatenate([np.full(nodes - 1, contraction(Matching.name, nodes)), np.zeros(n - nodes)])
+    return None
 
 
 def _create(name: str, n: int, per_node: int) -> Topology:
@@ -100,9 +93,9 @@ def _create(name: str, n: int, per_node: int) -> Topology:
     return topologies.create(name, n, node_of=[rank // per_node for rank in range(n)])
 
 
-def simulated_spread(topology: Topology, steps: int = 200, coordinates: int = 64, seed: int = 0) -> float:
+def simulated_spread(topology: Topology, steps: int = 200, coordinates: int = 64) -> float:
     """Return `spread` by simulation: mix noise with the topology's matrices, and average over the second half."""
-    rng = np.random.default_rng(seed)
+    rng = np.random.default_rng(0)
     n = topology.size
     weights: np.ndarray = np.zeros((n, coordinates))
     seen = []
