@@ -81,11 +81,10 @@ def main(benchmark: str) -> None:
     subject = SUBJECTS[benchmark]
     parser = _options(subject, list(VARIANTS) if benchmark == "cv" else [])
     args = parser.parse_args()
+    settings: dict[str, list[str]] = {OURS: []} | {f"{OURS}, {name}": VARIANTS[name] for name in args.only}
     try:
-        plain = _recipe(benchmark, args, [])
-        task = _timed(plain)
-        variants = [(name, _recipe(benchmark, args, VARIANTS[name])) for name in args.only]
-        others = [(name, recipe, _timed(recipe)) for name, recipe in variants]
+        recipes = {name: _recipe(benchmark, args, variant) for name, variant in settings.items()}
+        timed = {name: Timed(tasks.find(recipe.task)(recipe, True)) for name, recipe in recipes.items()}
     except UserError as error:
         parser.error(str(error))
     learners = connect()
@@ -93,21 +92,15 @@ def main(benchmark: str) -> None:
         refuse(learners, f"this needs one learner, not {learners.size}")
     hardware.use_threads(learners)
     output = Output(args, f"{benchmark}/speed", learners)
-    contenders = {BARE: partial(loops.train_bare, plain, task), OURS: partial(loops.train_ours, plain, task, learners)}
-    for name, recipe, timed in others:
-        contenders[f"{OURS}, {name}"] = partial(loops.train_ours, recipe, timed, learners)
+    contenders = {BARE: partial(loops.train_bare, recipes[OURS], timed[OURS])}
+    contenders |= {name: partial(loops.train_ours, recipes[name], timed[name], learners) for name in recipes}
     start = time.perf_counter()
     for name, warm_up in contenders.items():
         output.progress(f"warming up {name}")
         warm_up()
     times = measure.Stopwatch(learners, args.turns, args.budget).in_rounds(contenders, start)
-    share = float(np.median(task.shares[1:]))  # without the warm-up round
-    _report(times, plain.batch_size, output, subject.per_sample(task.task), subject.unit, share)
-    output.close()
-
-
-def _timed(recipe: Recipe) -> Timed:
-    return Timed(tasks.find(recipe.task)(recipe, True))
+    share = float(np.median(timed[OURS].shares[1:]))  # without the warm-up round
+    _report(times, recipes[OURS].batch_size, output, subject.per_sample(timed[OURS].task), subject.unit, share)
 
 
 def _recipe(benchmark: str, args: argparse.Namespace, variant: Sequence[str]) -> Recipe:

@@ -43,6 +43,11 @@ def test_durations():
     assert [output.duration(s) for s in (2.5, 0.9996, 0.0125, 3.4e-6)] == ["2.5 s", "1 s", "12.5 ms", "3.4 us"]
 
 
+def test_csv_has_formats_by_column_and_empty_cells_for_what_is_missing():
+    rows = [{"n": 2, "error": 0.12345}, {"n": 4, "error": None}, {"note": "a, b"}]
+    assert output.csv_text(rows, error=".2f") == 'n,error,note\n2,0.12,\n4,,\n,,"a, b"\n'
+
+
 def test_ratios_are_taken_turn_by_turn_between_the_slowest_learners():
     """The machine is three times slower in one turn. This affects both contenders, and cancels in their ratio."""
     slow_down = np.array([1.0, 3.0, 1.0])
@@ -133,11 +138,12 @@ def test_every_option_of_gossip_is_that_of_the_exchange_that_is_timed():
         ("matching", "bfloat16", gossip.MainMemoryExchange, "gossip exchange (matching, bfloat16)"),
         ("hierarchical", "none", gossip.NodeExchange, "gossip exchange (hierarchical)"),
     ):
-        method = methods.Gossip(connecting.connect(), torch.ones(1024), topology, compression)
-        method()
-        assert (type(method.exchange), method.name, method.exchange.topology.name) == (kind, name, topology)
-        assert getattr(method.exchange, "compressed", False) == (compression != "none")
-        method.exchange.close()
+        made = methods.make_exchange(connecting.connect(), torch.ones(1024), topology, compression)
+        made.mix()
+        assert (type(made), made.topology.name) == (kind, topology)
+        assert shared_options.exchange_name(methods.GOSSIP, topology, compression) == name
+        assert getattr(made, "compressed", False) == (compression != "none")
+        made.close()
 
 
 # Programs

@@ -125,7 +125,7 @@ def test_all_that_slows_steps_is_counted():
 
 def test_random_delays_are_waited_for_and_are_no_loss_of_efficiency_where_one_alone_has_them():
     ways = [Way("ssgd", "ring"), Way("dpsgd", "matching"), Way("adpsgd", "matching")]
-    found = predict.predict(SLOWED, predict.Question(2.0, 75 * 10**6, (1, 4), jitter=0.5), ways)
+    found = predict.predict(SLOWED, ways, 2.0, 75 * 10**6, (1, 4), jitter=0.5)
     slowest = 1 + 1 / 2 + 1 / 3 + 1 / 4
     partners = idling.mean_step("matching", 4, 1.0 / 2.1, Times(2.1, transfer=1.2, mix=0.4), per_node=2)
     expected = [3.0, 4.5 + slowest, 3.0, partners, 3.0, 3.0 + 0.1 + 0.4]
@@ -399,9 +399,8 @@ def test_learners_are_powers_of_two_or_named():
 
 def test_predictions_of_one_learner_more_or_less_than_a_node_agree():
     """Several nodes are never faster than one. The exception is `hierarchical`, which then averages during the step."""
-    question = predict.Question(0.1, 10**7, (4, 8))
     ways = [way for way in step_times.WAYS if way.method != "hierarchical"]
-    inside, across = (predict.predict(replace(IDEAL, per_node=n, cores=8), question, ways) for n in (8, 4))
+    inside, across = (predict.predict(replace(IDEAL, per_node=n, cores=8), ways, 0.1, 10**7, (4, 8)) for n in (8, 4))
     assert all(a.step_seconds <= b.step_seconds + 1e-12 for a, b in zip(inside, across, strict=True))
 
 

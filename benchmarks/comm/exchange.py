@@ -23,7 +23,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.comm.methods import FLOOR, GET, HOROVOD, MPI_ALL_REDUCE, SEND, Gossip, OtherMethods
+from benchmarks.comm.methods import FLOOR, GET, GOSSIP, HOROVOD, MPI_ALL_REDUCE, SEND, OtherMethods, make_exchange
 from benchmarks.timing import measure, shared_options
 from benchmarks.timing.output import Output, duration, size_name, with_quartiles
 from horovod_dpsgd.job import hardware
@@ -58,19 +58,19 @@ def main() -> None:
         hvd.init(comm=learners.world)
         _compare(sizes, stopwatch, output, None)
         hvd.shutdown()
-    output.close()
 
 
 def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output, ours: dict[str, Any] | None) -> None:
     """Measure methods alternately at every size, and print a table. ours: gossip's options; None: Horovod alone."""
     learners = stopwatch.learners
+    gossip = shared_options.exchange_name(GOSSIP, **ours) if ours else GOSSIP
     rows = []
     for nbytes in sizes:
         others = OtherMethods(learners, nbytes // 4)
         methods: dict[str, measure.Contender] = {FLOOR: others.floor}
         if ours:
-            gossip = Gossip(learners, others.own, ours["topology"], ours["compression"])
-            methods |= {gossip.name: gossip, GET: others.get, SEND: others.send, MPI_ALL_REDUCE: others.all_reduce}
+            exchange = make_exchange(learners, others.own, ours["topology"], ours["compression"])
+            methods |= {gossip: exchange.mix, GET: others.get, SEND: others.send, MPI_ALL_REDUCE: others.all_reduce}
         else:
             methods[HOROVOD] = others.horovod
         times = stopwatch.compare(methods, calls=max(1, min(MAX_CALLS, BYTES_PER_ROUND // nbytes)))
@@ -78,9 +78,9 @@ def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output,
             values = times[name].row(times[FLOOR])
             if learners.nodes > 1:
                 values["sent"] = _bytes_sent(learners, method) / nbytes
-            if ours and method is gossip:
+            if ours and name == gossip:
                 values |= ours
-                gossip.exchange.close()
+                exchange.close()
             place = {"learners": learners.size, "nodes": learners.nodes, "polite": others.back_off}
             output.row(method=name, bytes=nbytes, **place, **values)
             rows.append([size_name(nbytes), name, duration(values["seconds"]), with_quartiles(values)])

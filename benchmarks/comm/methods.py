@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
-from benchmarks.timing import measure, shared_options
+from benchmarks.timing import measure
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.job.learners import Learners
@@ -23,20 +23,14 @@ GET, SEND = "MPI Get, then average, then publish", "MPI Isend + Irecv, then aver
 MPI_ALL_REDUCE = "MPI Iallreduce, then divide"
 
 
-class Gossip:
-    """This library's exchange, which always polls with a back-off. Creating it is collective."""
-
-    def __init__(self, learners: Learners, weights: torch.Tensor, graph: str, compression: Compression) -> None:
-        self.name = shared_options.exchange_name(GOSSIP, graph, compression)
-        parameters = FlatParameters(nn.ParameterList([weights.clone()]))
-        made = topology.create(graph, learners.size, seed=1, node_of=learners.node_of)
-        codec: bool | ModuloCodec = compression != "none"
-        if not isinstance(compression, str):
-            codec = ModuloCodec(parameters, compression, made, groups=[0])
-        self.exchange = gossip.create(learners, parameters, made, codec, ahead=True)
-
-    def __call__(self) -> None:
-        self.exchange.mix()  # publishes first
+def make_exchange(learners: Learners, weights: torch.Tensor, graph: str, compression: Compression) -> gossip.Exchange:
+    """Return this library's exchange, which always polls with a back-off. Its `mix` publishes first. Collective."""
+    parameters = FlatParameters(nn.ParameterList([weights.clone()]))
+    made = topology.create(graph, learners.size, seed=1, node_of=learners.node_of)
+    codec: bool | ModuloCodec = compression != "none"
+    if not isinstance(compression, str):
+        codec = ModuloCodec(parameters, compression, made, groups=[0])
+    return gossip.create(learners, parameters, made, codec, ahead=True)
 
 
 class OtherMethods:

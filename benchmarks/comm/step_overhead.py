@@ -67,7 +67,6 @@ def main() -> None:
     output.say(f"Model: {args.model}\nBatch size: {args.batch_size}\nNumber of CPUs: {learners.size}")
     output.say(f"Threads per learner: {threads}")
     (_compare if args.compare else _synthetic_benchmark)(args, workload, learners, output)
-    output.close()
 
 
 def _synthetic_benchmark(args: argparse.Namespace, workload: Workload, learners: Learners, output: Output) -> None:

@@ -15,14 +15,12 @@ from __future__ import annotations
 import argparse
 import re
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.runtime import documents, fit, mixing_speed, plots, validate
 from benchmarks.runtime import predict as predicting
 from benchmarks.runtime.costs import Cost
 from benchmarks.runtime.fit import FittedCluster
-from benchmarks.runtime.predict import Question
 from benchmarks.runtime.step_times import OTHER_WAYS, WAYS
 from benchmarks.timing import shared_options
 from benchmarks.timing.output import Lines, csv_text
@@ -49,19 +47,18 @@ def main() -> None:
 
 def _predict(args: argparse.Namespace) -> None:
     fitted, link = _cluster(_read(args.measurements), args)
-    question = Question(args.compute, args.model_bytes, args.learners)
+    heading = predicting.heading(args.compute, args.model_bytes, link)
     ways = (*WAYS, *(way for way in OTHER_WAYS if way.method in args.topology))
-    predictions = predicting.predict(fitted.cluster, question, ways)
-    parts = [f"# Predicted: {predicting.heading(question, link)}", predicting.markdown(predictions)]
+    predictions = predicting.predict(fitted.cluster, ways, args.compute, args.model_bytes, args.learners)
+    parts = [f"# Predicted: {heading}", predicting.markdown(predictions)]
     if args.jitter:
-        jittered = replace(question, jitter=args.jitter)
-        late = predicting.predict(fitted.cluster, jittered, ways)
+        late = predicting.predict(fitted.cluster, ways, args.compute, args.model_bytes, args.learners, args.jitter)
         parts += [f"## With random delays of {100 * args.jitter:g}% on average", predicting.markdown(late)]
         predictions += late
     parts += ["## Parameters of the model", predicting.numbers(fitted), LIMITS]
     _publish(args.output / "prediction.md", parts)
     (args.output / "prediction.csv").write_text(predicting.as_csv(predictions))
-    figures.save(plots.scaling(predictions, predicting.heading(question, link)), args.output / "prediction")
+    figures.save(plots.scaling(predictions, heading), args.output / "prediction")
 
 
 def _cluster(measured: list[Lines], args: argparse.Namespace) -> tuple[FittedCluster, str]:
@@ -94,14 +91,9 @@ def _as_csv(compared: list[validate.ComparedTime]) -> str:
     lines = []
     for case in compared:
         line = {"file": case.file, "what": case.what, "learners": case.learners, "bytes": case.nbytes}
-        line |= {key: _digits(getattr(case, key), ".5g") for key in ("measured", "fitted", "held_out")}
-        errors = zip(("error_fitted", "error_held_out"), case.errors, strict=True)
-        lines.append(line | {key: _digits(error, ".4f") for key, error in errors})
-    return csv_text(lines)
-
-
-def _digits(value: float | None, form: str) -> str:
-    return "" if value is None else format(value, form)
+        line |= {"measured": case.measured, "fitted": case.fitted, "held_out": case.held_out}
+        lines.append(line | {"error_fitted": case.errors[0], "error_held_out": case.errors[1]})
+    return csv_text(lines, measured=".5g", fitted=".5g", held_out=".5g", error_fitted=".4f", error_held_out=".4f")
 
 
 def _mixing(args: argparse.Namespace) -> None:

@@ -66,7 +66,6 @@ def main() -> None:
         numbers = {"distance": distance, "ratio": distance / base, "predicted": predicted}
         output.row(topology=name, learners=learners.size, **numbers, data=task.data)
     output.say(documents.measured_agreement(output.rows))
-    output.close()
 
 
 def train(name: str, recipe: Recipe, task: Task, learners: Learners) -> list[float]:

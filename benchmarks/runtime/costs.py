@@ -50,8 +50,6 @@ ALL_REDUCES: dict[str, Callable[[int], tuple[float, float]]] = {"ring": ring, "t
 
 def all_reduce_seconds(cost: Cost, nbytes: float, n: int, shape: str) -> float:
     """Return the seconds of an all-reduce. shape: a key of `ALL_REDUCES`."""
-    if n < 2:
-        return 0.0
     messages, times = ALL_REDUCES[shape](n)
     return cost.seconds(nbytes, messages, times)
 

@@ -9,31 +9,31 @@ from benchmarks.runtime.idling import Times
 from benchmarks.runtime.validate import ComparedTime
 from benchmarks.timing.output import Row, duration, off_by
 from horovod_dpsgd.report import table
+from horovod_dpsgd.report.runs import grouped
 
 LARGE = 2**20  # bytes; from this size on, start-up time matters little
 
 
 def errors(compared: Sequence[ComparedTime]) -> str:
     """Return a table of median and largest errors, fitted and held out, with a row per group of measurements."""
-    rows = []
-    for group in dict.fromkeys(case.group for case in compared):
-        cases = [case for case in compared if case.group == group]
-        large = [case for case in cases if case.nbytes >= LARGE]
-        rows.append([group, str(len(cases)), *_errors(cases), _errors(large)[1], cases[0].basis])
-    large = [case for case in compared if case.nbytes >= LARGE]
-    rows.append(["all", str(len(compared)), *_errors(compared), _errors(large)[1], ""])
+    groups = grouped(compared, lambda case: case.group)
+    rows = [[group, *_errors(cases), cases[0].basis] for group, cases in groups.items()]
+    rows.append(["all", *_errors(compared), ""])
     header = ["what", "measured", "error, fitted: median (largest)", "held out", "held out, 1 MB and more", "fitted on"]
     return table.markdown(header, rows)
 
 
 def _errors(compared: Sequence[ComparedTime]) -> list[str]:
-    columns = zip(*(case.errors for case in compared), strict=True)
-    return [_median_and_largest([error for error in column if error is not None]) for column in columns] or ["", ""]
+    """Return the number of measurements, and the errors: fitted, held out, and held out for large sizes."""
+    fitted, held_out = zip(*(case.errors for case in compared), strict=True)
+    large = [case.errors[1] for case in compared if case.nbytes >= LARGE]
+    return [str(len(compared)), *map(_median_and_largest, (fitted, held_out, large))]
 
 
-def _median_and_largest(values: Sequence[float]) -> str:
+def _median_and_largest(errors: Sequence[float | None]) -> str:
+    values = [error for error in errors if error is not None]
     if not values:
-        return "-"
+        return "-" if errors else ""
     largest = max(values, key=abs)
     return f"{100 * np.median(np.abs(values)):.0f}% ({100 * largest:+.0f}%)"
 

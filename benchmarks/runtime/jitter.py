@@ -52,7 +52,6 @@ def main() -> None:
         numbers = {"measured": measured, "predicted": predict(algo, name, factors), "even_seconds": even}
         output.row(algo=algo, topology=name, learners=n, jitter=args.jitter, **numbers)
     output.say(documents.measured_waiting(output.rows))
-    output.close()
 
 
 def measure(algo: str, name: str, seconds: np.ndarray, learners: Learners) -> float:

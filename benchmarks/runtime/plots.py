@@ -14,6 +14,7 @@ from benchmarks.runtime.predict import Prediction
 from benchmarks.runtime.step_times import OTHER_WAYS, WAYS
 from benchmarks.runtime.validate import ComparedTime
 from horovod_dpsgd.report.figures import plt
+from horovod_dpsgd.report.runs import grouped
 
 # Okabe and Ito's palette is safe for color-blind readers; markers and line styles differ too.
 LINE_STYLES: list[dict[str, Any]] = [
@@ -41,12 +42,11 @@ STYLES = {way.name: style for way, style in zip((*WAYS, *OTHER_WAYS), cycle(LINE
 
 def scaling(predictions: Sequence[Prediction], title: str) -> Figure:
     """Draw step time on the left and scaling efficiency on the right, with a row of panels for each jitter."""
-    jitters = list(dict.fromkeys(prediction.jitter for prediction in predictions))
-    figure, axes = _panels(2, len(jitters), title)
-    for row, jitter in zip(axes, jitters, strict=True):
-        for name in dict.fromkeys(prediction.algorithm for prediction in predictions):
+    by_jitter = grouped(predictions, lambda prediction: prediction.jitter)
+    figure, axes = _panels(len(by_jitter), title)
+    for row, (jitter, chosen) in zip(axes, by_jitter.items(), strict=True):
+        for name, points in grouped(chosen, lambda prediction: prediction.algorithm).items():
             style = STYLES[name]
-            points = [point for point in predictions if point.algorithm == name and point.jitter == jitter]
             n = [point.learners for point in points]
             label = name + (" (skips averages)" if any(point.averages < 1 for point in points) else "")
             row[0].plot(n, [point.step_seconds for point in points], label=label, markersize=4, **style)
@@ -63,15 +63,11 @@ def scaling(predictions: Sequence[Prediction], title: str) -> Figure:
 
 def agreement(compared: Sequence[ComparedTime]) -> Figure:
     """Draw predicted against measured times: fitted on the left, held out on the right."""
-    figure, axes = _panels(2, 1, "the model against every measurement of benchmarks/comm")
-    held_out = [case for case in compared if case.held_out is not None]
-    kinds = list(dict.fromkeys(_kind(case.group) for case in compared))
-    for panel, chosen, value, caption in (
-        (axes[0][0], compared, "fitted", "fitted on these files"),
-        (axes[0][1], held_out, "held_out", "predicted from other files"),
-    ):
-        for index, kind in enumerate(kinds):
-            points = [(case.measured, getattr(case, value)) for case in chosen if _kind(case.group) == kind]
+    figure, axes = _panels(1, "the model against every measurement of benchmarks/comm")
+    captions = {"fitted": "fitted on these files", "held_out": "predicted from other files"}
+    for panel, (field, caption) in zip(axes[0], captions.items(), strict=True):
+        for index, (kind, cases) in enumerate(grouped(compared, _kind).items()):
+            points = [(case.measured, value) for case in cases if (value := getattr(case, field)) is not None]
             if points:
                 style = {"color": f"C{index}", "marker": "osv^Dxp*"[index % 8], "markersize": 4, "linestyle": ""}
                 panel.plot(*zip(*points, strict=True), label=kind, **style)
@@ -85,14 +81,14 @@ def agreement(compared: Sequence[ComparedTime]) -> Figure:
     return figure
 
 
-def _kind(group: str) -> str:
-    """Return the name of the color that a group of measurements has in the figure."""
-    return next((kind for word, kind in KINDS.items() if word in group), group)
+def _kind(case: ComparedTime) -> str:
+    """Return the name of the color that a measurement has in the figure."""
+    return next((kind for word, kind in KINDS.items() if word in case.group), case.group)
 
 
 def mixing_at_scale(names: Sequence[str], learners: Sequence[int], per_node: int) -> Figure:
     """Draw spectral gap and spread over the number of learners."""
-    figure, axes = _panels(2, 1, "how fast learners agree")
+    figure, axes = _panels(1, "how fast learners agree")
     left, right = axes[0]
     for name, style in zip(names, cycle(LINE_STYLES), strict=False):
         x = [n for n in learners if mixing_speed.missing(name, n, per_node) is None]
@@ -103,13 +99,12 @@ def mixing_at_scale(names: Sequence[str], learners: Sequence[int], per_node: int
     right.set(yscale="log", ylabel="variance between learners / variance of update noise")
     for panel in (left, right):
         _learners(panel, learners)
-    lines, labels = left.get_legend_handles_labels()
-    figure.legend(lines, labels, loc="outside lower center", ncols=6, fontsize="small")
+    figure.legend(loc="outside lower center", ncols=6, fontsize="small")
     return figure
 
 
-def _panels(columns: int, rows: int, title: str) -> tuple[Figure, np.ndarray]:
-    figure, axes = plt.subplots(rows, columns, figsize=(11, 4.6 * rows + 0.6), squeeze=False, layout="constrained")
+def _panels(rows: int, title: str) -> tuple[Figure, np.ndarray]:
+    figure, axes = plt.subplots(rows, 2, figsize=(11, 4.6 * rows + 0.6), squeeze=False, layout="constrained")
     figure.suptitle(title)
     return figure, axes
 

@@ -5,26 +5,12 @@ from dataclasses import asdict, dataclass
 
 from benchmarks.runtime.costs import Cost
 from benchmarks.runtime.fit import FittedCluster
-from benchmarks.runtime.step_times import WAYS, Cluster, Way, averages_done, step_seconds
+from benchmarks.runtime.step_times import Cluster, Way, averages_done, step_seconds
 from benchmarks.timing.output import csv_text, duration, size_name
 from horovod_dpsgd.report import table
+from horovod_dpsgd.report.runs import grouped
 
-FRACTIONS = ("step_seconds", "efficiency", "averages")
 GB = 2**30
-
-
-@dataclass(frozen=True)
-class Question:
-    """What to predict.
-
-    compute: seconds of a step without communication; nbytes: size of the model; jitter: mean random delay, in units of
-    `compute`.
-    """
-
-    compute: float
-    nbytes: int
-    learners: tuple[int, ...]
-    jitter: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -38,27 +24,26 @@ class Prediction:
     averages: float  # share of its averages that an algorithm does: AD-PSGD skips some on a slow network
 
 
-def predict(cluster: Cluster, question: Question, ways: Sequence[Way] = WAYS) -> list[Prediction]:
-    """Return a prediction for every way and number of learners, in this order."""
+def predict(
+    cluster: Cluster, ways: Sequence[Way], compute: float, nbytes: int, learners: Sequence[int], jitter: float = 0.0
+) -> list[Prediction]:
+    """Return a prediction for every way and number of learners, in this order. See `step_seconds` for the arguments."""
     predictions = []
-    alone = question.compute * (1 + question.jitter)
+    alone = compute * (1 + jitter)
     for way in ways:
-        for n in question.learners:
-            seconds = step_seconds(cluster, way, question.compute, question.nbytes, n, question.jitter)
+        for n in learners:
+            seconds = step_seconds(cluster, way, compute, nbytes, n, jitter)
             nodes = -(-n // cluster.per_node)
-            averages = averages_done(cluster, way, seconds, question.nbytes, n)
-            predictions.append(Prediction(way.name, n, nodes, question.jitter, seconds, alone / seconds, averages))
+            averages = averages_done(cluster, way, seconds, nbytes, n)
+            predictions.append(Prediction(way.name, n, nodes, jitter, seconds, alone / seconds, averages))
     return predictions
 
 
 def markdown(predictions: Sequence[Prediction]) -> str:
     """Return a table of step time and efficiency: a row per number of learners, a column per algorithm."""
     names = list(dict.fromkeys(prediction.algorithm for prediction in predictions))
-    by = {(prediction.algorithm, prediction.learners): prediction for prediction in predictions}
-    rows = []
-    for n in dict.fromkeys(prediction.learners for prediction in predictions):
-        cells = [by[name, n] for name in names]
-        rows.append([str(n), str(cells[0].nodes), *map(_step, cells)])
+    by_learners = grouped(predictions, lambda prediction: prediction.learners)
+    rows = [[str(n), str(cells[0].nodes), *map(_step, cells)] for n, cells in by_learners.items()]
     return table.markdown(["learners", "nodes", *names], rows)
 
 
@@ -69,8 +54,7 @@ def _step(prediction: Prediction) -> str:
 
 def as_csv(predictions: Sequence[Prediction]) -> str:
     """Return CSV with a header; seconds, efficiency and averages have six digits."""
-    rows = map(asdict, predictions)
-    return csv_text([row | {key: f"{row[key]:.6g}" for key in FRACTIONS} for row in rows])
+    return csv_text(list(map(asdict, predictions)), step_seconds=".6g", efficiency=".6g", averages=".6g")
 
 
 def numbers(fitted: FittedCluster) -> str:
@@ -101,6 +85,6 @@ def _cost(cost: Cost) -> str:
     return f"{duration(cost.start)} + {GB * cost.per_byte:.3g} s per GB ({8 / cost.per_byte / 1e9:.3g} Gbit/s)"
 
 
-def heading(question: Question, link: str) -> str:
-    size = size_name(round(question.nbytes / 2**18) * 2**18) if question.nbytes >= 2**20 else size_name(question.nbytes)
-    return f"model of {size}, {duration(question.compute)} of computation per step, {link}"
+def heading(compute: float, nbytes: int, link: str) -> str:
+    size = size_name(round(nbytes / 2**18) * 2**18 if nbytes >= 2**20 else nbytes)
+    return f"model of {size}, {duration(compute)} of computation per step, {link}"

@@ -16,6 +16,7 @@ from benchmarks.runtime.step_times import Way, step_seconds
 from benchmarks.timing.models import parameter_bytes
 from benchmarks.timing.output import Lines, Row
 from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.report.runs import grouped
 
 WAY_OF = {"dpsgd": Way("dpsgd", "matching"), "adpsgd": Way("adpsgd", "matching"), "ssgd": Way("ssgd", "ring")}
 
@@ -55,13 +56,10 @@ def compare(measured: Sequence[Lines]) -> list[ComparedTime]:
     return comparisons
 
 
-def _methods(exchanges: Sequence[Lines]) -> list[str]:
-    return list(dict.fromkeys(row["method"] for lines in exchanges for row in lines.rows))
-
-
 def _exchanges(exchanges: Sequence[Lines]) -> Iterator[ComparedTime]:
     local = [lines for lines in exchanges if not lines.between_nodes]
-    for method, lines in product(_methods(local), local):
+    methods = dict.fromkeys(row["method"] for lines in local for row in lines.rows)
+    for method, lines in product(methods, local):
         others = fit.rows_of([other for other in local if other is not lines], method)
         on_all = fit.on_one_node(fit.rows_of(local, method), lines.cores)
         on_others = fit.on_one_node(others, lines.cores) if others else None
@@ -69,9 +67,8 @@ def _exchanges(exchanges: Sequence[Lines]) -> Iterator[ComparedTime]:
             case = row["bytes"], row["learners"], lines.cores
             held_out = on_others.seconds(*case) if on_others else None
             yield _exchange(lines, row, on_all.seconds(*case), held_out, "exchange-n*, all sizes and learners")
-    for lines in exchanges:
-        for method in _methods([lines]) if lines.between_nodes else []:
-            rows = fit.rows_of([lines], method)
+    for lines in (lines for lines in exchanges if lines.between_nodes):
+        for rows in grouped(lines.rows, lambda row: row["method"]).values():
             cost = fit.between_two(rows)
             yield from (_exchange(lines, row, cost.seconds(row["bytes"]), None, "these rows") for row in rows)
 

@@ -41,18 +41,17 @@ class Times:
     def median(self) -> float:
         return float(np.median(self.slowest))
 
-    def row(self, floor: Times | None = None) -> dict[str, Any]:
+    def row(self, floor: Times) -> dict[str, Any]:
         """Return median and quartiles of the seconds, and of the ratio to the floor, for a line of output."""
-        row = {"seconds": self.median, "seconds_quartiles": _quartiles(self.slowest), "turns": len(self.slowest)}
-        if floor is not None:
-            ratios = self.slowest / floor.slowest
-            row |= {"ratio": float(np.median(ratios)), "ratio_quartiles": _quartiles(ratios)}
-            row["ratio_of_sums"] = float(self.slowest.sum() / floor.slowest.sum())  # a median hides rare costs
-        return row
-
-
-def _quartiles(values: np.ndarray) -> list[float]:
-    return [float(value) for value in np.percentile(values, [25, 75])]
+        ratios = self.slowest / floor.slowest
+        return {
+            "seconds": self.median,
+            "seconds_quartiles": np.percentile(self.slowest, [25, 75]).tolist(),
+            "turns": len(ratios),
+            "ratio": float(np.median(ratios)),
+            "ratio_quartiles": np.percentile(ratios, [25, 75]).tolist(),
+            "ratio_of_sums": float(self.slowest.sum() / floor.slowest.sum()),  # a median hides rare costs
+        }
 
 
 class Stopwatch:

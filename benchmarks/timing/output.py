@@ -35,19 +35,18 @@ class Output:
     """Writes the rows of one measurement to `args.output` (`shared_options.parser`). The constructor is collective."""
 
     def __init__(self, args: argparse.Namespace, bench: str, learners: Learners) -> None:
-        path: Path | None = args.output
         self.rows: list[dict[str, Any]] = []
         self._writes = learners.rank == 0
         self._bench = bench
         emulated = learners.nodes > 1 and measure.on_one_machine(learners)
-        self._file = None
+        self._path: Path | None = args.output if self._writes else None
         reason = None
-        if self._writes and path is not None:
+        if self._path:
             try:
-                path.parent.mkdir(parents=True, exist_ok=True)
-                self._file = path.open("w")
+                self._path.parent.mkdir(parents=True, exist_ok=True)
+                self._path.write_text("")
             except OSError as error:
-                reason = f"--output {path}: {error.strerror}"
+                reason = f"--output {self._path}: {error.strerror}"
         if reason := learners.broadcast(reason):
             refuse(learners, reason)
         if self._writes:
@@ -76,14 +75,11 @@ class Output:
     def table(self, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         self.say("\n" + table.markdown(header, rows) + "\n")
 
-    def close(self) -> None:
-        if self._file:
-            self._file.close()
-
     def _write(self, line: dict[str, Any]) -> None:
-        if self._file:
+        if self._path:
             rounded = json.loads(json.dumps(line), parse_float=lambda number: float(f"{float(number):.5g}"))
-            print(json.dumps(rounded), file=self._file, flush=True)
+            with self._path.open("a") as file:
+                print(json.dumps(rounded), file=file)
 
 
 def _about(learners: Learners, emulated: bool) -> dict[str, Any]:
@@ -174,11 +170,12 @@ def size_name(nbytes: int) -> str:
     return f"{nbytes} B"
 
 
-def csv_text(lines: Sequence[Mapping[str, object]]) -> str:
-    """Return lines as CSV. They may have different columns: a cell that a line lacks is empty."""
+def csv_text(lines: Sequence[Mapping[str, object]], **formats: str) -> str:
+    """Return lines as CSV. A cell that a line lacks, or that is None, is empty. formats: by column, such as ".4f"."""
     columns = list(dict.fromkeys(column for line in lines for column in line))
     text = io.StringIO()
     writer = csv.DictWriter(text, columns, lineterminator="\n")
     writer.writeheader()
-    writer.writerows(lines)
+    for line in lines:
+        writer.writerow({key: format(cell, formats.get(key, "")) for key, cell in line.items() if cell is not None})
     return text.getvalue()
