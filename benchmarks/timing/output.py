@@ -6,6 +6,7 @@ The first line of the file describes the run: command, machine, versions.
 from __future__ import annotations
 
 import argparse
+import atexit
 import csv
 import io
 import json
@@ -39,14 +40,15 @@ class Output:
         self._writes = learners.rank == 0
         self._bench = bench
         emulated = learners.nodes > 1 and measure.on_one_machine(learners)
-        self._path: Path | None = args.output if self._writes else None
+        self._file = None
         reason = None
-        if self._path:
+        if self._writes and args.output:
             try:
-                self._path.parent.mkdir(parents=True, exist_ok=True)
-                self._path.write_text("")
+                args.output.parent.mkdir(parents=True, exist_ok=True)
+                self._file = args.output.open("w")
+                atexit.register(self._file.close)
             except OSError as error:
-                reason = f"--output {self._path}: {error.strerror}"
+                reason = f"--output {args.output}: {error.strerror}"
         if reason := learners.broadcast(reason):
             refuse(learners, reason)
         if self._writes:
@@ -76,10 +78,9 @@ class Output:
         self.say("\n" + table.markdown(header, rows) + "\n")
 
     def _write(self, line: dict[str, Any]) -> None:
-        if self._path:
+        if self._file:
             rounded = json.loads(json.dumps(line), parse_float=lambda number: float(f"{float(number):.5g}"))
-            with self._path.open("a") as file:
-                print(json.dumps(rounded), file=file)
+            print(json.dumps(rounded), file=self._file, flush=True)
 
 
 def _about(learners: Learners, emulated: bool) -> dict[str, Any]:
