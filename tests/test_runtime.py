@@ -53,13 +53,13 @@ def test_a_ring_all_reduce_is_counted_hop_by_hop(n):
     """Each of n pieces takes n - 1 steps around the ring to be summed, and n - 1 more to reach all learners."""
     cost = Cost(1e-5, 1e-9)
     hops = sum(cost.seconds(44 * MB / n) for _ in range(2 * (n - 1)))
-    assert costs.all_reduce_seconds(cost, 44 * MB, n, "ring") == pytest.approx(hops)
+    assert cost.seconds(44 * MB, *costs.traffic("ring", n)) == pytest.approx(hops)
 
 
 def test_a_tree_beats_a_ring_where_messages_are_short_and_not_where_they_are_long():
     cost = Cost(1e-5, 1e-9)
     sizes = (1e3, 1e9)
-    ring, tree = ([costs.all_reduce_seconds(cost, size, 1024, shape) for size in sizes] for shape in ("ring", "tree"))
+    ring, tree = ([cost.seconds(size, *costs.traffic(shape, 1024)) for size in sizes] for shape in ("ring", "tree"))
     assert tree[0] < ring[0] / 50
     assert tree[1] == pytest.approx(ring[1], rel=0.02)
 
@@ -295,7 +295,7 @@ def test_a_fit_gives_back_the_numbers_that_made_the_measurements():
     rows = [row for n in (2, 4, 16) for row in timings(fit.GOSSIP, 1e-4, 2e-10, n, exponent=1.5)]
     shared = fit.on_one_node(rows, cores=2)
     assert (shared.cost.start, shared.cost.per_byte, shared.exponent) == pytest.approx((1e-4, 2e-10, 1.5))
-    rows = [row for n in (2, 4, 16) for row in timings(fit.HOROVOD, 1e-4, 2e-10, n, 1.0, *costs.tree(n))]
+    rows = [row for n in (2, 4, 16) for row in timings(fit.HOROVOD, 1e-4, 2e-10, n, 1.0, *costs.traffic("tree", n))]
     shared = fit.on_one_node(rows, cores=2)
     assert shared.shape == "tree"
     assert (shared.cost.start, shared.cost.per_byte) == pytest.approx((1e-4, 2e-10))

@@ -11,7 +11,6 @@ An exchange with one partner is one message with all the bytes, for any n.
 """
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -19,6 +18,7 @@ import numpy as np
 from horovod_dpsgd import topology as topologies
 from horovod_dpsgd.topology import Complete, Exponential, Hierarchical, Matching, RandomRing, Ring
 
+ALL_REDUCES = ("ring", "tree")  # their shapes
 ROWS = 20_000  # of mixing matrices, read to count the messages of a topology without a formula
 
 
@@ -34,24 +34,16 @@ class Cost:
         return messages * self.start + times * nbytes * self.per_byte
 
 
-# All-reduces of n learners: (messages in sequence, ratio of bytes sent to the bytes of the buffer)
+def traffic(shape: str, n: int) -> tuple[float, float]:
+    """Return the messages in sequence, and the ratio of bytes sent to the bytes of the buffer, for `Cost.seconds`.
 
-
-def ring(n: int) -> tuple[float, float]:
-    return 2.0 * (n - 1), 2.0 * (n - 1) / n
-
-
-def tree(n: int) -> tuple[float, float]:
-    return 2.0 * math.ceil(math.log2(n)), 2.0 if n > 2 else float(n - 1)
-
-
-ALL_REDUCES: dict[str, Callable[[int], tuple[float, float]]] = {"ring": ring, "tree": tree}
-
-
-def all_reduce_seconds(cost: Cost, nbytes: float, n: int, shape: str) -> float:
-    """Return the seconds of an all-reduce. shape: a key of `ALL_REDUCES`."""
-    messages, times = ALL_REDUCES[shape](n)
-    return cost.seconds(nbytes, messages, times)
+    shape: one of `ALL_REDUCES`, or "" for an exchange with one partner.
+    """
+    if shape == "ring":
+        return 2.0 * (n - 1), 2.0 * (n - 1) / n
+    if shape == "tree":
+        return 2.0 * math.ceil(math.log2(n)), 2.0 if n > 2 else float(n - 1)
+    return 1.0, 1.0
 
 
 def link_loads(topology: str, n: int, per_node: int) -> list[float]:
@@ -78,7 +70,7 @@ def link_loads(topology: str, n: int, per_node: int) -> list[float]:
             nodes = math.ceil(n / per_node)
             return [1.0 if nodes % 2 == 0 else (nodes - 1) / nodes]
         case Complete.name:
-            return [ring(n)[1]]
+            return [traffic("ring", n)[1]]
     return _counted_loads(topology, n, per_node)
 
 

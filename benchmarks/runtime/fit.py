@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.comm.methods import GOSSIP, HOROVOD, MPI_ALL_REDUCE
-from benchmarks.runtime.costs import ALL_REDUCES, Cost
+from benchmarks.runtime.costs import ALL_REDUCES, Cost, traffic
 from benchmarks.runtime.step_times import BACKWARD, Cluster, Shared
 from benchmarks.timing.models import parameter_bytes
 from benchmarks.timing.output import Lines, Row
@@ -89,7 +89,7 @@ def on_one_node(rows: Sequence[Row], cores: int) -> Shared:
     per_core = np.maximum(1.0, n / cores)
     fits = []
     for shape in ALL_REDUCES if rows[0]["method"] in (HOROVOD, MPI_ALL_REDUCE) else [""]:
-        counts = np.array([ALL_REDUCES[shape](row["learners"]) if shape else (1.0, 1.0) for row in rows])
+        counts = np.array([traffic(shape, row["learners"]) for row in rows])
         for exponent in EXPONENTS if len(set(per_core)) > 1 else [1.0]:
             first, second = per_core**exponent * counts[:, 0], per_core * counts[:, 1] * nbytes
             start, per_byte = least_squares(first, second, times)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from benchmarks.runtime import idling
-from benchmarks.runtime.costs import Cost, all_reduce_seconds, link_loads
+from benchmarks.runtime.costs import Cost, link_loads, traffic
 from benchmarks.runtime.idling import Times
 from horovod_dpsgd.topology import TOPOLOGIES, Complete, Hierarchical, Matching, Ring
 
@@ -41,8 +41,7 @@ class Shared:
         return Cost(self.cost.start * per_core**self.exponent, self.cost.per_byte * per_core)
 
     def seconds(self, nbytes: float, learners: int, cores: int) -> float:
-        cost = self.crowded(learners, cores)
-        return all_reduce_seconds(cost, nbytes, learners, self.shape) if self.shape else cost.seconds(nbytes)
+        return self.crowded(learners, cores).seconds(nbytes, *traffic(self.shape, learners))
 
 
 @dataclass
@@ -94,7 +93,7 @@ class Cluster:
         inside = self.node_all_reduce.seconds(nbytes, min(n, self.per_node), self.cores)
         if n <= self.per_node:
             return inside
-        return max(inside, self.agreement + all_reduce_seconds(self.link_all_reduce, nbytes, n, shape))
+        return max(inside, self.agreement + self.link_all_reduce.seconds(nbytes, *traffic(shape, n)))
 
     def transfers(self, topology: str, nbytes: float, n: int) -> list[float]:
         """Return the seconds that weights take between nodes, for each step of the topology's period."""
