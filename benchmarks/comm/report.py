@@ -7,6 +7,7 @@ from benchmarks.comm.methods import FLOOR
 from benchmarks.timing.measure import has_thread
 from benchmarks.timing.output import Lines, Row, duration, size_name, with_quartiles
 from horovod_dpsgd.report import table
+from horovod_dpsgd.report.runs import grouped
 
 Measured = dict[Job, Lines]
 TITLES = {STEP: "# A training step", EXCHANGE: "# One exchange of weights"}
@@ -58,11 +59,10 @@ def exchange(measured: Measured) -> str:
 
 def _exchange_of(job: Job, measured: Lines) -> str:
     """Return the table of one job: a row per size, a column per method, with time and ratio to the floor."""
-    rows = measured.rows
-    names = list(dict.fromkeys(row["method"] for row in rows))
+    names = list(dict.fromkeys(row["method"] for row in measured.rows))
     lines = []
-    for nbytes in dict.fromkeys(row["bytes"] for row in rows):
-        row_of = {row["method"]: row for row in reversed(rows) if row["bytes"] == nbytes}  # the first of two floors
+    for nbytes, rows in grouped(measured.rows, lambda row: row["bytes"]).items():
+        row_of = {row["method"]: row for row in reversed(rows)}  # the first of two floors
         lines.append([size_name(nbytes), *(_cell(row_of[name]) if name in row_of else "-" for name in names)])
     title = f"## {measured.about['learners']} learners, {job.place}"
     return "\n\n".join([title, table.markdown(["size", *names], lines)])

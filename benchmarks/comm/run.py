@@ -84,9 +84,9 @@ def _run(job: Job, folder: Path, quick: bool, again: bool) -> bool:
     status, measured = 0, ""
     if (reason := _why_impossible(job, folder)) is None:
         print(f"\n{job.name}: {job.shown(quick)}", flush=True)
-        status = subprocess.run(
-            [*job.command(quick), "--output", str(partial)], env=_environment(folder), check=False
-        ).returncode
+        env = environment()
+        env["PYTHONPATH"] += os.pathsep + str((folder / "peers").resolve())
+        status = subprocess.run([*job.command(quick), "--output", str(partial)], env=env, check=False).returncode
         reason = f"failed with status {status}" if status else None
         measured = partial.read_text() if partial.exists() else ""
         partial.unlink(missing_ok=True)
@@ -104,11 +104,6 @@ def _why_impossible(job: Job, folder: Path) -> str | None:
     if job.name == PEER and not ((folder / "peers").exists() or importlib.util.find_spec("decent_dp")):
         return "not installed (--install-peers)"
     return why_not() if job.link else None
-
-
-def _environment(folder: Path) -> dict[str, str]:
-    ours = environment()
-    return ours | {"PYTHONPATH": os.pathsep.join([ours["PYTHONPATH"], str((folder / "peers").resolve())])}
 
 
 def _two_hosts(text: str) -> str:
