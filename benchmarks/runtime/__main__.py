@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import re
 from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks.runtime import documents, fit, mixing_speed, plots, validate
@@ -57,7 +58,8 @@ def _predict(args: argparse.Namespace) -> None:
         predictions += late
     parts += ["## Parameters of the model", predicting.numbers(fitted), LIMITS]
     _publish(args.output / "prediction.md", parts)
-    (args.output / "prediction.csv").write_text(predicting.as_csv(predictions))
+    text = csv_text(list(map(asdict, predictions)), step_seconds=".6g", efficiency=".6g", averages=".6g")
+    (args.output / "prediction.csv").write_text(text)
     figures.save(plots.scaling(predictions, heading), args.output / "prediction")
 
 

@@ -1,12 +1,12 @@
-"""Predict step time and scaling efficiency of each algorithm, and write them as a table and as CSV."""
+"""Predict step time and scaling efficiency of each algorithm, and write them as a table."""
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 from benchmarks.runtime.costs import Cost
 from benchmarks.runtime.fit import FittedCluster
 from benchmarks.runtime.step_times import Cluster, Way, averages_done, step_seconds
-from benchmarks.timing.output import csv_text, duration, size_name
+from benchmarks.timing.output import duration, size_name
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import grouped
 
@@ -50,11 +50,6 @@ def markdown(predictions: Sequence[Prediction]) -> str:
 def _step(prediction: Prediction) -> str:
     skipped = f", {100 * prediction.averages:.0f}% of averages" if prediction.averages < 1 else ""
     return f"{duration(prediction.step_seconds)} ({100 * prediction.efficiency:.0f}%{skipped})"
-
-
-def as_csv(predictions: Sequence[Prediction]) -> str:
-    """Return CSV with a header; seconds, efficiency and averages have six digits."""
-    return csv_text(list(map(asdict, predictions)), step_seconds=".6g", efficiency=".6g", averages=".6g")
 
 
 def numbers(fitted: FittedCluster) -> str:
