@@ -6,6 +6,7 @@ With other optimizers it skips `step()` after an overflow. A learner has to aver
 import functools
 import logging
 from collections.abc import Iterable
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -43,26 +44,18 @@ def unscale(optimizer: object, parameters: Iterable[Tensor]) -> bool:
 @functools.cache
 def _is_supported() -> bool:
     """Try GradScaler on a single number: if its names had changed, scaled gradients would be applied silently."""
-    if (_Probe(8.0).seen(), _Probe(torch.inf).seen()) == ((True, 2.0), (False, torch.inf)):
+    if (_probe(8.0), _probe(torch.inf)) == ((True, 2.0), (False, torch.inf)):
         return True
     log.warning(changed("GradScaler.step", "keep learners in step when the gradients of one overflow"))
     return False
 
 
-class _Probe:
-    """A fake optimizer with one weight, whose gradient is scaled by 4."""
-
-    _step_supports_amp_scaling = True
-
-    def __init__(self, gradient: float) -> None:
-        self._weight = torch.zeros(1, dtype=torch.float32, device="cpu")
-        self._weight.grad = self._gradient = torch.full_like(self._weight, gradient)
-        self.param_groups = [{"params": [self._weight]}]
-
-    def step(self) -> tuple[bool, float]:
-        return unscale(self, [self._weight]), float(self._gradient)
-
-    def seen(self) -> object:
-        scaler: Any = torch.amp.GradScaler("cpu", init_scale=4.0)
-        scaler.scale(self._weight)
-        return scaler.step(self)
+def _probe(gradient: float) -> object:
+    """Step a fake optimizer whose one gradient is scaled by 4. Return `unscale`'s result, and the gradient after it."""
+    weight = torch.zeros(1, dtype=torch.float32, device="cpu")
+    weight.grad = grad = torch.full_like(weight, gradient)
+    optimizer = SimpleNamespace(param_groups=[{"params": [weight]}], _step_supports_amp_scaling=True)
+    optimizer.step = lambda: (unscale(optimizer, [weight]), float(grad))
+    scaler: Any = torch.amp.GradScaler("cpu", init_scale=4.0)
+    scaler.scale(weight)
+    return scaler.step(optimizer)
