@@ -37,11 +37,6 @@ class Gradients(ABC):
         has_own: False if this learner has no batch, or its gradients have overflowed.
         """
 
-    @staticmethod
-    def prepare(model: nn.Module) -> None:
-        """Check and adapt the model for this implementation, before anything is sent."""
-        return None
-
     def network(self, module: nn.Module) -> nn.Module:
         """See `Algorithm.network`."""
         return module

@@ -20,13 +20,14 @@ from horovod_dpsgd.system.processes import at_orderly_exit
 BUCKET_BYTES = 25 * 2**20  # the default of PyTorch's DistributedDataParallel
 
 
-class ByHorovod(Gradients):
-    @staticmethod
-    def prepare(model: nn.Module) -> None:
-        check_built_for(next(model.parameters()).device)
-        for p in model.parameters():
-            p.data = p.data.contiguous()  # Horovod refuses gradients in any other layout (channels-last, transposed)
+def prepare(model: nn.Module) -> None:
+    """Check and adapt the model for Horovod, before anything is sent."""
+    check_built_for(next(model.parameters()).device)
+    for p in model.parameters():
+        p.data = p.data.contiguous()  # Horovod refuses gradients in any other layout (channels-last, transposed)
 
+
+class ByHorovod(Gradients):
     def __init__(self, algorithm: Algorithm) -> None:
         super().__init__(algorithm)
         if not hvd.is_initialized():

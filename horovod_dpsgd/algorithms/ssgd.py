@@ -37,8 +37,7 @@ class SSGD(Adaptable):
         settings: Settings,
         way: type[Gradients] | None = None,
     ) -> None:
-        way = way or _default_gradients(learners)
-        way.prepare(model)
+        way = way or _prepare_default(model, learners)
         super().__init__(optimizer, model, learners, settings)
         self.gradients = way(self)
         self._is_updated = False
@@ -89,11 +88,12 @@ class SSGD(Adaptable):
         self.gradients.close()
 
 
-def _default_gradients(learners: Learners) -> type[Gradients]:
-    """Import only what is used: Horovod need not be installed."""
+def _prepare_default(model: nn.Module, learners: Learners) -> type[Gradients]:
+    """Return the default way, with the model ready for it. Import only what is used: Horovod need not be installed."""
     if learners.group.uses_mpi:
-        from horovod_dpsgd.algorithms.gradients_horovod import ByHorovod
+        from horovod_dpsgd.algorithms.gradients_horovod import ByHorovod, prepare
 
+        prepare(model)
         return ByHorovod
     from horovod_dpsgd.algorithms.gradients_ddp import ByDDP
 
