@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from importlib import import_module
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
 from horovod_dpsgd import lazily, mixing
@@ -43,8 +43,7 @@ def taking(key: str) -> str:
 
 def find(name: str) -> type[Algorithm]:
     """Return the algorithm called `name`. Raises KeyError if there is none."""
-    file, _, kind = ALGORITHMS[name].kind.partition(":")
-    algorithm: type[Algorithm] = getattr(import_module(f"{__name__}.{file}"), kind)
+    algorithm: type[Algorithm] = resolve_name(f"{__name__}.{ALGORITHMS[name].kind}")
     return algorithm
 
 
