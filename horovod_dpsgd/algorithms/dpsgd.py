@@ -47,9 +47,7 @@ class DPSGD(Decentralized):
     ) -> None:
         super().__init__(optimizer, model, learners, settings, replica)
         self.moments = MixedMoments(optimizer, self._exchange_of) if settings.mix_moments else None
-        self.outer = OuterUpdate(settings.outer) if settings.outer else None
-        if self.outer:
-            self.outer.restart(self.parameters)
+        self.outer = OuterUpdate(settings.outer, self.parameters) if settings.outer else None
 
     def make_exchange(self) -> gossip.Exchange:
         settings = self.settings

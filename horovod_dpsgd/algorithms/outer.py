@@ -24,9 +24,10 @@ class OuterUpdate:
     loaded: weights that the script has replaced in this round. They start again from where they are.
     """
 
-    def __init__(self, outer: Outer) -> None:
+    def __init__(self, outer: Outer, parameters: FlatParameters) -> None:
         self.outer = outer
         self.loaded: list[Tensor] = []
+        self.restart(parameters)
 
     @torch.no_grad()
     def restart(self, parameters: FlatParameters) -> None:
@@ -62,10 +63,8 @@ class OuterUpdate:
         self._optimizer.zero_grad()
 
     def state_dict(self) -> dict[str, Any]:
-        state: dict[str, Any] = copy_state(
-            {"names": self._names, "starts": self._starts, "optimizer": self._optimizer.state_dict()}
-        )
-        return state
+        state = {"names": self._names, "starts": self._starts, "optimizer": self._optimizer.state_dict()}
+        return dict(copy_state(state))
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:

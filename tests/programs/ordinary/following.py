@@ -73,8 +73,7 @@ def check_weights_that_are_loaded_during_a_round_are_kept() -> None:
 def check_the_outer_optimizer_keeps_an_infinite_weight() -> None:
     model = nn.Linear(6, 3)
     model.bias.data[0] = -math.inf
-    outer = OuterUpdate(Outer(0.7))
-    outer.restart(FlatParameters(model))
+    outer = OuterUpdate(Outer(0.7), FlatParameters(model))
     outer.step()
     assert model.bias[0] == -math.inf and model.bias[1:].isfinite().all()
 
