@@ -11,6 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.base import Algorithm, Settings, broadcast_parameters
 from horovod_dpsgd.algorithms.masters import SEARCH_STEPS, Masters, is_narrow
+from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
@@ -22,8 +23,10 @@ class Adaptable(Algorithm):
 
     update: calls `optimizer.step()`. The optimizer wrapper replaces it to pass the script's arguments.
     aliases: the trained parameters that are not in `parameters`, because others there hold their memory.
+    replica: the ranks of this learner, and the optimizer that the script has wrapped.
     """
 
+    replica: Replica
     aliases: Sequence[torch.Tensor] = ()
 
     def __init__(

@@ -32,7 +32,6 @@ class Decentralized(Adaptable):
     """The base of DPSGD and AD-PSGD.
 
     exchange: mixes this rank's `part` of the weights with its `counterparts`, which are the ranks of `topology`.
-    replica: the ranks of this learner, if it has several.
     has_updated: whether the last step has applied its update. A learner leaves it out if one of its ranks does.
     Raises ValueError without a topology, and if the learners' topologies differ.
     """

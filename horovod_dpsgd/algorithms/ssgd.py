@@ -21,6 +21,7 @@ from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.averaging import averaged
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.gradients import Gradients
+from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.job.learners import Learners
 
 
@@ -36,7 +37,9 @@ class SSGD(Adaptable):
         learners: Learners,
         settings: Settings,
         way: type[Gradients] | None = None,
+        replica: Replica | None = None,
     ) -> None:
+        self.replica = replica or Replica(optimizer, model, learners)
         way = way or _prepare_default(model, learners)
         super().__init__(optimizer, model, learners, settings)
         self.gradients = way(self)

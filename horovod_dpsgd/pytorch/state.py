@@ -52,13 +52,15 @@ def by_number(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> dict[i
     return dict(zip(numbers, parameters_of(optimizer), strict=False))
 
 
-def load_unrounded(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
-    """Load a state dict whose tensors keep their types. PyTorch rounds float32 moments of 16-bit weights to 16 bits."""
-    whole = getattr(optimizer, "of_whole_tensors", optimizer)
-    before = list(whole.param_groups)
+def load_unrounded(optimizer: torch.optim.Optimizer, state: dict[str, Any], inner: torch.optim.Optimizer) -> None:
+    """Load a state dict whose tensors keep their types. PyTorch rounds float32 moments of 16-bit weights to 16 bits.
+
+    inner: the optimizer whose groups the step uses: `optimizer` itself, or the one that it loads the state into.
+    """
+    before = list(inner.param_groups)
     with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)():
         optimizer.load_state_dict(state)
-    for old, new in zip(before, whole.param_groups, strict=False):
+    for old, new in zip(before, inner.param_groups, strict=False):
         for key, own in old.items():  # a script may go on changing a hyperparameter that is a tensor in place
             if isinstance(own, Tensor) and isinstance(new.get(key), Tensor) and own.tolist() == new[key].tolist():
                 new[key] = own

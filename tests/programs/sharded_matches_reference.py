@@ -4,6 +4,7 @@ usage: torchrun --nproc-per-node 4 sharded_matches_reference.py
 """
 
 import io
+import os
 
 import pytest
 import torch
@@ -162,6 +163,16 @@ assert optimizer.consensus_distance() < 0.25 * distance
 with optimizer.averaged():
     torch.testing.assert_close(whole(model), mean, rtol=0, atol=1e-6)
 optimizer.close()
+
+# A learning rate that is a tensor is still the script's own after the first broadcast, and after a state is loaded
+for algo in ("ssgd", "dpsgd"):
+    os.environ["DPSGD_ALGO"] = algo
+    model, rate = sharded(mesh["shard"]), torch.tensor(0.1)
+    inner = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=rate)
+    optimizer = dpsgd.DecentralizedOptimizer(inner, model, mesh=mesh["replicate"])
+    optimizer.load_state_dict(optimizer.state_dict())
+    assert inner.param_groups[0]["lr"] is rate
+    optimizer.close()
 
 # Tensor parallelism inside replicas whose ranks descend; torch.distributed.checkpoint gets the first one's whole state
 reversed_mesh = dist.DeviceMesh("cpu", mesh.mesh.flip(0), mesh_dim_names=("replicate", "tp"))

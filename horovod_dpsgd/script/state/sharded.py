@@ -162,7 +162,6 @@ class ShardOptimizer(torch.optim.Optimizer):
 
     def __init__(self, optimizer: torch.optim.Optimizer, shards: Shards) -> None:
         self._optimizer, self._shards = optimizer, shards
-        self.of_whole_tensors = optimizer  # its groups hold the learning rates that the step uses
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]

@@ -147,7 +147,7 @@ class StateSync:
             )
         weights = self.saved_weights.completed(own_state) if own_state else {}
         if own_state and self.saved_weights.has_dtypes_of(weights):
-            load_unrounded(self.algorithm.optimizer, plain)
+            load_unrounded(self.algorithm.optimizer, plain, self.algorithm.replica.script_optimizer)
         else:
             self.algorithm.optimizer.load_state_dict(plain)
         if own_state.get("saved_by") == self._loaded.name:
@@ -269,7 +269,8 @@ def broadcast_state(
     map_state(leaves.append, [state, own])
     # The usual case are new optimizers with equal hyper-parameters, which need not be touched
     if among.rank != root and (any(isinstance(leaf, Tensor) for leaf in leaves) or state != own):
-        load_unrounded(algorithm.optimizer, state if with_rates else own | {"state": state["state"]})
+        wanted = state if with_rates else own | {"state": state["state"]}
+        load_unrounded(algorithm.optimizer, wanted, algorithm.replica.script_optimizer)
 
 
 def catch_up(algorithm: Adaptable) -> None:
