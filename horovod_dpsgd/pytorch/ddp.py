@@ -69,13 +69,9 @@ class InSubgroup(Unsynchronized):
     may_reduce: Callable[[], bool] | None = None
     is_reducing = expects_mean = False
 
-    @property
+    @Unsynchronized.require_backward_grad_sync.getter  # type: ignore[attr-defined]
     def require_backward_grad_sync(self) -> bool:
         return self.is_reducing
-
-    @require_backward_grad_sync.setter
-    def require_backward_grad_sync(self, is_wanted: bool) -> None:
-        self.would_synchronize = is_wanted
 
     def forward(self, *inputs: Any, **named: Any) -> Any:
         if torch.is_grad_enabled():
