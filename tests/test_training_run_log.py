@@ -14,7 +14,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import cli, recipe_file
 from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.run_log import RunLog, SilentRunLog
+from horovod_dpsgd.training.run_log import RESULT, RunLog, SilentRunLog
 
 RECIPE = Recipe(task="mnist", model="mlp", lr=0.5, batch_size=100, max_steps=40, data_dir="/data", betas=(0.8, 0.9))
 
@@ -69,7 +69,7 @@ def test_tensorboard_holds_the_same_numbers(tmp_path):
 def test_what_json_has_no_number_for_is_null(tmp_path, number):
     log = RunLog(tmp_path, RECIPE, 0, 40)
     log.metrics(10, {"train_loss": number, "lr": 0.5})
-    log.result({"heldout": {"loss": number, "error_percent": 90.0}, "by_learner": [1.0, number], "diverged": True})
+    log.end(RESULT, {"heldout": {"loss": number, "error_percent": 90.0}, "by_learner": [1.0, number], "diverged": True})
     log.close()
     assert lines(tmp_path) == [{"step": 10, "train_loss": None, "lr": 0.5}]
     assert strict_json((tmp_path / "result.json").read_text()) == {
@@ -127,7 +127,7 @@ def test_config_reloads_as_the_same_recipe(tmp_path):
 
 def test_result_is_written_whole_or_not_at_all(tmp_path, monkeypatch):
     log = RunLog(tmp_path, RECIPE, 0, 40)
-    log.result({"steps": 10})
+    log.end(RESULT, {"steps": 10})
 
     def full_disk(file):
         os.ftruncate(file, 5)
@@ -136,9 +136,9 @@ def test_result_is_written_whole_or_not_at_all(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", full_disk)
         with pytest.raises(OSError, match="No space"):
-            log.result({"steps": 20})
+            log.end(RESULT, {"steps": 20})
     assert strict_json((tmp_path / "result.json").read_text()) == {"steps": 10}
-    log.result({"steps": 30})
+    log.end(RESULT, {"steps": 30})
     assert strict_json((tmp_path / "result.json").read_text()) == {"steps": 30}
     assert not list(tmp_path.glob("*result*partial*")) and len(list(tmp_path.glob("*result*"))) == 1
     log.close()
@@ -168,6 +168,6 @@ def test_the_silent_log_answers_to_the_same_calls_and_writes_nothing(tmp_path, m
     with silent.aside("evaluating", 10) as advance:
         advance(10)
     silent.say("a line")
-    silent.result({})
+    silent.end(RESULT, {})
     silent.close()
     assert not list(tmp_path.iterdir()) and capfd.readouterr() == ("", "")

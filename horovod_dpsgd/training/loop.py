@@ -29,7 +29,7 @@ from horovod_dpsgd.training.from_recipe import make_algorithm, make_schedule
 from horovod_dpsgd.training.measured import StepRecord
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.result import result_of, staleness
-from horovod_dpsgd.training.run_log import RunLog, SilentRunLog, git_revision
+from horovod_dpsgd.training.run_log import INTERRUPTED, RESULT, RunLog, SilentRunLog, git_revision
 from horovod_dpsgd.training.task import Batch, Part, Sampler, Task, split, to_device
 
 SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between two synchronizations
@@ -95,10 +95,10 @@ class Trainer:
         else:
             self._train_asynchronously(self._counter)
         if self.interrupted:
-            self.log.interrupted(self.step, self.interrupted)
+            self.log.end(INTERRUPTED, {"step": self.step, "by": self.interrupted})
             return None
         result = self._result()
-        self.log.result(result)
+        self.log.end(RESULT, result)
         return result
 
     def close(self) -> None:

@@ -46,11 +46,8 @@ class SilentRunLog:
     def say(self, line: str) -> None:
         """Print a line for the user."""
 
-    def result(self, values: dict[str, Any]) -> None:
-        """Write the result of a run that has ended."""
-
-    def interrupted(self, step: int, by: str) -> None:
-        """Write that the signal `by` asked the run to end after `step`."""
+    def end(self, file: str, values: dict[str, Any]) -> None:
+        """Write how the run has ended. file: RESULT or INTERRUPTED."""
 
     def close(self) -> None:
         """Release files and the terminal."""
@@ -107,11 +104,8 @@ class RunLog(SilentRunLog):
     def say(self, line: str) -> None:
         self._bar.write(line)
 
-    def result(self, values: dict[str, Any]) -> None:
-        write_json(self.folder / RESULT, values)
-
-    def interrupted(self, step: int, by: str) -> None:
-        write_json(self.folder / INTERRUPTED, {"step": step, "by": by})
+    def end(self, file: str, values: dict[str, Any]) -> None:
+        write_json(self.folder / file, values)
 
     def close(self) -> None:
         self._bar.close()
