@@ -114,10 +114,13 @@ def test_a_run_with_a_damaged_result_has_not_ended(tmp_path):
     assert cli._ended_after(tmp_path, total=0, newest=None, saves_at_end=True) is None
 
 
-def test_a_run_folder_that_takes_no_new_files_is_named(tmp_path):
-    (tmp_path / "run").touch()  # root may write to a read-only folder, but not below a file
-    with pytest.raises(RecipeError, match=f"^cannot write to {tmp_path}/run: "):
-        cli._write_marker(tmp_path / "run")
+def test_a_run_folder_that_takes_no_new_files_is_named(tmp_path, monkeypatch):
+    def read_only(_file):  # root may write to a read-only folder
+        raise PermissionError(13, "Permission denied")
+
+    monkeypatch.setattr(Path, "touch", read_only)
+    with pytest.raises(RecipeError, match=f"^cannot write to {tmp_path}: Permission denied$"):
+        cli._open_folder(RECIPE, 1, tmp_path, resume=False)
 
 
 def test_config_reloads_as_the_same_recipe(tmp_path):

@@ -89,8 +89,8 @@ def _prepare(
     """Return the trainer. If the run has already ended, print that and return None. Collective."""
     check_consistency(learners, recipe)
     members(recipe, learners.node_of)  # which raises before a folder is made
-    folder = learners.by_first(partial(_open_folder, recipe, learners.size, args.output, bool(args.resume)))
-    _check_shared(folder, learners)
+    folder, marker = learners.by_first(partial(_open_folder, recipe, learners.size, args.output, bool(args.resume)))
+    _check_shared(marker, learners)
     manifest = checkpoint.newest(folder / "checkpoints", say, learners) if args.resume else None
     if manifest and manifest.learners != learners.size and not args.resume_average:
         raise RecipeError(
@@ -199,46 +199,40 @@ def _recipe(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhe
     return recipe
 
 
-def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool) -> Path:
-    """Make the run folder if needed, and lock it until this process ends."""
+def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool) -> tuple[Path, Path]:
+    """Make the run folder if needed, and lock it. Return it, and a new file in it for `_check_shared`."""
     recipe.check_learners(size)
     folder = output or Path("runs") / f"{recipe.task}-{recipe.algo}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
     if os.path.exists(folder / CONFIG) and not resume:
         raise RecipeError(f"{folder} already holds a run: give another --output, or --resume to continue it")
+    marker = folder / f".seen-by-all-{secrets.token_hex(8)}"
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        lock = os.open(folder / ".lock", os.O_RDWR | os.O_CREAT)  # closed, and free again, when the process ends
+        _lock(folder)
+        marker.touch()
     except OSError as error:
         raise RecipeError(f"cannot write to {folder}: {error.strerror}") from error
+    return folder, marker
+
+
+def _lock(folder: Path) -> None:
+    lock = os.open(folder / ".lock", os.O_RDWR | os.O_CREAT)  # closed, and free again, when the process ends
     try:
         fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except (BlockingIOError, PermissionError) as error:
         raise RecipeError(f"another job is writing to {folder}") from error
     except OSError as error:  # file systems without locks
         say(f"{folder} cannot be locked ({error.strerror}): make sure that no other job writes there")
-    return folder
 
 
-def _check_shared(folder: Path, learners: Learners) -> None:
-    """Raise RecipeError, on all learners, unless all see the same folder. Collective."""
-    marker = learners.by_first(partial(_write_marker, folder))
+def _check_shared(marker: Path, learners: Learners) -> None:
+    """Raise RecipeError, on all learners, unless all see this new file, and remove it. Collective."""
     seen = learners.gather(_appears(marker))
     if learners.rank == 0:
         marker.unlink()
     if not all(seen):
-        raise RecipeError(
-            f"{learners.hosts[seen.index(False)]} does not see {folder}: --output must be on a shared file system"
-        )
-
-
-def _write_marker(folder: Path) -> Path:
-    """Make a new file in the run folder. Raises RecipeError if that is not possible."""
-    marker = folder / f".seen-by-all-{secrets.token_hex(8)}"
-    try:
-        marker.touch()
-    except OSError as error:
-        raise RecipeError(f"cannot write to {folder}: {error.strerror}") from error
-    return marker
+        host = learners.hosts[seen.index(False)]
+        raise RecipeError(f"{host} does not see {marker.parent}: --output must be on a shared file system")
 
 
 def _appears(path: Path) -> bool:
