@@ -24,7 +24,7 @@ TYPED_COMMAND: str | None = sys._xoptions.get(COMMAND_OPTION)
 Number = TypeVar("Number", int, float)
 
 
-class _Parser(argparse.ArgumentParser):
+class OneLineParser(argparse.ArgumentParser):
     """Prints its description, a module's docstring, unchanged. Refuses abbreviated options: a new one may make them
     ambiguous. Paths may begin with ~, which shells leave as it is in --output=~/runs."""
 
@@ -35,19 +35,16 @@ class _Parser(argparse.ArgumentParser):
         self.allow_abbrev = False
         self.register("type", Path, lambda text: Path(os.path.expanduser(text)))
 
+    def error(self, message: str) -> NoReturn:
+        """Exit without printing the usage. All learners find the error before MPI starts, and one prints it."""
+        give_up(message, self.prog, speaks=environment_rank() == 0)
 
-class RaisingParser(_Parser):
-    """Raises UserError. For programs that also find errors later, and report all of them with `give_up`."""
+
+class RaisingParser(OneLineParser):
+    """Raises UserError instead. For programs that also find errors later, and report all of them with `give_up`."""
 
     def error(self, message: str) -> NoReturn:
         raise UserError(message)
-
-
-class OneLineParser(_Parser):
-    """Exits without printing the usage. All learners find the error before MPI starts, and one prints it."""
-
-    def error(self, message: str) -> NoReturn:
-        give_up(message, self.prog, speaks=environment_rank() == 0)
 
 
 def give_up(reason: object, program: str | None = None, *, speaks: bool = True) -> NoReturn:
