@@ -12,17 +12,14 @@ from torch.optim import Optimizer
 from horovod_dpsgd.headroom.patches import Call
 from horovod_dpsgd.headroom.spec import ADD_LINE
 from horovod_dpsgd.pytorch import private, scaler
+from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
 STALL_TIMEOUT = 1800.0  # seconds: gloo's default timeout, which a script may rely on while one rank evaluates
 
 
-def held_by(optimizer: Optimizer) -> set[int]:
-    return {id(p) for group in optimizer.param_groups for p in group["params"]}
-
-
 def trained_by(optimizer: Optimizer, models: Iterable[DistributedDataParallel]) -> list[DistributedDataParallel]:
-    return [model for model in models if held_by(optimizer).intersection(map(id, model.parameters()))]
+    return [model for model in models if set(parameters_of(optimizer)).intersection(model.parameters())]
 
 
 class AdoptedOptimizer(DecentralizedOptimizer):

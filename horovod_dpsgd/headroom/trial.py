@@ -27,12 +27,13 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 
 from horovod_dpsgd.algorithms.rescaling.optimizers import OptimizerTraits, Rule
 from horovod_dpsgd.algorithms.ssgd import SSGD
-from horovod_dpsgd.headroom.adoption import AdoptedOptimizer, held_by, trained_by
+from horovod_dpsgd.headroom.adoption import AdoptedOptimizer, trained_by
 from horovod_dpsgd.headroom.patches import Call, LossRecorder, around, before_saving, reorder_data
 from horovod_dpsgd.headroom.record import Record
 from horovod_dpsgd.headroom.spec import ADD_LINE, ALGO, NO_STEP, TRIAL, TrialSpec
 from horovod_dpsgd.headroom.undo import Journal
 from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
@@ -204,8 +205,8 @@ class Trial:
         for earlier in self._adopted:
             if earlier.optimizer is optimizer:
                 self._refuse(f"several optimizers update the same parameters. {ADD_LINE}")
-            if held_by(earlier) <= held_by(optimizer):  # the script has replaced it, as after unfreezing layers
-                earlier.close()
+            if set(parameters_of(earlier)) <= set(parameters_of(optimizer)):
+                earlier.close()  # the script has replaced it, as after unfreezing layers
         try:
             self._adopted.append(AdoptedOptimizer(optimizer, trained_by(optimizer, self._models)))
         except ValueError as error:
