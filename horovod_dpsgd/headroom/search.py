@@ -1,6 +1,7 @@
 """Search for the rung at which stability ends. Rungs are integers: 0 is the start, and larger ones are harder."""
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -90,12 +91,9 @@ def find_boundary(judge: Judge, seeds: Sequence[int], easiest: int, hardest: int
     easiest <= 0 <= hardest: the ends of the ladder. `judge` may be called several times for the same run.
     """
     stable, fails = _bracket(lambda rung: judge(rung, seeds[0]), easiest, hardest)
-    while fails - stable > 1:
-        middle = (stable + fails) // 2
-        if judge(middle, seeds[0]):
-            stable = middle
-        else:
-            fails = middle
+    between = range(fails - 1, stable, -1)  # those that fail come first
+    fails -= bisect_left(between, True, key=lambda rung: judge(rung, seeds[0]))
+    stable = fails - 1
     # Lists, not generators: run all seeds, since the results show how many agree
     while stable >= easiest and not all([judge(stable, seed) for seed in seeds]):
         stable -= 1
