@@ -90,7 +90,7 @@ def save(
     """
     learners = learners.patient()
     final = folder_of(folder, step)
-    partial = _hidden(final, "partial")
+    partial = folder / f".{final.name}.partial"
     if learners.rank == 0:
         for left in (*folder.glob(".step-*.partial"), *folder.glob(".step-*.old")):  # left by a run that was killed
             shutil.rmtree(left)
@@ -290,13 +290,9 @@ def folders(folder: Path) -> list[Path]:
     return sorted((path for path in folder.glob("step-*") if NAME.fullmatch(path.name)), key=step_of, reverse=True)
 
 
-def _hidden(checkpoint: Path, why: str) -> Path:
-    return checkpoint.with_name(f".{checkpoint.name}.{why}")
-
-
 def _rename_for_deletion(checkpoint: Path) -> Path:
     """Rename a checkpoint before it is deleted, so that a half-deleted one is never found under its name."""
-    return checkpoint.rename(_hidden(checkpoint, "old"))
+    return checkpoint.rename(checkpoint.with_name(f".{checkpoint.name}.old"))
 
 
 def _random_state() -> dict[str, Any]:
