@@ -31,7 +31,7 @@ SITE = *.md CITATION.cff LICENSE benchmarks docs examples horovod_dpsgd hostfile
 
 help:
 	@echo "make env    build .venv with PyTorch, MPI and Horovod; then: . .venv/bin/activate"
-	@echo "make demo   make env, then compare DPSGD and DDP with a straggler and a death every 30 s"
+	@echo "make demo   make env, then compare DPSGD and DDP on a slow link, with a straggler and deaths"
 	@echo "make demo-rates   make env, then compare SSGD and DPSGD over the learning rate"
 	@echo "make check  make env, then the linters and the tests that start no learners"
 	@echo "make test   make env, then the linters and the tests that CI runs (all but those of make soak)"
@@ -48,7 +48,7 @@ help:
 env:
 	@$(PYTHON) tools/bootstrap.py $(if $(MPI),--mpi $(MPI)) $(MORE)
 
-# A part of results/comparison that needs neither emulated hosts nor torchft
+# A part of results/comparison that needs neither torchft nor a download
 demo: env
 	rm -f runs/demo/runs.jsonl
 	$(IN_VENV) python -m benchmarks.comparison demo --output runs/demo
