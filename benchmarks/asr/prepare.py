@@ -7,6 +7,8 @@
 Then: mpirun -np 16 ... python benchmarks/asr/train.py --recipe NAME --data-dir PREPARED
 """
 
+from __future__ import annotations
+
 import argparse
 import sys
 from collections.abc import Callable

@@ -10,6 +10,8 @@ Measurements are the JSON lines of `python benchmarks/comm/run.py`, in runs/comm
 runs/comm-hosts too. Tables, CSV and plots go to --output.
 """
 
+from __future__ import annotations
+
 import argparse
 import re
 from collections.abc import Callable
