@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import random
 import re
 import socket
 import sys
@@ -537,3 +538,11 @@ def test_status_needs_the_secret_and_a_job(job, monkeypatch, capsys):
     assert status.main(["--meet", f"127.0.0.2:{job.rendezvous.port},{job.rendezvous}"]) == 1
     said = capsys.readouterr()
     assert not said.out and "Connection refused" in said.err and "the secrets differ" in said.err
+
+
+def test_processes_with_equal_seeds_choose_different_ports():
+    def ports():
+        random.seed(0)
+        return [free_address().port for _ in range(3)]
+
+    assert ports() != ports()

@@ -176,7 +176,7 @@ def _environment(args: argparse.Namespace, index: int, done: Path, rank: int = 0
 
 def free_address() -> options.Address:
     """Return a rendezvous address for the learners of this host. Raises MachineError if there is none."""
-    for port in random.sample(PORTS, 100):
+    for port in random.SystemRandom().sample(PORTS, 100):  # processes with equal seeds must not choose alike
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):  # else it is in use
             return options.Address("127.0.0.1", port)
     raise MachineError("no free port was found at 127.0.0.1: pass one with --meet")
