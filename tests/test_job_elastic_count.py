@@ -98,3 +98,11 @@ def test_a_request_holds_the_step_only_where_the_script_can_save():
     assert fast.train(10) == 5 and not slow.count.is_save_due(0, wants_save=True)
     fast.note(batches=[0, 100, 0])
     assert (slow.train(1), slow.train(1)) == (5, 51)
+
+
+def test_counts_for_another_number_of_places_are_ignored():
+    one, other = linked(0, 0, places=3)
+    for counts in ([0, 7], [0, 7, 7, 7, 7]):
+        other.note(batches=counts)
+        one.train(1)
+    assert one.count.by_place == [2, 0, 0]

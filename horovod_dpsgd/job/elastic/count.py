@@ -40,7 +40,7 @@ class BatchCount:
         """Merge another learner's counts, unless it has resumed from a checkpoint beyond this learner's `step`."""
         network = self._network
         with network.changed:
-            if batches and self.origin <= batches[0] <= step:
+            if len(batches) in (1, 1 + network.options.places) and self.origin <= batches[0] <= step:
                 own = network.status.batches if batches[0] == self.origin else ()
                 network.set_status(batches=[*map(max, zip_longest(own, batches, fillvalue=0))])
 
