@@ -4,13 +4,13 @@ from bisect import bisect
 from collections import deque
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.moving import fingerprints
 from horovod_dpsgd.gossip import PartnerExchange
+from horovod_dpsgd.job.elastic.health import survey
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.state.frozen_weights import is_plain
 from horovod_dpsgd.script.warnings import log
@@ -124,7 +124,8 @@ class ReportedPartnerCheck(PartnerCheck):
         if self._steps <= 2:
             gradients = [p.grad for p in self._algorithm.parameters.parameters if type(p.grad) is Tensor]
             gradients = [gradient.to_dense() for gradient in gradients]
-            if any(map(torch.any, gradients)):
+            found = survey(gradients)
+            if found.largest and not found.nan:  # zeros, and the NaNs of an overflow, are equal for any batches
                 self._checksums.append(hash(tuple(fingerprints(gradients).tolist())))
         if self._steps > REPORT_EVERY and self._steps % REPORT_EVERY:
             return

@@ -93,6 +93,18 @@ def check_equal_batches_and_unequal_learning_rates_are_named_in_every_mode() -> 
         assert named == ([mistake] if mistake and learners.rank == 0 else []), (way, mistake, lines)
 
 
+def check_gradients_that_overflow_on_all_learners_are_not_taken_for_equal_batches() -> None:
+    model = wide_model()
+    optimizer = wrap(model, topology="complete")
+    with warnings() as lines:
+        for step in range(4):
+            optimizer.zero_grad()
+            (problems.loss(model, problems.batch(step, learners.rank)) * torch.nan).backward()
+            optimizer.step()
+        optimizer.close()
+    assert not [line for line in lines if "same batches" in line]
+
+
 def check_bad_values_are_refused() -> None:
     for options in ({"compression": 1.5}, {"compression": True}, {"compression": 64, "outer_lr": 0.7}):
         with pytest.raises(ValueError, match="compression"):
