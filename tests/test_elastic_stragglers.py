@@ -123,9 +123,9 @@ def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_p
     assert saved[-1] == (60, str(tmp_path / ("checkpoint-60" if name == "transformers" else "state")))
 
     first, successor, replacement = logged = logged_steps(tmp_path)
-    assert first[0] < 5 and first[-1] < successor[0] <= 32 < replacement[-1] == 60
+    assert first[0] < 5 and successor[0] <= 32 < replacement[-1] == 60
     if way:  # here two learners may reach the same step before they hear of each other
-        assert successor[-1] < replacement[0] + 4
+        assert first[-1] < successor[0] + 4 and successor[-1] < replacement[0] + 4
     else:  # the first learner dies in step 20, which its partner may still finish with it
         assert first + successor + replacement in (list(range(1, 61)), [*range(1, 20), *range(21, 61)])
     printed = [path.read_text().count("{'loss'") for path in tmp_path.glob("*.out")]
