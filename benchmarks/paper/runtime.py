@@ -32,7 +32,8 @@ HIDDEN = settings("model_options.hidden=[1000, 1000]")  # 1.8 million weights
 # The rate is for SGD; a method may set its own after it
 MLP = Net("mlp", "cv", "mnist", ("--batch-size", "1600", "--max-steps", "150", *HIDDEN, "--lr", "0.5"))
 CIFAR10 = Net("CIFAR-10", "cv", "cifar10", ("--batch-size", "8192", "--max-steps", "1500"))
-LOSS = {MLP: 0.4, CIFAR10: 1.5}  # nats
+SHORT = replace(MLP, options=(*MLP.options, "--max-steps", "60"))
+LOSS = {MLP: 0.4, SHORT: 1.0, CIFAR10: 1.5}  # nats
 METHODS = {
     "ssgd": SSGD,
     "ssgd-lamb": replace(cv.SSGD_LAMB, arguments=(*cv.SSGD_LAMB.arguments, "--lr", "0.01")),
@@ -155,8 +156,8 @@ EXPERIMENTS = [
                paper=[cell for how in DISTURBED for cell in setting(CIFAR10, 16, disturbed=how)],
                about=lambda cell, _run: {"run": cell.name}),
     Experiment("appendix-f", "appendix-f", "30 min", "a short part of runtime: a straggler and a slow link", _report,
-               cpu=[cell.plus("--max-steps", "60") for link, how in product(("10gbit", "400mbit"), ("", "slow"))
-                    for cell in setting(MLP, 2, link, how) if cell.method != METHODS["ssgd-lamb"]],
+               cpu=[cell for link, how in product(("10gbit", "400mbit"), ("", "slow"))
+                    for cell in setting(SHORT, 2, link, how) if cell.method != METHODS["ssgd-lamb"]],
                results="runtime", about=lambda cell, _run: {"run": cell.name}),
     Experiment("table-6", "table-6", "10 min", "all networks: sizes, step and epoch times",
                lambda outcomes: map(model_costs.report, outcomes.loaded.measured), plan=_costs),
