@@ -20,11 +20,9 @@ class CheckpointError(RuntimeError):
 def write_state(path: Path, state: Any, must_load: bool = False) -> None:
     """Raise CheckpointError if that fails. must_load: also if `weights_only=True` would refuse the file."""
     try:
-        with atomic_file(path, suffix=uuid.uuid4().hex) as file:  # several learners may believe that they are first
+        # The suffix is unique because several learners may believe that they are first
+        with atomic_file(path, suffix=uuid.uuid4().hex, check=peek if must_load else None) as file:
             torch.save(state, file)
-            if must_load:
-                file.flush()
-                peek(Path(file.name))
     except (OSError, RuntimeError, pickle.PickleError) as error:
         cause = error.__context__ if isinstance(error.__context__, OSError) else error  # torch hides the file's error
         free = f" ({shutil.disk_usage(path.parent).free / 1e6:.0f} MB free there)" if path.parent.is_dir() else ""

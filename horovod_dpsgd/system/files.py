@@ -5,29 +5,63 @@ import hashlib
 import json
 import math
 import os
-from collections.abc import Iterator
+import shutil
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
 CANNOT_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.ENOSYS)  # from fsync of a folder on some network shares
+CANNOT_RENAME = (errno.EMFILE, errno.ENOTSUP, errno.ENOSYS, errno.EPERM, errno.EXDEV)  # a folder in a mounted bucket
 
 
 @contextmanager
-def atomic_file(path: Path, suffix: str = "partial") -> Iterator[BinaryIO]:
-    """Yield a hidden file to write. After the block it is synced to disk, and renamed to `path`."""
+def atomic_file(path: Path, suffix: str = "partial", check: Callable[[Path], Any] | None = None) -> Iterator[BinaryIO]:
+    """Yield a hidden file to write. After the block it is synced to disk, passed to `check`, and renamed to `path`."""
     partial = path.with_name(f".{path.name}.{suffix}")
     try:
         with partial.open("wb") as file:
             yield file
             file.flush()
             os.fsync(file.fileno())  # of this descriptor: NFS may report a failed write to no other
+        if check:  # only now, since a mounted bucket may not open a file that is being written
+            check(partial)
         partial.rename(path)
     except BaseException:
         with suppress(OSError):
             partial.unlink()
         raise
     sync(path.parent)
+
+
+def move_folder(source: Path, target: Path) -> Path:
+    """Rename a folder, and return `target`. If that exists, or folders cannot be renamed, move each file instead."""
+    if not target.exists():
+        try:
+            source.rename(target)
+        except OSError as error:
+            if error.errno not in CANNOT_RENAME:
+                raise
+            for folder in (source, target):
+                write_whole(_marker(folder), "")
+    if source.exists():
+        for path in [source, *sorted(source.rglob("*"))]:
+            moved = target / path.relative_to(source)
+            moved.mkdir(exist_ok=True) if path.is_dir() else path.replace(moved)
+        sync(target)
+        shutil.rmtree(source)
+    for folder in filter(is_half_moved, (target, source)):
+        _marker(folder).unlink(missing_ok=True)
+    return target
+
+
+def is_half_moved(folder: Path) -> bool:
+    """Return whether files may be missing because `move_folder` is at work, or was interrupted."""
+    return _marker(folder).exists()
+
+
+def _marker(folder: Path) -> Path:
+    return folder.parent / f".{folder.name}.incomplete"  # outside the folder, so that it can be created first
 
 
 def write_whole(path: Path, content: str | bytes) -> None:

@@ -2,7 +2,7 @@
 
     checkpoints/step-00001000/learner-003.pt, ..., manifest.json
 
-The folder appears under its name only when all files are complete and on disk, and the manifest, written last, has the
+The folder counts as a checkpoint only when all files are complete and on disk, and the manifest, written last, has the
 size and the SHA-256 of each (as `sha256sum` prints it). All learners must see the same folder.
 """
 
@@ -28,7 +28,7 @@ import torch
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.checkpoint_files import write_state
-from horovod_dpsgd.system.files import sha256, sync, write_whole
+from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync, write_whole
 
 MANIFEST = "manifest.json"
 NAME = re.compile(r"step-\d{8,}")
@@ -94,6 +94,8 @@ def save(
     if learners.rank == 0:
         for left in (*folder.glob(".step-*.partial"), *folder.glob(".step-*.old")):  # left by a run that was killed
             shutil.rmtree(left)
+        for left in filter(is_half_moved, folder.glob("step-*")):
+            shutil.rmtree(_rename_for_deletion(left))
         partial.mkdir(parents=True)
     learners.barrier("the start of a checkpoint")
     file = partial / file_name(learners.rank)
@@ -103,7 +105,7 @@ def save(
         about = {"step": step, "learners": learners.size, "data": data or {}, "files": dict(written)}
         write_whole(partial / MANIFEST, json.dumps(about, indent=1) + "\n")
         old = _rename_for_deletion(final) if final.exists() else None  # damaged, or AD-PSGD repeated this step
-        partial.rename(final)
+        move_folder(partial, final)
         sync(folder)
         if old is not None:
             shutil.rmtree(old)
@@ -287,12 +289,13 @@ def step_of(folder: Path) -> int:
 
 def folders(folder: Path) -> list[Path]:
     """Return the checkpoints' folders, the newest first. Other files are ignored."""
-    return sorted((path for path in folder.glob("step-*") if NAME.fullmatch(path.name)), key=step_of, reverse=True)
+    named = (path for path in folder.glob("step-*") if NAME.fullmatch(path.name))
+    return sorted((path for path in named if not is_half_moved(path)), key=step_of, reverse=True)
 
 
 def _rename_for_deletion(checkpoint: Path) -> Path:
     """Rename a checkpoint before it is deleted, so that a half-deleted one is never found under its name."""
-    return checkpoint.rename(checkpoint.with_name(f".{checkpoint.name}.old"))
+    return move_folder(checkpoint, checkpoint.with_name(f".{checkpoint.name}.old"))
 
 
 def _random_state() -> dict[str, Any]:

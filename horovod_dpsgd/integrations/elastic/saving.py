@@ -13,7 +13,7 @@ from typing import Any
 
 from horovod_dpsgd.job.elastic.learners import connect
 from horovod_dpsgd.script.checkpoints.checkpoint import write_once
-from horovod_dpsgd.system.files import sync
+from horovod_dpsgd.system.files import is_half_moved, move_folder, sync
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +22,8 @@ TRAINER_STATE = "trainer_state.json"
 
 def numbered_folders(parent: Path, prefix: str) -> dict[int, Path]:
     """Return the folders whose name is `prefix` and a number, by ascending number."""
-    numbers = {path: path.name.removeprefix(prefix) for path in parent.glob(f"{prefix}*") if path.is_dir()}
+    folders = (path for path in parent.glob(f"{prefix}*") if path.is_dir() and not is_half_moved(path))
+    numbers = {path: path.name.removeprefix(prefix) for path in folders}
     return dict(sorted((int(number), path) for path, number in numbers.items() if number.isdigit()))
 
 
@@ -77,16 +78,9 @@ def _delete(*folders: Path) -> None:
 
 
 def _move(partial: Path, folder: Path) -> None:
-    files = [path for path in partial.rglob("*") if path.is_file()]
-    for path in files:
+    for path in filter(Path.is_file, partial.rglob("*")):
         sync(path)
-    if folder.exists():
-        for path in files:
-            (target := folder / path.relative_to(partial)).parent.mkdir(parents=True, exist_ok=True)
-            path.replace(target)
-    else:
-        partial.rename(folder)
-    sync(folder)
+    sync(move_folder(partial, folder))
 
 
 def trainer_state(folder: Path) -> dict[str, Any] | None:
