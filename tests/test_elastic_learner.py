@@ -128,7 +128,7 @@ import horovod_dpsgd as dpsgd
 model = torch.nn.Linear(4, 1)
 dpsgd.init()
 if {when!r} == "at its own port":
-    os.environ["master_port".upper()] = "12355"  # as a module of the script would, which the command does not read
+    os.environ["MASTER_PORT"] = "12355"
 if {when!r} in ("after", "at its own port"):
     distributed.init_process_group("gloo")
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model)
@@ -156,8 +156,32 @@ def test_a_job_on_one_host_listens_only_on_the_loopback_interface(tmp_path, load
     assert len(listening) >= 3  # the learner, the rendezvous and the store
 
 
-def test_a_learner_of_one_rank_may_choose_its_port_before_it_imports_the_package(tmp_path, loaded_python):
-    script = f'os.environ["MASTER_PORT"] = "{free_address().port}"' + TRAINS.format(when="before")
-    with started(tmp_path, script, "--learners 1 --max-restarts 0", loaded_python) as command:
-        said = command.communicate("\n", HUNG)[1]
-    assert command.returncode == 0, said
+CHOOSES_ADDRESSES = """
+assert "torch" not in sys.modules
+import torch, psutil
+from torch import distributed
+rank, size, port = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "PORT"))
+os.environ.update(MASTER_ADDR="localhost", MASTER_PORT=str(port))
+for method in ("env://", f"tcp://127.0.0.1:{port}"):
+    distributed.init_process_group("gloo", method, rank=rank, world_size=size)
+    distributed.all_reduce(total := torch.ones(1))
+    assert total == size
+    assert {each.laddr.ip for each in psutil.Process().net_connections() if not each.raddr} == {"127.0.0.1"}
+    distributed.destroy_process_group()
+print("connected")
+"""
+
+
+@pytest.mark.parametrize(("learners", "ranks"), [(2, 1), (1, 2)])
+def test_a_script_may_choose_its_address_before_it_imports_the_package(tmp_path, learners, ranks):
+    options = f"--learners {learners} --ranks-per-learner {ranks} --max-restarts 0"
+    with started(tmp_path, CHOOSES_ADDRESSES, options, PORT=str(free_address().port)) as command:
+        printed, said = command.communicate(timeout=HUNG)
+    assert printed.count("connected") == 2, said
+
+
+def test_the_users_sitecustomize_still_runs(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("owner = 'user'")
+    script, path = "print(sys.modules['sitecustomize'].owner)", f"{tmp_path}:{launching.ROOT}"
+    with started(tmp_path, script, "--learners 1", PYTHONPATH=path) as command:
+        assert command.communicate(timeout=HUNG)[0] == "user\n"

@@ -11,6 +11,7 @@ import uuid
 from functools import partial
 from pathlib import Path
 
+from horovod_dpsgd.elastic import startup
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.system import launching
 
@@ -36,12 +37,11 @@ class Learner:
             "TORCHELASTIC_RUN_ID": self.record.name,
             "TORCHELASTIC_USE_AGENT_STORE": "True",  # otherwise rank 0 would open a store on all interfaces
             "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": str(self._listener.getsockname()[1]),
+            **dict.fromkeys(["MASTER_PORT", "DPSGD_STORE_PORT"], str(self._listener.getsockname()[1])),
+            "PYTHONPATH": os.pathsep.join(filter(None, [*startup.__path__, ranks[0].get("PYTHONPATH")])),
             "GLOO_SOCKET_IFNAME": "lo",
             "NCCL_SOCKET_IFNAME": "=lo",  # without "=" it is a prefix
         }
-        if len(ranks) == 1 and _chooses_its_port(Path(command[1])):  # it would wait there for the store of this command
-            variables |= {"TORCHELASTIC_USE_AGENT_STORE": "False", "MASTER_PORT": "0"}
         for environment in ranks:
             environment.pop("NCCL_COMM_ID", None)  # NCCL would listen at that address instead
         # SIGUSR1 would kill a rank that has no handler yet. A single rank keeps the terminal, for a debugger
@@ -85,12 +85,6 @@ class Learner:
                 (os.killpg if os.getpgid(process.pid) == process.pid else os.kill)(process.pid, signal.SIGKILL)
         for process in self._processes:
             process.wait()
-
-
-def _chooses_its_port(script: Path) -> bool:
-    """Guess from its text whether a script sets its own port. That matters only before it imports this package."""
-    text = script.read_bytes() if script.is_file() else b""
-    return b"MASTER_PORT" in text or b"tcp://" in text
 
 
 def divide_gpus(learners: int, ranks: int) -> list[dict[str, str]]:

@@ -1,0 +1,1 @@
+"""The folder that the command puts first on the PYTHONPATH of its ranks."""
