@@ -80,6 +80,25 @@ def test_a_rank_survives_a_hangup_under_nohup_and_finishes_its_handler(tmp_path,
         assert command.communicate("uploaded\n", HUNG)[0] == "uploaded\n" and command.returncode == 143
 
 
+LEAVES_A_CHILD = """
+if os.environ["RANK"] == "0" and os.fork():
+    print("last words")
+    os._exit(1)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_rank_that_dies_leaves_its_output_and_no_children(tmp_path, monkeypatch, ranks):
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    with started(tmp_path, LEAVES_A_CHILD, f"--learners 1 --ranks-per-learner {ranks} --max-restarts 0") as command:
+        command.wait(HUNG)
+        deadline = time.monotonic() + HUNG
+        while processes_in(tmp_path):
+            assert time.monotonic() < deadline
+        assert command.stdout.read() == "last words\n"
+
+
 KILLED = """
 record, start = os.environ["DPSGD_RECORD"], len(os.listdir("starts"))
 os.mkdir(f"starts/{start}")

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 import uuid
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -39,13 +40,15 @@ class Learner:
             "MASTER_ADDR": "127.0.0.1",
             **dict.fromkeys(["MASTER_PORT", "DPSGD_STORE_PORT"], str(self._listener.getsockname()[1])),
             "PYTHONPATH": os.pathsep.join(filter(None, [*startup.__path__, ranks[0].get("PYTHONPATH")])),
+            "PYTHONUNBUFFERED": "1",  # or a rank that is killed would lose what it has printed
             "GLOO_SOCKET_IFNAME": "lo",
             "NCCL_SOCKET_IFNAME": "=lo",  # without "=" it is a prefix
         }
         for environment in ranks:
             environment.pop("NCCL_COMM_ID", None)  # NCCL would listen at that address instead
-        # SIGUSR1 would kill a rank that has no handler yet. A single rank keeps the terminal, for a debugger
-        start = partial(launching.start, command, (signal.SIGUSR1,), start_new_session=len(ranks) > 1)
+        keeps_terminal = len(ranks) == 1 and os.isatty(0)  # for a debugger
+        # SIGUSR1 would kill a rank that has no handler yet
+        start = partial(launching.start, command, (signal.SIGUSR1,), start_new_session=not keeps_terminal)
         self._ranks = [start(env=environment | variables) for environment in ranks]
         self._processes, self._signals = list(self._ranks), set[int]()
         self.status, self.pid = 0, self._ranks[0].pid
@@ -81,8 +84,9 @@ class Learner:
         """End all processes, and wait until they have freed their GPUs."""
         self._listener.close()
         for process in self._processes:
-            if process.poll() is None:  # with its children, if it has a group of its own
-                (os.killpg if os.getpgid(process.pid) == process.pid else os.kill)(process.pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):  # it has no group of its own, or that is empty
+                os.killpg(process.pid, signal.SIGKILL)  # also if it has died: its children may hold GPU memory
+            process.kill()
         for process in self._processes:
             process.wait()
 
