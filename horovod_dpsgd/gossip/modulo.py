@@ -44,6 +44,7 @@ MIN_LENGTH, MAX_LENGTH = 64, 1024  # weights in a chunk. Short chunks rotate bad
 MAX_STRIDE = 15  # beyond it, each weight that is read would cost a whole cache line
 CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
 MIN_SHARES = 3  # to extrapolate. Larger shares are averaged so often that it gains nothing, and cost more memory
+LARGE_PART = 1 / 8  # of the weights. The pending corrections of more leave a GPU room only for small batches
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
 # A scale is a byte that stands for 2^(scale / 4 + FINEST). The grid is the next lower power of two
 FINEST, FIRST_SCALE = -44, 96
@@ -64,6 +65,9 @@ class Message(NamedTuple):
     codes: Tensor
     has_zeros: Tensor  # a copy of the lowest bit of each probe: 1 if the codes of the chunk mark its zeros
 
+    def to(self, device: torch.device) -> Message:
+        return Message(*(part.to(device, non_blocking=True) for part in self))
+
 
 class ModuloCodec(Codec):
     """Sends at most 1/`ratio` of the weights' float32 size to all partners together, but at least one chunk to each.
@@ -72,6 +76,8 @@ class ModuloCodec(Codec):
     device: of the weights that the methods get, if it is not that of the parameters.
     has_bounded_updates: whether the optimizer normalizes its updates, as Adam does. Only then are weights extrapolated.
     chunks: reads and changes the weights. The codec never touches them in another way.
+
+    Messages may also be in host memory. The device then holds only one batch of their chunks at a time.
     """
 
     dtype = torch.uint8
@@ -102,8 +108,9 @@ class ModuloCodec(Codec):
         # From a hash, since random generators may give other numbers on a host with another version of their library
         digest = bytearray(hashlib.shake_128(b"signs").digest(SIGN_PATTERNS * length))
         bits = torch.frombuffer(digest, dtype=torch.uint8).view(SIGN_PATTERNS, length) % 2
-        self._signs = bits.to(device, torch.float32) * 2 - 1
-        self._scales = torch.full((len(self.chunks), 1), FIRST_SCALE, dtype=torch.uint8, device=device)
+        # A copy from the host is complete when it returns, unlike a kernel. So any stream may use these at once
+        self._signs = (bits.float() * 2 - 1).to(device)
+        self._scales = torch.full((len(self.chunks), 1), FIRST_SCALE, dtype=torch.uint8, device="cpu").to(device)
         shares = len(self.chunks) / self._count
         self.observed_updates = 2 if has_bounded_updates and shares >= MIN_SHARES else 0
         self._extrapolation = Extrapolation(horizon=shares * topology.local_steps)
@@ -148,7 +155,8 @@ class ModuloCodec(Codec):
 
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
         for batch, rows in self._share(exchange):
-            message, runs = self._parts(out, rows), self._runs(batch)
+            target, runs = self._parts(out, rows), self._runs(batch)
+            message = target.to(self._signs.device)
             values = torch.cat([self.chunks.read(weights, run) for run in runs])
             exponents = torch.cat([self._scales[run] for run in runs], out=message.scales) >> 2
             message.codes.copy_(_packed((values == 0).view(torch.uint8)))
@@ -161,14 +169,16 @@ class ModuloCodec(Codec):
             offsets = torch.where(exponents % 2 == 0, LEVELS / 3, 2 * LEVELS / 3)
             codes = values.div_(_grid(exponents)).add_(offsets).floor_().int().to(torch.uint8)
             message.codes.add_(_packed(codes.bitwise_and_(LEVELS - 1 - has_zeros)))
+            if out.device != self._signs.device:
+                torch._foreach_copy_(target[:3], message[:3])
         return out
 
     def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
         for batch, rows in self._share(exchange):
-            sent, runs, scales = self._parts(own, rows), self._runs(batch), []
+            sent, runs, scales = self._parts(own, rows).to(self._signs.device), self._runs(batch), []
             sizes = [run.stop - run.start for run in runs]
             for message, share in others:
-                received = self._parts(message, rows)
+                received = self._parts(message, rows).to(self._signs.device)
                 difference, distance = _compare(sent, received)
                 difference = _fourier(difference, inverse=True).mul_(self._signs[exchange % SIGN_PATTERNS])
                 zeros = sent.codes & received.codes & (0x11 * (sent.has_zeros & received.has_zeros))  # two codes a byte
@@ -186,14 +196,16 @@ class ModuloCodec(Codec):
         """Yield the chunks of an exchange in batches, each with its rows in the message.
 
         cuFFT keeps a plan in GPU memory for each batch size, so there must be few sizes. A batch therefore continues
-        past the last chunk, with the first ones. A share whose size varies is cut into powers of two.
+        past the last chunk, with the first ones. A share whose size varies is cut into powers of two. These are
+        small, because PyTorch also keeps the temporary memory of each size.
         """
         first = exchange // self._exchanges_per_share * self._count if self._position is None else self._position
+        is_large_part = self._position is not None and self.fraction > LARGE_PART
         row = 0
         while row < self._count:
             start, count = (first + row) % len(self.chunks), min(self._count - row, self.chunks.at_once)
-            if self._count != self._full_count and not self._signs.is_cpu:
-                count = 2 ** int(math.log2(count))
+            if (is_large_part or self._count != self._full_count) and not self._signs.is_cpu:
+                count = 2 ** int(math.log2(min(count, self.chunks.at_once // 4 or 1)))
             yield slice(start, start + count), slice(row, row + count)
             row += count
 

@@ -7,13 +7,13 @@ script changes the weights does no harm: whatever two messages hold, their corre
 
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, cast
+from contextlib import ExitStack, contextmanager
+from typing import cast
 
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS
+from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, Blocks
 from horovod_dpsgd.gossip.chunks import Chunks
 from horovod_dpsgd.gossip.codec import Codec
 from horovod_dpsgd.gossip.modulo import ModuloCodec
@@ -28,6 +28,8 @@ class Corrections:
     """
 
     _chunks: Chunks
+    # A GPU keeps the memory of `whole`. If it were freed, small tensors would split it, and the next would need more
+    _spare: Tensor | None = None
 
     def __init__(self, parameters: FlatParameters) -> None:
         self._parameters = parameters
@@ -59,14 +61,15 @@ class Corrections:
         return rows
 
     def add(self, _weights: list[Tensor], chunks: slice, rows: Tensor, alpha: float) -> None:
-        self._shares.append((chunks, rows * alpha))
+        self._shares.append((chunks, (rows * alpha).to(self._parameters.dtype)))
         if 2 * sum(rows.numel() for _, rows in self._shares) > self._parameters.numel:  # a straggler collects many
             self.whole()
 
     def whole(self) -> Tensor:
         """Return all corrections as one flat tensor, to which more may be added."""
         if self._whole is None:
-            self._whole = self._parameters.zeros()
+            self._whole = self._parameters.zeros() if self._spare is None else self._spare.zero_()
+            self._spare = None if self._whole.is_cpu else self._whole
         self._add_shares_to(self._parameters.views(self._whole))
         return self._whole
 
@@ -85,13 +88,18 @@ class Corrections:
 class PendingWeights:
     """This rank's part of x_j. A background thread codes it, on a GPU in a stream of its own.
 
+    PyTorch keeps freed memory for the stream that has allocated it, where training cannot use it. So a message that is
+    larger than a block stays in host memory, and passes through the GPU in parts.
+
     is_open: whether it gives messages.
     """
 
     def __init__(self, parameters: FlatParameters) -> None:
         self._parameters, self._corrections, self._lock = parameters, Corrections(parameters), threading.Lock()
         self._stream = torch.cuda.Stream(parameters.device) if parameters.device.type == "cuda" else None
-        self._restarts = 0
+        # On a GPU a block is a thirtieth of the model, which holds a message of compression=64 also for bfloat16
+        size = scratch_elements(parameters.nbytes // 6, parameters.dtype) if self._stream else BLOCK_ELEMENTS
+        self._layout, self._restarts = Blocks(parameters, size), 0
         self.restart()
 
     def restart(self) -> None:
@@ -108,6 +116,8 @@ class PendingWeights:
     def _follow_model(self) -> None:
         self._weights = [p.detach() for p in self._parameters.parameters]  # valid even if the script moves the model
         if self._stream:
+            if all(weights.device == self._stream.device for weights in self._weights):
+                self._blocks = self._layout.now()
             self._stream.wait_stream(torch.cuda.current_stream(self._stream.device))
 
     @contextmanager
@@ -124,25 +134,26 @@ class PendingWeights:
             yield
             self._follow_model()
 
-    def _coding(self) -> Any:
-        return torch.cuda.stream(self._stream) if self._stream else torch.no_grad()
+    @contextmanager
+    def _coding(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            if self._stream:
+                # A new thread's device is GPU 0. Unlike `device`, `stream` creates a context when it goes back there
+                stack.enter_context(torch.cuda.device(self._stream.device))
+                stack.enter_context(torch.cuda.stream(self._stream))
+            yield
 
     @torch.no_grad()
     def encode(self, codec: Codec, number: int) -> Sent | None:
         """Return the message of exchange `number`, or None if it is closed."""
-        device = self._parameters.device
+        is_small = not codec.is_whole and codec.nbytes <= self._layout.size * self._parameters.dtype.itemsize
+        device = self._parameters.device if is_small else torch.device("cpu")
         with self._coding():
-            with self._lock:
-                if not self.is_open:
-                    return None
-                restarts = self._restarts
-                if isinstance(codec, ModuloCodec):
-                    self._corrections.defer(codec)
-                own = codec.encode(number, self._weights, torch.zeros(codec.numel, dtype=codec.dtype, device=device))
-                if codec.is_whole and not self._corrections.are_empty():
-                    own += self._corrections.whole()
+            restarts = self._restarts
+            own = self._copy(codec) if codec.is_whole and self._stream else self._encode(codec, number, device)
+            if own is None or restarts != self._restarts:
+                return None
             on_host = own.cpu()
-        own = on_host if codec.is_whole else own  # a GPU should not hold another model while the answer is awaited
 
         @torch.no_grad()
         def correct(payload: Tensor, share: float) -> None:
@@ -158,10 +169,34 @@ class PendingWeights:
 
         return Sent(on_host.view(torch.uint8), correct)
 
+    def _encode(self, codec: Codec, number: int, device: torch.device) -> Tensor | None:
+        with self._lock:
+            if not self.is_open:
+                return None
+            if isinstance(codec, ModuloCodec):
+                self._corrections.defer(codec)
+            own = codec.encode(number, self._weights, torch.zeros(codec.numel, dtype=codec.dtype, device=device))
+            if codec.is_whole and not self._corrections.are_empty():
+                own += self._corrections.whole()
+        return own
+
+    def _copy(self, codec: Codec) -> Tensor | None:
+        """Return a GPU's whole message in host memory. A step waits for one block at most."""
+        own = torch.empty(codec.numel, dtype=codec.dtype, device="cpu")
+        for block in self._blocks:
+            with self._lock:
+                if not self.is_open:
+                    return None
+                part = torch.zeros(block.stop - block.start, dtype=codec.dtype, device=self._parameters.device)
+                torch._foreach_copy_(block.split(part), block.weights)
+                if not self._corrections.are_empty():
+                    part += self._corrections.whole()[block.start : block.stop]
+            own[block.start : block.stop] = part
+        return own
+
     def _correct_whole(self, own: Tensor, other: Tensor, share: float, restarts: int) -> None:
         """Give the result of `CopyCodec.correct`. A step waits for one block at most, and takes the rest next time."""
-        device, dtype = self._parameters.device, self._parameters.dtype
-        size = BLOCK_ELEMENTS if device.type == "cpu" else scratch_elements(self._parameters.nbytes // 2, dtype)
+        device, dtype, size = self._parameters.device, self._parameters.dtype, self._layout.size
         for start in range(0, len(own), size):
             mine, theirs = (message[start : start + size].to(device).to(dtype) for message in (own, other))
             difference = (theirs - mine).nan_to_num_(0, 0, 0)
