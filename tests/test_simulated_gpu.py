@@ -3,6 +3,7 @@
 import json
 import re
 import runpy
+import signal
 
 import pytest
 import simulated_gpu
@@ -30,7 +31,7 @@ def check_ended_in_order(done, learners):
 @pytest.mark.parametrize(
     ("learners", "scene"),
     [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late"),
-     (3, "nan,capture"), (2, "mixed_dtypes,registered,coded")],
+     (3, "nan,capture"), (2, "mixed_dtypes,registered,coded,coding_thread")],
 )  # fmt: skip
 def test_scripts_follow_the_equation(torchrun, learners, scene):
     check_ended_in_order(torchrun(learners, *SCENES, *scene.split()), learners)
@@ -65,6 +66,22 @@ def test_what_a_step_costs(torchrun):
     assert coded["peak"] < 1 and coded["waits"] == 0 and coded["nccl_kernels"] == 1, coded
     more = {name: costs["rescaled"][name] - costs["float32"][name] for name in ("launches", "waits")}
     assert more["launches"] <= 10 and more["waits"] <= 0.101, more
+
+
+def test_an_asynchronous_learner_reserves_no_more_memory_than_a_synchronous_one(loaded_python):
+    printed = run([loaded_python, str(PROGRAMS / "gpu/coding_memory.py")], HUNG, 0).stdout
+    assert 1 < max(map(float, printed.split())) <= 2.2
+
+
+@pytest.mark.parametrize(
+    ("mistake", "status", "message"),
+    [("torch.cuda.set_device(0)", -signal.SIGABRT, "has also opened GPU 0"),
+     ("with torch.cuda.stream(torch.cuda.Stream()): x.sum()", 1, "races with aten.ones")],
+)  # fmt: skip
+def test_the_simulator_notices_mistakes(loaded_python, tmp_path, mistake, status, message):
+    script = tmp_path / "script.py"
+    script.write_text(f"import torch; torch.cuda.set_device(1); x = torch.ones(3, device='cuda')\n{mistake}")
+    assert message in run([loaded_python, str(KERNELS), str(script)], HUNG, status).stderr
 
 
 def test_weights_are_staged_through_main_memory_under_mpirun(mpirun):

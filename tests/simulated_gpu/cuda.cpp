@@ -3,6 +3,7 @@
 
 #include <atomic>
 #include <climits>
+#include <cstdio>
 #include <cstdlib>
 #include <cstring>
 #include <map>
@@ -10,7 +11,11 @@
 
 #include "streams.h"
 
+// For each stream, the number of its last kernel that is known to be complete at some point
+using Clock = std::map<cudaStream_t, int>;
+
 struct CUevent_st {
+  Clock clock;
   Handle operation;
 };
 
@@ -19,15 +24,39 @@ namespace {
 constexpr size_t DEVICE_MEMORY = 80ul << 30;
 
 thread_local int current_device = 0;
-auto& mutex = *new std::mutex;  // of the allocations, and of what events have recorded
+auto& mutex = *new std::recursive_mutex;  // of the allocations, the clocks, and what events have recorded
 auto& allocations = *new std::map<void*, size_t>;
+auto& stream_clocks = *new std::map<cudaStream_t, Clock>;
+auto& host_clock = *new Clock;
+
+Clock& clock_of(cudaStream_t stream) {
+  std::lock_guard lock(mutex);
+  return stream_clocks[stream];
+}
+
+void follow(Clock& waiter, const Clock& awaited) {
+  std::lock_guard lock(mutex);
+  for (auto [stream, number] : awaited) waiter[stream] = std::max(waiter[stream], number);
+}
+
+// A context takes memory from the rank that owns the GPU, and fails if that has it in exclusive mode
+void open_device(int device) {
+  static const int own = device;
+  if (device == own) return;
+  fprintf(stderr, "a process that uses GPU %d has also opened GPU %d\n", own, device);
+  abort();
+}
 
 Handle recorded(cudaEvent_t event) {
   std::lock_guard lock(mutex);
   return event->operation;
 }
 
-cudaError_t status_of(const Handle& operation) { return is_complete(operation) ? cudaSuccess : cudaErrorNotReady; }
+cudaError_t status_of(const Handle& operation, const Clock& clock) {
+  if (!is_complete(operation)) return cudaErrorNotReady;
+  follow(host_clock, clock);
+  return cudaSuccess;
+}
 
 template <typename T, typename Value>
 cudaError_t answer(T* out, Value value) {
@@ -47,10 +76,23 @@ std::atomic<long> simulated_bytes_to_host;
 bool simulated_has_values;  // set by kernels.py
 
 void simulated_drain(cudaStream_t stream) { wait_for(last_operation(stream)); }
+void simulated_host_follows(cudaStream_t stream) { follow(host_clock, clock_of(stream)); }
+
+int simulated_next_kernel(cudaStream_t stream) {
+  std::lock_guard lock(mutex);
+  follow(stream_clocks[stream], host_clock);
+  return ++stream_clocks[stream][stream];
+}
+
+int simulated_awaited_kernel(cudaStream_t stream, cudaStream_t other) {
+  std::lock_guard lock(mutex);
+  return stream_clocks[stream][other];
+}
 
 // Kernels
 
 static cudaError_t count_launch() {
+  open_device(current_device);
   ++simulated_launches;
   return cudaSuccess;
 }
@@ -97,8 +139,12 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
   return answer(properties, gpu);
 }
 
+cudaError_t cudaSetDevice(int device) {
+  open_device(device);
+  return answer(&current_device, device);
+}
+
 cudaError_t cudaGetDevice(int* device) { return answer(device, current_device); }
-cudaError_t cudaSetDevice(int device) { return answer(&current_device, device); }
 cudaError_t cudaDriverGetVersion(int* version) { return answer(version, CUDART_VERSION); }
 cudaError_t cudaRuntimeGetVersion(int* version) { return answer(version, CUDART_VERSION); }
 cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr, int) { return answer(value, 0); }
@@ -163,9 +209,10 @@ cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatu
   return cudaStreamIsCapturing(stream, status);
 }
 
-cudaError_t cudaStreamQuery(cudaStream_t stream) { return status_of(last_operation(stream)); }
+cudaError_t cudaStreamQuery(cudaStream_t stream) { return status_of(last_operation(stream), clock_of(stream)); }
 
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
+  follow(clock_of(stream), event->clock);
   enqueue(stream, [operation = recorded(event)] { return is_complete(operation); });
   return cudaSuccess;
 }
@@ -173,19 +220,22 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
   ++simulated_waits;
   simulated_drain(stream);
+  simulated_host_follows(stream);
   return cudaSuccess;
 }
 
 cudaError_t cudaDeviceSynchronize() {
   ++simulated_waits;
   wait_for_all_streams();
+  std::lock_guard lock(mutex);
+  for (auto& [stream, clock] : stream_clocks) follow(host_clock, clock);
   return cudaSuccess;
 }
 
 // Events
 
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) { return answer(event, new CUevent_st); }
-cudaError_t cudaEventQuery(cudaEvent_t event) { return status_of(recorded(event)); }
+cudaError_t cudaEventQuery(cudaEvent_t event) { return status_of(recorded(event), event->clock); }
 cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) { return answer(milliseconds, 0); }
 
 cudaError_t cudaEventDestroy(cudaEvent_t event) {
@@ -195,6 +245,7 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   std::lock_guard lock(mutex);
+  event->clock = stream_clocks[stream];
   return answer(&event->operation, last_operation(stream));
 }
 
@@ -205,6 +256,7 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, uns
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
   ++simulated_waits;
   wait_for(recorded(event));
+  follow(host_clock, event->clock);
   return cudaSuccess;
 }
 

@@ -16,6 +16,8 @@ from torch._subclasses import FakeTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
+from simulated_gpu import races
+
 aten = torch.ops.aten
 CPU = torch.device("cpu")
 # These only manage memory, which PyTorch's CUDA code can do
@@ -74,8 +76,10 @@ class ComputeOnCPU(TorchDispatchMode):
             return copy
 
         drain(torch.cuda.current_stream().cuda_stream)
-        args, kwargs = tree_map(argument, (args, kwargs))
-        return tree_map_only(Tensor, result, operator(*args, **kwargs))
+        cpu_args, cpu_kwargs = tree_map(argument, (args, kwargs))
+        results = tree_map_only(Tensor, result, operator(*cpu_args, **cpu_kwargs))
+        races.check(operator, args, kwargs, results)
+        return results
 
 
 def run_computing(thread, run=threading.Thread.run):

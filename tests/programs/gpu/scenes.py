@@ -3,6 +3,7 @@
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
@@ -14,6 +15,9 @@ from torch import nn
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import parameters, topology
+from horovod_dpsgd.gossip.codec import CopyCodec
+from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.gossip.pending import PendingWeights
 from horovod_dpsgd.pytorch import process_groups
 
 IS_ELASTIC = "DPSGD_MEET" in os.environ
@@ -253,6 +257,32 @@ def coded() -> None:
     with optimizer.averaged():
         check(model.first, expected().mean(0))
     optimizer.close()
+
+
+def coding_thread() -> None:
+    """A thread makes codecs between two steps, and averages with small and large messages as it does on CPUs."""
+
+    def average(flats: list[parameters.FlatParameters], pair: list[PendingWeights]) -> None:
+        codecs = [ModuloCodec(flat, 64, topology.Matching(2), [0, 0]) for flat in flats]
+        rounds = [[codec.part(0.5, fraction) for codec in codecs] for fraction in (0.01, 1, 1, 1)]
+        rounds += [[CopyCodec(flat, is_rounded) for flat in flats] for is_rounded in (True, False)]
+        for number, codecs in enumerate(rounds):
+            one, other = (weights.encode(codec, number) for weights, codec in zip(pair, codecs, strict=True))
+            one.correct(other.payload, 0.125)
+            other.correct(one.payload, 0.125)
+
+    results = []
+    for device in ("cpu", "cuda"):
+        models = [Product(), Product()]
+        for rank, model in enumerate(models):
+            model.first.data = batch(0, rank)
+        flats = [parameters.FlatParameters(model.to(device)) for model in models]
+        pair = [PendingWeights(flat) for flat in flats]
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(average, flats, pair).result()
+        with pair[0].corrected():
+            results.append(flats[0].gather())
+    check(results[1], results[0].double())
 
 
 def capture() -> None:
