@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import math
 
 import pytest
 import torch
@@ -359,3 +360,16 @@ def test_another_memory_format_gives_the_same_weights():
         job.disturb(0.01)
         job.exchange(30)
     assert torch.equal(jobs[0].table(), jobs[1].table())
+
+
+@pytest.mark.parametrize("size", [0.01, 0.02])  # grids with an odd and an even exponent
+def test_a_partner_that_has_only_zeros_is_averaged_with_whatever_its_grid(size):
+    weights = [torch.zeros(4096), size * torch.randn(4096, generator=torch.Generator().manual_seed(0))]
+    codecs = [ModuloCodec(FlatParameters(torch.nn.Module(), [each]), 4, topology.Matching(2), [0]) for each in weights]
+    codecs[1]._scales.fill_(round(4 * (44 + math.log2(0.75 * size))))
+    mean, empty = weights[1] / 2, torch.zeros(codecs[0].numel, dtype=torch.uint8)
+    messages = [codec.encode(0, [each], empty.clone()) for codec, each in zip(codecs, weights, strict=True)]
+    for k in range(2):
+        codecs[k].correct(0, [weights[k]], messages[k], [(messages[1 - k], 0.5)])
+    torch.testing.assert_close(sum(weights) / 2, mean)
+    assert (weights[0] - mean).norm() < 0.6 * mean.norm()

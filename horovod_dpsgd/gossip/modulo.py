@@ -179,7 +179,7 @@ class ModuloCodec(Codec):
             sizes = [run.stop - run.start for run in runs]
             for message, share in others:
                 received = self._parts(message, rows).to(self._signs.device)
-                difference, distance = _compare(sent, received)
+                difference, distance = _compare(_regridded(sent, received), _regridded(received, sent))
                 difference = _fourier(difference, inverse=True).mul_(self._signs[exchange % SIGN_PATTERNS])
                 zeros = sent.codes & received.codes & (0x11 * (sent.has_zeros & received.has_zeros))  # two codes a byte
                 difference.masked_fill_(_unpacked(zeros).view(torch.bool), 0)
@@ -191,6 +191,15 @@ class ModuloCodec(Codec):
 
     def sample(self, message: Tensor) -> Tensor:
         return message[: 4 * self._count].view(torch.float32)  # the probes
+
+    def out_of_range(self, own: Tensor, other: Tensor) -> tuple[float, float] | None:
+        """Return the `part` whose codes have clearly wrapped around, from bytes that begin with the two messages."""
+        sent, received = (self._parts(message, slice(None)) for message in (own, other))
+        reach = LEVELS / 2 * _grid(torch.minimum(sent.scales, received.scales) >> 2)
+        if not (rows := ((received.probes - sent.probes).abs() > reach).nonzero()[:, 0].tolist()):
+            return None
+        count = len(self.chunks)
+        return ((self._position or 0) + rows[0]) % count / count, (rows[-1] + 1 - rows[0]) / count
 
     def _share(self, exchange: int) -> Iterator[tuple[slice, slice]]:
         """Yield the chunks of an exchange in batches, each with its rows in the message.
@@ -258,6 +267,17 @@ class RunawayCheck:
                     "instead of at most %.2g. Lower the learning rate or the value of compression", distance, usual,
                 )  # fmt: skip
         self._readback = Readback(torch.cat([_distance(scales.amax(0, keepdim=True)), probes]))
+
+
+def _regridded(message: Message, other: Message) -> Message:
+    """Put the chunks that hold only zeros on the other's grid, since their codes are known on any.
+
+    Their own grid has shrunk while nobody trained them, and would not reach the first learner that does.
+    """
+    is_zero = (message.codes & 0x11).amin(1, keepdim=True) == 0x11
+    of_zeros = 0x55 + 0x66 * (other.scales >> 2 & 1)  # twice the offset of that grid, with the mark of a zero
+    scales, codes = other.scales.where(is_zero, message.scales), of_zeros.where(is_zero, message.codes)
+    return message._replace(scales=scales, codes=codes)
 
 
 def _compare(own: Message, other: Message) -> tuple[Tensor, Tensor]:
