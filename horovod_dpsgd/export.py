@@ -2,6 +2,7 @@
 
     python -m horovod_dpsgd.export RUN_DIR model.safetensors      # or model.pt
     python -m horovod_dpsgd.export RUN_DIR FOLDER --step 2000
+    python -m horovod_dpsgd.export DISK_1 DISK_2 model.pt         # folders of checkpointing(), Trainer or accelerate
 
 A FOLDER gets the adapter of a LoRA run, for peft, or otherwise the whole model, for transformers.
 
@@ -23,28 +24,67 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.script.checkpoints import local_files
+from horovod_dpsgd.system.checkpoint_files import damage, peek
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 from horovod_dpsgd.training import checkpoint, model_folder
 from horovod_dpsgd.training.checkpoint import Manifest
 
+SCRIPT_FILES = ("checkpoint-*.pt", "learner[-_]*.pt", "checkpoint-*/learner[-_]*.pt")
+
 
 def main() -> None:
     p = OneLineParser("python -m horovod_dpsgd.export", description=__doc__)
-    p.add_argument("run", type=Path, metavar="RUN_DIR")
+    p.add_argument("runs", type=Path, nargs="+", metavar="RUN_DIR", help="for local checkpoints, that of each disk")
     p.add_argument("output", type=Path, metavar="FILE_OR_FOLDER", help="a .safetensors or .pt file, or a folder")
     p.add_argument("--step", type=int, help="the checkpoint to export (default: the newest)")
     args = p.parse_args()
     with exit_on_user_error(p.prog):
-        manifest = _manifest(args.run / "checkpoints", args.step)
+        if files := _files_of_script(args.runs, args.step):
+            return _export_script(files, args.output)
+        if len(args.runs) > 1:
+            raise UserError(f"none of {', '.join(map(str, args.runs))} holds a script's checkpoint")
+        manifest = _manifest(args.runs[0] / "checkpoints", args.step)
         weights = checkpoint.mean_model(manifest)  # tied tensors are stored separately, under each of their names
         file = args.output
         if file.is_dir() or not file.suffix[1:2].isalpha():  # adapter-v1.5 is a folder, model.h5 an unknown format
-            file, keys = model_folder.copy(args.run, args.output)
+            file, keys = model_folder.copy(args.runs[0], args.output)
             weights = {name: weights[key] for name, key in keys.items()}
         save(weights, file)
     count = sum(tensor.numel() for tensor in weights.values())
     print(f"{file}: the mean of {manifest.learners} learners after step {manifest.step}, {count} numbers")
+
+
+def _files_of_script(folders: list[Path], step: int | None) -> list[Path]:
+    """Return the files of a script's newest checkpoint, or of that of a step: one mean, or one for each learner."""
+    if missing := [folder for folder in folders if not folder.is_dir()]:
+        raise UserError(f"{missing[0]} holds no checkpoint: it is not a folder")
+    ages = {}
+    for path in (path for folder in folders for pattern in SCRIPT_FILES for path in folder.glob(pattern)):
+        if problem := damage(path):
+            print(f"{path} is skipped, because it is damaged ({problem})", file=sys.stderr)
+        else:
+            ages[path] = local_files.decentralized_part(peek(path))["step"], path.name.startswith("checkpoint")
+    if not ages:
+        return []
+    ages = {path: age for path, age in ages.items() if step is None or age[0] <= step}
+    newest = max(ages, key=ages.__getitem__, default=None)
+    if newest is None or step not in (None, ages[newest][0]):
+        raise UserError(f"there is no checkpoint of step {step}")
+    if newest.name.startswith("learner_"):  # of a framework in a fixed group, where rank 0 writes the framework's file
+        return [*newest.parent.glob("optimizer.*"), *newest.parent.glob("learner_*.pt")]
+    return [newest] if ages[newest][1] else local_files.saved_with(newest, local_files.newest_by_learner(ages).values())
+
+
+def _export_script(files: list[Path], output: Path) -> None:
+    if not output.suffix:
+        raise UserError(f"{output}: a script's checkpoint is exported to a .safetensors or .pt file")
+    state = local_files.decentralized_part(local_files.load_mean(files))
+    save(state["model"], output)
+    print(f"{output}: the model after step {state['step']}, from {', '.join(map(str, files))}")
+    if state.get("left_out"):
+        print("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
 
 
 def save(weights: dict[str, Tensor], path: Path) -> None:

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 ALIGNMENT = 64  # bytes: a cache line, and enough for every vector unit
 MIN_SCRATCH = 2**20  # elements: more launches would save no memory to speak of
+RUNNING_STATISTICS = ("running_mean", "running_var")  # names of buffers
 
 # torch.equal compares one number at a time, which takes longer than the mixing of the same weights
 _memcmp = ctypes.CDLL(None).memcmp
@@ -146,7 +147,7 @@ def running_statistics(model: nn.Module) -> list[Tensor]:
     Other buffers are not: the mean of several unit vectors (spectral norm) or masks (pruning) is not one itself.
     """
     named = (buffer for module in model.modules() for buffer in module.named_buffers(recurse=False))
-    return [b for name, b in named if name in ("running_mean", "running_var") and b.is_floating_point()]
+    return [b for name, b in named if name in RUNNING_STATISTICS and b.is_floating_point()]
 
 
 def checksum(tensors: Iterable[Tensor]) -> int:

@@ -20,7 +20,6 @@ from horovod_dpsgd.gossip.codec import CopyCodec
 from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.learners import Leader
-from horovod_dpsgd.job.elastic.lifecycle import LeftOver, Lifecycle
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Stage, Status
@@ -37,6 +36,7 @@ SLACK = 20  # steps that weights may lack
 def learner_of_one_rank(network, count, health):
     """Returns what an exchange needs of `ElasticLearners`."""
     membership = SimpleNamespace(network=network, count=count, health=health, place=network.status.place, options=None)
+    membership.lifecycle = SimpleNamespace(slack=SLACK)
     return SimpleNamespace(membership=membership, leader=Leader(Ranks(describe(Alone())), lambda: membership))
 
 
@@ -90,9 +90,6 @@ class SimulatedNetwork:
         self.changed, self.options = threading.RLock(), SimpleNamespace(places=job.places, quorum=1, done=None)
         self.averaged_at = []
 
-    def note_awake(self):
-        pass
-
     def note(self, **changes):
         self.status = self.status._replace(**changes)
 
@@ -120,7 +117,7 @@ class SimulatedNetwork:
 
 
 class Learner:
-    """gained: what averages have added to its weights, by partner. taken: what has replaced its first weights.
+    """gained: what averages have added to its weights, by partner.
 
     answers_after: the seconds for which messages wait until it reads them. signaled_for: its batches since a signal.
     """
@@ -128,14 +125,13 @@ class Learner:
     def __init__(self, job, place, seconds, weights):
         self.job, self.place, self.seconds, self.number = job, place, seconds, len(job.started)
         self.weights, self.first, self.updates = weights.clone(), weights.clone(), torch.zeros_like(weights)
-        self.gained, self.taken = defaultdict(lambda: torch.zeros_like(weights)), torch.zeros_like(weights)
+        self.gained = defaultdict(lambda: torch.zeros_like(weights))
         self.is_alive, self.is_waiting = True, False
         self.network = SimulatedNetwork(job, Status(self.number, {}, place, Stage.TRAINING))
         self.count = BatchCount(self.network)
         self.count.restart(0)
         self.network.note(saves=job.saved_for)
-        self.count.saved_for, self.lifecycle = job.saved_for, Lifecycle(self.network)
-        self.lifecycle.slack, self.answers_after, self.signaled_for = SLACK, 0, None
+        self.count.saved_for, self.answers_after, self.signaled_for = job.saved_for, 0, None
         self.build_exchange()
         job.at(job.now + seconds, self._step)
 
@@ -152,19 +148,15 @@ class Learner:
         self.exchange._weights._lock = threading.RLock()  # here a single thread does everything
 
     def receive(self, sender, message):
-        before, is_new = published(self.exchange), bool(self.network.status.missed_steps)
+        before = published(self.exchange)
         self.network.handlers["pair"](self.network.peers[sender.number], message)
-        (self.taken if is_new else self.gained[sender]).add_(published(self.exchange) - before)
+        self.gained[sender] += published(self.exchange) - before
 
     def _step(self):
         job = self.job
         if not self.is_alive:
             return
         job.at(job.now + self.seconds * job.random.uniform(0.8, 1.2), self._step)
-        try:
-            self.lifecycle.check()
-        except LeftOver:
-            return job.kill(self)
         if not self.is_waiting and self.count.is_save_due(self.network.status.step, self.signaled_for is not None):
             self.is_waiting, self.signaled_for, job.saved_for = True, None, self.count.saved_for
         if self.is_waiting:

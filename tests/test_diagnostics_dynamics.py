@@ -56,6 +56,8 @@ class Net(nn.Module):
 class FakeAlgorithm:
     """The part of an algorithm that `measure` uses."""
 
+    codes_means = False
+
     def __init__(self, learners, model, w_a):
         self.learners = learners
         self.model = model

@@ -2,11 +2,12 @@
 
 import json
 import random
+import re
 from collections import Counter
 from itertools import accumulate
 
 import pytest
-from conftest import HUNG, PROGRAMS, run
+from conftest import HUNG, PROGRAMS, run, slow
 from safetensors.torch import load_file
 
 pytest.importorskip("transformers")
@@ -59,3 +60,32 @@ def test_fewer_places_train_the_remaining_epochs(loaded_python, tmp_path, name, 
     assert weight == pytest.approx(WEIGHTS[9] + sum(0.2 * (1 - batches / 48) for batches in range(18, 48)), abs=1e-5)
     if name == "transformers":
         assert train(loaded_python, name, tmp_path, learners=1)[:2] == (weight, []), "a run that has ended"
+
+
+@pytest.mark.parametrize(
+    ("name", "disks", "is_elastic"),
+    [
+        *[("accelerate", "shared", True), ("transformers", "own", True), ("signal", "shared", True)],
+        ("transformers", "shared", False),
+        *[slow("accelerate", "own", True), slow("transformers", "shared", True), slow("accelerate", "shared", False)],
+    ],
+)
+def test_local_checkpoints_resume_each_learner_without_a_mean(
+    loaded_python, torchrun, tmp_path, name, disks, is_elastic
+):
+    def weights():
+        script = [str(PROGRAMS / "local_frameworks.py"), name, str(tmp_path), disks, "10"]
+        words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2", "--max-restarts=0", *script]
+        done = run(words, HUNG, 2) if is_elastic else torchrun(2, *script, status=1)
+        assert "a mean was taken" not in done.stderr
+        return {(int(at), int(k)): float(w) for at, k, w in re.findall(r"weight (\d+) (\d) (\S+)", done.stdout)}
+
+    before, folders = weights(), [path.parent for path in tmp_path.rglob("optimizer.*")]
+    after = weights()
+    step = min(after)[0]
+    if name == "signal":  # each saves when it hears of it
+        assert all(after[step, k] in [before[at, k] for at in range(5, step + 1)] for k in range(2))
+        return
+    assert step == 9 and after.items() <= before.items() and len(folders) == (2 if disks == "own" else 1)
+    run([loaded_python, "-m", "horovod_dpsgd.export", *map(str, folders), str(tmp_path / "mean.safetensors")], HUNG, 0)
+    assert load_file(tmp_path / "mean.safetensors")["weight"] == 9 * 1.5

@@ -126,8 +126,9 @@ def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_p
     assert first[0] < 5 and successor[0] <= 32 < replacement[-1] == 60
     if way:  # here two learners may reach the same step before they hear of each other
         assert first[-1] < successor[0] + 4 and successor[-1] < replacement[0] + 4
-    else:  # the first learner dies in step 20, which its partner may still finish with it
-        assert first + successor + replacement in (list(range(1, 61)), [*range(1, 20), *range(21, 61)])
+    else:  # the first learner dies in step 20. Its partner notices that at the end of step 19, 20 or 21
+        assert first == list(range(1, 20)) and successor[0] in (19, 20, 21)
+        assert successor + replacement == list(range(successor[0], 61))
     printed = [path.read_text().count("{'loss'") for path in tmp_path.glob("*.out")]
     assert sorted(filter(None, printed)) == sorted(map(len, logged))
 
@@ -161,3 +162,23 @@ def test_signals_save_within_a_step_that_lasts_for_many_batches(loaded_python, t
     done = elastic(loaded_python, 1, 16, tmp_path / "train.py", tmp_path / "run")
     first, second, step = (int(word.removeprefix("checkpoint-").removesuffix(".pt")) for word in done.stdout.split())
     assert 1 <= first <= 4 and 8 <= second <= 11 and step == 0
+
+
+NEEDS_A_CODEC_IN_A_STEP = """
+import torch
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.algorithms.rescaling.groups import SplitGroups
+model = torch.nn.Linear(3, 3)
+adam = torch.optim.Adam(model.parameters())
+optimizer = dpsgd.DecentralizedOptimizer(adam, model, asynchronous=True, compression="auto")
+chunks = lambda tier: len(optimizer.algorithm.exchange.coding._codecs[tier].chunks)
+before, split = chunks(1), SplitGroups(adam, [1.5, 2.0], [1.0, 1.0])
+assert len(adam.param_groups) > 1 and chunks(2) == before
+split.restore()
+assert optimizer.is_first
+"""
+
+
+def test_a_codec_that_is_made_during_a_rescaled_update_fits_those_of_the_partners(loaded_python, tmp_path):
+    (tmp_path / "train.py").write_text(NEEDS_A_CODEC_IN_A_STEP)
+    elastic(loaded_python, 1, 1, tmp_path / "train.py")

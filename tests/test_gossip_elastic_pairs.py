@@ -39,7 +39,7 @@ def replace(job, learner):
     job.kill(learner)
     old = job.random.choice(job.living).weights.clone()
     job.run(job.random.uniform(0, 1))
-    job.start(learner.place, learner.seconds, old).exchange.renew(0)
+    job.start(learner.place, learner.seconds, old)
 
 
 def disturb(job):
@@ -78,7 +78,7 @@ def test_the_mean_holds_every_batch_of_every_living_learner_once(monkeypatch, so
             signaled = chance.sample(job.living, chance.randint(1, 2) if round_ % 2 else 0)
             total = job.sum_of_weights(signaled)
             # Beside its batches a learner has only what it has started with, and what it has exchanged with the dead
-            expected = sum(each.updates + each.first + each.taken for each in job.living)
+            expected = sum(each.updates + each.first for each in job.living)
             expected += sum(d for each in job.living for other, d in each.gained.items() if not other.is_alive)
             torch.testing.assert_close(total, expected, rtol=0, atol=0.02, msg=f"seed {seed}, round {round_}")
             if round_ == 1:  # that signal was a preemption: the learner ends after the save
@@ -100,28 +100,6 @@ def test_a_silent_or_slow_partner_delays_nobody_else(monkeypatch, soak, compress
         for learner in others:  # without the fault there would be 50
             averages = [at for at in learner.network.averaged_at if at > start]
             assert len(averages) > 15 and max(b - a for a, b in pairwise([start, *averages, job.now])) < 4, seed
-
-
-@pytest.mark.parametrize("compression", ["none", 16])
-def test_no_learner_trains_on_with_a_step_whose_training_its_weights_lack(monkeypatch, soak, compression):
-    outcomes = set()
-    for seed in range(100 if soak else 8):
-        chance = random.Random(seed)
-        job = Job(monkeypatch, seed, compression, [0.1], lambda *_: (WHOLE / 2, 0.01), drift=0, empty_places=2)
-        (donor,), states = job.living, []
-        for _ in range(2):  # each newcomer gets the state, and then warms up for some time
-            states.append(donor.weights.clone())
-            job.run(chance.choice([0.5, 4]))
-        trained = donor.weights[0].item()
-        for place, weights in enumerate(states, 1):
-            job.start(place, 0.1, weights).exchange.renew(round(trained - weights[0].item()))
-        job.run(chance.choice([0.5, 5]))  # a transfer takes 2 s
-        job.kill(donor)
-        job.run(6)
-        outcomes.add(len(job.living))
-        for learner in job.living:
-            assert not learner.network.status.missed_steps and learner.weights[0] >= trained - SLACK, seed
-    assert outcomes == {0, 2}, "either both end, or one has weights that are new enough for both"
 
 
 def test_learners_of_equal_speed_average_the_same_share_in_the_same_round(monkeypatch):
@@ -203,16 +181,28 @@ def test_a_mean_waits_for_a_request_that_the_background_thread_has_not_sent_yet(
     assert one.weights.eq(1).all() and other.weights.eq(1).all()
 
 
-def test_a_newcomer_takes_weights_before_it_gives_any(monkeypatch):
-    job = Job(monkeypatch, 0, "none", [0.05, 0.05], lambda *_: (WHOLE / 2, 0.01))
-    old, leaving = job.living
-    job.kill(leaving)
-    job.run(10)
-    before, new = old.weights[0].item(), job.start(1, 0.05, torch.zeros(NUMEL))
-    new.exchange.renew(0)
-    job.run(2.5)
-    assert not old.gained[new].any() and new.weights[0] == pytest.approx(before, abs=2) and before > 150
-    assert new.weights[new.number] == new.updates[new.number] > 30, "it has trained meanwhile"
+@pytest.mark.parametrize(("seconds", "is_outdated"), [(1.5, False), (5, True)])
+def test_a_learner_that_could_not_follow_the_job_for_long_gives_no_weights(monkeypatch, seconds, is_outdated):
+    job = Job(monkeypatch, 0, "none", [0.05, 0.05], lambda *_: (1e9, 1e-3))
+    job.run(1)
+    job.sum_of_weights()
+    (training, evaluating), start = job.living, job.now
+    evaluating.is_waiting = True
+    job.run(seconds)
+    evaluating.is_waiting = False
+    job.run(1)
+    assert (evaluating.network.status.missed_steps > SLACK) == is_outdated
+    assert is_outdated == (training.network.averaged_at[-1] <= start)
+
+
+def test_auto_repeats_a_share_whose_grid_was_too_fine(monkeypatch):
+    job = Job(monkeypatch, 0, "auto", [0.1, 0.1], lambda *_: (WHOLE, 1e-3), drift=0)
+    one, other = job.living
+    one.weights.normal_(generator=job.generator)
+    other.weights.normal_(generator=job.generator)
+    while not one.gained[other].any():
+        job.next_event()
+    assert job.now < 1, "a pass over all weights takes longer"
 
 
 def test_a_slow_link_does_not_drive_learners_apart_that_train_alike(monkeypatch):
@@ -389,7 +379,7 @@ def test_a_malformed_request_ends_its_link_and_not_the_learner(coding, caplog):
     with Networks(2) as networks:
         (_, weights), (sender, _) = exchanges = list(map(exchange_of, networks.add_training(2), (0.0, 8.0)))
         peer, links = networks[1].training()[0], sender._links
-        request = {"kind": "request", "number": 0, "is_one_way": False, "coding": coding} | links._about()
+        request = {"kind": "request", "number": 0, "coding": coding} | links._about()
         links._send(links._process(peer), request, torch.zeros(4, dtype=torch.uint8))
         until(lambda: peer.is_lost)
         step(exchanges[0][0])

@@ -38,8 +38,8 @@ def test_what_a_learner_sends_and_its_threads_do_not_grow_with_the_job(monkeypat
 
     def learn(own):
         membership = Membership(own)
-        state = membership.first_state(7 if membership.place == 5 else 0, "whole")  # learner 5 has a checkpoint
-        state = weights if state is None else state
+        is_running = membership.wait_for_job(7 if membership.place == 5 else 0)  # learner 5 has a checkpoint
+        (state,) = membership.fetch("whole") if is_running else [weights]
         membership.begin_job(7)
         while membership.wait_for_request():
             for request in membership.requests():

@@ -12,7 +12,7 @@ from horovod_dpsgd.job.elastic.state import pack, unpack
 
 
 def sent(state):
-    header, payload = pack(state)
+    header, payload, _ = pack(state)
     return unpack(Message(json.loads(json.dumps(header)), payload))
 
 

@@ -139,3 +139,8 @@ def test_only_messages_reach_the_host_in_an_elastic_step(loaded_python, mode):
     done = elastic(loaded_python, program["MODES"][mode][0], path, mode, "--size=tiny", "--seconds=0.1", "--steps=5")
     for costs in program["by_learner"](done.stdout):
         assert 0 < costs["to_host"] <= 0.05 and costs["waits"] <= 4, costs
+
+
+def test_a_newcomer_gets_coded_weights_from_a_gpu(loaded_python, tmp_path):
+    keywords = '{"asynchronous": true, "compression": 64}'
+    elastic(loaded_python, 1, KERNELS, PROGRAMS / "elastic_quadratic.py", tmp_path, "newcomer", keywords, "cuda")

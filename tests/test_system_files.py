@@ -54,7 +54,7 @@ def test_only_whole_checkpoints_are_found_wherever_a_save_is_interrupted(tmp_pat
             assert {checkpoint.Manifest.read(path).damage() for path in checkpoint.folders(folder)} == {None}
         save_steps(folder, 3, keep=1)
         assert [path.name for path in folder.iterdir() if path.is_dir()] == ["step-00000003"]
-    assert files > 8
+    assert files > 6
 
 
 def test_accelerate_resumes_from_a_folder_only_once_it_has_all_files(tmp_path, kill_after):
@@ -62,7 +62,7 @@ def test_accelerate_resumes_from_a_folder_only_once_it_has_all_files(tmp_path, k
     (source / "shards").mkdir(parents=True)
     for name in ("model", "shards/optimizer"):
         (source / name).touch()
-    kill_after(3)
+    kill_after(1)
     with pytest.raises(Killed):
         move_folder(source, target)
     assert (target / "model").exists() and not numbered_folders(tmp_path, "checkpoint_")

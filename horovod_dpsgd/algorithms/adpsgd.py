@@ -7,7 +7,7 @@ No learner waits for another's step, so a slow learner does not slow the others 
 """
 
 from collections import Counter
-from functools import partial
+from collections.abc import Callable
 
 import torch
 
@@ -39,7 +39,7 @@ class ADPSGD(Decentralized):
         learners, topology, is_auto = self.counterparts, self.topology, self.settings.compressed == "auto"
         is_elastic = isinstance(learners, ElasticLearners)  # under MPI the weights that are coded are in host memory
         # Whatever the topology, a learner has one partner in a step
-        make_codec = partial(self.make_codec, Matching(2), None if is_elastic else torch.device("cpu"))
+        make_codec = self._codec_factory(Matching(2), None if is_elastic else torch.device("cpu"))
         coding = PairCoding(self.part, make_codec, is_auto, topology, learners.rank, self.replica.size)
         if isinstance(learners, ElasticLearners):
             return ElasticPairs(learners, self.part, coding, topology)
@@ -74,8 +74,15 @@ class ADPSGD(Decentralized):
         self.exposed_seconds = self.exchange.exposed_seconds
 
     def settle(self) -> None:
+        self._change_weights(self.exchange.settle)
+
+    def take_averages(self) -> None:
+        exchange = self.exchange
+        self._change_weights(exchange.take_averages if isinstance(exchange, ElasticPairs) else exchange.settle)
+
+    def _change_weights(self, change: Callable[[], None]) -> None:
         self.replica.read()
-        self.exchange.settle()
+        change()
         self.replica.write_back()
         self.masters.write_back(updated=False)
 

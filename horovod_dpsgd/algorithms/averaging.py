@@ -1,6 +1,8 @@
 """Average a model over learners for the time of a block: to evaluate or save the mean. And the distance from it."""
 
 import functools
+import logging
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -8,28 +10,44 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import Algorithm
-from horovod_dpsgd.gossip.buckets import in_buckets
+from horovod_dpsgd.gossip.buckets import in_buckets, views_by_bucket
+from horovod_dpsgd.job import coded_mean
 from horovod_dpsgd.job.groups import nccl
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import difference, running_statistics, scratch_elements
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.tensors import is_wrapper
 
+log = logging.getLogger(__name__)
+
+LOG_SECONDS = 10.0  # between two reports of a slow mean
 AT_ONCE = 2**24  # weights, converted to float64
 
 
 @contextmanager
-def averaged(weights: Sequence[Tensor], modules: Sequence[nn.Module], learners: Learners) -> Iterator[None]:
+def averaged(
+    weights: Sequence[Tensor],
+    modules: Sequence[nn.Module],
+    learners: Learners,
+    is_coded: bool = False,
+    keeps_mean: bool = False,
+) -> Iterator[None]:
     """Inside the block the weights, and the BatchNorm statistics of the modules, are means over learners. Collective.
 
     Afterwards the weights and all buffers of the modules have their old values, in the same memory.
+
+    is_coded: see `average_`. keeps_mean: whether the weights stay at their mean instead.
     """
     buffers = [b for module in modules for b in module.buffers()]
     statistics = [b for module in modules for b in running_statistics(module)]
     own = {key for module in modules for key in ddp.ignored(module)}
     weights, buffers = ([t for t in tensors if not is_wrapper(t)] for tensors in (weights, buffers))  # quantized
+    common = [t for t in weights if id(t) not in own]
+    if keeps_mean:
+        average_(common, learners, is_coded=is_coded)
     with restored([*weights, *buffers]), _same_memory(modules):
-        average_([t for t in weights if id(t) not in own], learners)
+        if not keeps_mean:
+            average_(common, learners, is_coded=is_coded)
         # In double precision: 32 bits would lose a small variance next to a large mean
         average_([b for b in statistics if id(b) not in own], learners, torch.float64)
         yield
@@ -67,21 +85,41 @@ def _same_memory(modules: Sequence[nn.Module]) -> Iterator[None]:
 
 
 @torch.no_grad()
-def average_(tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype = torch.float32) -> None:
-    """Overwrite every tensor with its mean over learners, summed at least in the precision of `dtype`. Collective."""
+def average_(
+    tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype = torch.float32, is_coded: bool = False
+) -> None:
+    """Overwrite every tensor with its mean over learners, summed at least in the precision of `dtype`. Collective.
+
+    is_coded: whether the mean may be rounded a little, so that it takes far fewer bytes (see `job.coded_mean`).
+    """
     if learners.size == 1 or not tensors:
         return
     wide = functools.reduce(torch.promote_types, (t.dtype for t in tensors), dtype)
-    what = f"a mean of {sum(t.numel() for t in tensors)} numbers in {len(tensors)} tensors"
-    if gpus := nccl.borrow(learners, what):
+    numel, is_fixed = sum(t.numel() for t in tensors), learners.permanent is learners
+    if is_coded and is_fixed and coded_mean.is_worthwhile(numel, wide):
+        _average_in_segments(views_by_bucket(tensors, coded_mean.segment_length(numel // 2)), learners)
+    elif gpus := nccl.borrow(learners, f"a mean of {numel} numbers in {len(tensors)} tensors"):
         limit = scratch_elements(sum(t.nbytes for t in tensors) // 2, wide)  # a saved copy is held, too
         for total in in_buckets(tensors, limit, wide, gpus.device):
             learners.wait_until(gpus.all_reduce(total), "a mean")
             total.div_(learners.size)
-    else:
-        mean = learners.flat_mean(tensors, wide)
-        for t, part in zip(tensors, mean.split([t.numel() for t in tensors]), strict=True):
-            t.copy_(part.view(t.shape))
+    else:  # in an elastic job a single call, so that all weights are the mean of the same learners
+        _scatter(learners.flat_mean(tensors, wide, is_coded and not is_fixed), tensors)
+
+
+def _average_in_segments(segments: list[list[Tensor]], learners: Learners) -> None:
+    """Only one segment is in host memory at a time."""
+    logged_at = time.monotonic()
+    for done, segment in enumerate(segments):
+        if learners.rank == 0 and time.monotonic() > logged_at + LOG_SECONDS:
+            logged_at = time.monotonic()
+            log.warning("a mean of the weights is %d %% done", 100 * done // len(segments))
+        _scatter(learners.flat_mean(segment, torch.float32, is_coded=True), segment)
+
+
+def _scatter(flat: Tensor, tensors: Sequence[Tensor]) -> None:
+    for t, part in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):
+        t.copy_(part.view(t.shape))
 
 
 def consensus_distance(algorithm: Algorithm, is_sharded: bool = False) -> float:

@@ -26,7 +26,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
-from horovod_dpsgd.pytorch.tensors import unwrapped
+from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
 from horovod_dpsgd.topology import Topology, lazy
 
 
@@ -184,6 +184,11 @@ class Algorithm(ABC):
         """
 
     @property
+    def codes_means(self) -> bool:
+        """Whether means of the weights travel as codes, as the exchanges do."""
+        return self.topology is not None and self.settings.compression_ratio is not None
+
+    @property
     def staleness(self) -> Counter[int] | None:
         """This learner's histogram of averages between gradient and update. None if the algorithm is synchronous."""
         return None
@@ -202,6 +207,10 @@ class Algorithm(ABC):
         Only asynchronous algorithms have anything to wait for.
         """
         return None
+
+    def take_averages(self) -> None:
+        """Like `settle`, but a learner of an elastic job only adds the averages that have arrived, without waiting."""
+        self.settle()
 
     def clip_gradients(self) -> None:
         """Scale the gradients in `p.grad` down to `settings.clip_norm`, if they are larger."""
@@ -259,7 +268,7 @@ def map_state(change: Callable[[Any], Any], state: Any) -> Any:
 def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -> None:
     """Broadcast rank 0's values of these named tensors to all learners. Collective.
 
-    A frozen tensor that is equal on all learners is not sent: a pretrained model would take minutes over a slow link.
+    A tensor that is equal on all learners is not sent: a pretrained model would take minutes over a slow link.
 
     Raises ModelError, on all learners, if names, shapes or dtypes differ between them, or a tensor cannot be written
     to.
@@ -269,10 +278,10 @@ def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -
             raise ModelError(f"{name} is sparse, or expanded from fewer numbers: register a dense copy of it")
     learners = learners.permanent  # the others of an elastic job get their weights when they join
     layout = " ".join(f"{name}{tuple(t.shape)}{t.dtype}{t.requires_grad}" for name, t in tensors.items())
-    frozen = {name: checksum([t]) for name, t in tensors.items() if not t.requires_grad}
-    layouts, checksums = zip(*learners.gather((hashlib.sha256(layout.encode()).hexdigest(), frozen)), strict=True)
+    own = {name: checksum([t]) for name, t in tensors.items() if not is_wrapper(t)}
+    layouts, checksums = zip(*learners.gather((hashlib.sha256(layout.encode()).hexdigest(), own)), strict=True)
     if different := [rank for rank, other in enumerate(layouts) if other != layouts[0]]:
         raise ModelError(f"the model of learner {different[0]} differs from learner 0's in parameter names or shapes")
     for name, tensor in tensors.items():
-        if name not in frozen or any(other[name] != frozen[name] for other in checksums):
+        if name not in own or any(other[name] != own[name] for other in checksums):
             learners.broadcast_(tensor)

@@ -3,8 +3,9 @@
 import hashlib
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -25,6 +26,7 @@ from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
 from horovod_dpsgd.gossip.modulo import ModuloCodec
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.pytorch.optimizers import without_learning_rate
 from horovod_dpsgd.topology import Topology
 
 
@@ -33,12 +35,14 @@ class Decentralized(Adaptable):
 
     exchange: mixes this rank's `part` of the weights with its `counterparts`, which are the ranks of `topology`.
     has_updated: whether the last step has applied its update. A learner leaves it out if one of its ranks does.
+    idle_updates: how many of the next updates only build the optimizer's state, and leave the weights alone.
     Raises ValueError without a topology, and if the learners' topologies differ.
     """
 
     topology: Topology
     exchange: Exchange | PairAveraging | ElasticPairs
     has_updated = True
+    idle_updates = 0
 
     def __init__(
         self,
@@ -83,11 +87,15 @@ class Decentralized(Adaptable):
 
     def make_codec(self, topology: Topology | None = None, device: torch.device | None = None) -> Codec:
         """Return the codec for `part` that `settings.compressed` asks for. Arguments: see `ModuloCodec`."""
+        return self._codec_factory(topology, device)()
+
+    def _codec_factory(self, topology: Topology | None, device: torch.device | None) -> Callable[[], Codec]:
+        """The optimizer is read now. Another thread may need a codec in a step, while rescaling splits its groups."""
         if not (ratio := self.settings.compression_ratio):
-            return CopyCodec(self.part, bool(self.settings.compressed))
+            return partial(CopyCodec, self.part, bool(self.settings.compressed))
         groups, topology = self._groups_of(self._origins), topology or self.topology
         is_bounded = self.rescaler.traits.is_like_adam
-        return ModuloCodec(self.part, ratio, topology, groups, device, has_bounded_updates=is_bounded)
+        return partial(ModuloCodec, self.part, ratio, topology, groups, device, has_bounded_updates=is_bounded)
 
     def _groups_of(self, parameters: Iterable[torch.Tensor]) -> list[int]:
         """Return the index of each parameter's group in the optimizer. A master copy has that of its parameter."""
@@ -112,8 +120,10 @@ class Decentralized(Adaptable):
 
     def _update(self, update: bool) -> None:
         if update:
-            with self.rescaled():
+            idling = without_learning_rate(self.replica.script_optimizer) if self.idle_updates else nullcontext()
+            with idling, self.rescaled():
                 self.update()
+            self.idle_updates = max(0, self.idle_updates - 1)
         self.replica.after_update(self.rescaler)
 
     def compare_gradients(self) -> None:
@@ -182,7 +192,7 @@ class Decentralized(Adaptable):
     @contextmanager
     def averaged(self) -> Iterator[None]:
         self.settle()
-        with averaging.averaged(self.parameters.parameters, [self.model], self.learners):
+        with averaging.averaged(self.parameters.parameters, [self.model], self.learners, self.codes_means):
             yield
 
     def take_ddp(self, models: Sequence[DistributedDataParallel], is_uneven: bool = True) -> None:

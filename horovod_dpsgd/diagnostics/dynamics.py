@@ -69,6 +69,8 @@ def measure(
     g_j = _mean(algorithm, parts, own_gradient)
     g_a = learners.mean(g_j)
     with algorithm.averaged():
+        if algorithm.codes_means:  # its rounding would be measured as noise
+            parameters.scatter(learners.mean(w_j))
         w_a = parameters.gather().double()
         g_at_mean = learners.mean(_mean(algorithm, parts, own_gradient))
         loss_mean, gradient_mean = _loss_and_gradient(algorithm, loss, train_shard, sampled)

@@ -20,6 +20,7 @@ STEPS, PLAIN_STEPS = 40, 6  # with and without options. A compressed exchange av
 TENSORS = 16
 PAUSE = 0.05  # seconds between asynchronous steps, in which a slower partner can answer
 MAX_LEFT = 0.9  # of the distance between the learners. Compressed exchanges of many learners mix slowly
+MAX_ROUNDING = 0.25  # of a mean by codes, relative to the learners' distance from it
 MAX_DRIFT, MAX_DIFFERENCE = 1e-4, 1e-2  # of weights of size 1. Rounding can move a compressed number by a whole level
 
 
@@ -47,11 +48,13 @@ def check_training(title: str, nbytes: int, device: str, ranks: int, repeat: boo
     def distance(first: Tensor, second: Tensor) -> float:
         return float(job.mean_of(float((first - second).square().mean())) ** 0.5)
 
-    own, mean, cost = train(device)
-    expected = job.mean(-noise)
+    own, averaged, cost = train(device)
+    expected, mean = job.mean(-noise), job.mean(own)
     before, after, drift = distance(-noise, expected), distance(own, expected), distance(mean, expected)
     detail = f"on {device}: the mean is off by {drift:.1g}, the distance to it goes from {before:.2f} to {after:.2f}"
     is_right = drift <= MAX_DRIFT and after <= MAX_LEFT * before + MAX_DRIFT
+    if (rounding := distance(averaged, mean)) > MAX_ROUNDING * after * ("compression" in options) + MAX_DRIFT:
+        is_right, detail = False, f"{detail}, averaged() is off by {rounding:.1g}"
     if repeat:
         difference = distance(own, train("cpu")[0])
         is_right &= difference <= MAX_DIFFERENCE
@@ -73,12 +76,14 @@ def _train(gradient: Tensor, steps: int, options: dict[str, Any], device: str) -
         if device == "cuda":
             torch.cuda.synchronize()
         seconds.append(time.perf_counter() - start)
+        if len(seconds) == 1:  # after a long first step, an asynchronous learner would give up its weights
+            dpsgd.init().mean_of(0)
         gradient.zero_()
         time.sleep(PAUSE if options.get("asynchronous") else 0)
         cpu_seconds.append(time.process_time() - cpu_start)  # of all threads, which also answer during the pause
-    own = model.weights().detach().cpu()
     with optimizer.averaged():
         mean = model.weights().detach().cpu()
+    own = model.weights().detach().cpu()  # only now with the averages that were in flight
     if not is_elastic():  # there it would leave the job, whose means are still needed
         optimizer.close()
     step, cpu = (1e3 * statistics.median(values) for values in (seconds, cpu_seconds))

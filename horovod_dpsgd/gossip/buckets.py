@@ -11,16 +11,21 @@ from horovod_dpsgd.parameters import copy_by_dtype
 
 def in_buckets(tensors: Sequence[Tensor], limit: int, dtype: torch.dtype, device: torch.device) -> Iterator[Tensor]:
     """Yield copies of the tensors' elements, at most `limit` at a time, and write back what the caller leaves there."""
-    # `data`, because a write that autograd counts would look like clipping to `script.passes`
-    all_pieces = [piece for t in tensors for piece in _pieces(t.data, limit)]
     scratch = torch.empty(min(limit, sum(t.numel() for t in tensors)), dtype=dtype, device=device)
-    for pieces in grouped(all_pieces, [piece.numel() for piece in all_pieces], limit):
+    for pieces in views_by_bucket(tensors, limit):
         sizes = [piece.numel() for piece in pieces]
         flat = scratch[: sum(sizes)]
         views = [part.view(piece.shape) for part, piece in zip(flat.split(sizes), pieces, strict=True)]
         torch._foreach_copy_(views, pieces)
         yield flat
         copy_by_dtype(pieces, views)
+
+
+def views_by_bucket(tensors: Sequence[Tensor], limit: int) -> list[list[Tensor]]:
+    """Return views of all elements of the tensors, in groups of at most `limit` elements."""
+    # `data`, because a write that autograd counts would look like clipping to `script.passes`
+    pieces = [piece for t in tensors for piece in _pieces(t.data, limit)]
+    return grouped(pieces, [piece.numel() for piece in pieces], limit)
 
 
 def grouped(tensors: Sequence[Tensor], sizes: list[int], limit: int) -> list[list[Tensor]]:

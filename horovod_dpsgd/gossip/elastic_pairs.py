@@ -15,13 +15,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
-from typing import cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from torch import Tensor
 
 from horovod_dpsgd.gossip.learner_messages import LearnerMessages
-from horovod_dpsgd.gossip.pair_coding import EXACT, SHARE, PairCoding
+from horovod_dpsgd.gossip.pair_coding import SHARE, PairCoding
 from horovod_dpsgd.gossip.pair_protocol import (
     ANSWER,
     ECHO,
@@ -48,13 +48,14 @@ from horovod_dpsgd.topology import Topology
 PAIR = "pair"  # the tag of the messages
 INVITATION, ACCEPTANCE, RECEIPT, REMINDER = "invitation", "acceptance", "receipt", "reminder"
 FIELDS: dict[str, dict[str, type]] = {  # that each kind of message must have
-    REQUEST: {"number": int, "about": list, "coding": dict, "is_one_way": bool},
+    REQUEST: {"number": int, "about": list, "coding": dict},
     INVITATION: {"number": int, "about": list, "coding": dict},
     PROBE: {"sent_at": float},
     ECHO: {"sent_at": float, "held": float, "bytes": int},
     **{kind: {"number": int} for kind in (ANSWER, ACCEPTANCE, RECEIPT, REMINDER)},
 }
 NEWS = {"batches": list[int], "step": int, "answered": int | None}  # in every message
+ABSENCE = 1.0  # seconds. A shorter one cannot be judged, since heartbeats report the job's step
 
 Process = tuple[int | None, int]  # a learner's place and start time, which outlast its links
 
@@ -113,15 +114,25 @@ class ElasticPairs:
         finally:
             self._is_continuing = False
 
-    def renew(self, missed_steps: int) -> None:
-        """Replace the model's weights by a partner's, and give none until then. Updates in the meantime are kept."""
-        self._on_leader(lambda links: links.renew(missed_steps))
+    def grids(self) -> dict[int, Any]:
+        with self._weights.coding_paused():
+            return self.coding.state_dict()
+
+    def load_grids(self, grids: dict[int, Any]) -> None:
+        with self._weights.coding_paused():
+            self.coding.load_state_dict(grids)
+
+    def note_current(self) -> None:
+        """Call it when the learner has got the job's current weights."""
+        if self._links:
+            self._links.begin_absence()
+            self.learners.membership.network.announce(missed_steps=0)
 
     def begin(self, partner: int | None) -> None:
         """Set the partner whom this learner asks at the end of this step, or None."""
         self._partner = partner
         if self._links:
-            self._links.is_paused = False
+            self._links.resume()
 
     @contextmanager
     def mixed(self) -> Iterator[None]:
@@ -150,6 +161,10 @@ class ElasticPairs:
         No partner is answered until the next step begins, since the model may hold the mean meanwhile.
         """
         self._on_leader(PairLinks.settle)
+        self.take_averages()
+
+    def take_averages(self) -> None:
+        """Add the averages so far to the model's weights."""
         with self._weights.corrected():
             pass
 
@@ -175,7 +190,7 @@ class PairLinks(PairProtocol[Process]):
     """
 
     next_step = 0
-    is_paused = _is_published = _is_settling = False
+    _is_paused = _is_published = _is_settling = False
 
     def __init__(
         self,
@@ -191,8 +206,8 @@ class PairLinks(PairProtocol[Process]):
         self._peers: dict[Process, Peer] = {}
         self._neighbor: int | None = None  # the last partner over a fast link
         self._due_partner: int | None = None  # whom the background thread has yet to ask
-        self._outdated: Sent | None = None  # the weights that `renew` replaces
-        self._tried: set[Process] = set()  # those that were asked for theirs
+        self._absent_since: tuple[float, int] | None = None  # the time and the job's step
+        self._lifecycle = membership.lifecycle
         self._answers = _unconfirmed.setdefault(self._network, {})
         self._network.handlers[PAIR] = self._enqueue
 
@@ -201,27 +216,37 @@ class PairLinks(PairProtocol[Process]):
 
     def restart(self) -> None:
         with self._lock:
-            self._is_published, self._outdated = False, None
+            self._is_published = False
+            self.begin_absence()
             for request in self._requests.values():
                 request.message = None
 
-    def renew(self, missed_steps: int) -> None:
-        with self._lock:
-            self._tried.clear()
-            self._network.announce(missed_steps=max(1, self._network.status.missed_steps + missed_steps))
-            self._ask_for_weights()
+    def begin_absence(self) -> None:
+        """Note that the weights are up to date, but do not follow the others' from now on."""
+        self._absent_since = time.monotonic(), self._job_step()
+
+    def resume(self) -> None:
+        """Answer partners again, unless the job has gone so far without this learner that it would be set back."""
+        if self._absent_since and self._is_published:
+            (since, step), self._absent_since = self._absent_since, None
+            if (missed := self._job_step() - step) > self._lifecycle.slack and time.monotonic() > since + ABSENCE:
+                self._network.announce(missed_steps=self._network.status.missed_steps + missed)
+        self._is_paused = False
+
+    def _job_step(self) -> int:
+        return max([self._network.status.step, *(peer.status.step for peer in self._network.training().values())])
 
     def publish(self, is_healthy: bool, partner: int | None) -> None:
         """Let partners have the updated weights, and ask one. The next step need not wait for that."""
-        self._is_published, self.is_paused = is_healthy, False
+        self._is_paused |= not self._is_published  # until `resume` has judged the absence
+        self._is_published = is_healthy
+        self.resume()
         if partner is not None:
             self._due_partner = partner
         self._network.in_worker(self._after_step)
 
     def _after_step(self) -> None:
         with self._lock:
-            if len(self._tried) >= len(self._network.training()):  # they may have declined only for a moment
-                self._tried.clear()
             self._follow_links()
             self._ask_partner()
             rates = [0] * self._topology.size
@@ -235,7 +260,9 @@ class PairLinks(PairProtocol[Process]):
         self._wait_for_answers()
         meet(self._network)
         with self._lock:  # an answer is sent before its own correction is made
-            self._is_settling, self.is_paused = False, True
+            self._is_settling, self._is_paused = False, True
+            if not self._absent_since:
+                self.begin_absence()
 
     def close(self) -> None:
         with self._lock:
@@ -265,7 +292,7 @@ class PairLinks(PairProtocol[Process]):
     def _may_give(self) -> bool:
         """Return False if the weights may be outdated or broken."""
         is_training = self._network.status.stage == Stage.TRAINING and not self._network.has_reunited
-        return is_training and self._is_published and not self.is_paused and not self._network.status.missed_steps
+        return is_training and self._is_published and not self._is_paused and not self._network.status.missed_steps
 
     def _wait_for_answers(self) -> None:
         late: list[Peer] = []
@@ -305,20 +332,6 @@ class PairLinks(PairProtocol[Process]):
         for peer in self._network.peers.copy().values():
             if (peer.status.place, peer.status.born) in self._requests:
                 self._process(peer)
-        self._ask_for_weights()
-
-    def _ask_for_weights(self) -> None:
-        """Continue with `renew`. The oldest learner of this host is asked first. If none is left, see `lifecycle`."""
-        own, training = self._network.status, self._network.training().values()
-        exact: Header = {"coding": {"kind": EXACT}}
-        self._outdated = (self._outdated or self._encode(exact | {"number": 0})) if own.missed_steps else None
-        if self._outdated is None or any(request.message is self._outdated for request in self._awaited().values()):
-            return
-        peers = sorted(training, key=lambda peer: (peer.status.host != own.host, peer.status.born))
-        untried = [process for process in map(self._process, peers) if process not in self._tried]
-        if untried and untried[0] not in self._requests:
-            self._tried.add(untried[0])
-            self._request(untried[0], self._about() | exact, self._outdated)
 
     # Messages
 
@@ -334,14 +347,13 @@ class PairLinks(PairProtocol[Process]):
         peer = self._peers[partner]
         peer.post_urgent(header) if is_urgent else peer.post(Message(header, payload))
 
-    def _request(self, partner: Process, header: Header, base: Sent | None = None) -> None:
-        is_whole = base is None and header["coding"]["kind"] != SHARE
-        if is_whole and not self.coding.is_auto and (tier := self._tier(partner)):
-            header = header | {"kind": INVITATION, "number": next(self._numbers), "is_one_way": False}
+    def _request(self, partner: Process, header: Header) -> None:
+        if header["coding"]["kind"] != SHARE and not self.coding.is_auto and (tier := self._tier(partner)):
+            header = header | {"kind": INVITATION, "number": next(self._numbers)}
             self._requests[partner] = Request(header, None, tier, time.monotonic())
             self._send(partner, header)
         else:
-            super()._request(partner, header, base)
+            super()._request(partner, header)
 
     def _answer_invitation(self, partner: Process, header: Header) -> None:
         has_invited = partner in self._requests and self._requests[partner].header["kind"] == INVITATION
@@ -390,11 +402,24 @@ class PairLinks(PairProtocol[Process]):
         elif header["kind"] == ACCEPTANCE:
             self._follow_acceptance(partner, header["number"])
         elif header["kind"] != RECEIPT:
+            request = self._requests.get(partner)
             self._receive(partner, header, payload, arrived_at)
+            if request and header["kind"] == ANSWER and len(payload) and partner not in self._requests:
+                self._follow_up(partner, request, payload)
         elif number == header["number"]:
             del self._answers[partner]
         if header["kind"] == ANSWER and len(payload):
             self._send(partner, {"kind": RECEIPT, "number": header["number"]})
+
+    def _follow_up(self, partner: Process, request: Request, payload: Tensor) -> None:
+        """Repeat what a share of "auto" could not average, or send the next one at once if this learner is new."""
+        coding = request.header["coding"]
+        may_ask = self._may_give() and not (self._is_settling or self._probes[partner])
+        if may_ask and request.message and self.coding.is_auto and coding["kind"] == SHARE:
+            if repetition := self.coding.repetition(coding, request.message.payload, payload):
+                self._request(partner, self._about() | {"coding": repetition})
+            elif self.coding.urgent_passes > 0:
+                self._ask(partner, **self._about())
 
     def _answer(self, partner: Process, header: Header, payload: Tensor, arrived_at: float) -> None:
         own = self._requests.get(partner)
@@ -407,23 +432,13 @@ class PairLinks(PairProtocol[Process]):
         else:
             self._send(partner, {"kind": ANSWER, "number": header["number"]})
 
-    def _complete(self, partner: Process, payload: Tensor) -> None:
-        request = self._requests[partner]
-        if request.header["is_one_way"] and request.message is not self._outdated:  # another has answered first
-            request.message = None
-        super()._complete(partner, payload)
-
-    def _correct(self, header: Header, own: Sent, payload: Tensor, share: float) -> None:
-        super()._correct(header, own, payload, share)
-        if header["is_one_way"]:
-            self._network.set_status(missed_steps=0)
-            self._outdated = None
-        else:
-            self._network.note_average(self.coding.codec(header["coding"]).distance(own.payload, payload))
+    def _correct(self, header: Header, own: Sent, payload: Tensor) -> None:
+        super()._correct(header, own, payload)
+        self._network.note_average(self.coding.codec(header["coding"]).distance(own.payload, payload))
 
 
 def _cross(one: Header, other: Header) -> bool:
     """Return whether two requests in opposite directions can stand for each other's answers."""
     is_unanswered = one["kind"] == REQUEST and other["answered"] != one["number"]
-    is_whole = one["coding"]["kind"] != SHARE and not one["is_one_way"]
-    return is_unanswered and is_whole and all(one[key] == other[key] for key in ("coding", "about", "is_one_way"))
+    is_whole = one["coding"]["kind"] != SHARE
+    return is_unanswered and is_whole and all(one[key] == other[key] for key in ("coding", "about"))

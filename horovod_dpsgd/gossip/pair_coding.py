@@ -23,6 +23,7 @@ from horovod_dpsgd.topology import Topology
 TIER_FACTOR = 8  # between the speeds of two tiers
 UNMEASURED = -1  # the tier of a link before its first exchange
 PROBE_BYTES = 2**18  # more than the burst that a rate limiter usually lets through
+MIN_PROBE_BYTES = 2**14
 PROBE_SECONDS = 1.0  # that it takes at 2 Mbit/s
 # A message has at most this many times the bytes of the largest recent request and answer together, because the rate of
 # small messages says little about large ones
@@ -32,6 +33,7 @@ ONE_WAY = 0.4  # of a step, for a message: its answer must also arrive in that s
 SIZES_PER_OCTAVE = 4  # of the shares that "auto" chooses: on a GPU each size needs a plan for the FFT
 SHIFT_EVERY = 4  # passes over the weights, after which the rounds leave out one share
 MAX_TIER = 16
+MAX_REPEATS = 2  # of an exchange whose grids were too fine
 EXACT, ROUNDED, SHARE = "exact", "rounded", "share"
 SHARE_FIELDS = {"tier": int, "position": float, "fraction": float}
 
@@ -109,6 +111,7 @@ class PairCoding:
     is_auto: whether an exchange should fit into a step, with exact weights, rounded ones, or a share of that codec's.
     ranks: those of the learner, each of which adds about as much to a message as this one.
     nbytes: this rank's part of the last request. seconds: between two exchanges of the topology.
+    urgent_passes: over the weights, in which shares follow each other without waiting for a step, if it is positive.
     round: the number of the current exchange, if all learners count these alike.
     """
 
@@ -126,12 +129,13 @@ class PairCoding:
         self.is_auto, self._topology, self._ranks = is_auto, topology, ranks
         self.nbytes = self._codecs[UNMEASURED].nbytes
         self._largest = ranks * (parameters.nbytes if is_auto else self.nbytes)
-        self.probe_bytes = min(PROBE_BYTES, self._largest)
+        # "auto" goes on to larger probes if the link is fast. On a slow one a large first probe would take many steps
+        self.probe_bytes = min(PROBE_BYTES, self._largest, max(MIN_PROBE_BYTES, ranks * self.nbytes))
         # Learners begin in different places, or simultaneous exchanges between two sites would correct the same weights
         self._positions: defaultdict[int, float] = defaultdict(lambda: rank / topology.size)
         self._requests: defaultdict[int, int] = defaultdict(int)
         self._stepped_at, self._intervals = time.monotonic(), deque[float](maxlen=15)
-        self.seconds = 1e-3
+        self.seconds, self.urgent_passes = 1e-3, 0.0
         self.round: int | None = None
 
     def note_step(self) -> None:
@@ -166,9 +170,28 @@ class PairCoding:
         coding = {"kind": SHARE, "tier": tier, "position": self._positions[tier], "fraction": share.fraction}
         self.nbytes = share.nbytes
         self._requests[tier] += 1
+        self.urgent_passes -= share.fraction
         if self._requests[tier] % self._topology.graph.period == 0:  # or a share could always go to the same partner
             self._positions[tier] = (self._positions[tier] + share.fraction) % 1
         return coding
+
+    def repetition(self, coding: dict[str, Any], own: Tensor, other: Tensor) -> dict[str, Any] | None:
+        """Return the coding for the chunks that an exchange could not average, now that both partners' grids fit.
+
+        The small shares of "auto" would come back to them only when the distance has outgrown the grids again.
+        """
+        if (repeats := coding.get("repeats", 0) + 1) > MAX_REPEATS:
+            return None
+        part = cast(ModuloCodec, self.codec(coding)).out_of_range(own, other)
+        return part and coding | {"position": part[0], "fraction": part[1], "repeats": repeats}
+
+    def state_dict(self) -> dict[int, Any]:
+        """Return the grids of each tier. A learner without them averages nothing in its first pass over the weights."""
+        return {tier: codec.state_dict() for tier, codec in self._codecs.copy().items()}
+
+    def load_state_dict(self, state: dict[int, Any]) -> None:
+        for tier, of_codec in state.items():
+            self._codecs[tier].load_state_dict(of_codec)
 
     def _of_round(self, number: int) -> dict[str, Any]:
         """Return the share that all pairs with a fast link average in this round, as in a synchronous job."""

@@ -115,14 +115,13 @@ class PairProtocol(ABC, Generic[Partner]):
         payload = torch.zeros(size, dtype=torch.uint8, device="cpu")
         self._send(partner, {"kind": PROBE, "sent_at": time.monotonic()}, payload)
 
-    def _request(self, partner: Partner, header: Header, base: Sent | None = None) -> None:
-        """base: send no weights, and add the whole difference between the partner's and these."""
-        header = header | {"kind": REQUEST, "number": next(self._numbers), "is_one_way": base is not None}
+    def _request(self, partner: Partner, header: Header) -> None:
+        header = header | {"kind": REQUEST, "number": next(self._numbers)}
         start = time.monotonic()
-        if message := base or self._encode(header):
+        if message := self._encode(header):
             now = time.monotonic()
             self._requests[partner] = Request(header, message, self._tier(partner), now, now - start)
-            self._send(partner, header, NOTHING if base else message.payload)
+            self._send(partner, header, message.payload)
 
     def _receive(self, partner: Partner, header: Header, payload: Tensor, arrived_at: float) -> None:
         if header["kind"] == REQUEST:
@@ -136,8 +135,8 @@ class PairProtocol(ABC, Generic[Partner]):
             start = time.monotonic()
             self._complete(partner, payload)
             if len(payload) and "held" in header:
-                link, nbytes = self._links[partner], len(payload) * (1 if request.header["is_one_way"] else 2)
-                link.note(nbytes, max(1e-6, arrived_at - request.sent_at - header["held"]))
+                link = self._links[partner]
+                link.note(2 * len(payload), max(1e-6, arrived_at - request.sent_at - header["held"]))
                 coding_seconds = request.encoding_seconds + header["held"] + time.monotonic() - start
                 link.note_coding(request.header["coding"]["kind"] == SHARE, coding_seconds / len(payload))
 
@@ -147,20 +146,19 @@ class PairProtocol(ABC, Generic[Partner]):
             self._send(partner, answer)
             return
         self._send(partner, answer | {"held": time.monotonic() - arrived_at}, message.payload)
-        if not header["is_one_way"]:
-            self._correct(header, message, payload, 0.5)
+        self._correct(header, message, payload)
 
     def _complete(self, partner: Partner, payload: Tensor) -> None:
         """Finish the request to `partner` with its message, which is empty if it has declined."""
         request = self._requests[partner]
         if len(payload) and request.message is not None:
-            self._correct(request.header, request.message, payload, 1.0 if request.header["is_one_way"] else 0.5)
+            self._correct(request.header, request.message, payload)
         del self._requests[partner]
 
-    def _correct(self, header: Header, own: Sent, payload: Tensor, share: float) -> None:
+    def _correct(self, header: Header, own: Sent, payload: Tensor) -> None:
         if len(payload) != len(own.payload):
             raise Malformed(f"a message has {len(payload)} bytes instead of {len(own.payload)}")
-        own.correct(payload, share)
+        own.correct(payload, 0.5)
 
 
 def can_average(one: Tensor, other: Tensor) -> bool:

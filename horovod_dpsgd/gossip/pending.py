@@ -135,6 +135,12 @@ class PendingWeights:
             self._follow_model()
 
     @contextmanager
+    def coding_paused(self) -> Iterator[None]:
+        """Inside the block the training thread may use the codecs."""
+        with self._lock, self._coding():
+            yield
+
+    @contextmanager
     def _coding(self) -> Iterator[None]:
         with ExitStack() as stack:
             if self._stream:

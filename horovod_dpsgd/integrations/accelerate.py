@@ -28,9 +28,10 @@ from torch import nn
 from torch.utils.data import SequentialSampler
 
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
+from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolate, should_log
-from horovod_dpsgd.integrations.elastic.saving import numbered_folders, save_state_atomically
+from horovod_dpsgd.integrations.elastic.saving import load_locally, numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
 from horovod_dpsgd.script import schedule_free
@@ -40,6 +41,7 @@ from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
 from horovod_dpsgd.system.checkpoint_files import write_state
+from horovod_dpsgd.system.files import is_half_moved
 
 OPTIONS = inspect.signature(DecentralizedOptimizer).parameters.keys() - {"optimizer", "model"}
 DIVIDE_THE_MODEL = (DistributedType.DEEPSPEED, DistributedType.FSDP, DistributedType.MEGATRON_LM)
@@ -218,7 +220,7 @@ class DecentralizedAccelerator(Accelerator):
         save = super().save_state
         if self._is_elastic:
             return save_state_atomically(self, output_dir, lambda folder: save(folder, *args, **kwargs))
-        with self.mean.off():
+        with self.mean.off(), self.mean.saving(self.mean.has_local_checkpoints):
             folder = save(output_dir, *args, **kwargs)
             self.save_own(folder)
         return folder
@@ -228,6 +230,8 @@ class DecentralizedAccelerator(Accelerator):
         if input_dir is None and self.project_configuration.automatic_checkpoint_naming:
             saved = numbered_folders(Path(self.project_dir, "checkpoints"), "checkpoint_")
             input_dir = str(saved[max(saved)]) if saved else None  # accelerate would also take an unfinished one
+        if input_dir is not None and is_half_moved(Path(input_dir)):
+            raise DataError(f"{input_dir} is incomplete: its save has not finished. Load an earlier checkpoint")
         training = [each for each in self.mean.optimizers if schedule_free.is_training(each.optimizer)]
         folders: list[str] = []
         hook = self.register_load_state_pre_hook(lambda _models, folder: folders.append(folder))
@@ -242,7 +246,7 @@ class DecentralizedAccelerator(Accelerator):
     def save_own(self, folder: str | Path) -> None:
         """Save this learner's weights and optimizer state. Those of learner 0 are in the checkpoint itself.
 
-        An elastic job needs none: all its learners resume from one state.
+        An elastic job has these only in local checkpoints (see `save_locally`).
         """
         if self.process_index > 0 and not self._is_elastic:
             Path(folder).mkdir(parents=True, exist_ok=True)  # learner 0 may not have created it yet
@@ -251,7 +255,10 @@ class DecentralizedAccelerator(Accelerator):
 
     def load_own(self, folder: str | Path) -> None:
         """Load the result of `save_own`, after the checkpoint is loaded."""
-        if self.process_index > 0 and not self._is_elastic and self._own_file(folder).exists():
+        if self._is_elastic:
+            for optimizer in self.mean.optimizers:
+                load_locally(optimizer, Path(folder))
+        elif self.process_index > 0 and self._own_file(folder).exists():
             load_own(self._optimizers, torch.load(self._own_file(folder), map_location="cpu", weights_only=True))
 
     def _own_file(self, folder: str | Path) -> Path:

@@ -99,6 +99,8 @@ class DecentralizedStrategy(DDPStrategy):
     def __init__(self, **options: Any) -> None:
         if processes.is_elastic():
             refuse("Lightning", "use Trainer, accelerate or a loop of your own (docs/frameworks.md)")
+        if options.get("local_checkpoints"):
+            raise ValueError("local_checkpoints does not work with Lightning, whose checkpoints hold the mean")
         warn_if_older(_package(), "2.5")
         process_group.imitate_torchrun()
         environments = import_module(".plugins.environments", _package().__name__)

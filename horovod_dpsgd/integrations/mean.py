@@ -28,7 +28,7 @@ class Mean:
         self.optimizers: list[DecentralizedOptimizer] = []
         self.followers: list[nn.Module] = []
         self._contexts: ExitStack | None = None  # the open `averaged()` contexts; None while the mean is off
-        self._keeps_changes = self.is_pinned = False
+        self._keeps_changes = self.is_pinned = self.is_left_out = False
 
     def turn_on(self, keep_changes: bool = False) -> None:
         """keep_changes: do not undo what is changed in the models until `turn_off`. For the framework's hooks."""
@@ -79,6 +79,30 @@ class Mean:
             finally:
                 self.is_pinned = was_pinned
 
+    @property
+    def has_local_checkpoints(self) -> bool:
+        return any(optimizer._run.local_checkpoints for optimizer in self.optimizers)
+
+    def saving(self, is_local: bool) -> AbstractContextManager[None]:
+        """The block writes a framework's checkpoint. is_local: of this learner's own weights, without any mean."""
+        if not self.optimizers:
+            return nullcontext()
+        return self._left_out() if is_local else self.optimizers[0]._run.saving_mean()
+
+    @contextmanager
+    def _left_out(self) -> Iterator[None]:
+        """Inside the block neither `on` nor `off` has any effect."""
+        before = self._contexts, self.is_pinned
+        with ExitStack() as stack:
+            for optimizer in self.optimizers:
+                optimizer.algorithm.take_averages()
+                stack.enter_context(optimizer.participant.usage.averaging())  # or it would warn of own weights
+            self._contexts, self.is_pinned, self.is_left_out = stack, True, True
+            try:
+                yield
+            finally:
+                (self._contexts, self.is_pinned), self.is_left_out = before, False
+
     @contextmanager
     def off(self) -> Iterator[None]:
         """Inside the block the models hold this learner's own weights, even if the mean was on before."""
@@ -107,9 +131,10 @@ class Mean:
             algorithm = optimizer.algorithm
             optimizer.close()
             if processes.is_elastic():  # an elastic job cannot gather checksums to find the tensors that differ
-                average_([*algorithm.exchanged(), *running_statistics(algorithm.model)], algorithm.learners)
+                average_(list(algorithm.exchanged()), algorithm.learners, is_coded=algorithm.codes_means)
+                average_(running_statistics(algorithm.model), algorithm.learners)
                 continue
-            start_from_mean(algorithm.model, algorithm.learners)
+            start_from_mean(algorithm.model, algorithm.learners, algorithm.codes_means)
             of_model = set(algorithm.model.parameters())  # the optimizer may also train a loss function
             average_([p for p in algorithm.exchanged() if p not in of_model], algorithm.learners)
         self.optimizers.clear()

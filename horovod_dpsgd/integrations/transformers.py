@@ -58,6 +58,7 @@ class _Decentralized(Trainer):
     """A mixin that overrides a trainer's methods. Those that evaluate or save are collective."""
 
     dpsgd_options: ClassVar[Mapping[str, Any]]
+    _is_local_save_due = False  # by a signal, in an elastic job
 
     def create_accelerator_and_postprocess(self) -> None:
         """Called when a trainer is created. Raises ValueError if its arguments were created too early."""
@@ -98,6 +99,19 @@ class _Decentralized(Trainer):
             super().save_model(*args, **kwargs)
 
     # To resume exactly: learner 0's state is in Trainer's checkpoint, those of the others are saved next to it
+
+    def _saves_locally(self) -> bool:
+        """The best checkpoint is a result, so it holds the mean that was evaluated."""
+        return self.accelerator.mean.has_local_checkpoints and self.state.best_global_step != self.state.global_step
+
+    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        is_local, pushes = self._is_local_save_due or self._saves_locally(), self.args.push_to_hub
+        self.args.push_to_hub = pushes and not is_local  # one learner's weights are not the model
+        try:
+            with self.accelerator.mean.saving(is_local):
+                super()._save_checkpoint(model, trial)
+        finally:
+            self.args.push_to_hub = pushes
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         with self.accelerator.mean.off():

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import torch
 
 from horovod_dpsgd.errors import MachineError, UserError
+from horovod_dpsgd.job import coded_mean
 from horovod_dpsgd.job.groups import Done, Group, Mailbox
 from horovod_dpsgd.job.groups.group import packed, unpacked
 from horovod_dpsgd.job.placement import Placement
@@ -28,6 +29,8 @@ Result = TypeVar("Result")
 STALL_TIMEOUT = 300.0  # seconds
 SHORT_WAIT = 0.01  # seconds before `while_waiting` is first called: it would prolong the brief wait of most steps
 SAME_CALL = {"join()": "step()"}  # a learner without batches does in `join` what the others do in `step`
+
+_node_groups: dict[Group, tuple[Learners, Learners]] = {}  # the ranks of this node, and one rank of each node
 
 
 @dataclass(frozen=True)
@@ -193,9 +196,42 @@ class Learners(Placement):
             wide = torch.promote_types(tensor.dtype, torch.float32)  # in 16 bits the sum could overflow
             return self.sum(tensor.to(wide)).div_(self.size).to(tensor.dtype)
 
-    def flat_mean(self, tensors: Sequence[torch.Tensor], dtype: torch.dtype) -> torch.Tensor:
-        """Return the mean over learners of all elements of `tensors`, as one vector in host memory. dtype: of sums."""
-        return self.mean(torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors]))
+    def flat_mean(self, tensors: Sequence[torch.Tensor], dtype: torch.dtype, is_coded: bool = False) -> torch.Tensor:
+        """Return the mean over learners of all elements of a model's `tensors`, as one vector in host memory.
+
+        dtype: of sums. is_coded: whether it travels as codes (see `coded_mean`).
+        """
+        flat = torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors])
+        if not is_coded:
+            return self.mean(flat)
+        self._begin_collective(f"a coded mean of {_described(flat)}")
+        sizes = [t.numel() for t in tensors]
+        if not 1 < self.nodes < self.size or len(set(map(self.node_of.count, self.node_of))) > 1:
+            self._coded_mean().average_(flat, sizes, range(len(flat)))
+            return flat
+        # A node averages by itself first, and each of its ranks codes a part. So one model's codes cross its link
+        if self.group not in _node_groups:
+            across = [rank for rank in range(self.size) if self.local_rank_of(rank) == self.local_rank]
+            _node_groups[self.group] = self.among(self.local_ranks), self.among(across)
+        node, nodes = (replace(each, stall_timeout=self.stall_timeout) for each in _node_groups[self.group])
+        flat, bounds = node.mean(flat), [len(flat) * rank // node.size for rank in range(node.size + 1)]
+        nodes._coded_mean().average_(flat, sizes, range(bounds[node.rank], bounds[node.rank + 1]))
+        for rank, part in enumerate(flat.tensor_split(bounds[1:-1])):
+            node.broadcast_(part, rank)
+        return flat
+
+    def _coded_mean(self) -> coded_mean.CodedMean:
+        return coded_mean.CodedMean(self.rank, range(self.size), range(self.size), self._all_to_all)
+
+    def _all_to_all(self, payloads: dict[int, torch.Tensor]) -> dict[int, torch.Tensor]:
+        """Send bytes to each other learner, and return theirs. The backends need rows of equal length."""
+        longest = self._begin_collective(what := "a mean", max(map(len, payloads.values())))
+        sent, received = torch.zeros(2, self.size, longest // 8 + 2, dtype=torch.int64, device="cpu")
+        for rank, payload in payloads.items():
+            sent[rank, -1] = len(payload)
+            sent[rank].view(torch.uint8)[: len(payload)] = payload
+        self.wait_until(self.group.all_to_all(received, sent), what)
+        return {rank: received[rank].view(torch.uint8)[: int(received[rank, -1])] for rank in payloads}
 
     def mean_of(self, number: float) -> float:
         """Return the mean of `number`, such as a loss, over all learners."""

@@ -114,12 +114,14 @@ class DeferredSignals(Requests):
     A second SIGTERM does not cut the save short, because a scheduler and a launcher may both send one.
 
     wants_save: whether a signal, or the library itself, asks for a checkpoint.
+    seen: the received signals for which a save has begun.
     handler_exit: the exception by which a handler of the script has exited.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.received: set[signal.Signals] = set()
+        self.seen: set[signal.Signals] = set()
         self.wants_save = False
         self.handler_exit: SystemExit | None = None
         os.register_at_fork(after_in_child=self._after_fork)
@@ -147,7 +149,7 @@ class DeferredSignals(Requests):
     def deliver(self, must_end: bool = False) -> None:
         """Call it after a save. must_end: whether another learner of a fixed group was told to end."""
         self.wants_save, self._asked = False, Asked.NOTHING
-        received, self.received = self.received, set()
+        received, self.received, self.seen = self.received, set(), set()
         if must_end and received <= {signal.SIGUSR1}:
             received.add(signal.SIGTERM)
         for number in received:

@@ -120,3 +120,16 @@ def isolated(optimizer: Optimizer) -> Iterator[TorchFunctionMode]:
         if hasattr(torch.compiler, "set_stance"):  # some optimizers compile their step for every shape
             stack.enter_context(torch.compiler.set_stance("force_eager"))
         yield Guard()
+
+
+@contextmanager
+def without_learning_rate(optimizer: Optimizer) -> Iterator[None]:
+    """Inside the block the learning rate of every group is zero."""
+    rates = [(group, group["lr"]) for group in optimizer.param_groups]
+    for group, rate in rates:
+        group["lr"] = rate * 0  # it may be a tensor
+    try:
+        yield
+    finally:
+        for group, rate in rates:
+            group["lr"] = rate

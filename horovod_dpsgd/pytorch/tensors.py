@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -26,6 +27,24 @@ def unwrapped(named: Iterable[tuple[str, Tensor]]) -> Iterator[tuple[str, Tensor
             yield from unwrapped((f"{name}.{key}", p.squeeze() if p.numel() == 1 else p) for key, p in parts.items())
         else:
             yield name, t
+
+
+def taken_apart(wrapper: Any) -> tuple[Any, ...]:
+    """Return the arguments of `put_together`. Raises TypeError unless the class supports it, as for torch.compile."""
+    if not hasattr(wrapper, "__tensor_flatten__"):
+        raise TypeError(f"a state with a {type(wrapper).__name__} cannot be handed over: it has no __tensor_flatten__")
+    names, context = wrapper.__tensor_flatten__()
+    inner = {name: getattr(wrapper, name) for name in names}
+    return str(type(wrapper)), inner, context, wrapper.shape, wrapper.stride()
+
+
+def put_together(kind: str, inner: dict[str, Tensor], context: Any, shape: list[int], strides: list[int]) -> Any:
+    """Return a wrapper, such as an 8-bit moment of torchao. It imports nothing, so its class must be loaded."""
+    classes: list[Any] = [Tensor]
+    for known in classes:
+        classes.extend(known.__subclasses__())
+    by_name = {str(known): known for known in classes}
+    return by_name[kind].__tensor_unflatten__(inner, context, torch.Size(shape), strides)
 
 
 def version(tensor: Tensor) -> int:

@@ -17,8 +17,8 @@ Weights: TypeAlias = nn.Module | Tensor | Iterable["Weights"] | Mapping[str, "We
 
 
 @contextmanager
-def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[None]:
-    """See `DecentralizedOptimizer.averaged`."""
+def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bool = False) -> Iterator[None]:
+    """See `DecentralizedOptimizer.averaged`. keeps_mean: whether the weights stay at their mean after the block."""
     algorithm = participant.algorithm
     model, learners = algorithm.model, algorithm.learners
     modules, tensors = modules_and_tensors(others)
@@ -41,7 +41,8 @@ def averaged(participant: Participant, others: Iterable[Weights]) -> Iterator[No
             held = (p for other in together for p in other.algorithm.parameters.parameters)  # also beside the model
             weights = {id(t): t for t in (*trained, *held, *tensors, *moving)}
             floating = [t for t in weights.values() if t.is_floating_point()]
-            until_done.enter_context(averaging.averaged(floating, [model, *modules], learners))
+            block = averaging.averaged(floating, [model, *modules], learners, algorithm.codes_means, keeps_mean)
+            until_done.enter_context(block)
             participant.checks.unaveraged.compare_buffers()
         with learners.whereabouts.busy("averaged()", learners.stall_timeout):
             yield

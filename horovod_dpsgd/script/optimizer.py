@@ -79,6 +79,8 @@ class DecentralizedOptimizer(Wrapper):
         ranks_per_learner: The number of ranks that form one learner, or `"host"` for all ranks of a host. They average
             their gradients as under DDP, and together send one model per exchange. `None` is like 1, but logs a hint if
             `"host"` would help. In an elastic job the command's `--ranks-per-learner` decides.
+        local_checkpoints: Let each learner save its own state in the periodic checkpoints of `checkpointing`, Trainer
+            and accelerate. No weights are sent, so nobody waits for a slow link. The final model is still the mean.
 
     Raises:
         ValueError: If an argument is invalid, the learners' models or topologies differ, the model or optimizer
@@ -104,6 +106,7 @@ class DecentralizedOptimizer(Wrapper):
         mixing_delay: int = 0,
         rescale_updates: bool | None = None,
         ranks_per_learner: subgroups.RanksPerLearner = None,
+        local_checkpoints: bool = False,
     ) -> None:
         mixing = Mixing(
             compression, local_steps, mixing_strength, mixing_delay, mix_after_update, outer_lr, outer_momentum
@@ -146,6 +149,7 @@ class DecentralizedOptimizer(Wrapper):
             subgroups.suggest(job.permanent)
         make_run = (AsynchronousRun if asynchronous else elastic_run.ElasticRun) if is_elastic else Run
         self._run: Run = make_run(self.participant, job)
+        self._run.local_checkpoints = local_checkpoints and kind != "ssgd"
         processes.at_orderly_exit(partial(lifetime.close_at_exit, job.group))
         process_groups.forget_addresses()  # of groups that the script has made since the learners were connected
         # In an elastic job the process group is the learner, and each of its ranks keeps its own optimizer state
@@ -303,7 +307,7 @@ class DecentralizedOptimizer(Wrapper):
 
         It holds the mean of the learners' weights, the optimizer's state and all that is registered. It is also saved
         at the end of the block, and on SIGTERM, SIGINT, SIGUSR1 and SIGUSR2, which then have their usual effect. The
-        folder keeps the two newest checkpoints, and a damaged one is skipped.
+        folder keeps the two newest checkpoints, and a damaged one is skipped. For slow links see `local_checkpoints`.
 
         Args:
             folder: A folder for this run alone. It is created if needed.
@@ -315,6 +319,7 @@ class DecentralizedOptimizer(Wrapper):
         """Inside the block the model holds the mean of all learners' weights and BatchNorm statistics. Collective.
 
         Changes to weights and buffers in the block are undone. Others wait without a time limit for a learner in it.
+        If `compression` is a number or `"auto"`, the mean is rounded a little, and equally on all learners.
 
         Args:
             *others: More to average, such as a moving average: modules, tensors, and lists or dictionaries of them.

@@ -3,10 +3,12 @@
 `Run` is that of a fixed group. `ElasticRun` adds what it takes to join a job that is running.
 """
 
+import math
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
+from functools import cached_property, partial
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
@@ -21,9 +23,15 @@ from horovod_dpsgd.pytorch import dtensor
 from horovod_dpsgd.script import mean, schedule_free
 from horovod_dpsgd.script.asynchronous_requests import Reservations
 from horovod_dpsgd.script.state import registered
+from horovod_dpsgd.script.state.progress import progress_in
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED, from_root
 from horovod_dpsgd.script.step.participant import Participant
 from horovod_dpsgd.script.warnings import log
+
+# Saves that take this share of the time, and so many seconds in all, are worth a hint
+SLOW_SAVES, SLOW_SAVES_SECONDS = 0.1, 2.0
+
+_open_rounds: list[object] = []  # after an exception in the script, MPI may still write to their memory
 
 
 def stateful(thing: Any) -> Any:
@@ -38,8 +46,12 @@ class Run:
 
     everyone: all processes of the job.
     registered: the objects given to `register_state`.
+    local_checkpoints: whether each learner saves its own state in periodic checkpoints, instead of the mean.
+    awaits_mean: whether a signal that has had its local checkpoint takes effect only after the mean is saved, too.
     on_step: if set, it is called when a step begins, with the job's step at the last call and now.
     """
+
+    local_checkpoints = awaits_mean = False
 
     def __init__(self, participant: Participant, everyone: Learners) -> None:
         self.participant, self.algorithm, self.replica = participant, participant.algorithm, participant.replica
@@ -49,6 +61,7 @@ class Run:
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
         self._last_step = 0
         self._has_jumped = True  # whether the step was set, by a load or a join, instead of incremented
+        self._created_at, self._saving_seconds = time.monotonic(), 0.0
         participant.run = weakref.ref(self)
 
     @property
@@ -94,10 +107,10 @@ class Run:
             registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
         del self._unclaimed[: len(things)]
 
-    def optimizer_state(self, known: dict[str, int] | None = None) -> dict[str, Any]:
-        """Return the optimizer's state, with the tensors that training changes. known: see `StateSync.state_dict`."""
+    def optimizer_state(self, with_base: bool = False) -> dict[str, Any]:
+        """Return the optimizer's state, with the tensors that training changes. with_base: and a frozen base."""
         self.participant.usage.note_checkpoint()
-        state = self.participant.state_sync.state_dict(known)
+        state = self.participant.state_sync.state_dict(with_base)
         state[DECENTRALIZED]["changes"] = self.participant.timing.state()
         return state
 
@@ -117,17 +130,50 @@ class Run:
 
     # For `checkpoint.Checkpoint`
 
+    @property
+    def starting(self) -> int:
+        """The number of learners that are sure to resume together."""
+        return self.replica.counterparts.size
+
+    def can_save(self) -> bool:
+        """Return whether this learner's own state is fit for a checkpoint. Collective among its ranks."""
+        return True
+
+    @contextmanager
+    def saving_mean(self) -> Iterator[None]:
+        """The block saves the mean in the middle of training. If such blocks take long, the alternative is named."""
+        start = time.monotonic()
+        yield
+        self._saving_seconds += time.monotonic() - start
+        share = self._saving_seconds / (time.monotonic() - self._created_at)
+        has_choice = self.algorithm.topology and self.replica.counterparts.size > 1 and not self.local_checkpoints
+        if has_choice and share > SLOW_SAVES and self._saving_seconds > SLOW_SAVES_SECONDS:
+            self._saving_seconds = -math.inf  # once is enough
+            if self.is_first:
+                log.warning(
+                    "checkpoints take %.0f %% of the time, since all learners wait for their mean. With "
+                    "local_checkpoints=True each saves its own state, and nothing is sent", 100 * share,
+                )  # fmt: skip
+
     def checkpoint(self) -> dict[str, Any] | None:
-        """Return a copy of the state, with whole tensors, on the process that is to write it. Collective."""
-        is_needed = self.is_first or self.replica.is_sharded
-        return self._checkpoint(self.is_first, None, lambda state: state) if is_needed else None
+        """Return a copy of the first learner's state, with whole tensors, on the process that writes it. Collective."""
+        return self._checkpoint(self.is_first) if self.is_first or self.replica.is_sharded else None
+
+    def own_checkpoint(self) -> dict[str, Any] | None:
+        """Like `checkpoint`, but on the first rank of every learner."""
+        return self._checkpoint(self._leads_learner) if self._leads_learner or self.replica.is_sharded else None
+
+    @cached_property
+    def _leads_learner(self) -> bool:
+        learner = self.replica.counterparts.rank
+        return self.everyone.gather(learner).index(learner) == self.everyone.rank
 
     def _checkpoint(
-        self, keep: bool, known: dict[str, int] | None, combine: Callable[[dict[str, Any]], dict[str, Any]]
+        self, keep: bool, with_base: bool = False, combine: Callable[[dict[str, Any]], dict[str, Any]] = dict
     ) -> dict[str, Any] | None:
         """combine: adds the states of the learner's other ranks."""
         gather = partial(dtensor.whole, keep=keep)
-        optimizer = self.replica.whole_state(self.optimizer_state(known))
+        optimizer = self.replica.whole_state(self.optimizer_state(with_base))
         others = combine({"optimizer": optimizer, **self.registered_states(lambda value: value)})
         others |= {"optimizer": None, **self.registered_states(gather)}
         optimizer = map_state(gather, optimizer)
@@ -138,17 +184,22 @@ class Run:
         optimizer["param_groups"], others = unpack(pack([optimizer["param_groups"], others]))
         return others | {"optimizer": optimizer}
 
-    def read_checkpoint(self, read: Callable[[], dict[str, Any] | None]) -> dict[str, Any] | None:
-        """Return this process's state from a checkpoint. Only rank 0 needs to see the folder. Collective."""
-        readers, found = self.everyone.patient(), list[Any]()
+    def read_checkpoint(self, read: Callable[[], Any], read_copy: Callable[[int, str | None], Any]) -> Any:
+        """Return this process's state from a checkpoint, or None. It is sent only if a rank lacks it. Collective.
 
-        def read_first() -> bool:
-            found.append(read())
-            return bool(found[0])
-
-        if not readers.by_first(read_first) or readers.size == 1:
-            return found[0] if found else None
-        return dict(from_root(found and found[0] | {"model": None}, readers))  # the optimizer's state has the weights
+        read, read_copy: `load` and `load_copy` of a `CheckpointFolder`. Only rank 0 needs to see that of the means.
+        """
+        readers, what = self.everyone.patient(), "reading a checkpoint"
+        state = readers.all_or_none(read if readers.rank == 0 or self.local_checkpoints else lambda: None, what)
+        own = (progress_in(state["optimizer"][DECENTRALIZED])["batches"], state.get("job")) if state else (-1, None)
+        found = readers.gather(own, what)
+        newest = max(found, key=lambda each: each[0])
+        state = state if own == newest else read_copy(*newest)
+        if newest[0] < 0 or all(readers.gather(state is not None, what)):
+            return state
+        root = found.index(newest)  # the optimizer's state has the weights, too
+        received = from_root(state | {"model": None} if readers.rank == root else None, readers, root)
+        return state or received
 
     def load_checkpoint(self, state: dict[str, Any]) -> None:
         """Collective."""
@@ -162,12 +213,18 @@ class Run:
     def note_checkpoint(self, path: Path, step: int) -> None:
         """Called on the learner that has written one, by any thread."""
 
+    def is_local_save_due(self, signals: DeferredSignals) -> bool:
+        """Return whether a signal, here or elsewhere, asks this learner to save its own state at once."""
+        return False  # a fixed group must save at one step: see `requests`
+
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
         """Yield a function like `on_step`, which returns what any learner's signals ask for at this step."""
         rounds = (Reservations if self.algorithm.asynchronous else Rounds)(self.everyone, signals)
+        _open_rounds.append(rounds)
         yield lambda _last, step: rounds.asked(step)
         rounds.close()
+        _open_rounds.remove(rounds)
 
     # Around each step
 

@@ -40,10 +40,12 @@ def move_folder(source: Path, target: Path) -> Path:
         try:
             source.rename(target)
         except OSError as error:
-            if error.errno not in CANNOT_RENAME:
+            if error.errno in CANNOT_RENAME:
+                for folder in (source, target):
+                    _marker(folder).touch()
+                    sync(folder.parent)
+            elif not target.is_dir():  # else another process has just created it
                 raise
-            for folder in (source, target):
-                write_whole(_marker(folder), "")
     if source.exists():
         for path in [source, *sorted(source.rglob("*"))]:
             moved = target / path.relative_to(source)

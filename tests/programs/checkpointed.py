@@ -55,6 +55,7 @@ with optimizer.checkpointing(folder, every=5):
             if event == "nan":
                 model.bias.data.fill_(torch.nan)
             elif event == "full":
+                optimizer._run.on_step.__self__._finish_writing()  # the last checkpoint may still be on its way
                 mock.patch("torch.save", side_effect=OSError("No space left")).start()
             elif event and event != "same" and dpsgd.rank() == dpsgd.size() - 1:
                 (folder / str(step)).touch()

@@ -12,6 +12,7 @@ import torch
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.script.elastic.handover import Download, answer
 
 
 class Counter(dict):
@@ -80,13 +81,16 @@ def with_frozen_base():
 (model, donor), (_, newcomer) = with_frozen_base(), with_frozen_base()
 donor.step()
 model[1].add_(1)
-newcomer.load_state_dict(donor._run.optimizer_state(known={}))
+newcomer.load_state_dict(donor._run.optimizer_state(with_base=True))
 newcomer.step()
 assert list(newcomer.state_dict()["decentralized"]["model"]) == ["0", "1"]
 
 # Of the base it is sent only what it lacks
 (_, donor), (own, newcomer) = with_frozen_base(), with_frozen_base()
 own[2].zero_()
-sent = donor._run.optimizer_state(known=newcomer.participant.state_sync.saved_weights.frozen())
-newcomer.load_state_dict(sent)
-assert list(sent["decentralized"]["model"]) == ["0", "2"] and own[1].all() and own[2].all()
+download = Download(newcomer._run.optimizer_state(with_base=True))
+sent, codes = answer(donor._run.optimizer_state(with_base=True), download.wishes, donor=0, donors=1)
+download.receive({"state": sent, "codes": codes})
+newcomer.load_state_dict(download.result())
+assert list(map(torch.is_tensor, sent["decentralized"]["model"].values())) == [True, False, True]
+assert own[1].all() and own[2].all()

@@ -25,6 +25,8 @@ def isolate(accelerator: Any) -> None:
     learners = connect()
 
     def index(_state: object) -> int:
+        if accelerator.mean.is_left_out:  # each learner writes a checkpoint of its own
+            return learners.leader.ranks.rank
         if learners.leader.stage == Stage.STARTING:
             return learners.rank
         return 0 if learners.leader.is_first() else learners.rank or learners.size

@@ -12,7 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.job.elastic.learners import connect
+from horovod_dpsgd.script.checkpoints import local_files
 from horovod_dpsgd.script.checkpoints.checkpoint import write_once
+from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
+from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.system.files import is_half_moved, move_folder, sync
 
 log = logging.getLogger(__name__)
@@ -33,6 +36,9 @@ def save_state_atomically(accelerator: Any, output_dir: Any, save: Callable[[str
     is_numbered, iteration, outdated = project.automatic_checkpoint_naming, project.iteration, []
     if is_numbered:  # a new learner has not counted the job's checkpoints
         earlier = numbered_folders(Path(project.project_dir, "checkpoints"), "checkpoint_")
+        for optimizer in accelerator.mean.optimizers if earlier else ():
+            if _local_files_in(earlier[max(earlier)], optimizer.algorithm.step):  # another learner was quicker
+                iteration = earlier.popitem()[0]
         iteration = max([iteration, *(number + 1 for number in earlier)])
         output_dir = Path(project.project_dir, "checkpoints", f"checkpoint_{iteration}")
         if project.total_limit is not None:
@@ -45,7 +51,6 @@ def save_state_atomically(accelerator: Any, output_dir: Any, save: Callable[[str
             _delete(*parent.glob(f"{glob.escape(hidden)}*"))
         # A folder that exists may hold other files, or be a mount point
         partial = (folder if folder.exists() else folder.parent) / f"{hidden}{uuid.uuid4().hex}"
-        project.automatic_checkpoint_naming = False
         try:
             save(str(partial))
             if is_writer():  # it may have been suspended meanwhile
@@ -53,16 +58,74 @@ def save_state_atomically(accelerator: Any, output_dir: Any, save: Callable[[str
                 note_checkpoint(accelerator, folder)
                 _delete(*outdated)
         finally:
-            project.automatic_checkpoint_naming = is_numbered
             _delete(partial)
 
     def is_writer() -> bool:
         return bool(accelerator.is_local_main_process if project.save_on_each_node else accelerator.is_main_process)
 
-    with accelerator.mean.pinned():
-        write_once(connect(), is_writer, write)
+    project.automatic_checkpoint_naming, is_local = False, accelerator.mean.has_local_checkpoints
+    try:
+        with accelerator.mean.saving(is_local), accelerator.mean.pinned():
+            save_locally(accelerator, folder, save, outdated) if is_local else write_once(connect(), is_writer, write)
+    finally:
+        project.automatic_checkpoint_naming = is_numbered
     project.iteration = iteration + folder.exists()
     return Path(output_dir)
+
+
+def save_locally(accelerator: Any, folder: Path, save: Callable[[str], object], outdated: list[Path]) -> None:
+    """Let this learner write a whole checkpoint of the framework, and then delete the `outdated` ones.
+
+    Learners that share a disk replace each other's files. So each keeps its optimizer's state, which includes its
+    weights, under a second name. Collective among the learner's ranks.
+    """
+    (optimizer,), leader = accelerator.mean.optimizers, connect().leader
+    step, prefix = optimizer.steps_taken, f".learner-{leader.place}.partial-"
+
+    def write(_membership: object) -> None:
+        _delete(*folder.parent.glob(f"{prefix}*"), *folder.glob(f"{prefix}*"))
+        partial = (folder if folder.exists() else folder.parent) / f"{prefix}{uuid.uuid4().hex}" / folder.name
+        own = partial / local_files.file_name(leader.place, step)
+        try:
+            save(str(partial))
+            for path in list(partial.glob("optimizer.*")):
+                try:
+                    own.hardlink_to(path)
+                except OSError:  # mounted buckets have no links
+                    shutil.copyfile(path, own)
+            _move(partial, folder)
+        finally:
+            _delete(partial.parent)
+        note_checkpoint(accelerator, folder)
+        for path in set(folder.glob(f"learner-{leader.place}-*.pt")) - {folder / own.name}:
+            path.unlink()
+        _delete(*outdated)
+
+    if optimizer._run.can_save():
+        leader.call(write)
+    else:
+        log.warning("learner %d does not save step %d: its weights are broken or outdated", leader.place, step)
+
+
+def load_locally(optimizer: DecentralizedOptimizer, folder: Path) -> None:
+    """After the framework has loaded a local checkpoint: take this learner's own weights and optimizer state."""
+    step = optimizer.participant.state_sync.step
+
+    def read() -> Any:
+        if not (present := _local_files_in(folder, step)):  # it holds the mean
+            return None
+        by_learner = local_files.of_framework(folder)
+        files, own = local_files.saved_with(present[0], by_learner.values()), by_learner.get(connect().leader.place)
+        return local_files.load_mean(local_files.to_resume_from(files, own, optimizer._run.starting))
+
+    if state := connect().leader.ranks.share(read):  # it may be some steps away from the framework's scheduler
+        state["param_groups"] = optimizer.optimizer.state_dict()["param_groups"]
+        state[DECENTRALIZED] |= {"step": step, "progress": optimizer._run.progress.state_dict()}
+        optimizer.load_state_dict(state)
+
+
+def _local_files_in(folder: Path, step: int) -> list[Path]:
+    return sorted(folder.glob(local_files.file_name("*", step)))
 
 
 def note_checkpoint(accelerator: Any, folder: Path) -> None:

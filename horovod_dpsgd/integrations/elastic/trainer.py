@@ -14,7 +14,14 @@ from transformers.trainer_callback import ExportableState
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations.elastic.callbacks import ElasticCallbackHandler
-from horovod_dpsgd.integrations.elastic.saving import TRAINER_STATE, complete_checkpoint, note_checkpoint, trainer_state
+from horovod_dpsgd.integrations.elastic.saving import (
+    TRAINER_STATE,
+    complete_checkpoint,
+    note_checkpoint,
+    numbered_folders,
+    save_locally,
+    trainer_state,
+)
 from horovod_dpsgd.job.signals import DeferredSignals
 from horovod_dpsgd.script.checkpoints.checkpoint import write_once
 
@@ -23,6 +30,9 @@ BEST = ("best_metric", "best_global_step", "best_model_checkpoint")  # of Traine
 
 class ElasticTrainer(Trainer):
     """A mixin that `decentralized` adds in an elastic job."""
+
+    _hidden_output_dir = ""  # replaces `output_dir` while this learner writes a local checkpoint
+    _is_local_save_due: bool
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -68,13 +78,16 @@ class ElasticTrainer(Trainer):
             self._flow.own_steps = 0
         super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
         if self._flow.is_asked_to_save:
-            self._flow.is_asked_to_save = False
             if self._saved_step != self.state.global_step:
                 self._save_checkpoint(self.model, None)
+            self._flow.is_asked_to_save = self._is_local_save_due = False
             self._signals.deliver()
 
+    def _get_output_dir(self, trial: Any) -> str:
+        return self._hidden_output_dir or str(super()._get_output_dir(trial))
+
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        """The first learner writes all files. If it dies meanwhile, the next one does."""
+        """The first learner writes all files of a mean. If it dies meanwhile, the next one does."""
         state, run = self.state, Path(self._get_output_dir(trial))
         folder, save = run / f"checkpoint-{state.global_step}", partial(super()._save_checkpoint, model, trial)
         of_earlier_run = trainer_state(folder)
@@ -85,11 +98,30 @@ class ElasticTrainer(Trainer):
                 save()
                 note_checkpoint(self.accelerator, folder)
 
-        with self.accelerator.mean.pinned():
-            write_once(dpsgd.init(), lambda: self.args.should_save, write)
+        def write_to(hidden: str) -> None:
+            self._hidden_output_dir = str(Path(hidden).parent)
+            try:
+                save()
+            finally:
+                self._hidden_output_dir = ""
+
+        if self.accelerator.mean.is_left_out:
+            save_locally(self.accelerator, folder, write_to, self._outdated(run))
+        else:
+            with self.accelerator.mean.pinned():
+                write_once(dpsgd.init(), lambda: self.args.should_save, write)
         self._saved_step = state.global_step
         if trainer_state(best := run / f"checkpoint-{state.best_global_step}"):
             state.best_model_checkpoint = os.path.join(self._get_output_dir(trial), best.name)
+
+    def _outdated(self, run: Path) -> list[Path]:
+        """Return what `save_total_limit` deletes. After a signal the folders of nearby steps form one checkpoint."""
+        state, limit = self.state, self.args.save_total_limit
+        if not limit or limit < 0 or self._is_local_save_due:
+            return []
+        earlier = {at: path for at, path in numbered_folders(run, "checkpoint-").items() if at < state.global_step}
+        has_best = earlier.pop(state.best_global_step or 0, None) is not None
+        return list(earlier.values())[::-1][max(0, limit - 1 - has_best) :]
 
 
 class _JobFlow(DefaultFlowCallback):
@@ -138,8 +170,13 @@ class _JobFlow(DefaultFlowCallback):
             if (step + self._offset) % self._steps_per_epoch == 0 or control.should_training_stop:
                 super().on_epoch_end(args, state, control)
         control.should_training_stop |= step >= state.max_steps
-        with self._optimizer._run.requests(self._trainer._signals) as asked:
+        run, signals = self._optimizer._run, self._trainer._signals
+        is_local = run.is_local_save_due(signals) and not run.awaits_mean
+        with run.requests(signals) as asked:
             self.is_asked_to_save = bool(asked(self._before, step))
+        # The others may be about to save the mean, and would wait for this learner
+        self._trainer._is_local_save_due = is_local and not (self.is_asked_to_save or control.should_save)
+        self.is_asked_to_save |= is_local
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Ignore this learner's own epochs: `on_step_end` handles those of the job."""

@@ -13,6 +13,7 @@ events       joins, losses and saves as JSON lines
 monitoring   a learner's pace, and the report of the status command
 mesh         find the other learners, and admit them
 network      heartbeats, messages and waiting
+probes       whether links would carry a transfer in time
 swap         send a tensor to some learners, and get theirs unless they die
 mean         the mean over all training learners, even if some die meanwhile
 state        a state dict as a message

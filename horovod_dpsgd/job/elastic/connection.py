@@ -5,12 +5,16 @@ thread and a connection behind. asyncio's streams would copy every tensor, and n
 """
 
 import asyncio
+import fcntl
 import os
 import socket
 import ssl
 import struct
+import termios
+import time
 import uuid
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -26,6 +30,8 @@ LARGE = 2**20  # bytes. A worker thread does transfers of this size or more, in 
 TRANSFER_TIMEOUT = struct.pack("ll", 0, 250_000)  # a timeval, after which such a call returns a partial result
 PIECE = 2**20  # bytes that are encrypted or decrypted before other connections have their turn
 IP_BIND_ADDRESS_NO_PORT = 24  # in `socket` from Python 3.12
+MIN_WINDOW, MAX_ROUND_TRIPS, QUEUE_SECONDS = 2**13, 64, 0.05  # of `write_gently`. The window is in bytes
+MIN_RTT = struct.Struct("148xI")  # tcpi_min_rtt in Linux's struct tcp_info
 CLOSED = "the connection was closed"
 
 Received = TypeVar("Received", int, bytes)
@@ -37,11 +43,12 @@ class Connection:
     """One coroutine may write while another reads. Both raise OSError once the connection is broken.
 
     silent: seconds since the last received byte. The owner increases it as time passes.
+    received: all bytes so far.
     """
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket, self._reason = connection, CLOSED
-        self.silent = 0.0
+        self.silent, self.received = 0.0, 0
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         connection.settimeout(None)
@@ -76,6 +83,34 @@ class Connection:
         while memory:
             memory = memory[self._tls.write(memory[:PIECE]) :]
             await self._send_encrypted()
+
+    async def write_gently(self, memory: memoryview) -> None:
+        """Like `write`, but with little more in flight than the link carries in a round trip.
+
+        TCP fills a slow link's queue until packets are lost. The host's other connections then stall for seconds.
+        """
+        least, written = max(MIN_WINDOW, len(memory) // MAX_ROUND_TRIPS), 0
+        history = deque[tuple[float, int]]()  # recent times, and the bytes that were acknowledged by then
+        while written < len(memory):
+            (in_flight, round_trip), now = self._flight(), time.monotonic()
+            history.append((now, written - in_flight))
+            while history[0][0] < now - 2 * round_trip - QUEUE_SECONDS:
+                history.popleft()
+            if (room := max(least, history[-1][1] - history[0][1]) - in_flight) > least / 3:
+                await self.write(memory[written : written + room])
+                written += room
+            else:
+                self._socket.send(b"", socket.MSG_DONTWAIT)  # it raises if the connection is broken
+                await asyncio.sleep(QUEUE_SECONDS / 10)
+
+    def _flight(self) -> tuple[int, float]:
+        """Return the bytes that are not acknowledged yet, and the seconds of the quickest round trip."""
+        try:
+            (in_flight,) = struct.unpack("i", fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4)))
+            (micros,) = MIN_RTT.unpack(self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size))
+        except (OSError, struct.error):  # sandboxes such as gVisor do not tell, so there TCP alone sets the pace
+            return 0, 0.0
+        return in_flight, micros / 1e6
 
     async def start_tls(self, context: ssl.SSLContext) -> bytes:
         """Encrypt all that follows. Returns the other side's certificate, if it has shown one."""
@@ -124,6 +159,7 @@ class Connection:
         try:
             if received := receive():
                 self.silent = 0.0
+                self.received += received if isinstance(received, int) else len(received)
                 return received
         except ConnectionResetError:
             if self._reason == CLOSED:

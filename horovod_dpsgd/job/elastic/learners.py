@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job import coded_mean
 from horovod_dpsgd.job.elastic.mailbox import PeerMailbox
 from horovod_dpsgd.job.elastic.mean import mean
 from horovod_dpsgd.job.elastic.membership import Membership
@@ -120,15 +121,19 @@ class ElasticLearners(Learners):
         """Return the mean over the training learners that make the same call after the same step."""
         dtype = tensor.dtype if tensor.is_floating_point() else torch.float64
         with self.inside(f"mean() of {tensor.numel()} numbers"):
-            return self.flat_mean([tensor.detach()], dtype).view(tensor.shape).to(tensor.device)
+            return self._mean_of_ranks([tensor], dtype, self._mean_of_places).view(tensor.shape).to(tensor.device)
 
-    def flat_mean(self, tensors: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
+    def flat_mean(self, tensors: Sequence[Tensor], dtype: torch.dtype, is_coded: bool = False) -> Tensor:
+        of_places = functools.partial(self._mean_of_places, is_of_model=True, is_coded=is_coded)
+        return self._mean_of_ranks(tensors, dtype, of_places)
+
+    def _mean_of_ranks(self, tensors: Sequence[Tensor], dtype: torch.dtype, of_places: Callable[..., Tensor]) -> Tensor:
         ranks, tensors = self.leader.ranks, [t.detach() for t in tensors]
         if all(t.is_floating_point() for t in tensors):  # sums are in float64 anyway, so 16-bit weights travel as such
             dtype = functools.reduce(torch.promote_types, (t.dtype for t in tensors))
 
         def mean_of_shards(by_rank: list[Sequence[Tensor]]) -> Sequence[Tensor]:
-            together = self._mean_of_places([t for shards in by_rank for t in shards], dtype)
+            together = of_places([t for shards in by_rank for t in shards], dtype)
             return together.split([sum(t.numel() for t in shards) for shards in by_rank])
 
         def mean_of_ranks(copies: list[Tensor]) -> list[Any]:
@@ -138,9 +143,11 @@ class ElasticLearners(Learners):
         if self.are_counterparts or ranks.size == 1:
             return ranks.scatter(mean_of_shards, tensors)
         means = [ranks.scatter(mean_of_ranks, t) for t in tensors]  # one by one, or the leader would hold K models
-        return ranks.share(lambda: self._mean_of_places(means, dtype))
+        return ranks.share(lambda: of_places(means, dtype))
 
-    def _mean_of_places(self, tensors: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
+    def _mean_of_places(
+        self, tensors: Sequence[Tensor], dtype: torch.dtype, is_of_model: bool = False, is_coded: bool = False
+    ) -> Tensor:
         membership, status = self.membership, self.membership.network.status
 
         def flatten() -> Tensor:
@@ -148,10 +155,15 @@ class ElasticLearners(Learners):
 
         if status.stage == Stage.STARTING:
             return torch.tensor(membership.early_mean(flatten().tolist()), dtype=dtype, device="cpu")
-        result = mean(membership.network, flatten, counts=status.is_healthy)
+        sizes = [t.numel() for t in tensors]
+        sizes = sizes if is_coded and coded_mean.is_worthwhile(sum(sizes), dtype) else []
+        counts = status.is_healthy and not (is_of_model and status.missed_steps)
+        result = mean(membership.network, flatten, counts, sizes)
         if not result.places:  # nobody is healthy, so there is nobody to protect
-            result = mean(membership.network, flatten)
-        membership.lifecycle.note_present(result.places)
+            result = mean(membership.network, flatten, sizes=sizes)
+        membership.lifecycle.note_present(result.writers)
+        if is_of_model:
+            membership.has_mean_of_others = status.place not in result.places
         return result.tensor
 
     def _begin_collective(self, what: str, number: int = 0) -> NoReturn:

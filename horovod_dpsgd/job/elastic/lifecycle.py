@@ -76,7 +76,7 @@ class Lifecycle:
         self._is_failing = False  # the script has caught its SystemExit
         if places is None:
             statuses = [own, *(peer.status for peer in training.values())]
-            is_lowest = min(statuses, key=lambda each: (not each.is_healthy, each.missed_steps, each.place)) is own
+            is_lowest = min(statuses, key=lambda each: (not each.is_healthy, each.place)) is own
         else:
             is_lowest = own.place == min(places, default=None)
         self._network.note(is_first=is_lowest and own.stage == Stage.TRAINING and not self._has_first_finished())
@@ -135,17 +135,6 @@ class Lifecycle:
         if quorum > 1 and not self._finished():
             reason = f"it is cut off with fewer learners than the quorum of {quorum}"
             self._wait_or_abort(lambda: self._count_linked() >= quorum, reason, network.stall_timeout)
-        if network.status.missed_steps and not self._finished():
-            self._check_missed_steps()
-
-    def _check_missed_steps(self) -> None:
-        """If no learner has better weights, keep these. If they are too old for the step, restart."""
-        own, others = self._network.status, [peer.status for peer in self._network.training().values()]
-        if min([own, *others], key=lambda status: (status.missed_steps, status.place)) is own:
-            if own.missed_steps > self.slack:
-                reason = f"its weights lack {own.missed_steps} steps, and all learners that had these are lost"
-                self._abort(f"{reason}. Its replacement resumes from the newest checkpoint", RESTART)
-            self._network.note(missed_steps=0)
 
     def exit_if_signaled(self) -> None:
         """Call it while this learner cannot save: a deferred signal would wait for a checkpoint that may never come."""

@@ -17,10 +17,14 @@ MAX_HEADER = 2**26  # bytes
 
 
 class Message(NamedTuple):
-    """header: anything that JSON can hold. payload: bytes [n] in host memory."""
+    """header: anything that JSON can hold. payload: bytes [n] in host memory.
+
+    is_bulk: whether it is a long transfer over a slow link, which must leave room for others.
+    """
 
     header: Any
     payload: Tensor = torch.empty(0, dtype=torch.uint8, device="cpu")
+    is_bulk: bool = False
 
 
 def new_bytes(size: int) -> Tensor:
@@ -30,11 +34,13 @@ def new_bytes(size: int) -> Tensor:
 class Link(Connection):
     """A connection that carries messages, once the handshake is over."""
 
+    message_end = 0  # the value of `received` at which the latest payload is complete
+
     async def send(self, message: Message) -> None:
         header, size = json.dumps(message.header).encode(), len(message.payload)
         await self.write(PREFIX.pack(PROTOCOL, len(header), size) + header)
         if size:
-            await self.write(message.payload.numpy().data)
+            await (self.write_gently if message.is_bulk else self.write)(message.payload.numpy().data)
 
     async def receive(self, allocate: Callable[[int], Tensor] = new_bytes) -> Message:
         """Return the next message. allocate: returns memory for a payload of this many bytes."""
@@ -47,5 +53,6 @@ class Link(Connection):
             if not size:
                 return Message(header)
             payload = allocate(size)
+        self.message_end = self.received + size
         await self.read_into(payload.numpy().data)
         return Message(header, payload)

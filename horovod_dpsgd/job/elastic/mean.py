@@ -8,15 +8,18 @@ finished attempt is therefore the mean of the same learners in all its elements,
 The next check-in says who has finished. If one has not, all repeat the attempt with the learners that are left.
 """
 
+import itertools
 import json
 import logging
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.job.coded_mean import AllToAll, CodedMean, segment_length
+from horovod_dpsgd.job.codes import BYTES_PER_WEIGHT
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.swap import MEAN, Round, Swap, advance
@@ -29,17 +32,26 @@ SEGMENTS, MIN_SEGMENT = 8, 2**18  # elements
 
 
 class Mean(NamedTuple):
-    """tensor: the mean [n] of the learners at `places`. If there are none, it is this learner's own tensor."""
+    """tensor: the mean [n] of the learners at `places`. If there are none, it is this learner's own tensor.
+
+    writers: the places of the learners that have this mean, and may write it.
+    """
 
     tensor: Tensor
     places: list[int]
+    writers: list[int]
 
 
-def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True) -> Mean:
+class _AttemptFailed(Exception):
+    """A message is missing, or its sender has heard another check-in."""
+
+
+def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True, sizes: Sequence[int] = ()) -> Mean:
     """Average with the learners that make the same call after the same step.
 
     flatten: returns a new floating-point tensor [n] in host memory, which is overwritten. Called for each attempt.
     counts: whether this learner's tensor is part of the mean. It receives the mean either way.
+    sizes: of the tensors in it, if it is to travel as codes (see `coded_mean`).
     """
     step, calls, *_ = network.status.sent.get(MEAN, [-1, 0])
     call = _Call(network, [step, calls + 1], flatten(), counts)
@@ -50,11 +62,17 @@ def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True) -
             break
         if attempt:
             call.tensor = flatten()
-        is_finished = call.by_pieces(attempt) if attempt < ATTEMPTS else call.by_pairs(attempt)
+        is_finished = call.by_pieces(attempt, sizes) if attempt < ATTEMPTS else call.by_pairs(attempt)
     advance(network, MEAN, [*call.index, ATTEMPTS + 1])
     if absent := sorted(expected - call.members.keys()):
         log.warning("learner %d, step %d: this mean is without learners %s", call.place, network.status.step, absent)
-    return Mean(call.tensor, call.counted)
+    writers = [place for place, member in call.members.items() if member["counts"] or member["is_healthy"]]
+    return Mean(call.tensor, call.counted, writers)
+
+
+def traffic(nbytes: float, learners: int) -> float:
+    """Return the bytes that each learner sends, and receives, for a mean of this size."""
+    return 2 * nbytes * (learners - 1) / learners
 
 
 def meet(network: Network) -> None:
@@ -70,6 +88,7 @@ class _Call:
         assert network.status.place is not None
         self._network, self.place, self.index, self.tensor = network, network.status.place, index, tensor
         self._own = {"born": network.status.born, "tensor": [len(tensor), str(tensor.dtype)], "counts": counts}
+        self._own |= {"is_healthy": network.status.is_healthy, "is_saving": network.is_saving}
         self.members: dict[int, Any] = {}
 
     @property
@@ -87,35 +106,49 @@ class _Call:
         if is_finished and all(answer["is_finished"] for answer in answers.values()):
             return True
         heard = {place: answer["member"] for place, answer in answers.items()} | {self.place: self._own}
+        # A learner that is late may still make up for a checkpoint while the others are in the script's own means
+        heard = {place: member for place, member in heard.items() if member["is_saving"] == self._own["is_saving"]}
         self.members = {place: heard[place] for place in sorted(heard) if heard[place]["tensor"] == self._own["tensor"]}
         for place in heard.keys() - self.members.keys():
             log.warning("learner %d averages a tensor of another size or dtype: all must make the same calls", place)
         return False
 
-    def by_pieces(self, attempt: int) -> bool:
+    def by_pieces(self, attempt: int, sizes: Sequence[int]) -> bool:
         """Overwrite the tensor with the mean, and return whether that has succeeded."""
-        counted, checksum = self.counted, zlib.crc32(json.dumps(self.members).encode())
+        checksum, rounds = zlib.crc32(json.dumps(self.members).encode()), itertools.count(1)
 
-        def swap(number: int, pieces: dict[int, Tensor]) -> dict[int, Tensor] | None:
-            messages = {place: Message({"roll": checksum}, piece.view(torch.uint8)) for place, piece in pieces.items()}
-            came = Round(self._network, MEAN, [*self.index, attempt, number], messages).messages()
+        def all_to_all(pieces: dict[int, Tensor]) -> dict[int, Tensor]:
+            header, is_bulk = {"roll": checksum}, bool(sizes)
+            messages = {place: Message(header, piece.view(torch.uint8), is_bulk) for place, piece in pieces.items()}
+            came = Round(self._network, MEAN, [*self.index, attempt, next(rounds)], messages).messages()
             if len(came) < len(self.members) - 1 or any(each.header["roll"] != checksum for each in came.values()):
-                return None
-            return {place: message.payload.view(self.tensor.dtype) for place, message in came.items()}
+                raise _AttemptFailed
+            return {place: message.payload for place, message in came.items()}
 
-        segments = self.tensor.split(max(MIN_SEGMENT, len(self.tensor) // SEGMENTS + 1)) if counted else ()
-        for number, segment in enumerate(segments):
+        expected = traffic(BYTES_PER_WEIGHT * len(self.tensor) if sizes else self.tensor.nbytes, len(self.members))
+        try:
+            with self._network.downloading("a mean", self._network.training().values(), expected):
+                if self.counted and len(self.members) > 1:
+                    self._average_by_codes(all_to_all, sizes) if sizes else self._average_exactly(all_to_all)
+        except _AttemptFailed:
+            return False
+        return True
+
+    def _average_by_codes(self, all_to_all: AllToAll, sizes: Sequence[int]) -> None:
+        coded = CodedMean(self.place, list(self.members), self.counted, all_to_all)
+        whole, length = range(len(self.tensor)), segment_length(len(self.tensor))
+        for start in whole[::length]:
+            coded.average_(self.tensor, sizes, whole[start : start + length])
+
+    def _average_exactly(self, all_to_all: AllToAll) -> None:
+        for segment in self.tensor.split(max(MIN_SEGMENT, len(self.tensor) // SEGMENTS + 1)):
             pieces = dict(zip(self.members, segment.tensor_split(len(self.members)), strict=True))
             own = pieces[self.place]
-            if (came := swap(2 * number + 1, pieces)) is None:
-                return False
-            came[self.place] = own
-            _average_into(own, [came.pop(place) for place in counted])
-            if (came := swap(2 * number + 2, dict.fromkeys(pieces, own))) is None:
-                return False
+            came = all_to_all(pieces) | {self.place: own}
+            _average_into(own, [came.pop(place).view(own.dtype) for place in self.counted])
+            came = all_to_all(dict.fromkeys(pieces, own))
             for place in list(came):
-                pieces[place].copy_(came.pop(place))
-        return True
+                pieces[place].copy_(came.pop(place).view(own.dtype))
 
     def by_pairs(self, attempt: int) -> bool:
         """Swap whole tensors with one member after the other, and average those that come.

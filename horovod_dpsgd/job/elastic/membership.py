@@ -6,6 +6,7 @@ After a network partition, learners behind that step fetch a state like new ones
 learner's step decreases, and one that continued alone does not make the others skip steps.
 """
 
+import itertools
 import logging
 import os
 import time
@@ -13,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.errors import MachineError, ModelError
 from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.lifecycle import LeftOver, Lifecycle
@@ -21,6 +22,7 @@ from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
 from horovod_dpsgd.job.elastic.options import CUT_OFF
 from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
+from horovod_dpsgd.job.elastic.probes import Probes
 from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.elastic.swap import MEAN, WEIGHTS, advance
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
@@ -37,6 +39,7 @@ class Membership:
     """This learner's part in a job. Where it waits to join, it exits with status 0 if the job has ended.
 
     mean_index: returns the index of the means that follow a step (see `swap`).
+    has_mean_of_others: whether the last mean of the models was without this learner's weights.
     Raises StallError if the others cannot be found, and MachineError if the place that was asked for is taken.
     """
 
@@ -44,6 +47,8 @@ class Membership:
         self.network, self.options = network, network.options
         self._started = time.monotonic()
         self.lifecycle, self.health, self.count = Lifecycle(network), Health(network), BatchCount(network)
+        self.probes, self._request_numbers = Probes(network), itertools.count()
+        self.has_mean_of_others = False
         self.mean_index: Callable[[int], int] = lambda step: step
         self.place = self._take_place()
 
@@ -146,8 +151,8 @@ class Membership:
             network.announce(offer=None, means=[*means, mean])
         return mean
 
-    def first_state(self, step: int, part: str, **details: Any) -> Any:
-        """`fetch` the job's state, or return None if this learner is to begin the job. step: of its checkpoint."""
+    def wait_for_job(self, step: int) -> bool:
+        """Return True when a state can be fetched, or False if this learner is to begin. step: of its checkpoint."""
         self._note_joined()
         self.network.announce(stage=Stage.READY, step=step)
         earlier_size, deadline = self.lifecycle.earlier_size(), time.monotonic() + REUNION * self.options.silence
@@ -157,15 +162,12 @@ class Membership:
                 return self._why_not_fetch()
             return self._why_not_begin_again(earlier_size, deadline) or self._why_not_begin()
 
-        while True:
-            with self.network.changed:
-                self._wait_while(why_wait)
-                if not self.network.training():
-                    if self.lifecycle.is_replacement():
-                        log.warning("learner %d finds no running job, and begins it again at step %d", self.place, step)
-                    return None
-            if (state := self.fetch(part, **details)) is not None:
-                return state
+        with self.network.changed:
+            self._wait_while(why_wait)
+            is_running = bool(self.network.training())
+        if not is_running and self.lifecycle.is_replacement():
+            log.warning("learner %d finds no running job, and begins it again at step %d", self.place, step)
+        return is_running
 
     def _placed(self) -> list[Status]:
         return [status for status in (self.network.status, *self._others()) if status.place is not None]
@@ -266,56 +268,78 @@ class Membership:
             steps = sorted(status.step for status in (network.status, *self._others()) if status.stage >= Stage.JOINING)
             return steps[len(steps) // 2] > network.status.step + slack
 
-    def fetch(self, part: str, **details: Any) -> Any:
-        """Return a part of the state of a learner at the job's step; None if nobody trains.
+    def donors(self) -> list[Peer]:
+        """Return the learners to fetch a state from, the best first: healthy ones at the job's step."""
+        if not (peers := sorted(self.network.training().values(), key=lambda peer: peer.status.step)):
+            return []
+        peers = [peer for peer in peers if peer.status.step >= self._resumed()] or peers
+        peers = [peer for peer in peers if peer.status.is_healthy] or peers
+        fewest = min(peer.status.missed_steps for peer in peers)
+        peers = [peer for peer in peers if peer.status.missed_steps <= fewest] or peers
+        median, parent = peers[len(peers) // 2], self._parent()
+        best = parent if parent and parent in peers and parent.status.step == median.status.step else median
+        # A straggler would answer late
+        quick = [peer for peer in peers if peer is not best and 2 * peer.status.batch_speed > best.status.batch_speed]
+        return [best, *(peer for peer in quick if abs(peer.status.step - best.status.step) <= self.lifecycle.slack)]
 
-        details: more entries of the request. With `hold=True` that learner trains no further until this one has joined.
+    def would_arrive(self, nbytes: int, steps: int) -> bool:
+        """Return whether fetching this many bytes would take at most so many steps of the job."""
+        return self.probes.would_arrive(nbytes, self.donors()[:1], steps)
+
+    def fetch(self, part: str, most: int = 1, **details: Any) -> list[Any]:
+        """Return the replies of at `most` so many `donors`; none if nobody trains, or they wait for this learner.
+
+        details: more entries of the request. Raises ModelError if the job has a state that cannot be sent.
         """
-        while peers := sorted(self.network.training().values(), key=lambda peer: peer.status.step):
-            peers = [peer for peer in peers if peer.status.step >= self._resumed()] or peers
-            peers = [peer for peer in peers if peer.status.is_healthy] or peers
-            peers = [peer for peer in peers if not peer.status.missed_steps] or peers
-            donor, parent = peers[len(peers) // 2], self._parent()
-            if parent and parent in peers and parent.status.step == donor.status.step:
-                donor = parent
-            if reply := self._ask(donor, part, details):
-                return unpack(Message(reply.header["state"], reply.payload))
-        self._exit_if_ended()
-        return None
+        while (donors := self.donors()[:most]) and not any(map(self._is_awaited_by, donors)):
+            replies = self._ask(donors, {"part": part} | details)
+            if problems := [reply.header["problem"] for reply in replies if "problem" in reply.header]:
+                raise ModelError(f"learner {self.place} cannot join the job: {problems[0]}")
+            if len(replies) == len(donors):
+                return [unpack(Message(reply.header["state"], reply.payload)) for reply in replies]
+        if self.network.status.stage != Stage.TRAINING:
+            self._exit_if_ended()
+        return []
 
-    def _ask(self, peer: Peer, part: str, details: dict[str, Any]) -> Message | None:
-        tag = (*REPLY, part)
+    def _is_awaited_by(self, peer: Peer) -> bool:
+        """A learner that waits in a mean answers no request."""
+        return self.network.status.stage == Stage.TRAINING and self.place in peer.status.waits_for
+
+    def _ask(self, peers: list[Peer], request: dict[str, Any]) -> list[Message]:
+        number, network = next(self._request_numbers), self.network
+
+        def late() -> list[Peer]:  # a reply with another number is to a request that was given up
+            return [peer for peer in peers if REPLY not in peer.inbox or peer.inbox[REPLY].header["number"] != number]
 
         def is_over() -> bool:
             self.lifecycle.exit_if_signaled()
-            return tag in peer.inbox or not peer.trains
+            return not late() or any(not peer.trains or self._is_awaited_by(peer) for peer in late())
 
-        with self.network.changed:
-            peer.inbox.pop(tag, None)  # the late reply to a request that was aborted
-            peer.post(Message({"tag": REQUEST, "part": part} | details))
-            self.network.wait_for(is_over, lambda: f"no state yet from {peer}")
-            return peer.inbox.pop(tag, None)
+        with network.changed, network.downloading("the job's state", peers):
+            for index, peer in enumerate(peers):
+                of_peer = request | {"donor": index, "donors": len(peers)}
+                peer.post(Message({"tag": REQUEST, "number": number, "request": of_peer}))
+            network.wait_for(is_over, lambda: f"no state yet from {late()[0]}", late=late)
+            return [peer.inbox.pop(REPLY) for peer in peers if peer not in late()]
 
     def requests(self) -> list[dict[str, Any]]:
-        """Return the different calls of `fetch` that other learners wait in. Those that `hold` this one come last."""
+        """Return the different calls of `fetch` that other learners wait in."""
         with self.network.changed:
-            requests = {repr(request): request for request in (peer.inbox[REQUEST].header for peer in self._asking())}
-        return sorted(requests.values(), key=lambda request: bool(request.get("hold")))
+            requests = [peer.inbox[REQUEST].header["request"] for peer in self._asking()]
+        return [request for index, request in enumerate(requests) if request not in requests[:index]]
 
     def hand_over(self, request: dict[str, Any], state: Any) -> None:
-        """Send `state` to all learners that have made this request. This usually does not block."""
-        packed = pack(state)
+        """Start to send `state` to all learners that have made this request."""
+        try:
+            packed = pack(state)
+            reply = Message({"state": packed.header}, packed.payload, is_bulk=request.get("is_reduced", False))
+        except TypeError as error:  # the learner that asks fails, and not the one that holds the training
+            reply = Message({"problem": str(error)})
         with self.network.changed:
-            asking = [peer for peer in self._asking() if peer.inbox[REQUEST].header == request]
-            for peer in asking:
-                del peer.inbox[REQUEST]
-                peer.post(Message({"tag": (*REPLY, request["part"]), "state": packed.header}, packed.payload))
-
-        def joining() -> list[Peer]:
-            return [p for p in asking if p.status.stage == Stage.JOINING and not (p.is_lost or REQUEST in p.inbox)]
-
-        if request.get("hold"):
-            self.network.wait_for(lambda: not joining(), lambda: f"{joining()[0]} receives the weights", late=joining)
+            for peer in self._asking():
+                if peer.inbox[REQUEST].header["request"] == request:
+                    number = peer.inbox.pop(REQUEST).header["number"]
+                    peer.post(reply._replace(header=reply.header | {"tag": REPLY, "number": number}))
 
     def _asking(self) -> list[Peer]:
         with self.network.changed:

@@ -3,14 +3,16 @@
 import logging
 import time
 from collections import deque
+from collections.abc import Iterable
 from typing import Any
 
 from horovod_dpsgd.job.elastic.options import Address
-from horovod_dpsgd.job.elastic.peer import Stage, Status
+from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
 
 log = logging.getLogger(__name__)
 
 LONELY_SECONDS, LONELY_BATCHES = 30.0, 20  # without an average, after which a learner warns
+SHOWN_AFTER, SHOWN_BYTES = 3.0, 50_000  # the seconds and the size from which a transfer shows its progress
 
 
 class TrainingMonitor:
@@ -53,6 +55,27 @@ class TrainingMonitor:
         return fields | {"unaveraged": self._averaged_at and round(now - self._averaged_at)}
 
 
+class DownloadMonitor:
+    """Shows the progress of a long transfer from `peers`. expected: its bytes, if it has several messages."""
+
+    def __init__(self, what: str, peers: Iterable[Peer], expected: float) -> None:
+        self._what, self._expected, self._before = what, expected, {peer.link: peer.link.received for peer in peers}
+        self._start, self._next_log = time.monotonic(), SHOWN_AFTER
+
+    def measure(self, place: int | None) -> str | None:
+        """Return the progress in words, and log it now and then. None if there is nothing to show yet."""
+        seconds = time.monotonic() - self._start
+        received = sum(link.received - before for link, before in self._before.items())
+        expected = self._expected or sum(link.message_end - before for link, before in self._before.items())
+        if seconds < SHOWN_AFTER or expected < SHOWN_BYTES:
+            return None
+        text = f"{self._what}: {received / 1e6:.1f} of about {max(received, expected) / 1e6:.1f} MB in {seconds:.0f} s"
+        if seconds >= self._next_log:
+            self._next_log = seconds + max(2 * SHOWN_AFTER, seconds / 2)
+            log.warning("learner %s receives %s", place, text)
+        return text
+
+
 def report(statuses: dict[Address, Status], empty_places: list[int]) -> dict[str, Any]:
     """Return what `horovod-dpsgd status --json` prints. docs/elastic-cluster.md has the schema."""
     all_batches = sum(status.batch_speed for status in statuses.values())
@@ -68,6 +91,7 @@ def report(statuses: dict[Address, Status], empty_places: list[int]) -> dict[str
             "distance": status.distance,
             "seconds_since_average": status.unaveraged,
             "waits_for": status.waits_for,
+            "receives": status.receives,
             "waited_seconds": round(status.waited, 1),
             "link_kbits_per_second": [rate or None for rate in status.link_kbits],
         }

@@ -18,7 +18,7 @@ from horovod_dpsgd.job.elastic.events import EventLog
 from horovod_dpsgd.job.elastic.link import Link, Message, new_bytes
 from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.job.elastic.mesh import Mesh
-from horovod_dpsgd.job.elastic.monitoring import TrainingMonitor, newest_checkpoint, report
+from horovod_dpsgd.job.elastic.monitoring import DownloadMonitor, TrainingMonitor, newest_checkpoint, report
 from horovod_dpsgd.job.elastic.options import Address, Options
 from horovod_dpsgd.job.elastic.peer import Outbox, Peer, Stage
 from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
@@ -37,6 +37,7 @@ class Network(Mesh):
     has_seen_end: whether the last learner to stop training came to the end of its script.
     was_suspended: whether this process was paused for so long that others may have dropped it.
     suspended_at: its step when that last happened.
+    is_saving: whether this learner's means are those of a checkpoint, and not the script's.
     handlers: by a tag's first element, a function that gets such messages instead of the peer's inbox. It runs on the
         network's thread with `changed` held, so it may post an answer but must not wait. It reads the header with
         `malformed.field`, whose exception ends the link. Any other exception is raised in the training thread.
@@ -46,7 +47,7 @@ class Network(Mesh):
 
     def __init__(self, options: Options) -> None:
         super().__init__(options)
-        self.has_reunited = self.has_seen_end = self.was_suspended = False
+        self.has_reunited = self.has_seen_end = self.was_suspended = self.is_saving = False
         self._awake_at, self.suspended_at = time.clock_gettime(time.CLOCK_BOOTTIME), -math.inf
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
@@ -56,6 +57,7 @@ class Network(Mesh):
         self._empty_since = time.monotonic()
         self._late: Callable[[], Iterable[Peer]] = tuple
         self.monitor = TrainingMonitor()
+        self._download: DownloadMonitor | None = None
         self._hosts_of_lost: dict[int | None, Address] = {}  # by place, so that they do not pile up
         background.loop().call_soon_threadsafe(self._start)
 
@@ -134,6 +136,23 @@ class Network(Mesh):
         finally:
             self._last_active, self.stall_timeout = time.monotonic(), limit
 
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        self.is_saving = True
+        try:
+            yield
+        finally:
+            self.is_saving = False
+
+    @contextmanager
+    def downloading(self, what: str, peers: Iterable[Peer], expected: float = 0) -> Iterator[None]:
+        """Show the progress of the block's transfer in the log and in the status. See `DownloadMonitor`."""
+        self._download = DownloadMonitor(what, peers, expected)
+        try:
+            yield
+        finally:
+            self._download = None
+
     def in_worker(self, work: Callable[[], None]) -> None:
         """Do a handler's slow work on another thread, in the order of these calls, and then notify `changed`."""
 
@@ -193,6 +212,7 @@ class Network(Mesh):
                 self.note_awake()
                 self.set_status(waits_for=[peer.status.place for peer in self._late()])
                 self.set_status(**self.monitor.measure(self.status, has_partners=bool(self.training())))
+                self.set_status(receives=(download := self._download) and download.measure(self.status.place))
                 self._send_status(*self.peers.values())
                 self._drop_silent()
                 self._end_if_hung()
@@ -320,6 +340,7 @@ class Network(Mesh):
                 if peer.status == before:  # the second copy, which need not wake anybody
                     return
                 self.set_status(checkpoint=newest_checkpoint(self.status, peer.status))  # in case the writer dies
+                self.set_status(local_saves=max(self.status.local_saves, peer.status.local_saves))
                 self.has_seen_end |= trained and peer.status.stage == Stage.FINISHED
                 if peer.status.saves > self.status.saves:  # acknowledged here, since the script may be in a long batch
                     self.set_status(saves=peer.status.saves)

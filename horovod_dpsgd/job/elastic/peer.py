@@ -45,7 +45,9 @@ class Status(NamedTuple):
     resumed: the step of its checkpoint, if that was ahead of the job.
     save_at: in a synchronous job, the step at which it asks for a checkpoint.
     saves: in an asynchronous job, how many requests for a checkpoint it has made or heard of (see `count`).
-    missed_steps: not 0 while it waits for a partner's weights: the steps of the job that its own weights lack.
+    local_saves: the same for requests that every learner save its own state, in any job.
+    missed_steps: not 0 while its weights are outdated: the steps of the job in which they could not follow the others.
+    receives: the progress of a long transfer, in words.
     distance: from the partner of its last average, relative to the weights. unaveraged: the seconds since then.
     means: the results of the means before the job began. offer: its numbers for the next of them.
     """
@@ -69,7 +71,9 @@ class Status(NamedTuple):
     resumed: int = 0
     save_at: int = 0
     saves: int = 0
+    local_saves: int = 0
     missed_steps: int = 0
+    receives: str | None = None
     distance: float | None = None
     unaveraged: int | None = None
     means: Sequence[list[float]] = ()

@@ -1,4 +1,4 @@
-"""A state dict as a message: its outline in JSON, and the bytes of its tensors. Unpacking it runs no code."""
+"""A state dict as a message: its outline in JSON, and the bytes of its tensors. Unpacking it runs no sent code."""
 
 import math
 from collections import Counter
@@ -10,6 +10,7 @@ from torch import Tensor
 
 from horovod_dpsgd.job.elastic.link import Message, new_bytes
 from horovod_dpsgd.job.elastic.malformed import DECODING_ERRORS
+from horovod_dpsgd.pytorch.tensors import is_wrapper, put_together, taken_apart
 
 SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
 MAPPINGS: dict[str, Any] = {"counter": Counter, "dict": dict}  # MultiStepLR has a Counter
@@ -35,6 +36,8 @@ def _outline(value: Any, tensors: list[Tensor]) -> Any:
         return value
     if isinstance(value, torch.dtype):
         return ["dtype", str(value)]
+    if isinstance(value, Tensor) and is_wrapper(value):
+        return ["wrapper", _outline(taken_apart(value), tensors)]
     if isinstance(value, Tensor):
         tensors.append(value.detach())
         return ["tensor", [str(value.dtype), value.shape]]
@@ -66,6 +69,8 @@ def _value_of(outline: Any, rest: list[Tensor]) -> Any:
     name, content = outline
     if name == "dtype":
         return DTYPES[content]
+    if name == "wrapper":
+        return put_together(*_value_of(content, rest))
     if name == "tensor":
         dtype, shape = DTYPES[content[0]], torch.Size(content[1])
         size = math.prod(shape) * dtype.itemsize

@@ -61,6 +61,8 @@ def describe(report: dict[str, Any]) -> str:
         checkpoint = f"{checkpoint['path']}, step {checkpoint['step']}, {age:.0f} s ago, on {host}"
     lines += [f"empty places: {_cell(report['empty_places'])}", f"last checkpoint: {_cell(checkpoint)}"]
     for learner in report["learners"]:
+        if learner.get("receives"):
+            lines.append(f"learner {learner['place']} receives {learner['receives']}")
         rates = enumerate(learner["link_kbits_per_second"])
         if links := [f"{rate / 1000:.1f} to {place}" for place, rate in rates if rate]:
             lines.append(f"Mbit/s from {learner['place']}: {', '.join(links)}")

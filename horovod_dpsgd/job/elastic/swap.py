@@ -31,7 +31,7 @@ class Round:
             there = network.training() if takes_part else {}
             self.partners = {place: there[place] for place in messages if place in there}
             self._pending = {
-                peer: peer.post(Message(messages[place].header | {"tag": self._tag}, messages[place].payload))
+                peer: peer.post(messages[place]._replace(header=messages[place].header | {"tag": self._tag}))
                 for place, peer in self.partners.items()
             }
             advance(network, kind, index)

@@ -1,4 +1,4 @@
-"""The checkpoint that the library keeps for a script: the mean of the learners, and all that is registered."""
+"""The checkpoint that the library keeps for a script: the mean or each learner's own state, and what is registered."""
 
 import copy
 import logging
@@ -6,8 +6,9 @@ import threading
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -20,12 +21,17 @@ from horovod_dpsgd.job.elastic.lifecycle import LeftOver
 from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
+from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
 from horovod_dpsgd.script.run import Run
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 
 log = logging.getLogger(__name__)
+
+WRITE_WAIT = 0.1  # seconds in each step for which a learner that got a signal waits for its disk
+
+Save = Callable[[dict[str, Any], int], Path | None]  # a method of `CheckpointFolder`
 
 
 def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callable[[], object]) -> bool:
@@ -49,15 +55,14 @@ def _largest(learners: Learners, number: int) -> int:
 
 
 class Checkpoint:
-    """See `DecentralizedOptimizer.checkpointing`."""
+    """Resumes a script's run, and decides when and how it is saved. See `DecentralizedOptimizer.checkpointing`."""
 
     def __init__(self, run: Run, folder: Path, every: int) -> None:
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"every is a number of steps, 1 or more, not {every!r}")
         self._run, self._every = run, every
         self._learners, self._signals = run.everyone.patient(), DeferredSignals()
-        job = self._learners.leader.options.job if isinstance(self._learners, ElasticLearners) else uuid.uuid4().hex
-        self._folder = CheckpointFolder(folder.expanduser().absolute(), job)
+        self._path = folder.expanduser().absolute()
         self._writer: threading.Thread | None = None
         self._state: dict[str, Any] | None = None  # from `_take_snapshot`, until it is written
         self._problem: str | None = None  # why this learner's last write has failed
@@ -79,6 +84,7 @@ class Checkpoint:
             try:
                 yield
             except LeftOver:
+                self._finish_writing()
                 self._signals.deliver()
                 raise
             except SystemExit as exit_:
@@ -100,7 +106,11 @@ class Checkpoint:
 
     def _resume(self) -> bool:
         """Return whether a checkpoint was loaded. Collective."""
-        state = self._run.read_checkpoint(lambda: self._folder.load(self._run.progress.batches))
+        run, learners = self._run, self._learners
+        is_elastic = isinstance(learners, ElasticLearners)
+        job = cast(ElasticLearners, learners).leader.options.job if is_elastic else learners.broadcast(uuid.uuid4().hex)
+        self._folder = CheckpointFolder(self._path, job, run.replica.counterparts.rank, run.starting)
+        state = run.read_checkpoint(partial(self._folder.load, run.progress.batches), self._folder.load_copy)
         self._saved_classes = state.get("registered_classes", []) if state else []
         self._check_registered()
         if state:
@@ -122,40 +132,85 @@ class Checkpoint:
         if self._left_to_other and self._run.is_first:  # the other one may have died in writing
             self._signals.wants_save |= not self._folder.holds(self._left_to_other)
             self._left_to_other = 0
+        run, is_periodic = self._run, step // self._every > last // self._every
+        if has_saved := run.is_local_save_due(self._signals):
+            self._save_locally()
+        self._deliver_if_written()
         asked = self._asked(last, step)
-        self._run.stop_at((step // self._every + 1) * self._every)
+        run.stop_at((step // self._every + 1) * self._every)
+        if (asked or is_periodic) and not run.local_checkpoints:
+            with run.saving_mean():
+                self._save(in_background=not asked)
+        elif (asked or is_periodic) and not has_saved:
+            self._save_locally()
         if asked:
-            self._save()
+            self._finish_writing()
+            self._learners.permanent.patient().barrier()  # the first rank that ends makes a launcher kill the others
             self._signals.deliver(must_end=asked is Asked.END)
-        elif step // self._every > last // self._every:
-            self._save(in_background=True)
+
+    def _deliver_if_written(self) -> None:
+        """Let a signal take effect after its local checkpoint. Training goes on until then, so no partner waits."""
+        if self._signals.seen and not self._run.awaits_mean:
+            if self._writer:
+                self._writer.join(WRITE_WAIT)
+            if not any(self._learners.gather_local(self._writer is not None and self._writer.is_alive())):
+                self._signals.deliver()
+
+    def _save_locally(self) -> None:
+        """Start to write this learner's own state. In an elastic job that involves no other learner."""
+        self._run.algorithm.take_averages()
+        if not self._run.can_save():
+            self._fail(self._run.step, "this learner's weights are broken or outdated")
+            return
+        with schedule_free.evaluating(self._run.algorithm.optimizer):
+            if self._take_snapshot(self._run.own_checkpoint):
+                self._start_writing(self._folder.save_local, in_background=True)
 
     def _save(self, in_background: bool = False) -> bool:
-        """Return False if the state could not be saved, as far as that is known. Collective."""
+        """Save the mean. Returns False if that has failed, as far as it is known. Collective."""
         run, learners = self._run, self._learners
+
+        def write() -> bool:
+            if self._is_finite:
+                self._claim()
+            return self._start_writing(self._folder.save, in_background)
+
+        self._finish_writing()  # which frees its memory, and lets the mean replace all local files
         with run.averaged(*self._modules()):
             # After a partition the counts differ. All take the largest, so that no later save seems to be older
             self._left_to_other = run.progress.batches = _largest(learners, run.progress.batches)
-            return write_once(learners, self._take_snapshot, lambda: self._start_writing(in_background))
+            is_saved = write_once(learners, partial(self._take_snapshot, run.checkpoint), write)
+            # Every other disk of an elastic job gets the mean too, since any of them may be lost
+            if is_saved and isinstance(learners, ElasticLearners) and run.can_save():
+                is_writer = learners.leader.call(lambda _: bool(self._left_to_other) and self._claim())
+                if is_writer and self._take_snapshot(run.own_checkpoint):
+                    write()
+        return is_saved
 
-    def _take_snapshot(self) -> bool:
+    def _claim(self) -> bool:
+        """Return whether no learner that shares this folder has begun to write the current mean."""
+        try:
+            return self._folder.claim(self._run.progress.batches)
+        except OSError as error:
+            return self._fail(self._run.step, str(error))
+
+    def _take_snapshot(self, copy_state: Callable[[], dict[str, Any] | None]) -> bool:
         """Return whether this process is to write. Collective."""
-        if self._run.is_first:
-            self._finish_writing()  # or copies of the state would pile up behind a slow disk
-        self._state = self._run.checkpoint()
+        self._finish_writing()  # or copies of the state would pile up behind a slow disk
+        self._state = copy_state()
         is_finite = self._state is None and not self._run.replica.is_sharded
         is_finite = is_finite or survey(self._trained_tensors()).is_as_finite_as(self._at_start)
         self._is_finite = all(self._learners.gather_local(is_finite))
         return self._state is not None
 
-    def _start_writing(self, in_background: bool) -> bool:
+    def _start_writing(self, save: Save, in_background: bool) -> bool:
         state, self._state, self._left_to_other = self._state, None, 0
         if not (state and self._is_finite):
             return self._fail(self._run.step, "the model is not finite")
-        state, batches = self._labelled(state), self._run.progress.batches
+        write = partial(self._write, save, self._labelled(state), self._run.progress.batches)
         if not in_background:
-            return self._write(state, batches)
-        self._writer = threading.Thread(target=self._write, args=[state, batches], name="horovod_dpsgd-checkpoint")
+            return write()
+        self._writer = threading.Thread(target=write, name="horovod_dpsgd-checkpoint")
         self._writer.start()
         return True
 
@@ -170,9 +225,9 @@ class Checkpoint:
         about = {"step": self._run.step, "model": optimizer[DECENTRALIZED]["model"]}
         return about | state | {"registered_classes": self._registered_classes()}
 
-    def _write(self, state: dict[str, Any], batches: int) -> bool:
+    def _write(self, save: Save, state: dict[str, Any], batches: int) -> bool:
         try:
-            if path := self._folder.save(state, batches):
+            if path := save(state, batches):
                 self._run.note_checkpoint(path, state["step"])
         except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
             return self._fail(state["step"], str(error))

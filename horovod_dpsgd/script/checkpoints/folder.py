@@ -2,34 +2,44 @@
 
 A file's name holds the number of batches trained on (`Progress.batches`). The highest count is loaded, and a writer
 deletes only lower ones. So no lock is needed, and a writer that was suspended or cut off can do no harm.
+
+A checkpoint is either one file with the mean, or `local_files`, which the next mean replaces.
 """
 
 import logging
+import os
 import pickle
 import re
 import uuid
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from horovod_dpsgd.errors import DataError, MachineError
+from horovod_dpsgd.script.checkpoints import local_files
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
 from horovod_dpsgd.system.files import write_whole
 
 log = logging.getLogger(__name__)
 
-NAME = re.compile(r"checkpoint-(\d+)\.pt")
-PARTIAL = re.compile(r"\.checkpoint-(\d+)\.pt\.\w+")
+NAME = re.compile(r"checkpoint-(?P<count>\d+)\.pt")
+PARTIAL = re.compile(r"\.(checkpoint|learner-\d+)-(?P<count>\d+)\.pt\.\w+")
+CLAIM = re.compile(r"\.claim-(?P<count>\d+)")
 UNREADABLE = (OSError, RuntimeError, EOFError, pickle.UnpicklingError)  # what torch.load raises
 
 
 class CheckpointFolder:
-    """job: a name that is saved in each file, and that only the learners of this job have."""
+    """Finds, writes and deletes the checkpoints in one folder, which other learners may or may not share.
 
-    def __init__(self, path: Path, job: str) -> None:
-        self.path, self._job = path, job
+    job: a name that is saved in each file, and that only the learners of this job have.
+    learner: this one's number. starting: see `local_files.to_resume_from`.
+    """
+
+    def __init__(self, path: Path, job: str, learner: int = 0, starting: int = 1) -> None:
+        self.path, self._job, self._learner, self._starting = path, job, learner, starting
         self._at_start: set[Path] = set()
 
     def load(self, batches: int) -> Any:
@@ -38,18 +48,19 @@ class CheckpointFolder:
         damaged: dict[Path, str] = {}
         state = None
         while state is None:
-            self._at_start = set(files := self._files(NAME))
+            self._at_start = set(files := self._files(local_files.NAME, NAME))
             if not (newer := [path for path, count in files.items() if count > batches and path not in damaged]):
                 break
-            path = newer[-1]
+            own = local_files.newest_by_learner(newer) if local_files.NAME.fullmatch(newer[-1].name) else {}
+            candidates = {newer[-1], *own.values()}
             try:
-                if problem := damage(path):
+                problems = {path: problem for path in candidates if (problem := damage(path))}
+                for path, problem in problems.items():
                     damaged[path] = f"{path} cannot be loaded, because it is damaged ({problem})"
-                else:
-                    state = torch.load(path, map_location="cpu", weights_only=True)
+                state = None if problems else self._read(newer[-1], own)
             except UNREADABLE as error:
-                if path.exists() or path.is_symlink():  # else a newer one has just replaced it
-                    raise DataError(f"{path} cannot be loaded. Delete it to train without it: {error}") from None
+                if all(map(os.path.lexists, candidates)):  # else a newer one has just replaced it
+                    raise DataError(f"{newer[-1]} cannot be loaded. Delete it to train without it: {error}") from None
         if damaged and state is None and not batches:
             raise DataError(f"{'; '.join(damaged.values())}. No checkpoint is intact: delete them to start from step 0")
         for path, problem in damaged.items():
@@ -58,8 +69,63 @@ class CheckpointFolder:
                 path.rename(f"{path}.damaged")
         return state
 
+    def _read(self, newest: Path, by_learner: dict[int, Path]) -> Any:
+        if not by_learner:
+            return torch.load(newest, map_location="cpu", weights_only=True)
+        files = local_files.saved_with(newest, by_learner.values())
+        return local_files.load_mean(local_files.to_resume_from(files, by_learner.get(self._learner), self._starting))
+
+    def load_copy(self, batches: int, job: str | None) -> Any:
+        """Return the mean that another learner has loaded, if it is intact here too; else None. It changes no file."""
+        path = self._mean_file(batches)
+        try:
+            return self._read(path, {}) if job and not damage(path) and peek(path).get("job") == job else None
+        except UNREADABLE as error:
+            log.debug("%s will be received from another learner: %s", path, error)
+            return None
+
+    def _mean_file(self, batches: int) -> Path:
+        return self.path / f"checkpoint-{batches:012d}.pt"
+
+    def claim(self, batches: int) -> bool:
+        """Return True on one of the learners that share this folder, unless it holds this mean. Raises OSError."""
+        if self.holds(batches):
+            return False
+        try:
+            (self.path / f".claim-{batches}").touch(exist_ok=False)
+        except FileExistsError:
+            return False
+        return True
+
     def save(self, state: dict[str, Any], batches: int) -> Path | None:
-        """Return the new file, or None if this job has saved one as recent. Raises CheckpointError or OSError."""
+        """Write a mean. Returns its file, or None if this job has one as recent. Raises CheckpointError or OSError."""
+        try:
+            path = self._save_mean(state, batches)
+        finally:
+            self._delete(CLAIM, batches)
+        self._delete(local_files.NAME, batches)
+        return path
+
+    def save_local(self, state: dict[str, Any], batches: int) -> Path:
+        """Write this learner's own state, and return its file. Raises CheckpointError or OSError."""
+        files, prefix = self._files(local_files.NAME), f"learner-{self._learner}-"
+        if foreign := [path for path in files if self._is_of_another_run(path)]:
+            raise CheckpointError(f"another run has saved {foreign[0]} meanwhile: give each run a folder of its own")
+        older = [path for path, count in files.items() if count < batches and path.name.startswith(prefix)]
+        for path in [*older[:-1], *self.path.glob(f".{prefix}*")]:
+            path.unlink(missing_ok=True)
+        if older[:-1]:  # what is older still was left by learners that have gone
+            self._delete(local_files.NAME, files[older[-2]] - 1)
+        path = self.path / local_files.file_name(self._learner, batches)
+        write_state(path, state | {"job": self._job}, must_load=True)
+        return path
+
+    def _delete(self, pattern: re.Pattern[str], up_to: int) -> None:
+        for path, count in self._files(pattern).items():
+            if count <= up_to and (pattern is CLAIM or not self._is_of_another_run(path)):
+                path.unlink(missing_ok=True)
+
+    def _save_mean(self, state: dict[str, Any], batches: int) -> Path | None:
         files = self._files(NAME)
         for path in [path for path in files if self._is_of_another_run(path)]:
             problem = f"another run has saved {path} meanwhile: give each run a folder of its own"
@@ -73,11 +139,11 @@ class CheckpointFolder:
         abandoned = [path for path, count in self._files(PARTIAL).items() if count <= batches]
         for path in [*list(files)[:-1], *abandoned]:  # before writing, so that the disk needs room for only two
             path.unlink(missing_ok=True)
-        write_state(path := self.path / f"checkpoint-{batches:012d}.pt", state | {"job": self._job}, must_load=True)
+        write_state(path := self._mean_file(batches), state | {"job": self._job}, must_load=True)
         return path
 
     def holds(self, batches: int) -> bool:
-        """Return whether there is a checkpoint with a batch count of at least `batches`."""
+        """Return whether there is a mean with a batch count of at least `batches`."""
         return any(count >= batches for count in self._files(NAME).values())
 
     def _is_of_another_run(self, path: Path) -> bool:
@@ -95,6 +161,8 @@ class CheckpointFolder:
         except OSError as error:
             raise MachineError(f"checkpoints cannot be written to {self.path} and renamed there: {error}") from None
 
-    def _files(self, pattern: re.Pattern[str]) -> dict[Path, int]:
-        """Return the matching files, the oldest first, with the batch counts in their names."""
-        return {path: int(match[1]) for path in sorted(self.path.glob("*")) if (match := pattern.fullmatch(path.name))}
+    def _files(self, *patterns: re.Pattern[str]) -> dict[Path, int]:
+        """Return the matching files with their batch counts: the oldest first, and equal ones by their pattern."""
+        pairs = product(patterns, sorted(self.path.glob("*")))
+        counts = {path: int(match["count"]) for pattern, path in pairs if (match := pattern.fullmatch(path.name))}
+        return dict(sorted(counts.items(), key=lambda item: item[1]))

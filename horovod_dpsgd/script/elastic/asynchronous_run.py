@@ -2,23 +2,30 @@
 
 import logging
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any, cast
 
 from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
 from horovod_dpsgd.job.elastic.membership import Membership
-from horovod_dpsgd.job.elastic.peer import Peer
+from horovod_dpsgd.job.elastic.peer import Peer, Stage
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.script.elastic.run import ElasticRun
+from horovod_dpsgd.script import mean, schedule_free
+from horovod_dpsgd.script.elastic.joining import WHOLE
+from horovod_dpsgd.script.elastic.run import ElasticRun, Repair
 from horovod_dpsgd.script.elastic.schedules import SchedulerCorrection, schedulers_among
 from horovod_dpsgd.script.step.participant import Participant
 
 log = logging.getLogger(__name__)
 
+URGENT_PASSES = 2  # of a new learner, whose weights have aged in the transfer (see `PairCoding`)
 MIN_SHARE = 1 / 3  # warn about a learner with less than this fraction of an equal share of the batches
 WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: others' batch counts may take a heartbeat
 
 
 class AsynchronousRun(ElasticRun):
+    """An `ElasticRun` whose step counts the batches of all learners, each of which trains at its own speed."""
+
     def __init__(self, participant: Participant, everyone: Learners) -> None:
         super().__init__(participant, everyone)
         if self._membership:
@@ -63,8 +70,8 @@ class AsynchronousRun(ElasticRun):
         before, self._counted = self._counted, self._leader.call(lambda membership: sum(membership.count.by_place))
         return self._counted - before
 
-    def _start_from_own(self) -> None:
-        super()._start_from_own()
+    def start_from_own(self) -> None:
+        super().start_from_own()
         self._counted = 0
 
     def end_step(self) -> None:
@@ -76,36 +83,67 @@ class AsynchronousRun(ElasticRun):
         if self._shares:
             self._shares.check()
 
-    def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
-        """A learner that was cut off keeps its weights, which hold its batches since then, and its exchanges.
+    # Weights that have not followed the others, as in a long first step or evaluation, are outdated (see `PairLinks`)
 
-        Those of a new or suspended learner would only set the job back. A partner's replace them in a later step.
-        """
-        exchange, jump = cast(ElasticPairs, self.algorithm.exchange), progress["step"] - self.algorithm.step
+    @property
+    def _exchange(self) -> ElasticPairs:
+        return cast(ElasticPairs, self.algorithm.exchange)
+
+    def _note_entered(self) -> None:
+        super()._note_entered()
+        self._exchange.note_current()
+
+    def _choose_repair(self, membership: Membership, have_loaded: list[bool]) -> Repair | None:
+        repair, own = super()._choose_repair(membership, have_loaded), membership.network.status
+        if repair or not own.missed_steps:
+            return repair
+        if any(peer.status.is_healthy and peer.status.missed_steps < own.missed_steps for peer in membership.donors()):
+            return Repair.REFRESH_WEIGHTS
+        log.warning("learner %d trains on with weights that lack %d steps: none are newer", own.place, own.missed_steps)
+        membership.network.announce(missed_steps=0)
+        return None
+
+    def load_weights(self, state: dict[str, Any]) -> None:
+        self._exchange.restart(self._exchange.step)
+        super().load_weights(state)
+        self._exchange.note_current()
+
+    @contextmanager
+    def _averaged(self, others: tuple[mean.Weights, ...]) -> Iterator[None]:
+        """An outdated learner gets no weights from others that wait for it here. It keeps their mean instead."""
+        with self.everyone.inside("averaged()"):
+            is_outdated = self._leader.call(lambda membership: membership.network.status.missed_steps > 0)
+        keeps_mean = is_outdated and schedule_free.is_training(self.algorithm.optimizer) is None
+        with mean.averaged(self.participant, others, keeps_mean):
+            if keeps_mean and self._membership and self._membership.has_mean_of_others:
+                self._exchange.note_current()
+            yield
+
+    # Joining
+
+    def _has_trained_apart(self) -> bool:
+        """A learner that was cut off has, unlike a new or a suspended one."""
         suspended_at = self._leader.call(lambda membership: membership.network.suspended_at)
-        if is_new or (is_stale and self.algorithm.step <= suspended_at + self._stale):
-            self._go_to(progress)
-            exchange.renew(jump)
-        else:
-            with exchange.continuing():
-                self._go_to(progress)
-        return True
+        return self._leader.stage == Stage.TRAINING and self.algorithm.step > suspended_at + self._stale
 
-    def _state(self, request: dict[str, Any]) -> dict[str, Any]:
-        state = super()._state(request) | {"counted": self._counted}
+    def state_part(self, part: str, is_reduced: bool) -> dict[str, Any]:
+        state = super().state_part(part, is_reduced) | {"counted": self._counted}
+        state["grids"] = self._exchange.grids() if part == WHOLE else {}
         if membership := self._membership:
-            status = membership.network.status
-            state |= {"counts": status.batches, "saved_for": membership.count.saved_for, "missed": status.missed_steps}
+            state |= {"counts": membership.network.status.batches, "saved_for": membership.count.saved_for}
         return state
 
-    def _go_to(self, state: dict[str, Any]) -> None:
-        super()._go_to(state)
+    def load_part(self, state: dict[str, Any], keeps_exchanges: bool = False) -> None:
+        with self._exchange.continuing() if keeps_exchanges else nullcontext():
+            super().load_part(state)
+        if "optimizer" in state:
+            self._exchange.note_current()
+            self._exchange.coding.urgent_passes = URGENT_PASSES if state["step"] else 0
+        self._exchange.load_grids(state["grids"])
         self._counted = state["counted"]
         if membership := self._membership:
             membership.count.hear(state["counts"], state["step"])
             membership.count.saved_for = state["saved_for"]
-            if "optimizer" in state:  # with the weights
-                membership.network.note(missed_steps=state["missed"])
 
 
 class BatchShareCheck:

@@ -1,18 +1,15 @@
 """A learner's part in an elastic job. The step itself is that of a fixed group.
 
-A new learner joins in two stages, so that nobody waits while it downloads the state or warms up. It fetches the full
-state when the script first reads the step. In its first `step()` it fetches only the job's progress, a small message,
-and from then on the others wait for it. If the job has advanced a lot in between, the learner's stale weights would
-harm the average. It then fetches current weights, and the job waits for that one transfer.
-
 All ranks of a learner run this code together. What depends on other learners is decided inside `Leader.call`.
 """
 
 import logging
+import math
 import time
+import weakref
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import fields
 from enum import Enum, auto
 from functools import partial
@@ -26,11 +23,14 @@ from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.base import map_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.errors import DataError, MachineError, ModelError
+from horovod_dpsgd.job.codes import BYTES_PER_WEIGHT
 from horovod_dpsgd.job.elastic.health import Survey, survey
 from horovod_dpsgd.job.elastic.learners import ElasticLearners, refuse
+from horovod_dpsgd.job.elastic.mean import traffic
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
+from horovod_dpsgd.job.elastic.probes import ALLOWANCE
 from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
@@ -38,6 +38,7 @@ from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch import dtensor, samplers
 from horovod_dpsgd.script import mean
 from horovod_dpsgd.script.elastic import rank_states
+from horovod_dpsgd.script.elastic.joining import PROGRESS, WEIGHTS, WHOLE, Joining, is_ahead
 from horovod_dpsgd.script.run import Run, stateful
 from horovod_dpsgd.script.state import registered
 from horovod_dpsgd.script.state.progress import progress_in
@@ -47,8 +48,9 @@ from horovod_dpsgd.system import processes
 
 log = logging.getLogger(__name__)
 
-WHOLE, WEIGHTS, PROGRESS = "whole", "weights", "progress"  # the parts of a state that a learner can ask for
-STALE = 20  # exchanges: weights that have missed more would set the job back, and are replaced
+# Optimizers whose state a new learner can build from a few gradients, during which it leaves its weights alone
+REBUILDABLE, IDLE_UPDATES = (torch.optim.Adam, torch.optim.AdamW, torch.optim.SGD), 5
+MEAN_STEPS = 3  # the longest that the mean may take for which a leaving learner makes the others wait
 NOTICE = 2  # steps of a learner from its signal to the checkpoint: a partner may have begun the next step already
 RELEASE_EVERY = 64  # steps between two releases of the host memory that handovers and saves have used
 
@@ -59,10 +61,11 @@ class Repair(Enum):
     ACCEPT_WEIGHTS = auto()  # they are broken, but no learner has better ones
     FETCH_STATE = auto()
     CATCH_UP = auto()
+    REFRESH_WEIGHTS = auto()
 
 
 class ElasticRun(Run):
-    """Joins the job when the script first needs its state, and hands that state over to later learners.
+    """Connects a script to an elastic job: it gives and loads the states that `Joining` moves, and agrees on saves.
 
     _membership: None on a follower.
     """
@@ -76,7 +79,11 @@ class ElasticRun(Run):
         self._leader = leader = cast(ElasticLearners, everyone).leader
         self._ranks, self._membership = leader.ranks, leader.membership if leader.ranks.is_leader else None
         self._ranks.stall_timeout = everyone.stall_timeout
-        self._stale = STALE * self.algorithm.topology.local_steps
+        is_plain = is_of_pytorch(self.replica.script_optimizer)  # other optimizers may hold weights in their state
+        self._joining = Joining(weakref.proxy(self), leader, WEIGHTS if is_plain else WHOLE)
+        self._stale = self._joining.stale
+        self._local_saves: int | None = None  # the requests for them that this learner has followed
+        self._mean_seconds = math.inf  # of the last mean of the weights
         self._lag = self.algorithm.topology.local_steps  # steps behind the job that a learner makes up by itself
         self._layout = _layout(self.algorithm)
         self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
@@ -100,8 +107,13 @@ class ElasticRun(Run):
         self._enter()
         with self.everyone.inside("averaged()"):
             self._judge_health(lambda membership: membership.health.check)
-        with super().averaged(*others), self._membership.network.busy() if self._membership else nullcontext():
+        start = time.monotonic()
+        with self._averaged(others), self._membership.network.busy() if self._membership else nullcontext():
+            self._mean_seconds = time.monotonic() - start
             yield
+
+    def _averaged(self, others: tuple[mean.Weights, ...]) -> AbstractContextManager[None]:
+        return super().averaged(*others)
 
     def require_fixed_group(self, what: str, instead: str) -> None:
         refuse(what, instead)
@@ -134,24 +146,40 @@ class ElasticRun(Run):
             return
         job = {"step": self.algorithm.step, "progress": self.progress.state_dict()}
         slack = self._stale if stage == Stage.JOINING else 0
-        if self.progress.own_steps == 0 and _is_ahead(saved["step"], progress_in(saved)["batches"], job, slack):
+        if self.progress.own_steps == 0 and is_ahead(saved["step"], progress_in(saved)["batches"], job, slack):
             super().load_optimizer(state)
-            self._start_from_own()
-            self._leader.call(lambda membership: membership.resume_job(self.algorithm.step))
+            self.start_from_own()
+            self._joining.resume_job()
             self._note_present()
         else:
             super().load_optimizer(state | {DECENTRALIZED: saved | job})
 
+    # Checkpoints
+
+    @property
+    def starting(self) -> int:
+        return self._leader.options.min_learners
+
+    def can_save(self) -> bool:
+        self._judge_health(lambda membership: membership.health.check)
+        status = self._leader.call(lambda membership: membership.network.status)
+        return status.stage == Stage.TRAINING and status.is_healthy and not status.missed_steps
+
+    @contextmanager
+    def saving_mean(self) -> Iterator[None]:
+        with super().saving_mean(), self._membership.network.saving() if self._membership else nullcontext():
+            yield
+
     def checkpoint(self) -> dict[str, Any] | None:
+        return self.own_checkpoint() if self._leader.call(lambda membership: membership.lifecycle.is_first()) else None
+
+    def own_checkpoint(self) -> dict[str, Any] | None:
         """It keeps a frozen base, since users may load all of its "model"."""
-        if not self._leader.call(lambda membership: membership.lifecycle.is_first()):
-            return None
-        return self._checkpoint(self._ranks.is_leader, {}, partial(rank_states.combined, ranks=self._ranks))
+        return self._checkpoint(self._ranks.is_leader, True, partial(rank_states.combined, ranks=self._ranks))
 
-    def read_checkpoint(self, read: Callable[[], dict[str, Any] | None]) -> dict[str, Any] | None:
-        return self._own(self._ranks.share(read))
-
-    def _own(self, state: dict[str, Any] | None) -> Any:
+    def read_checkpoint(self, read: Callable[[], Any], read_copy: Callable[[int, str | None], Any]) -> Any:
+        """Each learner reads what it has. `Joining` finds the newest."""
+        state = self._ranks.share(read)
         return state and rank_states.own(state, self._ranks)
 
     def note_checkpoint(self, path: Path, step: int) -> None:
@@ -159,19 +187,41 @@ class ElasticRun(Run):
         network.note(checkpoint={"step": step, "path": str(path), "host": network.status.host, "time": time.time()})
         network.events.write("saved", network.status, step=step, path=str(path))
 
+    def is_local_save_due(self, signals: DeferredSignals) -> bool:
+        """A signal to any rank of this learner counts for all of them."""
+
+        def decide(membership: Membership, by_rank: list[Any]) -> tuple[bool, bool, set[Any]]:
+            network, awaits_mean = membership.network, self.awaits_mean
+            signals.received |= (received := set().union(*by_rank))
+            followed = network.status.local_saves if self._local_saves is None else self._local_saves
+            if is_new := bool(received - signals.seen):
+                awaits_mean = not self.local_checkpoints and (not signals.ending() or self._is_mean_quick(membership))
+                if not awaits_mean:  # all save, or a resume could find only this learner's weights
+                    network.announce(local_saves=max(network.status.local_saves, followed + 1))
+                    membership.probes.arrives(0, network.training().values())  # so that they hear it before the exit
+            self._local_saves = network.status.local_saves
+            return self._local_saves > followed or (is_new and bool(network.training())), awaits_mean, received
+
+        is_due, self.awaits_mean, signals.seen = self._leader.gather(set(signals.received), decide)
+        signals.received |= signals.seen
+        return is_due
+
+    def _is_mean_quick(self, membership: Membership) -> bool:
+        peers, part = membership.network.training().values(), self.algorithm.part
+        nbytes = self._ranks.size * (BYTES_PER_WEIGHT * part.numel if self.algorithm.codes_means else part.nbytes)
+        nbytes = traffic(nbytes, len(peers) + 1)
+        return self._mean_seconds < ALLOWANCE or membership.probes.would_arrive(nbytes, peers, MEAN_STEPS)
+
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
-        """A signal to any rank of this learner counts for all of them."""
+        """Call `is_local_save_due` before the function, in each step."""
         if self._membership:
             self._membership.lifecycle.signals = signals
 
         def asked(last: int, step: int) -> Asked:
-            def decide(membership: Membership, by_rank: list[Any]) -> tuple[bool, set[Any]]:
-                received = set().union(*by_rank)
-                return self._is_save_due(membership, last, step, signals.wants_save or bool(received)), received
-
-            is_due, received = self._leader.gather(set(signals.received), decide)
-            signals.received |= received
+            wants_save = self.awaits_mean or (signals.wants_save and not signals.received)
+            is_due = self._leader.call(lambda membership: self._is_save_due(membership, last, step, wants_save))
+            self.awaits_mean &= not is_due
             return Asked.SAVE if is_due else Asked.NOTHING
 
         yield asked
@@ -201,8 +251,12 @@ class ElasticRun(Run):
         repair = self._leader.gather(has_loaded, self._choose_repair)
         if repair is Repair.ACCEPT_WEIGHTS:
             self._accept_weights()
+        elif repair is Repair.REFRESH_WEIGHTS:
+            keeps_weights &= self._joining.refresh()
         elif repair:
-            keeps_weights &= self._catch_up(needs_state=repair is Repair.FETCH_STATE)
+            needs_state = repair is Repair.FETCH_STATE
+            keeps_weights &= self._joining.catch_up(needs_state, not needs_state and self._has_trained_apart())
+            self._has_jumped = True  # it is too late for a checkpoint at this step
         return keeps_weights
 
     def _choose_repair(self, membership: Membership, have_loaded: list[bool]) -> Repair | None:
@@ -217,7 +271,7 @@ class ElasticRun(Run):
 
     def begin_step(self) -> None:
         super().begin_step()
-        self._hand_over(lambda membership: membership.begin_step(self.algorithm.step))
+        self._joining.hand_over(lambda membership: membership.begin_step(self.algorithm.step))
 
     def end_step(self) -> None:
         super().end_step()
@@ -254,92 +308,35 @@ class ElasticRun(Run):
             return False
         with self.everyone.inside("the first use of steps_taken, epochs() or is_first"):
             self.replica.refresh()
-            step, known = self.everyone.gather_local(super().step)[0], self._known()
-            state = self._own(self._ranks.share(lambda: self._leader.membership.first_state(step, WHOLE, known=known)))
-            keeps_own = state is None or self._leader.call(
-                lambda _: _is_ahead(step, self.progress.batches, state, self._stale)
-            )
-            if keeps_own:
-                self._check_layout(state)
-                self._start_from_own()
-            else:
-                if step > state["step"] + self._stale:
-                    log.warning("the checkpoint of step %d is not used: the job has seen more training", step)
-                self._take_over(state)
-            self._announce_arrival(state, keeps_own)
+            keeps_own = self._joining.enter()
+            if self._leader.stage == Stage.JOINING:
+                self._weights_taken = checksum(self.algorithm.parameters.parameters)
+            self._note_entered()
         return not keeps_own
 
-    def _announce_arrival(self, state: dict[str, Any] | None, keeps_own: bool) -> None:
-        call, step = self._leader.call, self.algorithm.step
-        if state is not None and keeps_own:
-            call(lambda membership: membership.resume_job(step))
-        elif state is None or state.get("is_beginning"):
-            call(lambda membership: membership.begin_job(step))
-            while call(Membership.wait_for_request):
-                self._hand_over(is_beginning=True)
-        else:
-            self._weights_taken = checksum(self.algorithm.parameters.parameters)
-            call(lambda membership: membership.network.announce(stage=Stage.JOINING, step=step))
+    def _note_entered(self) -> None:
         self._note_present()
 
-    def _start_from_own(self) -> None:
+    def _has_trained_apart(self) -> bool:
+        """See `Joining.catch_up`."""
+        return False
+
+    def start_from_own(self) -> None:
+        """Take what the script has loaded for the state of this learner."""
         self.participant.agree()
         self._accept_weights()
         self._weights_taken = None
 
-    def _catch_up(self, needs_state: bool) -> bool:
-        """Go to the job's step, or stay if all others have died. Returns whether this learner has kept its weights."""
-        is_new, algorithm = self._leader.stage == Stage.JOINING, self.algorithm
-        self._leader.call(lambda membership: membership.network.announce(stage=Stage.JOINING))
-        progress = self._fetch(PROGRESS)
-        while needs_state and progress and progress["step"] < algorithm.step:  # no learner's step may go back
-            progress = self._fetch(PROGRESS)
-        keeps_weights = True
-        if progress and needs_state and (state := self._fetch(WHOLE)) and state["step"] >= algorithm.step:
-            self._take_over(state)
-            keeps_weights, progress = False, self._fetch(PROGRESS)
-        if progress and progress["step"] >= algorithm.step:
-            is_stale = progress["step"] > algorithm.step + self._stale
-            keeps_weights &= self._join_at(progress, is_stale, is_new or needs_state)
-        if self._membership:
-            log.warning("learner %d joins the job at step %d", self._leader.place, algorithm.step)
-        self._has_jumped = True  # it is too late for a checkpoint at this step
-        self._leader.call(lambda membership: membership.begin_step(algorithm.step))
-        return keeps_weights
+    def has_other_base(self) -> bool:
+        """Return whether the frozen weights differ from those that the loaded state was trained with."""
+        return self.participant.state_sync.saved_weights.has_other_base
 
-    def _known(self) -> list[dict[str, int]]:
-        """Return the frozen weights that each rank has, which need not be sent."""
-        return self.everyone.gather_local(self.participant.state_sync.saved_weights.frozen())
+    def summary(self) -> dict[str, Any]:
+        """Return what a new learner needs to know to decide whether it takes this learner's state."""
+        return {"step": self.algorithm.step, "progress": self.progress.state_dict(), "layout": self._layout}
 
-    def _fetch(self, part: str, hold: bool = False) -> Any:
-        """Return a part of the state of this rank's counterpart in another learner; see `Membership.fetch`."""
-        known = self._known() if part == WHOLE else []
-        return self._own(self._ranks.share(lambda: self._leader.membership.fetch(part, known=known, hold=hold)))
-
-    def _join_at(self, progress: dict[str, Any], is_stale: bool, is_new: bool) -> bool:
-        """Go to the job's step, with its weights if this learner's are stale. Returns whether it has kept its own."""
-        if not is_stale:
-            self._go_to(progress)
-            return True
-        is_plain = is_of_pytorch(self.replica.script_optimizer)  # other optimizers may hold weights in their state
-        state = self._fetch(WEIGHTS if is_plain else WHOLE, hold=True)
-        if not state or state["step"] < self.algorithm.step:  # the job has died: the step stays that of the weights
-            return True
-        self._go_to(state) if is_plain else self._take_over(state)
-        return False
-
-    def _hand_over(self, first: Callable[[Membership], None] = lambda _: None, **more: Any) -> None:
-        """Answer the learners that have asked for a state. first: what the leader does before it looks for them."""
-
-        def requests(membership: Membership) -> list[dict[str, Any]]:
-            first(membership)
-            return membership.requests()
-
-        for request in self._leader.call(requests):
-            state = rank_states.combined(self._state(request) | more, self._ranks)
-            self._leader.call(partial(Membership.hand_over, request=request, state=state))
-
-    def _state(self, request: dict[str, Any]) -> dict[str, Any]:
+    def state_part(self, part: str, is_reduced: bool) -> dict[str, Any]:
+        """Return a part of this rank's state, without copying it. is_reduced: leave out what can be rebuilt."""
         groups = self.algorithm.optimizer.param_groups
         state = {
             "step": self.algorithm.step,
@@ -347,11 +344,28 @@ class ElasticRun(Run):
             "groups": [{key: value for key, value in group.items() if key != "params"} for group in groups],
             **self.registered_states(),
         }
-        if request["part"] == WHOLE:
-            known = dict(enumerate(request["known"])).get(self._ranks.rank, {})  # it may have fewer ranks, by mistake
-            state |= {"layout": self._layout, "optimizer": self.optimizer_state(known)}
-        elif request["part"] == WEIGHTS:
-            state |= {"weights": map_state(dtensor.local, self.algorithm.parameters.named()), "own": self._own_state()}
+        if part == WEIGHTS:
+            state["weights"] = map_state(dtensor.local, self.algorithm.parameters.named())
+            state["own"] = self._without_estimates(self._own_state())
+        elif part == WHOLE:
+            state["optimizer"] = optimizer = self.optimizer_state(with_base=True)
+            if is_reduced and self.codable(part):
+                del self._without_estimates(optimizer[DECENTRALIZED])["fingerprint"]
+                optimizer["state"], state["idle_updates"] = {}, IDLE_UPDATES if optimizer["state"] else 0
+        return state
+
+    def codable(self, part: str) -> list[torch.Tensor]:
+        """Return the tensors of a reduced part that may be rounded: those that are averaged anyway."""
+        if part == PROGRESS or (part == WHOLE and type(self.replica.script_optimizer) not in REBUILDABLE):
+            return []
+        modules = [thing for thing in self.registered if isinstance(thing, torch.nn.Module)]
+        return [*self.algorithm.parameters.parameters, *mean.modules_and_tensors(modules)[1]]
+
+    def _without_estimates(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Remove from the algorithm's state what a learner measures anew within a few steps."""
+        state.pop("rescaling", None)
+        for key in ("published", "extrapolation"):
+            state.get(self.replica.state_key or "", state).pop(key, None)
         return state
 
     def _own_state(self) -> dict[str, Any]:
@@ -360,27 +374,31 @@ class ElasticRun(Run):
         state.get(self.replica.state_key or "", state).pop("published", None)
         return state
 
-    def _check_layout(self, state: dict[str, Any] | None) -> None:
+    def check_layout(self, summary: dict[str, Any]) -> None:
+        """Raise ModelError unless this learner has the model and the options of the job."""
         for what, own in self._layout.items():
-            if state is not None and (its := state["layout"][what]) != own:
+            if (its := summary["layout"][what]) != own:
                 values = {"model": "", "memory format": " (channels_last)"}.get(what, f": {own!r} instead of {its!r}")
                 raise ModelError(f"the {what} of learner {self._leader.place} is not that of the job{values}")
 
-    @torch.inference_mode(False)  # the first use may be in an evaluation, whose tensors cannot be trained
-    def _take_over(self, state: dict[str, Any]) -> None:
-        self._check_layout(state)
-        super().load_optimizer(state["optimizer"])
-        self._start_from_own()
-        self._go_to(state)
+    def load_weights(self, state: dict[str, Any]) -> None:
+        """Load only the weights of a part `WEIGHTS`."""
+        weights = self.algorithm.parameters.named()
+        for name in weights.keys() & state["weights"]:  # the job may have unfrozen more since
+            weights[name].detach().copy_(state["weights"][name])
+        self.algorithm.masters.write_back(updated=False)
+        self._accept_weights()
 
-    def _go_to(self, state: dict[str, Any]) -> None:
-        own = state.get("own") or self._own_state()  # an outer optimizer's, which `go_on` resets
+    @torch.inference_mode(False)  # the first use may be in an evaluation, whose tensors cannot be trained
+    def load_part(self, state: dict[str, Any], keeps_exchanges: bool = False) -> None:
+        """Load another learner's `state_part`, and go to its step. keeps_exchanges: the asynchronous ones in flight."""
+        if "optimizer" in state:
+            super().load_optimizer(state["optimizer"])
+            self.start_from_own()
+            self.algorithm.idle_updates = state.get("idle_updates", 0)
+        own = self._own_state() | state.get("own", {})  # an outer optimizer's, which `go_on` resets
         if "weights" in state:
-            weights = self.algorithm.parameters.named()
-            for name in weights.keys() & state["weights"]:  # the job may have unfrozen more since
-                weights[name].detach().copy_(state["weights"][name])
-            self.algorithm.masters.write_back(updated=False)
-            self._accept_weights()
+            self.load_weights(state)
         self.algorithm.go_on(state["step"])
         self.algorithm.load_own_state(own)
         self.participant.note_new_exchange()
@@ -392,15 +410,10 @@ class ElasticRun(Run):
 
     def _check_registered(self) -> None:
         """Find mistakes in the first step that would otherwise show after the first death."""
-        pack(self._state({"part": PROGRESS}))
+        pack(self.state_part(PROGRESS, False))
         has_schedule = "initial_lr" in self.algorithm.optimizer.param_groups[0]
         if has_schedule and self._membership and not any(hasattr(thing, "optimizer") for thing in self.registered):
             log.warning("a new learner would restart the LR schedule: call optimizer.register_state(scheduler)")
-
-
-def _is_ahead(step: int, batches: int, job: dict[str, Any], slack: int) -> bool:
-    """A learner that was cut off and ran on alone has more steps than the job, but less training."""
-    return bool(step > job["step"] + slack and batches > job["progress"]["batches"])
 
 
 def _check_sampler(places: int) -> None:

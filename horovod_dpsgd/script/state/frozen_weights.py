@@ -1,8 +1,8 @@
 """The model weights in the optimizer's state dict. A large frozen base is left out: the script loads it itself."""
 
-from collections.abc import Mapping
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
@@ -21,6 +21,7 @@ class SavedWeights:
         self._algorithm = algorithm
         self._at_start: dict[str, int] | None = None
         self._expected: dict[str, int] = {}  # what a loaded state has left out
+        self.has_other_base = False  # than that state was trained with
 
     def _named(self) -> list[tuple[str, Tensor]]:
         model = self._algorithm.model
@@ -51,6 +52,7 @@ class SavedWeights:
             if name in expected and expected[name] != (frozen.get(name) or fingerprint(t))
             if expected[name] != legacy_fingerprint(t)
         ]
+        self.has_other_base = bool(differing)
         if differing:
             log.warning(
                 "frozen weights differ from those that the loaded optimizer state was trained with (%s). That state "
@@ -60,17 +62,16 @@ class SavedWeights:
         # What a loaded state held had changed before, and has to be saved again
         self._at_start = {name: value for name, value in frozen.items() if not expected or name in expected}
 
-    def save(self, known: Mapping[str, int] | None = None) -> dict[str, Any]:
-        """known: the result of `frozen` on the learner that will load this. By default it has the whole base."""
+    def save(self, with_base: bool = False) -> dict[str, Any]:
+        """with_base: whether to leave nothing out."""
         (model, wrapped), frozen = self._state(), self.frozen()
         at_start = frozen if self._at_start is None else self._at_start
         unchanged = {name: value for name, value in frozen.items() if at_start.get(name) == value}
         base = {name: unchanged[name] for name in model | wrapped if name in unchanged}
-        left_out = {name: value for name, value in base.items() if known is None or known.get(name) == value}
-        model, wrapped = ({name: t for name, t in part.items() if name not in left_out} for part in (model, wrapped))
-        saved = {"model": model, "wrapped": wrapped, "left_out": left_out}
-        # The learner that loads this must know what it can leave out of its own states
-        return saved if known is None else saved | {"unchanged": base}
+        if with_base:  # the learner that loads this must know what it can leave out of its own states
+            return {"model": model, "wrapped": wrapped, "left_out": {}, "unchanged": base}
+        model, wrapped = ({name: t for name, t in part.items() if name not in base} for part in (model, wrapped))
+        return {"model": model, "wrapped": wrapped, "left_out": base}
 
     def completed(self, saved: dict[str, Any]) -> dict[str, Any]:
         """Return all weights from the result of `save`, with this model's names."""
@@ -100,4 +101,4 @@ class SavedWeights:
 
 def is_plain(t: Tensor) -> bool:
     """Return whether a tensor has a `fingerprint`."""
-    return type(t.data) is Tensor and not t.is_sparse and t.itemsize in INTEGER_DTYPES
+    return type(t.data) is Tensor and t.layout == torch.strided and t.itemsize in INTEGER_DTYPES

@@ -14,6 +14,7 @@ class Progress:
     size, epoch_steps, epoch_batches: the number of learners, and the length of an epoch with that many learners.
     offset: added to the step, it gives the position in the epochs. It is 0 unless `size` has changed.
     read: the batches of the current pass over the loader that finished steps have used.
+    run: a random number that all states of one elastic run share, also across resumes. 0 if it is not known.
     pending, taken: not saved. The batches that this process has read since its last step, and in its current pass.
     own_steps: not saved. The steps that this process has taken.
     began_at: not saved. In an asynchronous job, the job's step at which this learner's last step began.
@@ -21,15 +22,15 @@ class Progress:
 
     def __init__(self, size: int) -> None:
         self._learners = self.size = size
-        self.batches = self.epoch_steps = self.epoch_batches = self.offset = self.read = 0
+        self.batches = self.epoch_steps = self.epoch_batches = self.offset = self.read = self.run = 0
         self.pending = self.taken = self.own_steps = 0
         self.began_at: int | None = None
 
     def state_dict(self) -> dict[str, int]:
-        return {name: getattr(self, name) for name in SAVED}
+        return {name: getattr(self, name) for name in SAVED} | ({"run": self.run} if self.run else {})
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        vars(self).update({name: state[name] for name in SAVED})
+        vars(self).update({name: state[name] for name in SAVED}, run=state.get("run", 0))
 
     def note_step(self, batches: int) -> None:
         """batches: how many all learners have trained on in this step."""

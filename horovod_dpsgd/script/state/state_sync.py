@@ -17,7 +17,7 @@ from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import copy_state, map_state
 from horovod_dpsgd.algorithms.moving import Followers, fingerprint, legacy_fingerprint
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import checksum, running_statistics
+from horovod_dpsgd.parameters import RUNNING_STATISTICS, checksum, running_statistics
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
 from horovod_dpsgd.pytorch.tensors import is_wrapper
@@ -40,10 +40,10 @@ def learnt(model: nn.Module) -> list[Tensor]:
     return [t for t in (*weights, *running_statistics(model), *Followers(model, [model]).buffers) if id(t) not in own]
 
 
-def start_from_mean(model: nn.Module, learners: Learners) -> bool:
+def start_from_mean(model: nn.Module, learners: Learners, is_coded: bool = False) -> bool:
     """Average the tensors that a closed optimizer has trained, unless a learner has changed them since. Collective.
 
-    Returns whether there were any such tensors.
+    Returns whether there were any such tensors. is_coded: see `averaging.average_`.
     """
     tensors = learnt(model)
     closed = {key: value for module in model.modules() for key, value in _closed.pop(module, {}).items()}
@@ -54,7 +54,7 @@ def start_from_mean(model: nn.Module, learners: Learners) -> bool:
     # Frozen ones may differ too, if they have been trained; those that are equal stay so to the bit
     differ = Followers(model, [model]).to_average(kept, learners)
     statistics = {id(b) for b in running_statistics(model)}
-    averaging.average_([t for t in differ if id(t) not in statistics], learners)
+    averaging.average_([t for t in differ if id(t) not in statistics], learners, is_coded=is_coded)
     averaging.average_([t for t in differ if id(t) in statistics], learners, torch.float64)
     return bool(kept)
 
@@ -109,17 +109,23 @@ class StateSync:
         """The algorithm's step, or that of a state that this learner has just loaded."""
         return self.algorithm.step if self._loaded.step is None else self._loaded.step
 
-    def state_dict(self, known: dict[str, int] | None = None) -> dict[str, Any]:
+    def state_dict(self, with_base: bool = False) -> dict[str, Any]:
         """Return the optimizer's state dict, with this learner's weights and step under `DECENTRALIZED`. No copy.
 
-        known: the part of a large frozen base to leave out (see `SavedWeights.save`). By default all of it.
+        with_base: whether to include a large frozen base.
         """
         algorithm = self.algorithm
-        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self.saved_weights.save(known)
+        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self.saved_weights.save(with_base)
         state |= {"beside": self._beside_the_model(), "progress": self.progress.state_dict()}
+        state["unaveraged"] = self._unaveraged_buffers()
         plain = algorithm.optimizer.state_dict()
         state["fingerprint"] = _fingerprint(plain)
         return plain | {DECENTRALIZED: state | algorithm.own_state()}
+
+    def _unaveraged_buffers(self) -> list[str]:
+        """Return the names of buffers such as masks, for whoever averages saved states without having the model."""
+        names = (name.replace("/", ".") for name, _ in self.algorithm.model.named_buffers(remove_duplicate=False))
+        return [name for name in names if not name.endswith(RUNNING_STATISTICS)]
 
     def _beside_the_model(self) -> list[Tensor]:
         """Return the optimizer's parameters that are not the model's: a loss function's, for instance."""

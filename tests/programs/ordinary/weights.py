@@ -336,7 +336,7 @@ def _check_default_device(topology: str) -> None:
     assert problems.flat(model).isfinite().all()
 
 
-def check_frozen_weights_are_sent_only_if_they_differ() -> None:
+def check_weights_are_sent_only_if_they_differ() -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 4, bias=False), nn.Linear(4, 5, bias=False), nn.Linear(5, 6, bias=False))
     model[:2].requires_grad_(False)
@@ -344,5 +344,5 @@ def check_frozen_weights_are_sent_only_if_they_differ() -> None:
     model[1].weight[-1, -1] += learners.rank == learners.size - 1
     with patch.object(Learners, "broadcast_", autospec=True, side_effect=Learners.broadcast_) as broadcast:
         broadcast_parameters(dict(model.named_parameters()), learners)
-    assert [tuple(call.args[1].shape) for call in broadcast.call_args_list] == [(5, 4), (6, 5)]
+    assert [tuple(call.args[1].shape) for call in broadcast.call_args_list] == [(5, 4)]
     assert model[1].weight.equal(of_rank_0)
