@@ -162,6 +162,8 @@ class _JobFlow(DefaultFlowCallback):
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self.own_steps += 1
+        # A learner that has just caught up must not repeat, alone, the evaluation or the save of the step it jumped to
+        self._before = max(self._before, self._optimizer._run.progress.began_at or 0)
         self._follow_job(args, state)
         if (step := state.global_step) > self._before:
             super().on_step_end(args, state, control)
