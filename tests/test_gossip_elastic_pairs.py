@@ -205,6 +205,23 @@ def test_auto_repeats_a_share_whose_grid_was_too_fine(monkeypatch):
     assert job.now < 1, "a pass over all weights takes longer"
 
 
+def test_a_request_that_was_declined_does_not_count_as_an_answer(monkeypatch):
+    """The refusal is late here, so the two requests seem to cross."""
+    job = Job(monkeypatch, 0, "none", [0.1, 0.1], two_sites(WHOLE))
+    job.run(3)
+    job.sum_of_weights()
+    one, other = job.living
+    one.is_waiting = other.is_waiting = True
+    wire, late = other.network.peers[one.number], []
+    wire.post = lambda message, post=wire.post: (late.append if message.header["kind"] == "answer" else post)(message)
+    for learner, partner in (one, 1), (other, 0):
+        learner.exchange.begin(partner)
+        with learner.exchange.mixed():
+            pass
+        job.run(1)
+    assert len(late) == 1 and not other.exchange._links._requests
+
+
 def test_a_slow_link_does_not_drive_learners_apart_that_train_alike(monkeypatch):
     job = Job(monkeypatch, 0, "none", [0.05, 0.05], lambda *_: (WHOLE / 5, 0.01))
     passive = job.living[1].exchange  # or their requests would cross by themselves

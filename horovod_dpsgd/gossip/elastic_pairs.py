@@ -336,7 +336,7 @@ class PairLinks(PairProtocol[Process]):
     # Messages
 
     def _send(self, partner: Process, header: Header, payload: Tensor = NOTHING) -> None:
-        if header["kind"] == ANSWER and len(payload):
+        if header["kind"] == ANSWER:  # also a refusal: that request must not stand for an answer either
             self._answers[partner] = header["number"], payload
         # The counts arrive sooner than the next heartbeat
         news: Header = {"batches": self._network.status.batches, "step": self.next_step}
