@@ -167,12 +167,13 @@ class PairCoding:
             octaves = math.log2(max(1, link.message_bytes(self.seconds) / self._ranks) / share.nbytes)
             fraction = share.fraction * 2 ** (math.floor(SIZES_PER_OCTAVE * octaves) / SIZES_PER_OCTAVE)
             share = share.part(0, math.floor(fraction * len(share.chunks)) / len(share.chunks))
-        coding = {"kind": SHARE, "tier": tier, "position": self._positions[tier], "fraction": share.fraction}
+        cursor = UNMEASURED if self.urgent_passes > 0 else tier  # a new link's tier still changes, and a pass goes on
+        coding = {"kind": SHARE, "tier": tier, "position": self._positions[cursor], "fraction": share.fraction}
         self.nbytes = share.nbytes
         self._requests[tier] += 1
         self.urgent_passes -= share.fraction
         if self._requests[tier] % self._topology.graph.period == 0:  # or a share could always go to the same partner
-            self._positions[tier] = (self._positions[tier] + share.fraction) % 1
+            self._positions[cursor] = (self._positions[cursor] + share.fraction) % 1
         return coding
 
     def repetition(self, coding: dict[str, Any], own: Tensor, other: Tensor) -> dict[str, Any] | None:
