@@ -80,6 +80,8 @@ class LearnerGradients:
         for p in self._hooks.keys() - set(self._parameters()):
             self._hooks.pop(p).remove()
         self._ddp = {model: ids for model, ids in self._ddp.items() if ids & set(map(id, self._hooks))}
+        for ids in (self._averaged, self._consumed):  # a later parameter may get the id of a freed one, on one rank
+            ids.intersection_update(map(id, self._parameters()))
 
     def confine(self, models: Sequence[DistributedDataParallel]) -> None:
         """Let these models average within the learner. From now on every backward pass averages what they leave."""

@@ -303,6 +303,8 @@ def sparse_and_unfrozen():
             torch.testing.assert_close(first, second, rtol=0, atol=0)
             optimizer.step()
         optimizer.close()
+        gradients = optimizer.participant.replica.gradients
+        assert not (gradients._averaged | gradients._consumed) & set(map(id, model.parameters())), "ids are reused"
 
 
 def resumed():
