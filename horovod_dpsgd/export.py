@@ -41,7 +41,8 @@ def main() -> None:
     p.add_argument("--step", type=int, help="the checkpoint to export (default: the newest)")
     args = p.parse_args()
     with exit_on_user_error(p.prog):
-        if files := _files_of_script(args.runs, args.step):
+        is_of_command = checkpoint.folders(args.runs[0] / "checkpoints")  # any other file there is the user's
+        if not is_of_command and (files := _files_of_script(args.runs, args.step)):
             return _export_script(files, args.output)
         if len(args.runs) > 1:
             raise UserError(f"none of {', '.join(map(str, args.runs))} holds a script's checkpoint")

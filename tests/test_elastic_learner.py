@@ -204,3 +204,10 @@ def test_the_users_sitecustomize_still_runs(tmp_path):
     script, path = "print(sys.modules['sitecustomize'].owner)", f"{tmp_path}:{launching.ROOT}"
     with started(tmp_path, script, "--learners 1", PYTHONPATH=path) as command:
         assert command.communicate(timeout=HUNG)[0] == "user\n"
+
+
+def test_a_child_outlives_a_script_that_has_succeeded(tmp_path):
+    script = "if not os.fork(): print(sys.stdin.readline(), end='')"
+    with started(tmp_path, script, "--learners 1") as command:
+        command.wait(HUNG)
+        assert command.communicate("uploaded\n", HUNG)[0] == "uploaded\n"

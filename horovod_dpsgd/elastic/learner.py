@@ -84,6 +84,8 @@ class Learner:
         """End all processes, and wait until they have freed their GPUs."""
         self._listener.close()
         for process in self._processes:
+            if process.poll() == 0:  # a script that has succeeded may leave a child to upload its result
+                continue
             with suppress(ProcessLookupError):  # it has no group of its own, or that is empty
                 os.killpg(process.pid, signal.SIGKILL)  # also if it has died: its children may hold GPU memory
             process.kill()
