@@ -6,7 +6,6 @@ learners read them, or to compute with a model's weights as one vector.
 
 import ctypes
 import functools
-import math
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -133,12 +132,6 @@ def _equal(p: Tensor, flat: Tensor, strides: tuple[int, ...], offset: int) -> bo
 def scratch_elements(nbytes: int, dtype: torch.dtype) -> int:
     """Return the size of a temporary buffer on a GPU: just over a fifth of the `nbytes` of weights."""
     return max(MIN_SCRATCH, nbytes // 5 // dtype.itemsize + ALIGNMENT)
-
-
-def difference(one: Tensor, other: Tensor) -> Tensor:
-    """Return one - other, with 0 and not NaN where both are the same infinity: masks before a softmax hold -inf."""
-    result = one - other
-    return result.masked_fill_(one == other, 0) if not result.is_cpu or math.isnan(result.sum()) else result
 
 
 def running_statistics(model: nn.Module) -> list[Tensor]:

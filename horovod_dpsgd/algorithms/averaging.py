@@ -14,9 +14,9 @@ from horovod_dpsgd.gossip.buckets import in_buckets, views_by_bucket
 from horovod_dpsgd.job import coded_mean
 from horovod_dpsgd.job.groups import nccl
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import difference, running_statistics, scratch_elements
+from horovod_dpsgd.parameters import running_statistics, scratch_elements
 from horovod_dpsgd.pytorch import ddp
-from horovod_dpsgd.pytorch.tensors import is_wrapper
+from horovod_dpsgd.pytorch.tensors import difference, is_wrapper
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
 from horovod_dpsgd.gossip.messages import Job, completion
 from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.groups.nccl import NcclGroup, duplicate_for
-from horovod_dpsgd.parameters import difference
+from horovod_dpsgd.pytorch.tensors import difference
 
 
 class AllReduceExchange(Exchange):

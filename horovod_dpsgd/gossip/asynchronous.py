@@ -29,7 +29,8 @@ from horovod_dpsgd.gossip.pair_protocol import NOTHING, Header, PairProtocol, Se
 from horovod_dpsgd.gossip.window import Window
 from horovod_dpsgd.job.groups.mpi import all_done
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import FlatParameters, difference
+from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.pytorch.tensors import difference
 
 AVERAGES = 0  # the counter: how many averages have changed x_j; written under its lock
 HEADER, PAYLOAD = 1, 2  # message tags

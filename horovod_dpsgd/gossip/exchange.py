@@ -29,7 +29,8 @@ from horovod_dpsgd.gossip.on_gpu import SAMPLE, GPUMixer
 from horovod_dpsgd.gossip.staging import Staging
 from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import FlatParameters, copy_by_dtype, difference
+from horovod_dpsgd.parameters import FlatParameters, copy_by_dtype
+from horovod_dpsgd.pytorch.tensors import difference
 from horovod_dpsgd.topology import Topology
 
 log = logging.getLogger(__name__)

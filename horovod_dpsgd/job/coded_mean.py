@@ -16,6 +16,7 @@ from torch import Tensor
 
 from horovod_dpsgd.job import codes
 from horovod_dpsgd.job.codes import Request
+from horovod_dpsgd.pytorch.tensors import difference
 
 MIN_WEIGHTS = 2**14  # for fewer, the added round trips would take longer than the bytes that codes save
 SEGMENTS, MIN_SEGMENT, MAX_SEGMENT = 8, 2**22, 2**27  # weights
@@ -84,10 +85,7 @@ class CodedMean:
         # Differences are summed, so that a weight that is equal on all learners keeps its value
         sums = [torch.zeros_like(chunk, dtype=torch.float32) for chunk in own]
         for _, index, values in self._fetch(requests, dict.fromkeys(self._others, own), pieces):
-            difference = values - own[index]
-            if difference.sum().isnan():  # as from inf - inf
-                difference.masked_fill_(values == own[index], 0)
-            sums[index] += difference
+            sums[index] += difference(values, own[index])
         return [total.div_(len(self._counted)).add_(chunk) for total, chunk in zip(sums, own, strict=True)]
 
     def _gather(self, pieces: Chunks, means: list[Tensor], sketches: list[dict[int, Tensor]]) -> None:

@@ -1,5 +1,6 @@
 """What is inside a tensor: the count of in-place writes to it, and the tensors that a subclass wraps."""
 
+import math
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -45,6 +46,12 @@ def put_together(kind: str, inner: dict[str, Tensor], context: Any, shape: list[
         classes.extend(known.__subclasses__())
     by_name = {str(known): known for known in classes}
     return by_name[kind].__tensor_unflatten__(inner, context, torch.Size(shape), strides)
+
+
+def difference(one: Tensor, other: Tensor) -> Tensor:
+    """Return one - other, with 0 and not NaN where both are the same infinity: masks before a softmax hold -inf."""
+    result = one - other
+    return result.masked_fill_(one == other, 0) if not result.is_cpu or math.isnan(result.sum()) else result
 
 
 def version(tensor: Tensor) -> int:
