@@ -111,7 +111,7 @@ class PairCoding:
     is_auto: whether an exchange should fit into a step, with exact weights, rounded ones, or a share of that codec's.
     ranks: those of the learner, each of which adds about as much to a message as this one.
     nbytes: this rank's part of the last request. seconds: between two exchanges of the topology.
-    urgent_passes: over the weights, in which shares follow each other without waiting for a step, if it is positive.
+    urgent_passes: how many more passes over the weights send each share at once, instead of one share per step.
     round: the number of the current exchange, if all learners count these alike.
     """
 

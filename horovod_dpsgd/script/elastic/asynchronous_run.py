@@ -122,7 +122,7 @@ class AsynchronousRun(ElasticRun):
     # Joining
 
     def _has_trained_apart(self) -> bool:
-        """A learner that was cut off has, unlike a new or a suspended one."""
+        """Return True after a network partition, and False for a new or a suspended learner."""
         suspended_at = self._leader.call(lambda membership: membership.network.suspended_at)
         return self._leader.stage == Stage.TRAINING and self.algorithm.step > suspended_at + self._stale
 

@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 
 # Optimizers whose state a new learner can build from a few gradients, during which it leaves its weights alone
 REBUILDABLE, IDLE_UPDATES = (torch.optim.Adam, torch.optim.AdamW, torch.optim.SGD), 5
-MEAN_STEPS = 3  # the longest that the mean may take for which a leaving learner makes the others wait
+MEAN_STEPS = 3  # a leaving learner asks for a mean only if it takes at most this many steps
 NOTICE = 2  # steps of a learner from its signal to the checkpoint: a partner may have begun the next step already
 RELEASE_EVERY = 64  # steps between two releases of the host memory that handovers and saves have used
 
