@@ -15,6 +15,7 @@ from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch.combined import members_of
 from horovod_dpsgd.pytorch.tensors import is_wrapper
 
 
@@ -145,4 +146,5 @@ class Adaptable(Algorithm):
 
 def is_of_pytorch(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether the optimizer's update rule is known: it is from `torch.optim`, or is this library's LAMB."""
-    return type(optimizer).__module__.startswith(("torch.optim.", "horovod_dpsgd.lamb"))
+    modules = (type(member).__module__ for member in members_of(optimizer))
+    return all(module.startswith(("torch.optim.", "horovod_dpsgd.lamb")) for module in modules)

@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from horovod_dpsgd.pytorch.optimizers import Place, tensors_in
+from horovod_dpsgd.pytorch.combined import members_of
+from horovod_dpsgd.pytorch.optimizers import Place, parameters_of, tensors_in
 
 SEARCH_STEPS = 20  # many optimizers make their copies in the first step that is not skipped for an overflow
 
@@ -25,31 +26,36 @@ class Masters:
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
-        self._place: Place | None = None
+        self._places: dict[Optimizer, Place] = {}  # each member of a list may keep its copies elsewhere
         self.of: dict[int, tuple[Tensor, Tensor]] = {}
 
     def update(self, parameters: Iterable[Tensor]) -> None:
         """Look for copies of these parameters. Once found, the copies are known by their place."""
-        self._place, self.of = self.find(parameters)
+        self._places, self.of = self.find(parameters)
 
-    def find(self, parameters: Iterable[Tensor]) -> tuple[Place | None, dict[int, tuple[Tensor, Tensor]]]:
-        """Return the copies' place, and the new `of`. The parameters must be as the optimizer has left them."""
-        narrow = [p for p in parameters if is_narrow(p)]
-        places: defaultdict[Place, list[tuple[Tensor | None, Tensor]]] = defaultdict(list)
-        for place, owner, t in tensors_in(self._optimizer) if narrow else ():
-            if t.dtype in (torch.float32, torch.float64) and self._place in (None, place):
-                places[place].append((owner, t))
-        for place, candidates in places.items():
-            masters = {id(p): (p, master) for p in narrow if (master := self._take(p, candidates)) is not None}
-            if len(masters) == len(narrow) or self._place:
-                return place, masters
-        return self._place, {}
+    def find(self, parameters: Iterable[Tensor]) -> tuple[dict[Optimizer, Place], dict[int, tuple[Tensor, Tensor]]]:
+        """Return the copies' places, and the new `of`. The parameters must be as the optimizer has left them."""
+        all_narrow, places, found = list(filter(is_narrow, parameters)), dict(self._places), {}
+        for member in members_of(self._optimizer):
+            held, known = set(parameters_of(member)), places.get(member)
+            narrow = [p for p in all_narrow if p in held]
+            by_place: defaultdict[Place, list[tuple[Tensor | None, Tensor]]] = defaultdict(list)
+            for place, owner, t in tensors_in(member) if narrow else ():
+                if t.dtype in (torch.float32, torch.float64) and known in (None, place):
+                    by_place[place].append((owner, t))
+            for place, candidates in by_place.items():
+                masters = {id(p): (p, t) for p in narrow if (t := self._take(p, candidates, bool(known))) is not None}
+                if len(masters) == len(narrow) or known:
+                    places[member] = place
+                    found |= masters
+                    break
+        return places, found
 
-    def _take(self, p: Tensor, candidates: list[tuple[Tensor | None, Tensor]]) -> Tensor | None:
+    def _take(self, p: Tensor, candidates: list[tuple[Tensor | None, Tensor]], is_known: bool) -> Tensor | None:
         """Remove the first of the pairs (owner, tensor) that can be the copy of `p`, and return its tensor."""
         for index, (owner, t) in enumerate(candidates):
             fits = (owner is None or owner is p) and t.shape == p.shape and t.device == p.device
-            if fits and (self._place or torch.equal(t.detach().to(p.dtype), p.detach())):
+            if fits and (is_known or torch.equal(t.detach().to(p.dtype), p.detach())):
                 return candidates.pop(index)[1]
         return None
 

@@ -34,6 +34,7 @@ from horovod_dpsgd.headroom.spec import ADD_LINE, ALGO, NO_STEP, TRIAL, TrialSpe
 from horovod_dpsgd.headroom.undo import Journal
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.pytorch.optimizers import parameters_of
+from horovod_dpsgd.pytorch.combined import CombinedOptimizer
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 
@@ -154,6 +155,8 @@ class Trial:
         around(optimizer.participant, "end_step", partial(self._end_step, self._optimizers[-1]))
 
     def _gains_by_rescaling(self, optimizer: object) -> bool:
+        if isinstance(optimizer, list | tuple):
+            optimizer = CombinedOptimizer(optimizer)
         if self._spec.algo != "dpsgd" or not isinstance(optimizer, Optimizer):
             return False
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
@@ -26,6 +26,7 @@ from horovod_dpsgd.job import connecting, subgroups
 from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.pytorch import ddp, devices, never_compiled, process_groups, scaler
+from horovod_dpsgd.pytorch.combined import CombinedOptimizer, members_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import choice, lifetime, mean
 from horovod_dpsgd.script.checkpoints.checkpoint import Checkpoint
@@ -54,7 +55,8 @@ class DecentralizedOptimizer(Wrapper):
     The constructor and `step()` are collective: every learner must call them, in the same order.
 
     Args:
-        optimizer: The optimizer to wrap. Only its parameters are exchanged, so several optimizers can share a model.
+        optimizer: The optimizer to wrap, or a list of optimizers with different parameters, such as `[muon, adamw]`,
+            which `step()` then steps in turn. Only their parameters are exchanged.
         model: The model, with or without `DistributedDataParallel`, and already on its device.
         topology: Who averages with whom: `"matching"` (one random partner per step), `"ring"`, `"random-ring"`,
             `"exponential"`, `"complete"`, `"hierarchical"` (on CPUs only), or a `Topology`.
@@ -90,7 +92,7 @@ class DecentralizedOptimizer(Wrapper):
 
     def __init__(
         self,
-        optimizer: torch.optim.Optimizer,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
         model: nn.Module,
         topology: str | topology.Topology = "matching",
         seed: int = 0,
@@ -125,7 +127,12 @@ class DecentralizedOptimizer(Wrapper):
             if reason := refused(elastic=True):
                 raise MachineError(reason)
             elastic_run.check_options(os.environ.get(choice.ALGO))
-        is_sharded = check_arguments(optimizer, model, may_be_sharded=has_mesh or is_elastic)
+        optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
+        if not optimizers:
+            raise ValueError("DecentralizedOptimizer got an empty list of optimizers")
+        for each in optimizers:
+            is_sharded = check_arguments(each, model, may_be_sharded=has_mesh or is_elastic)
+        optimizer = CombinedOptimizer(optimizers) if len(optimizers) > 1 else optimizers[0]
         super().__init__(optimizer)
         scaler.ask_for_every_step(self)
         module = model.module if isinstance(model, DistributedDataParallel) else model
@@ -227,9 +234,9 @@ class DecentralizedOptimizer(Wrapper):
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients, with `set_to_none` as in PyTorch."""
         self.participant.discard_gradients()
-        reset = self.optimizer.zero_grad
-        is_pytorchs = getattr(reset, "__func__", None) is torch.optim.Optimizer.zero_grad  # `signature` is slow
-        reset(set_to_none) if is_pytorchs or inspect.signature(reset).parameters else reset()  # Apex's has no argument
+        for reset in (member.zero_grad for member in members_of(self.optimizer)):
+            is_pytorchs = getattr(reset, "__func__", None) is torch.optim.Optimizer.zero_grad  # `signature` is slow
+            reset(set_to_none) if is_pytorchs or inspect.signature(reset).parameters else reset()  # Apex's has none
 
     def _unscale(self) -> bool:
         """Under GradScaler a learner whose gradients have overflowed still averages, but leaves its update out."""

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from horovod_dpsgd.algorithms.rescaling.groups import Group
 from horovod_dpsgd.algorithms.rescaling.trials import NOISE, trial
+from horovod_dpsgd.pytorch.combined import members_of
 from horovod_dpsgd.pytorch.optimizers import class_of_step
 
 log = logging.getLogger(__name__)
@@ -68,43 +69,55 @@ class OptimizerTraits:
 
     is_rescaled: whether to find `rules` and `forms`. Raises ValueError if the optimizer's step cannot be rescaled.
     may_warn: whether to log, once, what trial steps could not find out.
-    name: of the class that defines the step, if that is PyTorch's or this library's.
-    is_like_adam: whether it has Adam's `betas`, and so a momentum and updates of bounded size.
+    names: of the class that defines the step, if that is PyTorch's or this library's.
+    is_like_adam: whether each group has Adam's `betas` or is Muon's, and so a momentum and updates of bounded size.
     forms: None where the step is not rescaled.
     erases: whether the optimizer steadily undoes changes to the weights, such as averages. None if that is unknown.
     """
 
     def __init__(self, optimizer: Optimizer, is_rescaled: bool = True, may_warn: bool = True) -> None:
-        self._optimizer, self.may_warn, kind = optimizer, may_warn, class_of_step(optimizer)
-        self.name = kind.__name__ if kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")) else None
+        self.may_warn = may_warn
         self.counts = [len(group["params"]) for group in optimizer.param_groups]
-        groups = [group for group in optimizer.param_groups for _ in group["params"]]
-        self.is_like_adam = all("betas" in group for group in groups)
+        self.names: list[str | None] = []
         self.rules: list[Rule] = []
         self.forms: list[Form | None] = []
+        self.erases: list[bool] | None = []
+        self.is_like_adam = True
+        for member in members_of(optimizer):
+            self._add(member, is_rescaled)
+
+    def _add(self, optimizer: Optimizer, is_rescaled: bool) -> None:
+        self._optimizer, kind = optimizer, class_of_step(optimizer)
+        name = kind.__name__ if kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")) else None
+        groups = [group for group in optimizer.param_groups for _ in group["params"]]
+        self.names += [name] * len(groups)
+        self.is_like_adam &= name == "Muon" or all("betas" in group for group in groups)
         if is_rescaled:
             if any(not isinstance(group.get("lr"), int | float | Tensor) for group in groups):
                 _refuse(optimizer, "its parameter groups have no learning rate")
-            self._look_up(self.name, groups) if self.name else self._measure(groups)
-        self.erases = [False] * len(groups) if self.name else self._erases()
+            self._look_up(name, groups) if name else self._measure(groups)
+        erases = [False] * len(groups) if name else self._erases()
+        self.erases = None if erases is None or self.erases is None else self.erases + erases
 
     def _look_up(self, name: str, groups: list[Group]) -> None:
         if name not in KNOWN:
             _refuse(self._optimizer, "it chooses its own step size")
         rule, form = KNOWN[name]
-        self.rules = [Rule.DECOUPLED if group.get("decoupled_weight_decay") else rule for group in groups]
-        self.forms = [Form.NESTEROV if form is Form.AVERAGE and group.get("nesterov") else form for group in groups]
+        self.rules += [Rule.DECOUPLED if group.get("decoupled_weight_decay") else rule for group in groups]
+        self.forms += [Form.NESTEROV if form is Form.AVERAGE and group.get("nesterov") else form for group in groups]
 
     def _measure(self, groups: list[Group]) -> None:
         try:
-            self.rules = _probe(self._optimizer, TINY_DECAY)
+            rules = _probe(self._optimizer, TINY_DECAY)
             trial(self._optimizer, PROBE_STEPS, factors=(2, 2), min_decay=TINY_DECAY)  # leaves a group empty
-            self.forms = _fitted(self._optimizer, groups, self.rules)
+            forms = _fitted(self._optimizer, groups, rules)
         except Exception:  # third-party code may raise anything. LARC, for instance, is SGD without weight decay
             log.debug("a trial failed", exc_info=True)
-            self.rules = [Rule.UNKNOWN for _ in _probe(self._optimizer, 0)]  # what fails this too is refused
-            self.forms = [None] * len(groups)
-        if alone := self.forms.count(None) - self.rules.count(Rule.LINEAR):
+            rules = [Rule.UNKNOWN for _ in _probe(self._optimizer, 0)]  # what fails this too is refused
+            forms = [None] * len(groups)
+        self.rules += rules
+        self.forms += forms
+        if alone := forms.count(None) - rules.count(Rule.LINEAR):
             self._warn(
                 "rescale_updates leaves the step of %s alone for %d of %d tensors: in trial steps no factor gave DDP's "
                 "progress. Their steps may be shorter than under DDP, so tune the learning rate",

@@ -15,13 +15,15 @@ from horovod_dpsgd.algorithms.rescaling.optimizers import Form, Momentum, Optimi
 from horovod_dpsgd.algorithms.rescaling.rows import RareRows, frequency
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW, SignalShare
 from horovod_dpsgd.pytorch import ddp
-from horovod_dpsgd.pytorch.optimizers import inside_step_hooks
+from horovod_dpsgd.pytorch.combined import members_of
+from horovod_dpsgd.pytorch.optimizers import inside_step_hooks, parameters_of
 
 log = logging.getLogger(__name__)
 
 FIRST = 5  # factors are renewed at steps 5, 15, 25, ..., since the host has to wait for a GPU to read them
 LEVELS = 6  # factors are rounded to sqrt(n)^(k/6), since each value takes a parameter group, and so a kernel launch
 SUM = "initial_accumulator_value"  # a key of optimizers that sum the squared gradients, and forget none, as Adagrad
+SPARSE = {"SparseAdam", "Adagrad"}  # they update only the rows that a sparse gradient has
 
 Closure = Callable[[], Any]
 
@@ -74,12 +76,13 @@ class Rescaler:
 
     def suggest(self) -> None:
         """Log a hint, once per process, if this optimizer would gain by rescaling."""
-        if self._learners() > 1 and would_gain(self._optimizer) and not Rescaler._has_suggested:
+        gaining = next(filter(would_gain, members_of(self._optimizer)), None)
+        if self._learners() > 1 and gaining and not Rescaler._has_suggested:
             Rescaler._has_suggested = True
             log.warning(
                 "%s takes shorter steps than under DDP, because each rank normalizes its own, noisier gradient. Pass "
                 "rescale_updates=True to correct this, or rescale_updates=False to hide this message",
-                type(self._optimizer).__name__,
+                type(gaining).__name__,
             )
 
     @contextmanager
@@ -103,11 +106,15 @@ class Rescaler:
             if has_gradients and not splits:
                 each = zip(self._traits.rules, self.factors, self._frequencies, strict=True)
                 divisors = [factor / often if rule is Rule.DECOUPLED else 1.0 for rule, factor, often in each]
-                splits.append(SplitGroups(self._optimizer, self.factors, divisors))
+                own = slice(0)
+                for member in members_of(self._optimizer):
+                    own = slice(own.stop, own.stop + len(parameters_of(member)))
+                    splits.append(SplitGroups(member, self.factors[own], divisors[own]))
 
         def end() -> None:
             if splits:
-                splits.pop().restore()
+                while splits:
+                    splits.pop().restore()
                 self._rows.after_update()
 
         def evaluate() -> Any:
@@ -140,12 +147,12 @@ class Rescaler:
             self._update_factors()
 
     def _note_rows(self) -> None:
-        if self._traits.name in ("SparseAdam", "Adagrad") and (n := self._learners()) > 1:
+        if not SPARSE.isdisjoint(self._traits.names) and (n := self._learners()) > 1:
             tables = {
                 i: (p, group, self.factors[i])
                 for i, (p, group, _, _) in enumerate(self._held())
                 if p.grad is not None and p.grad.is_sparse and not group.get(SUM)
-                if id(p) not in ddp.ignored(self._model)
+                if self._traits.names[i] in SPARSE and id(p) not in ddp.ignored(self._model)
             }
             self._rows.before_update(tables, n)
 
@@ -163,8 +170,8 @@ class Rescaler:
         held, n = self._held(), self._learners()
         share, shared, square = self._signal.estimate([p for p, *_ in held])
         self._rows.shares = {i: [float(share[i]), float(shared[i])] for i in self._rows.hits if i < len(held)}
-        if self._traits.name == "Adamax":  # it divides by the largest gradient, in which noise weighs more
-            share = share / (2 - share)
+        is_adamax = torch.tensor([name == "Adamax" for name in self._traits.names], device="cpu")
+        share = torch.where(is_adamax, share / (2 - share), share)  # noise weighs more in the largest gradient
         floors = square.new_tensor([_floors(group, self._updates) for _, group, _, _ in held])
         own = ddp.ignored(self._model)  # DDP does not average their gradients either
         is_rescaled = torch.tensor([bool(form) and id(p) not in own for p, _, _, form in held], device="cpu")
