@@ -35,6 +35,7 @@ class Resumable(Stateful, Sampler):
 
 def hand_over(sender, receiver):
     receiver.load_state_dict(unpack(pack(sender.state_dict())))
+    receiver.warn()
 
 
 def test_the_jobs_entries_are_handed_over_and_a_learners_own_stay(caplog):

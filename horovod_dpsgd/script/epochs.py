@@ -1,15 +1,11 @@
-"""Epochs that follow the job's step: a learner that resumes or joins continues at the job's position in the data."""
+"""Epochs and intervals that follow the job's step, so that they end together on all learners."""
 
-import copy
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
-from itertools import islice
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset
-
+from horovod_dpsgd.script.reader import Reader, can_seek, length_of, without_first
 from horovod_dpsgd.script.state import registered
 from horovod_dpsgd.script.state.progress import Progress
 from horovod_dpsgd.script.warnings import log
@@ -17,24 +13,43 @@ from horovod_dpsgd.system import processes
 
 SKIPPING = 0.25  # seconds for which a learner of an elastic job may discard batches while its partner waits
 
+Notify = Callable[[int], None]
+
 
 class Epochs:
-    """See `DecentralizedOptimizer.epochs`. steps: of an epoch, or None for len(loader). step: returns the job's."""
+    """Divides a run into epochs, for `DecentralizedOptimizer.epochs`.
 
-    def __init__(self, loader: Any, steps: int | None, progress: Progress, step: Callable[[], int]) -> None:
-        self._loader, self._progress, self._step = loader, progress, step
-        self._steps = self._batches = len(loader) if steps is None else steps
+    steps: those of an epoch, or None for len(loader). step: returns the job's step.
+    reader: returns the loader's `Reader`, for epochs that are shorter than a pass. Without it each begins a new pass.
+    """
+
+    def __init__(
+        self,
+        loader: Any,
+        steps: int | None,
+        progress: Progress,
+        step: Callable[[], int],
+        reader: Callable[[Any], Reader] | None = None,
+    ) -> None:
+        self._loader, self._progress, self._step, self._reader = loader, progress, step, reader
+        self._steps = len(loader) if steps is None else steps
         if self._steps < 1:
-            raise ValueError(f"an epoch needs at least one step, not {self._steps}")
-        with suppress(TypeError):  # a stream has no length
-            self._batches = len(loader) or self._steps
+            raise ValueError(f"an epoch or interval needs at least one step, not {self._steps}")
+        self._batches = length_of(loader) or self._steps
         self._is_one_pass = isinstance(loader, Iterator)  # each epoch continues where the last one has stopped
 
     def _position(self) -> int:
         return self._progress.position(self._step(), self._steps, self._batches)
 
+    def _reads_on(self, reader: Reader) -> bool:
+        """Return whether an epoch is shorter than a pass. The first step shows how many batches are accumulated."""
+        length, per_step = length_of(self._loader), reader.positions.most_per_step
+        if length and not per_step and self._position():  # nothing was counted yet, as in a checkpoint of version 0.5
+            return False
+        return not self._is_one_pass and (not length or (self._steps + 1) * max(1, per_step) < length)
+
     def until(
-        self, count: int, stop_at: Callable[[int], None], note_ends: Callable[[int], None] = lambda _ends: None
+        self, count: int, stop_at: Notify, note_ends: Notify = lambda _ends: None
     ) -> Iterator[tuple[int, Iterator[Any]]]:
         """Yield what is left of `count` epochs.
 
@@ -43,34 +58,42 @@ class Epochs:
         """
         if self._is_one_pass and not self._progress.own_steps and 0 < self._position() < count * self._steps:
             log.warning("epochs() does not skip the batches of an iterator: seed or position it by steps_taken")
-        while (epoch := self._position() // self._steps) < count:
-            before = self._position(), self._progress.own_steps
-            yield epoch, self._rest_of_epoch(stop_at, note_ends)
+        yield from self._until(count * self._steps, stop_at, note_ends)
+
+    def _until(self, last: int, stop_at: Notify, note_ends: Notify) -> Iterator[tuple[int, Iterator[Any]]]:
+        while (position := self._position()) < last:
+            epoch, before = position // self._steps, (position, self._progress.own_steps)
+            yield epoch, self._rest_of_epoch(last, stop_at, note_ends)
             if (self._position(), self._progress.own_steps) == before:
                 raise RuntimeError(f"no step was taken in epoch {epoch}, so it would never end")
 
-    def _rest_of_epoch(self, stop_at: Callable[[int], None], note_ends: Callable[[int], None]) -> Iterator[Any]:
+    def _rest_of_epoch(self, last: int, stop_at: Notify, note_ends: Notify) -> Iterator[Any]:
         """Yield batches until the job is at the end of an epoch, or a step of this learner has passed one.
 
         A learner that takes over a state beyond an end continues to the next: that state has stepped its schedulers.
         """
         progress, start = self._progress, self._position()
-        from_beginning = start % self._steps == 0
+        reader = self._reader(self._loader) if self._reader else None
+        reader = reader if reader and self._reads_on(reader) else None
+        from_beginning = start % self._steps == 0 and not reader
         while True:
             own_steps = progress.own_steps
             if from_beginning and not self._is_one_pass:
                 progress.read = -progress.pending
-            for batch in self._one_pass():
-                stop_at((self._position() // self._steps + 1) * self._steps - progress.offset)
-                progress.began_at = None
+            for batch in reader.rest_of_pass() if reader else self._one_pass():
+                position = self._position()
+                stop_at(min((position // self._steps + 1) * self._steps, last) - position + self._step())
+                progress.began_at, progress.pending = None, progress.pending + 1
                 yield batch
                 position = self._position()
-                began = position if progress.began_at is None else progress.began_at + progress.offset
+                began = position if progress.began_at is None else progress.began_at + position - self._step()
                 ends = position // self._steps - began // self._steps
-                if ends or (position != start and position % self._steps == 0):
+                if ends or position >= last or (position != start and position % self._steps == 0):
                     note_ends(ends)
                     return
             if from_beginning and progress.own_steps == own_steps:  # the loader is empty, or the script takes no steps
+                if reader:  # to return would end the interval on this learner alone
+                    raise RuntimeError("no step was taken in a whole pass over the loader: has it run out of data?")
                 return
             from_beginning = True
 
@@ -82,20 +105,34 @@ class Epochs:
             wanted, epoch_before, epoch = progress.read + progress.pending, epoch, self._position() // self._steps
             if epoch != epoch_before and hasattr(getattr(loader, "sampler", None), "set_epoch"):
                 loader.sampler.set_epoch(epoch)  # the script does not see this epoch begin
-            is_elsewhere = wanted < progress.taken or (wanted > progress.taken and _can_seek(loader))
+            is_elsewhere = wanted < progress.taken or (wanted > progress.taken and can_seek(loader))
             try:
                 with registered.reading_data():
                     if self._is_one_pass:  # to find the job's position in it, the whole run would have to be read
                         batches, progress.taken = loader, wanted
                     elif batches is None or is_elsewhere or epoch != epoch_before:
-                        progress.taken = wanted if _can_seek(loader) else 0
-                        batches = iter(_without_first(progress.taken, loader))
+                        progress.taken = wanted if can_seek(loader) else 0
+                        batches = iter(without_first(progress.taken, loader))
                     is_waited_for = progress.own_steps > 0 and processes.is_elastic()
                     batch = _next_after(wanted - progress.taken, batches, SKIPPING if is_waited_for else math.inf)
             except StopIteration:
                 return
-            progress.taken, progress.pending = max(wanted, progress.taken) + 1, progress.pending + 1
+            progress.taken = max(wanted, progress.taken) + 1
             yield batch
+
+
+class Intervals(Epochs):
+    """Divides a run into equal numbers of steps, whatever the loader's length and the number of learners."""
+
+    def _position(self) -> int:
+        return self._step()
+
+    def _reads_on(self, reader: Reader) -> bool:
+        return True
+
+    def until_step(self, last: int, stop_at: Notify, note_ends: Notify) -> Iterator[Iterator[tuple[int, Any]]]:
+        for _, batches in self._until(last, stop_at, note_ends):
+            yield ((self._step(), batch) for batch in batches)
 
 
 def _next_after(count: int, batches: Iterator[Any], seconds: float) -> Any:
@@ -105,18 +142,3 @@ def _next_after(count: int, batches: Iterator[Any], seconds: float) -> Any:
         next(batches)
         count -= 1
     return next(batches)
-
-
-def _can_seek(loader: Any) -> bool:
-    """Return whether batches can be skipped by their indices, without loading them."""
-    is_plain = type(loader) is DataLoader and not isinstance(loader.dataset, IterableDataset)
-    return (is_plain and loader.batch_sampler is not None) or hasattr(loader, "dpsgd_seek")
-
-
-def _without_first(count: int, loader: Any) -> Iterable[Any]:
-    if count and hasattr(loader, "dpsgd_seek"):  # accelerate's
-        return iter(loader.dpsgd_seek(count))
-    rest: Iterable[Any] = copy.copy(loader) if count else loader
-    if count:  # DataLoader refuses these assignments
-        vars(rest).update(batch_sampler=islice(loader.batch_sampler, count, None), persistent_workers=False)
-    return rest

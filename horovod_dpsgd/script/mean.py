@@ -43,6 +43,7 @@ def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bo
             floating = [t for t in weights.values() if t.is_floating_point()]
             block = averaging.averaged(floating, [model, *modules], learners, algorithm.codes_means, keeps_mean)
             until_done.enter_context(block)
+            participant.state_sync.positions.update(algorithm.step)  # the mean has the others' latest batches, too
             participant.checks.unaveraged.compare_buffers()
         with learners.whereabouts.busy("averaged()", learners.stall_timeout):
             yield

@@ -33,7 +33,7 @@ from horovod_dpsgd.script.checkpoints.checkpoint import Checkpoint
 from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments
 from horovod_dpsgd.script.elastic import run as elastic_run
 from horovod_dpsgd.script.elastic.asynchronous_run import AsynchronousRun
-from horovod_dpsgd.script.epochs import Epochs
+from horovod_dpsgd.script.epochs import Epochs, Intervals
 from horovod_dpsgd.script.run import Run
 from horovod_dpsgd.script.state import state_sync
 from horovod_dpsgd.script.step.participant import Participant, attend
@@ -290,10 +290,28 @@ class DecentralizedOptimizer(Wrapper):
         Args:
             count: The number of epochs of the whole run.
             loader: This learner's batches: a `DataLoader` or any other iterable.
-            steps: The steps of an epoch, equal on all learners. By default `len(loader)`.
+            steps: The steps of an epoch, equal on all learners. By default `len(loader)`. If they take less than a
+                pass over the loader, or it has no length, each epoch continues where the last one has stopped.
         """
         run = self._run
-        return Epochs(loader, steps, run.progress, lambda: self.steps_taken).until(count, run.stop_at, run.note_ends)
+        epochs = Epochs(loader, steps, run.progress, lambda: self.steps_taken, run.reader)
+        return epochs.until(count, run.stop_at, run.note_ends)
+
+    def intervals(self, steps: int, loader: Any, every: int) -> Iterator[Iterator[tuple[int, Any]]]:
+        """Yield the intervals that are left of a run by steps. Each yields `(step, batch)`, with the job's step.
+
+        An interval ends at the same step on all learners, so evaluate after it. A step may accumulate several batches.
+        The loader is read on across intervals, resumes and replacements, and is restarted only when it is exhausted.
+
+        Args:
+            steps: The number of optimizer steps of the whole run.
+            loader: This learner's batches: any iterable, or a function that takes the number of batches to skip and
+                returns one. If its sampler or dataset has `set_epoch`, that is called for each new pass.
+            every: The number of steps in an interval. The last one may be shorter.
+        """
+        run = self._run
+        intervals = Intervals(loader, every, run.progress, lambda: self.steps_taken, run.reader)
+        return intervals.until_step(steps, run.stop_at, run.note_ends)
 
     @property
     def is_first(self) -> bool:

@@ -22,6 +22,7 @@ from horovod_dpsgd.job.signals import Asked, DeferredSignals, Rounds
 from horovod_dpsgd.pytorch import dtensor
 from horovod_dpsgd.script import mean, schedule_free
 from horovod_dpsgd.script.asynchronous_requests import Reservations
+from horovod_dpsgd.script.reader import Reader
 from horovod_dpsgd.script.state import registered
 from horovod_dpsgd.script.state.progress import progress_in
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED, from_root
@@ -59,6 +60,7 @@ class Run:
         self.registered: list[Any] = []
         self.on_step: Callable[[int, int], None] | None = None
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
+        self._reader: Reader | None = None
         self._last_step = 0
         self._has_jumped = True  # whether the step was set, by a load or a join, instead of incremented
         self._created_at, self._saving_seconds = time.monotonic(), 0.0
@@ -83,6 +85,15 @@ class Run:
 
     def note_ends(self, ends: int) -> None:
         """Called after the last batch of an epoch, with the number of epochs that its step has ended."""
+
+    def reader(self, loader: Any) -> Reader:
+        """Return the reader of `loader`. A loader that the script changes to during training is read from its start."""
+        if self._reader is None or self._reader.loader is not loader:
+            positions = self.participant.state_sync.positions
+            if self.progress.own_steps:
+                positions.restart()
+            self._reader = Reader(loader, positions, self.everyone.size)
+        return self._reader
 
     # The state
 
@@ -247,4 +258,6 @@ class Run:
         return steps * len(self.algorithm.learners.training())
 
     def end_step(self) -> None:
+        registered.warn_about_positions()
+        self.participant.state_sync.positions.note_step(self.algorithm.step, self.progress.pending)
         self.progress.note_step(self._count_batches(self.algorithm.step - self._last_step))

@@ -15,6 +15,7 @@ from torch.utils.data import IterableDataset
 
 from horovod_dpsgd.job.elastic.learners import connect
 from horovod_dpsgd.job.elastic.peer import Stage
+from horovod_dpsgd.script.epochs import Epochs
 from horovod_dpsgd.script.warnings import log
 
 PLAIN_SKIP = FunctionType(skip_first_batches.__code__, skip_first_batches.__globals__)
@@ -145,7 +146,9 @@ class TrainingLoader:
         return self._stream if self.passes is None else self._one_pass(self.passes)
 
     def _epochs(self) -> Iterator[tuple[int, Iterator[Any]]]:
-        for epoch, batches in self._accelerator.mean.optimizers[0].epochs(sys.maxsize, self._loader, self.steps):
+        optimizer = self._accelerator.mean.optimizers[0]
+        epochs = Epochs(self._loader, self.steps, optimizer._run.progress, lambda: optimizer.steps_taken)
+        for epoch, batches in epochs.until(sys.maxsize, optimizer._run.stop_at, optimizer._run.note_ends):
             self._loader.set_epoch(epoch)
             yield epoch, batches
 

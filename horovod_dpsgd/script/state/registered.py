@@ -27,12 +27,14 @@ class DataState:
     """Wraps a dataset, sampler or loader, and shares only those entries of its state that apply to the whole job.
 
     A learner keeps the entries that differed from the sender's at the start, such as a rank or a random state, or
-    it would repeat the sender's batches. It also keeps those that change while `epochs()` reads, which finds the
-    position by itself. A loader's state is only a position.
+    it would repeat the sender's batches. It also keeps those that change while `epochs()` or `intervals()` reads,
+    since these find the position by themselves. A loader's state is only a position.
     """
 
     def __init__(self, data: Any) -> None:
-        self._data, self._has_warned = data, False
+        self._data = data
+        self._kept: list[str] = []
+        self.may_warn = True
         self._at_start = self.checksums()
         self.positions: set[Any] = set()
         _data_states.add(self)
@@ -60,11 +62,19 @@ class DataState:
         own, shared = self._entries(), {k: v for k, v in entries.items() if at_start.get(k) == self._at_start.get(k)}
         if shared:
             self._data.load_state_dict(shared.get(None, own | shared))
-        kept = ["position"] if isinstance(self._data, DataLoader) else [str(key) for key in own if key not in shared]
-        if kept and not self._has_warned:
-            self._has_warned = True
-            line = "the registered %s keeps this learner's own %s: only optimizer.epochs() finds the job's position"
-            log.warning(line, type(self._data).__name__, listed(kept))
+        self._kept = ["position"] if isinstance(self._data, DataLoader) else [str(k) for k in own if k not in shared]
+
+    def warn(self) -> None:
+        if self._kept and self.may_warn:
+            self.may_warn = False
+            line = "the registered %s keeps this learner's own %s: only epochs() and intervals() find the position"
+            log.warning(line, type(self._data).__name__, listed(self._kept))
+
+
+def warn_about_positions() -> None:
+    """Warn about data that a loaded state has not positioned. Only after a step is it known how the script reads."""
+    for state in _data_states:
+        state.warn()
 
 
 @contextmanager
@@ -75,6 +85,7 @@ def reading_data() -> Iterator[None]:
         yield
     finally:
         for state, checksums in before.items():
+            state.may_warn = False
             state.positions |= {key for key, _ in state.checksums().items() ^ checksums.items()}
 
 

@@ -21,6 +21,7 @@ from horovod_dpsgd.parameters import RUNNING_STATISTICS, checksum, running_stati
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
 from horovod_dpsgd.pytorch.tensors import is_wrapper
+from horovod_dpsgd.script.state.data_positions import DataPositions
 from horovod_dpsgd.script.state.frozen_weights import SavedWeights
 from horovod_dpsgd.script.state.progress import Progress, progress_in
 from horovod_dpsgd.script.warnings import log
@@ -83,7 +84,7 @@ class Loaded(NamedTuple):
     step: int | None = None
     weights: int = 0
     weights_may_differ: bool = False
-    progress: dict[str, int] | None = None
+    progress: dict[str, Any] | None = None
 
 
 class StateSync:
@@ -101,6 +102,7 @@ class StateSync:
         learners, topology = algorithm.learners, algorithm.topology
         mixing = f"{algorithm.topology_name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
         self.progress = Progress(ranks)
+        self.positions = DataPositions(algorithm.replica.counterparts, algorithm.asynchronous)
         self._is_elastic = learners.permanent is not learners  # there any learner resumes from the state of any other
         self._loaded = Loaded(f"learner {learners.permanent.rank} of {learners.size}, topology {mixing}")
 
@@ -120,7 +122,7 @@ class StateSync:
         state["unaveraged"] = self._unaveraged_buffers()
         plain = algorithm.optimizer.state_dict()
         state["fingerprint"] = _fingerprint(plain)
-        return plain | {DECENTRALIZED: state | algorithm.own_state()}
+        return plain | {DECENTRALIZED: state | self.positions.state_dict() | algorithm.own_state()}
 
     def _unaveraged_buffers(self) -> list[str]:
         """Return the names of buffers such as masks, for whoever averages saved states without having the model."""
@@ -142,6 +144,7 @@ class StateSync:
         own_state = state.get(DECENTRALIZED, {})
         if own_state:
             self.progress.load_state_dict(progress_in(own_state))
+            self.positions.load_state_dict(own_state, own_state["step"])
         if own_state and (is_for_all or self._is_elastic):
             own_state = own_state | {"saved_by": self._loaded.name}
         plain = copy_state({k: v for k, v in state.items() if k != DECENTRALIZED})
@@ -177,9 +180,8 @@ class StateSync:
         """
         algorithm = self.algorithm
         weights = checksum(algorithm.named_weights().values())
-        loaded = self._loaded._replace(
-            weights=weights, weights_may_differ=self.weights_may_differ, progress=self.progress.state_dict()
-        )
+        progress = self.progress.state_dict() | self.positions.state_dict()
+        loaded = self._loaded._replace(weights=weights, weights_may_differ=self.weights_may_differ, progress=progress)
         everyone: list[Loaded] = algorithm.learners.permanent.gather(loaded)
         self.is_reached, self.weights_may_differ, self._loaded = True, True, Loaded(self._loaded.name)
         first = everyone[0]
@@ -201,6 +203,7 @@ class StateSync:
                 if not first.loaded or (peer.loaded and peer.saved_by != first.saved_by):
                     raise ValueError(f"the state of {peer.saved_by or 'a plain optimizer'} was given to {peer.name}")
             self.progress.load_state_dict(first.progress or {})
+            self.positions.load_state_dict(first.progress or {}, algorithm.step if first.step is None else first.step)
         differ = not first.weights_may_differ and any(peer.weights != first.weights for peer in everyone)
         if differ:
             algorithm.broadcast_weights()

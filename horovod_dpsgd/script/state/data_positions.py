@@ -1,0 +1,70 @@
+"""Where each learner is in its data, for loops that read on from one interval to the next."""
+
+from typing import Any
+
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.job.elastic.membership import Membership
+from horovod_dpsgd.job.learners import Learners
+
+SAVED = ("batches", "width", "per_step", "most_per_step", "origin", "steps")
+
+
+class DataPositions:
+    """Counts the batches that each learner has trained on, so that any learner's state tells all where to continue.
+
+    Learners know each other's numbers of steps, and assume that a step has as many batches everywhere.
+
+    batches: the count of each learner. It was up to date when they had taken `steps` since the job's step `origin`.
+    width: the samples in one batch of all ranks together. It is 0, and nothing is saved, unless a loop uses the counts.
+    per_step, most_per_step: the batches of the last step, and of the largest one.
+    """
+
+    def __init__(self, learners: Learners, is_asynchronous: bool) -> None:
+        self._learners = learners
+        # In any other job all learners take the same steps
+        self._leader = learners.leader if is_asynchronous and isinstance(learners, ElasticLearners) else None
+        self.load_state_dict({}, step=0)
+
+    @property
+    def own(self) -> int:
+        return self.batches[self._learners.rank]
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"data_positions": {name: getattr(self, name) for name in SAVED}} if self.width else {}
+
+    def load_state_dict(self, state: dict[str, Any], step: int) -> None:
+        """Load the result of `state_dict`, among other keys. Without one, assume one batch for each step."""
+        size = self._learners.size
+        self.batches, self.steps = [step] * size, [step] * size
+        self.width = self.per_step = self.most_per_step = self.origin = 0
+        vars(self).update({name: state["data_positions"][name] for name in SAVED if "data_positions" in state})
+        was_asynchronous = self.origin or len(set(self.steps)) > 1
+        if len(self.batches) != size or (was_asynchronous and not self._leader):
+            self.batches, self.steps, self.origin = [max(self.batches)] * size, [step] * size, 0
+
+    def set_width(self, width: int) -> None:
+        """If the data is now divided differently, let all continue after the last sample that any has read."""
+        if self.width not in (0, width):
+            self.batches = [-(-max(self.batches) * self.width // width)] * len(self.batches)
+        self.width = width
+
+    def restart(self) -> None:
+        self.batches, self.most_per_step = [0] * len(self.batches), 0
+
+    def note_step(self, step: int, batches: int) -> None:
+        self.per_step, self.most_per_step = batches, max(batches, self.most_per_step)
+        self.update(step)
+
+    def update(self, step: int) -> None:
+        """Add the steps that all have taken since the last update. Collective among the ranks of a learner."""
+
+        def counted(membership: Membership) -> tuple[int, list[int]]:
+            for peer in membership.network.training().values():
+                membership.count.hear(peer.status.batches, step)
+            return membership.count.origin, membership.count.by_place
+
+        origin, steps = self._leader.call(counted) if self._leader else (0, [step] * len(self.steps))
+        before = self.steps if origin == self.origin else [0] * len(steps)
+        counts = zip(self.batches, before, steps, strict=True)
+        self.batches = [batches + max(0, new - old) * self.per_step for batches, old, new in counts]
+        self.origin, self.steps = origin, steps
