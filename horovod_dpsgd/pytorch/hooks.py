@@ -14,9 +14,15 @@ from horovod_dpsgd.pytorch import private
 PURPOSE = "see how a model is used"
 
 
-def before_forward(model: nn.Module, call: Callable[[], None]) -> RemovableHandle:
+def before_forward(model: nn.Module, call: Callable[..., None]) -> RemovableHandle:
+    """Call `call` with the tuple of positional arguments of each forward pass, and the dictionary of the others."""
     _leave_out_of_copies(private(model, "_forward_pre_hooks", PURPOSE))
-    return model.register_forward_pre_hook(_Hook(lambda _inputs: call()))
+    handle = model.register_forward_pre_hook(hook := _Hook(call), with_kwargs=True)
+    # In a process that loads a pickle of the model, another hook could get this id, and with it the keywords
+    flags = private(model, "_forward_pre_hooks_with_kwargs", PURPOSE)
+    flags[handle.id] = hook
+    _leave_out_of_copies(flags)
+    return handle
 
 
 def after_gradient(parameter: torch.Tensor, call: Callable[[torch.Tensor], None]) -> RemovableHandle:

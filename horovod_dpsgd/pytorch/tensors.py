@@ -66,3 +66,9 @@ def hidden_from_autograd(tensors: Iterable[Tensor]) -> Iterator[None]:
         for tensor in tensors:
             stack.enter_context(preserved(tensor))
         yield
+
+
+def is_readable(t: Tensor) -> bool:
+    """Return whether a tensor has ordinary values in memory, unlike a sparse one or an argument under `torch.vmap`."""
+    is_dense = type(t) is Tensor and t.layout == torch.strided and not (t.is_nested or t.is_quantized or t.is_meta)
+    return is_dense and t.numel() > 0 and not (t.is_conj() or torch._C._functorch.is_functorch_wrapped_tensor(t))

@@ -30,7 +30,8 @@ from horovod_dpsgd.pytorch.combined import CombinedOptimizer, members_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import choice, lifetime, mean
 from horovod_dpsgd.script.checkpoints.checkpoint import Checkpoint
-from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments
+from horovod_dpsgd.script.checks.elastic_script import ElasticScriptCheck
+from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments, warn_if_merged
 from horovod_dpsgd.script.elastic import run as elastic_run
 from horovod_dpsgd.script.elastic.asynchronous_run import AsynchronousRun
 from horovod_dpsgd.script.epochs import Epochs, Intervals
@@ -147,6 +148,7 @@ class DecentralizedOptimizer(Wrapper):
                 replica = Replica(optimizer, module, job)
             else:
                 replica = Replicated(optimizer, module, job, members)
+                warn_if_merged(replica, model)
             lifetime.before_new_optimizer(job, replica.model)
             graph = choice.choose_topology(topology, replica, seed)
             settings = Settings.of(graph, mixing, ahead=False, rescale_updates=rescale_updates)
@@ -157,6 +159,8 @@ class DecentralizedOptimizer(Wrapper):
         make_run = (AsynchronousRun if asynchronous else elastic_run.ElasticRun) if is_elastic else Run
         self._run: Run = make_run(self.participant, job)
         self._run.local_checkpoints = local_checkpoints and kind != "ssgd"
+        has_places = is_elastic and replica.counterparts.size > 1
+        self._script_check = ElasticScriptCheck(self.participant, self._run.registered) if has_places else None
         processes.at_orderly_exit(partial(lifetime.close_at_exit, job.group))
         process_groups.forget_addresses()  # of groups that the script has made since the learners were connected
         # In an elastic job the process group is the learner, and each of its ranks keeps its own optimizer state
@@ -279,6 +283,8 @@ class DecentralizedOptimizer(Wrapper):
     @property
     def steps_taken(self) -> int:
         """The number of steps that the job has taken, including those before a loaded checkpoint."""
+        if self._script_check:
+            self._script_check.note_step_read()
         uncounted = self.participant.uncounted_steps()  # first, because it may make up for a skipped step
         return self._run.step - uncounted
 
@@ -349,7 +355,10 @@ class DecentralizedOptimizer(Wrapper):
         Args:
             *others: More to average, such as a moving average: modules, tensors, and lists or dictionaries of them.
         """
-        return self._run.averaged(*others)
+        leaves = list(mean.leaves_of(others))  # a generator can be read only once
+        if self._script_check:
+            self._script_check.note_averaged(leaves)
+        return self._run.averaged(*leaves)
 
     def consensus_distance(self) -> float:
         """Return the root mean square distance of the learners' weights from their mean. Collective.

@@ -26,6 +26,7 @@ class ModelUsage:
     def __init__(self, algorithm: Adaptable, model: nn.Module, before_training: Callable[[bool], None]) -> None:
         self.outermost, self._before_training = model, before_training
         self.steps = self.checkpoint_at = self._evaluated_at = self._maybe_used_at = 0
+        self.on_inputs: Callable[[object], None] = lambda _inputs: None  # gets those of each training pass
         self._algorithm = algorithm
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
         self._has_trained = self._has_averaged = self._has_ended = False
@@ -69,7 +70,7 @@ class ModelUsage:
         while self._handles:
             self._handles.pop().remove()
 
-    def _note_forward(self) -> None:
+    def _note_forward(self, *inputs: object) -> None:
         if devices.is_capturing():  # a CUDA graph would record the exchange
             return
         around = ddp.active()
@@ -78,6 +79,7 @@ class ModelUsage:
             self.outermost = around
         if self._model.training and torch.is_grad_enabled():
             self._has_trained = True
+            self.on_inputs(inputs)
             self._before_training(isinstance(around, ddp.Unsynchronized) and around.would_synchronize)
         elif self._model.training or torch.is_grad_enabled():
             self._note_possible_use()

@@ -31,7 +31,7 @@ class PartnerCheck(StepObserver):
         # Checksums of the messages that were equal to a partner's, and of the weights at those times. Rounded messages
         # can stay the same while the weights change, and a share of the weights differs even if they do not
         self._equal: tuple[set[object], set[object]] = set(), set()
-        self._weights_checked = self.rates_may_differ = False
+        self._weights_checked = self.has_named_batches = self.rates_may_differ = False
         self._last_rates: tuple[float, float, int] | None = None  # learner 0's, a partner's, and the partner's rank
         self._steps_apart = 0
 
@@ -62,10 +62,13 @@ class PartnerCheck(StepObserver):
         self._equal[0].add(own)
         self._equal[1].add(tuple(of_weights))
         if min(map(len, self._equal)) > EQUAL_UPDATES:
-            self._warn_about_batches(0, partner, "weights after an update")
+            self.warn_about_batches(0, partner, "weights after an update")
 
-    def _warn_about_batches(self, one: int, other: int, what: str) -> None:
+    def warn_about_batches(self, one: int, other: int, what: str) -> None:
         self._weights_checked = True
+        if self.has_named_batches:
+            return
+        self.has_named_batches = True
         log.warning(
             "learners %d and %d have equal %s: they train on the same batches. Give each its own (DistributedSampler "
             "with rank=horovod_dpsgd.rank(), or another seed)",
@@ -144,8 +147,8 @@ class ReportedPartnerCheck(PartnerCheck):
         history = list(self._history)
         for sender, report in [self._reports.popleft() for _ in range(len(self._reports))]:
             for value in report["checksums"]:
-                if self._owners.setdefault(value, sender) != sender and not self._weights_checked:
-                    self._warn_about_batches(self._owners[value], sender, "gradients")
+                if self._owners.setdefault(value, sender) != sender:
+                    self.warn_about_batches(self._owners[value], sender, "gradients")
             # A learner of an elastic job skips steps, so the rate is compared with those just before and after
             start, end = bisect(history, (report["step"],)), bisect(history, (report["step"] + 1,))
             if end == len(history):

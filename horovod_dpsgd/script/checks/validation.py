@@ -8,7 +8,11 @@ import torch
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from horovod_dpsgd.algorithms.multi_rank import Replicated
+from horovod_dpsgd.parameters import checksum
+from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.process_groups import LargestMessage, collectives_so_far
+from horovod_dpsgd.script.warnings import listed, log
 from horovod_dpsgd.script.wrapper import Wrapper
 
 # Classes of modules. PyTorch's own DistributedDataParallel is supported; NVIDIA's Apex has another of the same name
@@ -46,6 +50,21 @@ def check_arguments(optimizer: object, model: object, may_be_sharded: bool = Fal
     if not is_sharded and _holds_process_group(optimizer):
         _refuse(optimizer)
     return is_sharded
+
+
+def warn_if_merged(replica: Replicated, model: nn.Module) -> None:
+    """Warn if the ranks of a learner hold different parameters outside DDP. Collective, before they are broadcast."""
+    replicated = [module for module in model.modules() if isinstance(module, DistributedDataParallel)] or [model]
+    inside = set(nn.ModuleList(replicated).parameters())
+    outside = [p for p in parameters_of(replica.optimizer) if p not in inside]
+    first, *others = replica.gradients.ranks.gather(checksum(outside))
+    if any(other != first for other in others) and replica.rank == 0:
+        log.warning(
+            "the ranks of this learner hold different parameters outside DDP (shapes %s), which are now merged. If "
+            "each rank has its own part of a layer, write `own = torch.optim.AdamW(part.parameters())` and do not wrap "
+            "that, or use fully_shard. If they are copies, create them with the same seed",
+            listed([str(tuple(p.shape)) for p in outside]),
+        )
 
 
 def _holds_process_group(thing: object, depth: int = 2) -> bool:

@@ -68,9 +68,9 @@ class Participant:
         is_first = not self.of_model()
         self.usage.may_warn &= is_first  # one warning for a model is enough
         self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.joining.refuse, is_first, job.rank)
-        self._observers: list[StepObserver] = list(self.checks.observers)
+        self.observers: list[StepObserver] = list(self.checks.observers)
         if isinstance(algorithm, DPSGD) and (algorithm.settings.outer or algorithm.settings.mixing_delay):
-            self._observers.insert(0, WeightLoadDetector(algorithm))  # these keep weights from the start of a round
+            self.observers.insert(0, WeightLoadDetector(algorithm))  # these keep weights from the start of a round
         self.is_published = self.is_stepping = self.is_closed = self.shares_parameters = False
         self._joined_at = 0  # the step of the last join
         self._thread = threading.current_thread()  # the training thread
@@ -286,7 +286,7 @@ class Participant:
         attend(self.job, is_waiting=False)
         if run := self.run():
             run.begin_step()
-        for observer in self._observers:
+        for observer in self.observers:
             observer.begin_step()
         self.publish()
 
@@ -298,7 +298,7 @@ class Participant:
             with self.updating(average_follows=not is_average_first):
                 update()
 
-        for observer in self._observers if is_average_first else ():
+        for observer in self.observers if is_average_first else ():
             observer.before_average()
         algorithm.update = observed_update
         try:
@@ -312,10 +312,10 @@ class Participant:
     @contextmanager
     def updating(self, average_follows: bool) -> Iterator[None]:
         """The block lets the optimizer update the weights."""
-        for observer in self._observers:
+        for observer in self.observers:
             observer.before_update()
         yield
-        for observer in self._observers:
+        for observer in self.observers:
             observer.after_update()
             if average_follows:
                 observer.before_average()
@@ -323,7 +323,7 @@ class Participant:
     def end_step(self, is_updated: bool) -> None:
         """Finish a step. Publish the new weights now if the next forward pass will not do it."""
         self.algorithm.masters.write_back(is_updated)
-        for observer in self._observers:
+        for observer in self.observers:
             observer.end_step()
         self.usage.steps += 1
         if run := self.run():
@@ -335,7 +335,7 @@ class Participant:
     def note_new_exchange(self) -> None:
         """Call it when the algorithm has taken other parameters."""
         self.skips.passes.note_new_parameters()
-        for observer in self._observers:
+        for observer in self.observers:
             observer.note_new_exchange()
         self.is_published = False
         _note_shared_parameters(self.job)
@@ -355,13 +355,13 @@ class Participant:
             if together and self.skips.was_ahead():  # nobody would receive the weights of its next step
                 cast(DPSGD, self.algorithm).exchange.postpone()
             self.skips.stop()
-            for observer in self._observers if not self.job.has_ended else ():
+            for observer in self.observers if not self.job.has_ended else ():
                 observer.finish()
             if together:
                 self.algorithm.close()
                 for part in (self.joining, self.timing, self.callers, self.skips.reports):
                     part.close()
-                for observer in self._observers:
+                for observer in self.observers:
                     observer.close()
             elif isinstance(self.algorithm, Decentralized) and not self.job.uses_mpi:
                 cast(DPSGD, self.algorithm).exchange.finish_messages()
