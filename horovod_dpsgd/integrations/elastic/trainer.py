@@ -1,12 +1,15 @@
 """Trainer in an elastic job: it logs, evaluates, saves and ends by the step of the job, and not by its own."""
 
+import json
 import os
 import sys
+import zlib
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR
 from transformers import DefaultFlowCallback, Trainer, TrainerControl, TrainerState, TrainingArguments
@@ -114,6 +117,11 @@ class ElasticTrainer(Trainer):
         if trainer_state(best := run / f"checkpoint-{state.best_global_step}"):
             state.best_model_checkpoint = os.path.join(self._get_output_dir(trial), best.name)
 
+    def _push_from_checkpoint(self, checkpoint_folder: str) -> None:
+        if self.hub_model_id is None:  # Trainer has set up the repository only on the main process of the start
+            self.init_hf_repo()
+        super()._push_from_checkpoint(checkpoint_folder)
+
     def _outdated(self, run: Path) -> list[Path]:
         """Return what `save_total_limit` deletes. After a signal the folders of nearby steps form one checkpoint."""
         state, limit = self.state, self.args.save_total_limit
@@ -127,7 +135,7 @@ class ElasticTrainer(Trainer):
 class _JobFlow(DefaultFlowCallback):
     """Schedules logging, evaluation and saving by the job's step, instead of this learner's.
 
-    Its state dict lets a new learner stop together with the others, and load the best checkpoint.
+    Its state dict lets a new learner stop together with the others, load the best checkpoint, and report all logs.
     own_steps: this learner's steps since it last logged. is_asked_to_save: whether any learner has received a signal.
     """
 
@@ -188,9 +196,13 @@ class _JobFlow(DefaultFlowCallback):
 
     def state_dict(self) -> dict[str, Any]:
         best = {key: value for key, value in vars(self._trainer.state).items() if key in BEST}
-        return {"best": best, "callbacks": [each.state()["attributes"] for each in self._stateful()]}
+        callbacks = [each.state()["attributes"] for each in self._stateful()]
+        # A long history would not fit into the header of a message, so it travels as a tensor
+        history = bytearray(zlib.compress(json.dumps(self._trainer.state.log_history, default=str).encode()))
+        return {"best": best, "callbacks": callbacks, "history": torch.frombuffer(history, dtype=torch.uint8)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         vars(self._trainer.state).update(state["best"])
+        self._trainer.state.log_history = json.loads(zlib.decompress(state["history"].numpy().tobytes()))
         for callback, attributes in zip(self._stateful(), state["callbacks"], strict=True):
             vars(callback).update(attributes)
