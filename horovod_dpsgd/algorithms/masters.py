@@ -35,7 +35,8 @@ class Masters:
 
     def find(self, parameters: Iterable[Tensor]) -> tuple[dict[Optimizer, Place], dict[int, tuple[Tensor, Tensor]]]:
         """Return the copies' places, and the new `of`. The parameters must be as the optimizer has left them."""
-        all_narrow, places, found = list(filter(is_narrow, parameters)), dict(self._places), {}
+        all_narrow, places = list(filter(is_narrow, parameters)), dict(self._places)
+        found: dict[int, tuple[Tensor, Tensor]] = {}
         for member in members_of(self._optimizer):
             held, known = set(parameters_of(member)), places.get(member)
             narrow = [p for p in all_narrow if p in held]
@@ -44,7 +45,8 @@ class Masters:
                 if t.dtype in (torch.float32, torch.float64) and known in (None, place):
                     by_place[place].append((owner, t))
             for place, candidates in by_place.items():
-                masters = {id(p): (p, t) for p in narrow if (t := self._take(p, candidates, bool(known))) is not None}
+                pairs = ((p, self._take(p, candidates, bool(known))) for p in narrow)
+                masters = {id(p): (p, master) for p, master in pairs if master is not None}
                 if len(masters) == len(narrow) or known:
                     places[member] = place
                     found |= masters

@@ -33,8 +33,8 @@ from horovod_dpsgd.headroom.record import Record
 from horovod_dpsgd.headroom.spec import ADD_LINE, ALGO, NO_STEP, TRIAL, TrialSpec
 from horovod_dpsgd.headroom.undo import Journal
 from horovod_dpsgd.job.connecting import connect
-from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.combined import CombinedOptimizer
+from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 

@@ -51,7 +51,8 @@ class CombinedOptimizer(Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return a state dict in PyTorch's format. What members save beyond that format is under "extras"."""
-        state, groups, extras, first = {}, [], [], 0
+        state: dict[int, Any] = {}
+        groups, extras, first = [], [], 0
         for member in self.optimizers:
             own = dict(member.state_dict())
             groups += [group | {"params": [first + k for k in group["params"]]} for group in own.pop("param_groups")]

@@ -30,10 +30,10 @@ from horovod_dpsgd.pytorch.combined import CombinedOptimizer, members_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import choice, lifetime, mean
 from horovod_dpsgd.script.checkpoints.checkpoint import Checkpoint
-from horovod_dpsgd.script.checks.elastic_script import ElasticScriptCheck
 from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments, warn_if_merged
 from horovod_dpsgd.script.elastic import run as elastic_run
 from horovod_dpsgd.script.elastic.asynchronous_run import AsynchronousRun
+from horovod_dpsgd.script.elastic.script_check import ElasticScriptCheck
 from horovod_dpsgd.script.epochs import Epochs, Intervals
 from horovod_dpsgd.script.run import Run
 from horovod_dpsgd.script.state import state_sync

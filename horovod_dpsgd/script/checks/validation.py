@@ -54,15 +54,15 @@ def check_arguments(optimizer: object, model: object, may_be_sharded: bool = Fal
 
 def warn_if_merged(replica: Replicated, model: nn.Module) -> None:
     """Warn if the ranks of a learner hold different parameters outside DDP. Collective, before they are broadcast."""
-    replicated = [module for module in model.modules() if isinstance(module, DistributedDataParallel)] or [model]
-    inside = set(nn.ModuleList(replicated).parameters())
+    replicated = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
+    inside = set(nn.ModuleList(replicated or [model]).parameters())
     outside = [p for p in parameters_of(replica.optimizer) if p not in inside]
     first, *others = replica.gradients.ranks.gather(checksum(outside))
     if any(other != first for other in others) and replica.rank == 0:
         log.warning(
             "the ranks of this learner hold different parameters outside DDP (shapes %s), which are now merged. If "
-            "each rank has its own part of a layer, write `own = torch.optim.AdamW(part.parameters())` and do not wrap "
-            "that, or use fully_shard. If they are copies, create them with the same seed",
+            "each rank has its own part of a layer, shard it with fully_shard, or keep it out of all averaging with "
+            "an unwrapped `torch.optim.AdamW(part.parameters())`. If they are copies, give them the same seed",
             listed([str(tuple(p.shape)) for p in outside]),
         )
 
