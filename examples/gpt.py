@@ -45,7 +45,7 @@ def read(path):
     return stream(torch.Generator().manual_seed(0)), rows[:held_out]
 
 
-def muon_and_adamw(model, lr=0.02):
+def muon_and_adamw(model, lr=0.04):
     matrices = [p for p in model.blocks.parameters() if p.ndim == 2]
     others = [p for p in model.parameters() if p not in set(matrices)]
     return [torch.optim.Muon(matrices, lr=lr), torch.optim.AdamW(others, lr=lr)]

@@ -15,9 +15,9 @@ WAYS = {"ddp": None, "dpsgd": "none", "compressed": 64}
 parser = argparse.ArgumentParser()
 parser.add_argument("text", type=Path)
 parser.add_argument("--ways", nargs="+", choices=WAYS, default=list(WAYS))
-parser.add_argument("--lr", type=float, nargs="+", default=[0.02])
+parser.add_argument("--lr", type=float, nargs="+", default=[0.04])
 parser.add_argument("--seeds", type=int, default=3)
-parser.add_argument("--steps", type=int, default=200)
+parser.add_argument("--steps", type=int, default=120)
 args = parser.parse_args()
 example = runpy.run_path(str(Path(__file__).parents[2] / "examples/gpt.py"))
 
