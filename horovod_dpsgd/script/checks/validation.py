@@ -58,7 +58,7 @@ def warn_if_merged(replica: Replicated, model: nn.Module) -> None:
     inside = set(nn.ModuleList(replicated or [model]).parameters())
     outside = [p for p in parameters_of(replica.optimizer) if p not in inside]
     first, *others = replica.gradients.ranks.gather(checksum(outside))
-    if any(other != first for other in others) and replica.rank == 0:
+    if any(other != first for other in others) and replica.learners.rank == 0:
         log.warning(
             "the ranks of this learner hold different parameters outside DDP (shapes %s), which are now merged. If "
             "each rank has its own part of a layer, shard it with fully_shard, or keep it out of all averaging with "

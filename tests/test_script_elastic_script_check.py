@@ -1,0 +1,23 @@
+"""Each habit of a DDP script that fails in an elastic job gets one warning, and a correct script gets none."""
+
+import pytest
+from conftest import HUNG, PROGRAMS, run
+
+WARNINGS = {
+    "own-steps": "optimizer.intervals(",
+    "no-rank": "never calls dpsgd.rank()",
+    "same-data": "have equal inputs",
+    "all-reduce": "mean_of(value)",
+    "unregistered": "register_state(ema)",
+    "own-head": "different parameters outside DDP",
+}
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize(
+    ("ranks", "habits"), [(2, ""), (1, "own-steps no-rank all-reduce"), (2, "same-data unregistered own-head")]
+)
+def test_just_the_habits_of_the_script_are_named(loaded_python, ranks, habits):
+    launcher = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2", f"--ranks-per-learner={ranks}"]
+    log = run([*launcher, "--max-restarts=0", str(PROGRAMS / "ddp_habits.py"), *habits.split()], HUNG, 0).stderr
+    assert {name: log.count(text) for name, text in WARNINGS.items()} == {name: name in habits for name in WARNINGS}
