@@ -70,7 +70,7 @@ class OptimizerTraits:
     is_rescaled: whether to find `rules` and `forms`. Raises ValueError if the optimizer's step cannot be rescaled.
     may_warn: whether to log, once, what trial steps could not find out.
     names: of the class that defines the step, if that is PyTorch's or this library's.
-    is_like_adam: whether each group has Adam's `betas` or is Muon's, and so a momentum and updates of bounded size.
+    is_like_adam: whether each group has Adam's `betas`, and so a momentum and updates of bounded size.
     forms: None where the step is not rescaled.
     erases: whether the optimizer steadily undoes changes to the weights, such as averages. None if that is unknown.
     """
@@ -91,7 +91,7 @@ class OptimizerTraits:
         name = kind.__name__ if kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")) else None
         groups = [group for group in optimizer.param_groups for _ in group["params"]]
         self.names += [name] * len(groups)
-        self.is_like_adam &= name == "Muon" or all("betas" in group for group in groups)
+        self.is_like_adam &= all("betas" in group for group in groups)
         if is_rescaled:
             if any(not isinstance(group.get("lr"), int | float | Tensor) for group in groups):
                 _refuse(optimizer, "its parameter groups have no learning rate")
