@@ -241,8 +241,6 @@ class ElasticRun(Run):
 
     def prepare_step(self) -> bool:
         keeps_weights = not self._enter()
-        if not keeps_weights and self._leader.stage == Stage.JOINING:
-            log.warning("the script counts its own steps: use optimizer.steps_taken or optimizer.epochs()")
         if self.progress.own_steps == 0:
             self._check_registered()
             _check_sampler(self._leader.options.places)
@@ -419,8 +417,10 @@ class ElasticRun(Run):
     def _check_registered(self) -> None:
         """Find mistakes in the first step that would otherwise show after the first death."""
         pack(self.state_part(PROGRESS, False))
-        has_schedule = "initial_lr" in self.algorithm.optimizer.param_groups[0]
-        if has_schedule and self._membership and not any(hasattr(thing, "optimizer") for thing in self.registered):
+        scheduled = {id(group) for group in self.replica.script_optimizer.param_groups if "initial_lr" in group}
+        for thing in self.registered:
+            scheduled -= set(map(id, getattr(getattr(thing, "optimizer", None), "param_groups", ())))
+        if scheduled and self._membership:
             log.warning("a new learner would restart the LR schedule: call optimizer.register_state(scheduler)")
 
 
@@ -446,7 +446,7 @@ def check_options(algorithm: str | None) -> None:
     if algorithm not in (None, "", "dpsgd"):
         refuse(f"DPSGD_ALGO={algorithm}", "unset it")
     if ElasticRun.exists:
-        refuse("a second DecentralizedOptimizer", "give one optimizer several parameter groups")
+        refuse("a second DecentralizedOptimizer", "write DecentralizedOptimizer([muon, adamw], model), with a list")
 
 
 def _layout(algorithm: Decentralized) -> dict[str, Any]:
