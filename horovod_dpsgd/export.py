@@ -32,6 +32,7 @@ from horovod_dpsgd.training import checkpoint, model_folder
 from horovod_dpsgd.training.checkpoint import Manifest
 
 SCRIPT_FILES = ("checkpoint-*.pt", "learner[-_]*.pt", "checkpoint-*/learner[-_]*.pt")
+NO_BASE = "The checkpoint lacks the frozen base. Load that first, and then this file with strict=False"
 
 
 def main() -> None:
@@ -52,6 +53,8 @@ def main() -> None:
         if file.is_dir() or not file.suffix[1:2].isalpha():  # adapter-v1.5 is a folder, model.h5 an unknown format
             file, keys = model_folder.copy(args.runs[0], args.output)
             weights = {name: weights[key] for name, key in keys.items()}
+        elif checkpoint.read(manifest, 0)["algorithm"].get("left_out", {}).keys() - weights.keys():
+            print(NO_BASE)
         save(weights, file)
     count = sum(tensor.numel() for tensor in weights.values())
     print(f"{file}: the mean of {manifest.learners} learners after step {manifest.step}, {count} numbers")
@@ -85,7 +88,7 @@ def _export_script(files: list[Path], output: Path) -> None:
     save(state["model"], output)
     print(f"{output}: the model after step {state['step']}, from {', '.join(map(str, files))}")
     if state.get("left_out"):
-        print("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
+        print(NO_BASE)
 
 
 def save(weights: dict[str, Tensor], path: Path) -> None:

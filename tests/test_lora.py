@@ -13,8 +13,8 @@ from benchmarks import lora
 from benchmarks.cv import models
 from benchmarks.nlp import models as language_models
 from horovod_dpsgd import export
-from horovod_dpsgd.errors import RecipeError, UserError
-from horovod_dpsgd.training import checkpoint
+from horovod_dpsgd.errors import DataError, RecipeError, UserError
+from horovod_dpsgd.training import checkpoint, frozen_base
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
@@ -34,6 +34,8 @@ def test_adapters_alone_are_trained_sent_and_exported(request, monkeypatch, tmp_
     adapters = 2 * ((16 + 48) + (16 + 16) + (16 + 64) + (64 + 16))  # rank x (inputs + outputs) of four layers
     sent = json.loads((tmp_path / "run/result.json").read_text())["bytes_sent_per_step"]
     assert 4 * adapters <= sent < 8 * adapters  # with padding
+    saved = torch.load(tmp_path / "run/checkpoints/step-00000004/learner-001.pt")["algorithm"]["model"]
+    assert sum(weights.numel() for weights in saved.values()) == adapters
 
     base = transformers.GPT2LMHeadModel.from_pretrained(tmp_path / "gpt2")
     before = {name: weights.clone() for name, weights in base.state_dict().items()}
@@ -48,6 +50,17 @@ def test_adapters_alone_are_trained_sent_and_exported(request, monkeypatch, tmp_
     assert sum(w.numel() for w in load_file(tmp_path / "adapter/adapter_model.safetensors").values()) == adapters
     loaded = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter").merge_and_unload()
     torch.testing.assert_close(loaded.state_dict(), base.state_dict())
+
+
+def test_a_base_that_was_left_out_is_checked(tmp_path):
+    model = torch.nn.Linear(2, 2)
+    state = {"model": model.state_dict()}
+    frozen_base.leave_out(state, ["weight"], tmp_path)
+    assert "weight differs" in error_line(DataError, frozen_base.restore, dict(state), torch.nn.Linear(2, 2))
+    frozen_base.restore(state, model)
+    assert state["model"]["weight"].equal(frozen_base.saved(tmp_path)["weight"])
+    (tmp_path / frozen_base.FILE).write_bytes(b"")
+    assert "is damaged" in error_line(DataError, frozen_base.saved, tmp_path)
 
 
 def test_an_image_model_trains_adapters_and_its_new_head(tmp_path):

@@ -29,6 +29,7 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.checkpoint_files import write_state
 from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync, write_whole
+from horovod_dpsgd.training import frozen_base
 
 MANIFEST = "manifest.json"
 NAME = re.compile(r"step-\d{8,}")
@@ -254,6 +255,8 @@ def read(manifest: Manifest, rank: int) -> dict[str, Any]:
         match = re.search(r"GLOBAL (\S+)", str(error))
         what = f"it asks for {match[1]}" if match else "it is damaged"
         raise DataError(f"{path} is not loaded: {what}, but only tensors, numbers and text are allowed") from error
+    if "left_out" in state.get("algorithm", {}):
+        state["algorithm"]["model"] |= frozen_base.saved(manifest.folder.parent.parent)
     return state
 
 

@@ -21,7 +21,7 @@ from horovod_dpsgd.gossip.counter import SharedCounter
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
-from horovod_dpsgd.training import checkpoint, diagnostics
+from horovod_dpsgd.training import checkpoint, diagnostics, frozen_base, model_folder
 from horovod_dpsgd.training.delays import Stopwatch, delay
 from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.evaluation import Heldout, evaluate_averaged, evaluate_own, own_are_averaged
@@ -72,6 +72,7 @@ class Trainer:
         self._started, self._seconds_before = time.perf_counter(), 0.0  # before: until the run was resumed
         # The git commits that the run has used. Read now, because the code may change during training
         self.code = [learners.by_first(git_revision)]
+        self._writes_base = recipe.save_frozen and learners.rank == 0
         if resume_from is not None:
             self._resume(resume_from)
         parts_done = self.step * learners.size
@@ -277,7 +278,7 @@ class Trainer:
     # Checkpoints and the result
 
     def _save_checkpoint(self) -> None:
-        state = {
+        state: dict[str, Any] = {
             "algorithm": self.algorithm.state_dict(),
             "divergence": self.divergence.state_dict(),
             "seconds": self._seconds(),
@@ -285,6 +286,9 @@ class Trainer:
         }
         folder, keep = self.folder / "checkpoints", self.recipe.keep
         with self.log.aside("saving a checkpoint"):
+            base = self.learners.patient().by_first(lambda: model_folder.base_weights(self.folder, self.model))
+            frozen_base.leave_out(state["algorithm"], base, self.folder if self._writes_base else None)
+            self._writes_base = False
             checkpoint.save(folder, self.step, state, self.learners, keep, self.task.known_by())
         self._requests.saved()
 
@@ -295,6 +299,7 @@ class Trainer:
             seed_everything(seed_for("learner", self.recipe.seed, self.learners.rank, manifest.step))
         else:
             state = checkpoint.load(manifest, self.learners)
+        self.learners.patient().all_or_none(lambda: frozen_base.restore(state["algorithm"], self.model), "resuming")
         self._seconds_before = state["seconds"]
         self.code = [*(commit for commit in state["code"] if commit not in self.code), *self.code]
         self.algorithm.load_state_dict(state["algorithm"])

@@ -34,6 +34,16 @@ def prepare(run: Path, task: Task, model: nn.Module | None = None) -> None:
         raise UserError(f"cannot write {folder}: {error}") from error
 
 
+def base_weights(run: Path, model: nn.Module) -> list[str]:
+    """Return the state dict's keys that the base model of a LoRA run supplies. Other runs have none."""
+    if not (run / FOLDER / ADAPTER_CONFIG).exists():
+        return []
+    adapter = set(json.loads((run / FOLDER / TENSORS).read_text()).values())
+    frozen = [key for key, weight in model.named_parameters(remove_duplicate=False) if not weight.requires_grad]
+    # peft keeps a frozen copy of a new head, whose random weights are not in the base model's files.
+    return [key for key in frozen if key not in adapter and ".original_module." not in key]
+
+
 def copy(run: Path, target: Path) -> tuple[Path, dict[str, str]]:
     """Copy everything but the weights to `target`. Return the weights' file, and the state dict's key for each tensor.
 

@@ -1,0 +1,44 @@
+"""Keep the frozen base of a LoRA run out of its checkpoints, which hold only its fingerprints.
+
+With `save_frozen`, the run folder has one copy of the base for all learners and checkpoints.
+"""
+
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from horovod_dpsgd.algorithms.moving import fingerprint
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system.checkpoint_files import damage, peek, write_state
+
+FILE = "frozen.pt"
+
+
+def leave_out(state: dict[str, Any], names: Collection[str], run: Path | None) -> None:
+    """Remove these weights from an algorithm's state. If a run folder is given, write them there."""
+    if not names:
+        return
+    base = {name: state["model"].pop(name) for name in names}
+    state["left_out"] = {name: fingerprint(tensor) for name, tensor in base.items()}
+    if run:
+        write_state(run / FILE, base)
+
+
+def saved(run: Path) -> dict[str, Any]:
+    """Return the run's copy of the base, which is empty if it has none. Raises DataError if it is damaged."""
+    if not (path := run / FILE).exists():
+        return {}
+    if problem := damage(path):
+        raise DataError(f"{path} is damaged ({problem}): remove it, since the pretrained model has the same weights")
+    return dict(peek(path))
+
+
+def restore(state: dict[str, Any], model: nn.Module) -> None:
+    """Add the model's weights that an algorithm's state lacks. Raises DataError if it was trained with others."""
+    weights = model.state_dict() | state["model"]
+    for name, expected in state.pop("left_out", {}).items():
+        if name not in weights or fingerprint(weights[name]) != expected:
+            raise DataError(f"the run was trained on another base model: {name} differs. Restore that model's files")
+        state["model"][name] = weights[name]
