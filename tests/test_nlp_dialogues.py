@@ -23,6 +23,9 @@ RECORDS = {
     "sharegpt": {"conversations": [{"from": "human", "value": QUESTION}, {"from": "gpt", "value": ANSWER}]},
     "alpaca": {"instruction": "Add: ", "input": "1, 2", "output": 3},
     "alpaca without input": {"Instruction": QUESTION, "Output": ANSWER},
+    "dolly": {"instruction": "Add: ", "context": "1, 2", "response": ANSWER},
+    "parts": {"messages": [turn | {"content": [{"type": "text", "text": turn["content"]}]} for turn in CHAT]},
+    "pandas": {"messages": repr(CHAT)},
     "prompt": {"prompt": QUESTION, "completion": f"{ANSWER}</s>"},
     "prompt as messages": {"prompt": CHAT[:1], "completion": CHAT[1:]},
 }
@@ -56,7 +59,7 @@ def write(path, records):
 
 def tokens(path, column=None):
     source = ExistingTokenizer(str(path.parent / "tokenizer"), may_fetch=False)
-    text = corpora.find("text", path, "valid", False, column, source).train
+    text = corpora.find("text", path, "valid", False, column and (column,), source).train
     return token_files.load(text, source, "train").numbers.tolist()
 
 
@@ -69,7 +72,7 @@ def test_a_lone_file_is_read_in_its_folder_or_by_itself(tmp_path, name):
     else:
         (tmp_path / name).write_text("one, two\nthree")
     for place in (tmp_path, tmp_path / name):
-        found = corpora.find("text", place, "valid", False, "content" if is_table else None)
+        found = corpora.find("text", place, "valid", False, ("content",) if is_table else None)
         assert lines_in(found.train) == ["one, two", "three"] and found.heldout is None
 
 
@@ -141,6 +144,33 @@ def test_a_run_says_what_it_reads_and_what_the_loss_covers(tmp_path, capsys):
     said = capsys.readouterr().err
     assert f"read {path} (20 records)" in said and "by the tokenizer's chat template" in said
     assert "the loss covers all tokens, prompts included" in said
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "parquet", "csv"])
+@pytest.mark.parametrize("stored", [dict, json.dumps])
+@pytest.mark.parametrize("printed", ["f.arguments | tojson", "f.arguments", "'' + f.arguments"])
+def test_tools_and_arguments_reach_the_template_as_it_expects_them(tmp_path, suffix, stored, printed):
+    template = "{% set f = messages[0].tool_calls[0].function %}{{ tools[0].name }}{{ " + printed + " }}"
+    calls = [{"name": "f", "arguments": stored({key: 1})} for key in "xy"]
+    records = [{"messages": [{"role": "gpt", "function_call": call}], "tools": '[{"name": "f"}]'} for call in calls]
+    tokenizer = save_tokenizer(tmp_path, template)
+    assert tokenizer.decode(tokens(write(tmp_path / f"a.{suffix}", records))) == 'f{"x": 1}f{"y": 1}'
+
+
+def test_a_template_gets_its_variables_and_a_fixed_date(tmp_path):
+    tokenizer = save_tokenizer(tmp_path, "\n{{ tone }} {{ strftime_now('%d %b %Y') }}")
+    path = write(tmp_path / "a.jsonl", [{"messages": CHAT, "chat_template_kwargs": {"tone": "dry"}}])
+    assert tokenizer.decode(tokens(path)) == "\ndry 26 Jul 2024"
+
+
+@pytest.mark.parametrize(("layout", "was_misread"), [("alpaca", False), ("dolly", True)])
+def test_an_earlier_run_continues_on_other_tokens_only_if_it_misread_them(tmp_path, layout, was_misread):
+    save_tokenizer(tmp_path)
+    path = write(tmp_path / "a.jsonl", [RECORDS[layout]] * 4)  # 5 % of them do not fill a block
+    made = task("text", path, vocabulary=None, tokenizer=str(tmp_path / "tokenizer"))
+    earlier = {"samples": made.samples, "loss of guessing": made.chance_loss}
+    assert made.continues(earlier) and not made.continues(made.known_by() | {"samples": 1})
+    assert made.continues(earlier | {"samples": 1}) == was_misread
 
 
 def test_the_extra_for_text_lacks_only_torchvision():

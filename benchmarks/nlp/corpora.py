@@ -4,10 +4,10 @@ task          --data-dir DIR holds, directly or in a folder with a name in brack
 wikitext103   [wikitext-103, wikitext-103-raw, and each with -v1] any of the layouts below; without --data-dir the
               `datasets` library downloads it
 novels        [novels] train.txt, valid.txt, and test.txt
-text          any of the layouts below: text of your own
+text, chat    any of the layouts below: text of your own
 
 Layouts of the training part: wiki.train.tokens or wiki.train.raw; train.txt or train.txt.gz; train*.parquet,
-train*.jsonl or train.csv with `dialogues.LAYOUTS`; any of these, .arrow (as `datasets` saves it) and .json below a
+train*.jsonl or train.csv with texts or dialogues; any of these, .arrow (as `datasets` saves it) and .json below a
 folder train; with a prefix, as ptb.train.txt; or a single file. The other parts have valid (or validation, val, dev)
 and test in place of train; without them the end of the text is held out. All files may also be in a folder data, or
 where the Hugging Face hub's download or cache puts them. A line is a paragraph or a sentence, and its end is a token.
@@ -53,6 +53,7 @@ CORPORA = {
     ),
     "novels": Corpus("novels", ("novels",)),
     "text": Corpus(""),
+    "chat": Corpus("", help="expected is one file, or train.jsonl and valid.jsonl; see docs/fine-tuning.md"),
 }
 
 
@@ -70,10 +71,10 @@ def find(
     data_dir: Path | None,
     heldout: str,
     may_fetch: bool,
-    column: str | None = None,
+    columns: tuple[str, ...] | None = None,
     tokenizing: ExistingTokenizer | None = None,
 ) -> CorpusFiles:
-    """Return the corpus of a task. heldout: "valid" or "test"; column, tokenizing: as in `dialogues.select`.
+    """Return the corpus of a task. heldout: "valid" or "test"; columns, tokenizing: as in `dialogues.select`.
 
     If the corpus is missing, raise DataError, which says where to get it.
     """
@@ -91,7 +92,7 @@ def find(
     if not kept and (other := next((part for part in ("valid", "test") if layouts.find(folder, part)), None)):
         advice = f"--set data_options.heldout={other} uses its {other} part"
         raise DataError(f"{folder} holds no {heldout} part to evaluate on, but {layouts.contents(folder)}: {advice}")
-    train, kept = dialogues.select(train, column, tokenizing), kept and dialogues.select(kept, column, tokenizing)
+    train, kept = dialogues.select(train, columns, tokenizing), kept and dialogues.select(kept, columns, tokenizing)
     for text in filter(None, (train, kept)) if may_fetch else ():
         for line in text.remarks:
             say(line)

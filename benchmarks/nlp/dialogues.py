@@ -1,36 +1,41 @@
 """Turn conversations, and prompts with answers, into the text that a language model is trained on."""
 
-import json
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
-from benchmarks.nlp import tables
+from benchmarks.nlp import messages, tables
+from benchmarks.nlp.chat_template import Conversation
 from benchmarks.nlp.texts import Part, Text
 from benchmarks.nlp.tokenizing import ExistingTokenizer, for_transformers
 from horovod_dpsgd.errors import DataError
 
-SYSTEM, TOOLS, INPUT = map(tables.OptionalColumn, ("system", "tools", "input"))
+FORMAT = 2  # increase it when the same records give another text
+MISREAD = re.compile(r"""["'](history|context|tools|tool_calls|function\w*|\w+_kwargs)["']:|'prompt': .[<\[]""")
 CHATS = (("messages",), ("conversations",))
-PAIRS = (("instruction", INPUT, "output"), ("prompt", "completion"))
-LAYOUTS = (("text",), *CHATS, *PAIRS)  # the columns that are read by default
-ROLES = ("system", "developer", "user", "assistant", "tool")
-SHAREGPT = {"from": "role", "value": "content", "human": "user", "gpt": "assistant"}
-WRITTEN_CHAT = re.compile(r"""\[\s*\{\s*["'](role|content|from|value)["']""")  # a list of messages in a CSV file
+PAIRS = (("instruction", "output"), ("prompt", "completion"), ("instruction", "response"))
+ESSENTIAL = {"tool_calls", "the content of user messages"}  # without these, a model would learn to invent answers
+NAME_COLUMNS = (
+    "--set data_options.text_column=NAME selects a column of texts or conversations, and "
+    "--set data_options.prompt_column=NAME --set data_options.answer_column=NAME select prompts and answers"
+)
 NO_TEMPLATE = (
     "conversations need a chat template, but the tokenizer has none: choose a chat model (--set model=hf:NAME), "
     "or a tokenizer that was saved with a template (--set data_options.tokenizer=FOLDER)"
 )
 
 
-def select(text: Text, column: str | None, tokenizing: ExistingTokenizer | None) -> Text:
-    """Return the text in this column, or in the first of `LAYOUTS` that the files have. Text files need neither."""
-    if not (text.reader or column):
+def select(text: Text, named: tuple[str, ...] | None, tokenizing: ExistingTokenizer | None) -> Text:
+    """Return the text in the named columns, or in the first known layout of the files. Text files need neither."""
+    answers_only = bool(tokenizing and tokenizing.marks_answers)
+    if not (text.reader or named or answers_only):
         return text
-    columns, first = _first_row(text, [(column,)] if column else LAYOUTS)
-    is_chat = columns in CHATS or _is_chat(first)
-    if not is_chat and columns not in PAIRS:
+    known = (*CHATS, *PAIRS) if answers_only else (("text",), *CHATS, *PAIRS)
+    columns, first = _first_row(text, [named] if named else known)
+    is_chat = columns in CHATS or messages.is_chat(first) or (answers_only and len(columns) == 1)
+    if not is_chat and len(columns) == 1:
         return replace(text, reader=text.reader or tables.by_content, columns=columns)
     tokenizer = tokenizing and for_transformers(tokenizing)
     template = tokenizer and tokenizer.chat_template
@@ -38,13 +43,7 @@ def select(text: Text, column: str | None, tokenizing: ExistingTokenizer | None)
         raise DataError(f"{text.paths[0]}: {NO_TEMPLATE}")
     how = "by the tokenizer's chat template" if template else "as plain text, since the tokenizer has no chat template"
     remark = f"{text.paths[0]}: the records ({', '.join(columns)}) are rendered {how}"
-    return Dialogues(text.paths, text.reader, (*text.remarks, remark), columns, tokenizer, template)
-
-
-def _is_chat(value: object) -> bool:
-    if isinstance(value, list):
-        return any(isinstance(item, dict) for item in value)
-    return isinstance(value, str) and bool(WRITTEN_CHAT.match(value))
+    return Dialogues(text.paths, text.reader, (*text.remarks, remark), columns, tokenizer, template, answers_only)
 
 
 def _first_row(text: Text, layouts: Sequence[tuple[str, ...]]) -> tuple[tuple[str, ...], object]:
@@ -55,65 +54,111 @@ def _first_row(text: Text, layouts: Sequence[tuple[str, ...]]) -> tuple[tuple[st
             return columns, next((values[0] for *_, values in text.rows(columns)), None)
         except tables.MissingColumn as error:
             errors.append(error)
-    known = "; ".join(", ".join(columns) for columns in LAYOUTS)
-    raise DataError(f"{errors[0]}: --set data_options.text_column=NAME selects one. By default these are read: {known}")
+    tried = "; ".join(" with ".join(columns) for columns in layouts)
+    raise DataError(f"{errors[0]}: {NAME_COLUMNS}. These were looked for: {tried}")
 
 
 @dataclass(frozen=True)
 class Dialogues(Text):
-    """Each row is one `Part`, so that it gets the same tokens as from `apply_chat_template`, and no others."""
+    """Reads conversations from tables. Each is one `Part`, so that it gets the tokens of `apply_chat_template`."""
 
     tokenizer: Any = None  # of transformers; None if it is yet to be trained
     template: object = None
+    answers_only: bool = False  # whether the loss covers only the answers
     unit = "records"
 
     def state(self) -> object:
-        return super().state(), self.template, self.tokenizer and self.tokenizer.special_tokens_map
+        named_tokens = self.tokenizer and self.tokenizer.special_tokens_map
+        return FORMAT, super().state(), self.template, named_tokens, self.answers_only
+
+    @cached_property
+    def _special_tokens(self) -> tuple[str, ...]:
+        added = [token.content for token in self.tokenizer.added_tokens_decoder.values() if token.special]
+        return (*self.tokenizer.all_special_tokens, *added)
+
+    def was_misread(self) -> bool:
+        """Return whether the first `FORMAT` may have rendered these records differently."""
+        records = (repr(values[-1]).lower() for *_, values in self.rows((*self.columns, tables.RECORD)))
+        return "strftime_now" in str(self.template) or any(map(MISREAD.search, records))
 
     def parts(self) -> Iterator[Part]:
-        for _, place, (*values, system, tools) in self.rows((*self.columns, SYSTEM, TOOLS)):
+        read = {column.strip().lower() for column in self.columns}
+        for _, place, (*values, record) in self.rows((*self.columns, tables.RECORD)):
             try:
-                yield self._rendered(values, _paragraphs(system), tools if isinstance(tools, list) else None)
+                others = {name: value for key, value in record.items() if (name := key.strip().lower()) not in read}
+                part = self._rendered(values, others)
             except Exception as error:  # a template is a program, and may raise anything
                 raise DataError(f"{place}: {error}") from error
+            unread = [f"the column {name!r} is not read" for name, cell in others.items() if cell not in (None, "", [])]
+            yield part._replace(warnings=(*part.warnings, *unread), place=place)
 
-    def _rendered(self, values: Sequence[Any], system: str, tools: list[Any] | None) -> Part:
-        if self.template and (len(values) == 1 or _is_chat(values[0])):
-            messages = [message for value in values for message in _messages(value)]
-        elif values[-1] is None:
+    def _rendered(self, values: Sequence[Any], others: dict[str, Any]) -> Part:
+        """Render the values in `columns`. The record's other columns are removed from `others` as they are used."""
+        if len(values) == 1:
+            return self._chat(list(messages.read(values[0])), others)
+        prompt, answer = values
+        if answer is None:
             raise ValueError(f"the record has no {self.columns[-1]}")
-        else:
-            end = getattr(self.tokenizer, "eos_token", None) or ""
-            prompt, answer = _paragraphs(*values[:-1]), _paragraphs(values[-1]).removesuffix(end)
-            if not self.template:
-                gap = "" if prompt[-1:].isspace() or answer[:1].isspace() else "\n"
-                return Part(_paragraphs(system, prompt + gap + answer + end), ends=not end)
-            if prompt.startswith(tuple(self.tokenizer.all_special_tokens)):  # it has been through a template already
-                return Part(prompt + answer + end, ends=False)
-            messages = [{"role": "user", "content": prompt}, {"role": "assistant", "content": answer}]
-        if system and messages[0]["role"] != "system":
-            messages.insert(0, {"role": "system", "content": system})
-        return Part(_paragraphs(self.tokenizer.apply_chat_template(messages, tools=tools, tokenize=False)), ends=False)
+        if self.template and messages.is_chat(prompt):
+            answer = answer if messages.is_chat(answer) else [{"role": "assistant", "content": _paragraphs(answer)}]
+            completion = list(messages.read(answer))
+            return self._chat([*messages.read(prompt), *completion], others, last=len(completion))
+        if self.columns[0] != "prompt":  # a prompt has its context in it
+            context = others.pop("context") if isinstance(others.get("context"), str) else None
+            prompt = _paragraphs(prompt, others.pop("input", None), context)
+        end = getattr(self.tokenizer, "eos_token", None) or ""
+        prompt, answer = _paragraphs(prompt), _paragraphs(answer).removesuffix(end)
+        if not self.template:
+            gap = "" if prompt[-1:].isspace() or answer[:1].isspace() else "\n"
+            prompt = _paragraphs(others.pop("system", None), prompt + gap)
+            if self.answers_only and self.tokenizer.bos_token_id in self.tokenizer.encode(""):
+                prompt = self.tokenizer.bos_token + prompt.removeprefix(self.tokenizer.bos_token)
+        elif not prompt.startswith(self._special_tokens):  # otherwise it has been through a template already
+            history = messages.history(_take(others, "history", list))
+            return self._chat([*history, *messages.exchange(prompt, answer)], others)
+        part = Part(prompt + answer + end, ends=not (end or self.template))
+        if not answer.strip():
+            return part._replace(warnings=("an answer is empty",))
+        return part._replace(answers=((len(prompt), len(part.text)),))
+
+    def _chat(self, chat: list[messages.Message], others: dict[str, Any], last: int = 0) -> Part:
+        """Render a conversation by the template. If `last` is given, only so many last messages are trained."""
+        if chat[0]["role"] != "system" and (system := _paragraphs(others.pop("system", None))):
+            chat.insert(0, {"role": "system", "content": system})
+        tools = [messages.decoded(tool) for tool in _take(others, "tools", list)]
+        tools += [{"type": "function", "function": function} for function in _take(others, "functions", list)]
+        variables = {"tools": tools or None} | _take(others, "chat_template_kwargs", dict)
+        return self._with_answers(Conversation(self.tokenizer, chat, variables), len(chat) - last if last else 0)
+
+    def _with_answers(self, conversation: Conversation, first: int) -> Part:
+        omitted, answers = conversation.omitted(), []
+        warnings = {f"the model's chat template leaves out {name}" for name in omitted}
+        for index, message in enumerate(conversation.messages[first:], first):
+            if message["role"] != "assistant":
+                continue
+            weight = message.get("weight", 1)
+            if not (message["content"].strip() or "tool_calls" in message):
+                warnings.add("an answer is empty")
+            elif not self.answers_only:
+                if weight != 1:
+                    warnings.add("an answer is trained on despite its weight, which only --set task=chat honors")
+            elif weight not in (0, 1):
+                raise ValueError(f"the weight of an answer must be 0 or 1, but is {weight!r}")
+            elif index == 0:
+                warnings.add("an answer without a message before it is not trained on")
+            elif weight and not omitted & ESSENTIAL:
+                answers.append(conversation.span(index, self._special_tokens))
+        if any(not conversation.text.endswith(self._special_tokens, *span) for span in answers):
+            warnings.add("the chat template ends an answer without a special token, so the model may not learn to stop")
+        return Part(_paragraphs(conversation.text), ends=False, answers=answers, warnings=sorted(warnings))
+
+
+def _take(columns: dict[str, Any], name: str, kind: type) -> Any:
+    """Remove and return the list or mapping in a column. Any other value stays, and is reported as not read."""
+    return messages.decoded(columns.pop(name)) if isinstance(messages.decoded(columns.get(name)), kind) else kind()
 
 
 def _paragraphs(*cells: object) -> str:
     """Join the cells that are not empty. A number counts as text, since it may be an answer. pandas' NaN is empty."""
     texts = (str(cell).removeprefix("nan") if isinstance(cell, int | float) else cell for cell in cells)
     return b"\n\n".join(filter(None, (tables.as_bytes(text, "a value") for text in texts))).decode()
-
-
-def _messages(value: object) -> Iterator[dict[str, Any]]:
-    """Yield the messages as templates expect them. These would drop or misprint a malformed one without a word."""
-    if isinstance(value, str) and _is_chat(value):
-        value = json.loads(value)
-    if not value or not isinstance(value, list) or not all(isinstance(message, dict) for message in value):
-        raise ValueError(f'{value!r:.60} is not a list of messages such as {{"role": "user", "content": "Hello"}}')
-    for number, given in enumerate(value, 1):
-        message = {SHAREGPT.get(key, key): item for key, item in given.items() if item is not None}  # as in parquet
-        role = str(message.get("role")).lower()
-        message["role"] = SHAREGPT.get(role, role)
-        if message["role"] not in ROLES:
-            raise ValueError(f"message {number} needs a role, one of {', '.join(ROLES)}: {given!r:.80}")
-        if not isinstance(message.setdefault("content", "" if message.get("tool_calls") else None), str):
-            raise ValueError(f"message {number} needs a text as its content: {given!r:.80}")
-        yield message

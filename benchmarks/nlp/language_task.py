@@ -11,7 +11,7 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from benchmarks.nlp import corpora, layouts, models, token_files, unigram
+from benchmarks.nlp import corpora, dialogues, layouts, models, token_files, unigram
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.texts import Text
 from benchmarks.nlp.token_files import Tokens
@@ -32,10 +32,11 @@ HELD_OUT = 0.05  # share of the training text that is held out if there is no va
 class DataOptions(Options):
     """A recipe's data_options. Set vocabulary or tokenizer; a model hf:NAME otherwise uses its own tokenizer.
 
-    block_size: tokens in a sample.
+    block_size: tokens in a sample. The task chat truncates longer conversations.
     vocabulary: train a tokenizer with this many tokens on the text.
     tokenizer: use an existing tokenizer: a file, a folder or a name on the hub.
-    text_column: the column of tables to read (default: the first of `dialogues.LAYOUTS` that they have).
+    text_column: the column of tables to read (default: the first known layout that they have).
+    prompt_column, answer_column: two columns to read instead, as a user's message and the answer to it.
     order: of the blocks in training: "random", reshuffled every epoch, or "sequential", in the order of the text, where
         each learner reads its own stretches.
     heldout: the part of the text to evaluate on.
@@ -46,9 +47,17 @@ class DataOptions(Options):
     vocabulary: int | None = Field(None, ge=300, le=2**31)
     tokenizer: str | None = None
     text_column: str | None = None
+    prompt_column: str | None = None
+    answer_column: str | None = None
     order: Order = "random"
     heldout: Literal["valid", "test"] = "valid"
     heldout_blocks: int | None = Field(None, gt=0)
+
+    def columns(self) -> tuple[str, ...]:
+        named = tuple(filter(None, (self.text_column, self.prompt_column, self.answer_column)))
+        if named not in ((), (self.text_column,), (self.prompt_column, self.answer_column)):
+            raise RecipeError("data_options: set either text_column, or both prompt_column and answer_column")
+        return named
 
 
 class LanguageTask(Task):
@@ -60,57 +69,66 @@ class LanguageTask(Task):
     frequencies. So `chance_loss` is the entropy of these frequencies in the training text.
     """
 
-    heldout_part = "the valid part"
+    answers_only = False
+    records: dialogues.Dialogues | None = None  # the training text, if it consists of conversations
     tokenizing: TokenizerSource | None = None  # None for synthetic text
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe = recipe
         self.options = parse(DataOptions, "data_options", recipe.data_options)
         self.order, self.pretrained = self.options.order, bool(recipe.model_options.get("pretrained"))
-        if recipe.synthetic:
-            train, heldout, title = self._synthetic()
-        else:
-            train, heldout, title = self._text(may_fetch)
+        self.say = say if may_fetch else lambda _line: None
+        self._read(may_fetch)
+        self.maker = models.find(recipe.model, self.classes, self.options.block_size, recipe.model_options, may_fetch)
+
+    def _read(self, may_fetch: bool) -> None:
+        recipe, heldout_part = self.recipe, f"the {self.options.heldout} part"
+        train, heldout, title = self._synthetic() if recipe.synthetic else self._text(may_fetch)
+        if heldout is None:
+            at, last_block = round((1 - HELD_OUT) * len(train.numbers)), len(train.numbers) - self.options.block_size
+            heldout_part = f"the last {HELD_OUT:.0%} of the text" if at <= last_block else "the end of the text"
+            train, heldout = train.split(last_block if 0 < last_block < at else at)
         self.classes = train.vocabulary
-        self.train, self.heldout = self._blocks(train, title), self._blocks(heldout, f"{title}, {self.heldout_part}")
+        self.train, self.heldout = self._blocks(train, title), self._blocks(heldout, f"{title}, {heldout_part}")
         self.entropy = unigram.entropy(train.counts)
         self.tokens_per_word = heldout.per_word
         self.samples = SYNTHETIC_BLOCKS if recipe.synthetic else len(self.train)
-        available = len(self.heldout)
-        self.heldout_samples = used = min(self.options.heldout_blocks or available, available)
-        self.evaluated = np.arange(used) * available // used  # indices of held-out blocks, evenly spread
+        self._choose_evaluated()
+        used, available = len(self.evaluated), len(self.heldout)
         predicted = np.bincount(self.heldout[self.evaluated, 1:].ravel(), minlength=self.classes)
         self.unigram_loss = unigram.cross_entropy(predicted, train.counts)
-        self.maker = models.find(recipe.model, self.classes, self.options.block_size, recipe.model_options, may_fetch)
         blocks = f"{available:,}" if used == available else f"{used:,} of {available:,}"
         self.data = (
             f"{title}, {len(train.numbers):,} tokens of {self.classes:,} different ones, unigram entropy "
-            f"{self.entropy:.4f}; held out: {blocks} blocks of {self.options.block_size} of {self.heldout_part}"
+            f"{self.entropy:.4f}; held out: {blocks} blocks of {self.options.block_size} of {heldout_part}"
         )
 
-    def _text(self, may_fetch: bool) -> tuple[Tokens, Tokens, str]:
+    def _choose_evaluated(self) -> None:
+        available = len(self.heldout)
+        self.heldout_samples = used = min(self.options.heldout_blocks or available, available)
+        self.evaluated = np.arange(used) * available // used  # indices of held-out samples, evenly spread
+
+    def _text(self, may_fetch: bool) -> tuple[Tokens, Tokens | None, str]:
         recipe, options, existing = self.recipe, self.options, self._existing_tokenizer(may_fetch)
-        texts = corpora.find(recipe.task, recipe.data_dir, options.heldout, may_fetch, options.text_column, existing)
+        texts = corpora.find(recipe.task, recipe.data_dir, options.heldout, may_fetch, options.columns(), existing)
+        self.records = texts.train if isinstance(texts.train, dialogues.Dialogues) else None
         self.tokenizing = tokenizing = existing or TrainedTokenizer(texts.train, options.vocabulary or 0)
 
         def tokens(text: Text, part: str) -> Tokens:
             loaded = token_files.load(text, tokenizing, f"{recipe.task}-{part}", verify=may_fetch)
-            if may_fetch:
-                say(f"{part}: read {layouts.listed(text.paths)} ({loaded.lines:,} {text.unit})")
+            self.say(f"{part}: read {layouts.listed(text.paths)} ({loaded.lines:,} {text.unit})")
+            for warning in loaded.warnings:
+                self.say(f"warning: {warning}")
             return loaded
 
         train = tokens(texts.train, "train")
-        if texts.heldout:
-            self.heldout_part, heldout = f"the {options.heldout} part", tokens(texts.heldout, options.heldout)
-        else:
-            self.heldout_part = f"the last {HELD_OUT:.0%} of the text"
-            train, heldout = train.split(round((1 - HELD_OUT) * len(train.numbers)))
-        if train.tokenizer != heldout.tokenizer:
+        heldout = tokens(texts.heldout, options.heldout) if texts.heldout else None
+        if heldout and train.tokenizer != heldout.tokenizer:
             raise DataError(f"the cached tokens of {texts.title} are from two tokenizers: remove them from the cache")
         least = corpora.CORPORA[recipe.task].words
         if train.words + train.lines < least:
             raise DataError(f"{texts.train.paths[0]} is not {texts.title}: {train.words:,} words; use task text")
-        if may_fetch:
+        if may_fetch and not self.answers_only:
             say(f"the {texts.train.unit} are joined and cut into blocks; the loss covers all tokens, prompts included")
         return train, heldout, f"{texts.title} ({tokenizing.description})"
 
@@ -125,7 +143,8 @@ class LanguageTask(Task):
                 )
             return None
         if not options.vocabulary and (options.tokenizer or model.startswith(hugging_face.PREFIX)):
-            return ExistingTokenizer(options.tokenizer or model.removeprefix(hugging_face.PREFIX), may_fetch)
+            place = options.tokenizer or model.removeprefix(hugging_face.PREFIX)
+            return ExistingTokenizer(place, may_fetch, self.answers_only)
         raise RecipeError("data_options: set either vocabulary (trains a tokenizer) or tokenizer (an existing one)")
 
     def _synthetic(self) -> tuple[Tokens, Tokens, str]:
@@ -141,8 +160,23 @@ class LanguageTask(Task):
         size = self.options.block_size
         blocks = len(tokens.numbers) // size
         if not blocks:
-            raise DataError(f"{title}: {len(tokens.numbers)} tokens are not enough for a block of {size}")
+            advice = "lower data_options.block_size, or for conversations use --set task=chat"
+            raise DataError(f"{title}: {len(tokens.numbers)} tokens are not enough for a block of {size}: {advice}")
         return tokens.numbers[: blocks * size].reshape(blocks, size)
+
+    def known_by(self) -> dict[str, float]:
+        return super().known_by() | ({"format": dialogues.FORMAT} if self.records else {})
+
+    def continues(self, data: dict[str, float]) -> bool:
+        if data in (self.known_by(), super().known_by()):  # checkpoints of the first format do not name it
+            return True
+        if self.answers_only or "format" in data or not (self.records and self.records.was_misread()):
+            return False
+        self.say(
+            "warning: the run continues on other tokens than it began with, because its version of horovod_dpsgd "
+            "misread tools, history, context and dates. Make sure that the data files are the same"
+        )
+        return True
 
     # ---- model ----
 
@@ -158,7 +192,7 @@ class LanguageTask(Task):
 
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
         for chosen in indices:
-            yield _batch(self.train, chosen.numpy() % len(self.train))
+            yield self._batch(self.train[chosen.numpy() % len(self.train)])
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         blocks, numbers = (self.train, np.arange(self.samples)) if part == "train" else (self.heldout, self.evaluated)
@@ -167,16 +201,23 @@ class LanguageTask(Task):
             batch = min(batch, self.recipe.samples_at_once(shards))
         local = numbers[shard::shards] % len(blocks)
         for at in range(0, len(local), batch):
-            yield _batch(blocks, local[at : at + batch])
+            yield self._batch(blocks[local[at : at + batch]])
+
+    def _batch(self, samples: np.ndarray) -> Batch:
+        return (torch.from_numpy(samples.astype(np.int64)),)
 
     # ---- loss ----
 
+    def _predictions(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
+        """Return the logits [N, vocabulary] and the target tokens [N]."""
+        (tokens,) = batch
+        return models.logits(model, tokens[:, :-1]).flatten(0, 1).float(), tokens[:, 1:].flatten()
+
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        logits, targets = _predictions(model, batch)
-        return F.cross_entropy(logits, targets)
+        return F.cross_entropy(*self._predictions(model, batch))
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
-        return Score.of(*_predictions(model, batch))
+        return Score.of(*self._predictions(model, batch))
 
     @property
     def chance_loss(self) -> float:
@@ -192,16 +233,6 @@ class LanguageTask(Task):
             "word_perplexity": _exp(loss * self.tokens_per_word),
             "unigram_loss": self.unigram_loss,
         }
-
-
-def _batch(blocks: np.ndarray, chosen: np.ndarray) -> Batch:
-    return (torch.from_numpy(blocks[chosen].astype(np.int64)),)
-
-
-def _predictions(model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
-    """Return the logits [N, vocabulary] and the target tokens [N]."""
-    (tokens,) = batch
-    return models.logits(model, tokens[:, :-1]).flatten(0, 1).float(), tokens[:, 1:].flatten()
 
 
 def _exp(number: float) -> float:

@@ -19,12 +19,9 @@ ABOVE_HEADER = 20  # lines at most, such as a title
 FASTTEXT_LABEL = re.compile(r"(?<!\S)__label__(\S+)")
 ARROW_FILE = b"ARROW1"  # the other form of Arrow files is a stream, which `datasets` writes
 RECORDS = "save the records as JSON Lines or as one array (in pandas, to_json(orient='records'))"
+RECORD = "<record>"  # in place of a column's name, it asks for the whole row as a dictionary
 Rows = Iterator[tuple[str, Sequence[Any]]]  # where each row is in its file, and its values
 Reader = Callable[[Path, Sequence[str]], Rows]  # reads these columns of a file. Raises DataError if it is damaged
-
-
-class OptionalColumn(str):
-    """The name of a column that a table may lack. Its values are then None."""
 
 
 class MissingColumn(DataError):
@@ -37,12 +34,23 @@ def _found(columns: Sequence[str], names: Collection[str], where: object, advice
     for column in columns:
         matches = [name for name in names if name.strip().lower() == column.strip().lower()]
         matches = [name for name in matches if name == column] or matches
-        if not matches and not isinstance(column, OptionalColumn):
+        if not matches and column != RECORD:
             raise MissingColumn(f"{where} has no column {column}, only {', '.join(names)[:200] or 'none'}{advice}")
         if len(matches) > 1:
             raise DataError(f"{where} has {len(matches)} columns named {column}")
         found += matches or [column]
     return found
+
+
+def _values(record: dict[str, Any], names: Sequence[str]) -> list[Any]:
+    return [record if name == RECORD else record.get(name) for name in names]
+
+
+def _without_nulls(value: Any) -> Any:
+    """Remove the keys that Arrow has added to each object because other rows have them."""
+    if isinstance(value, dict):
+        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
+    return [_without_nulls(item) for item in value] if isinstance(value, list) else value
 
 
 def arrow_rows(path: Path, columns: Sequence[str]) -> Rows:
@@ -60,21 +68,22 @@ def _arrow_values(path: Path, columns: Sequence[str]) -> Iterator[Sequence[Any]]
     with memory_map(str(path)) as source:
         if path.suffix.lower() != ".arrow":
             file = parquet.ParquetFile(source)
-            batches = file.iter_batches(ROWS, columns=_found(columns, file.schema_arrow.names, path))
+            names = _found(columns, file.schema_arrow.names, path)
+            batches = file.iter_batches(ROWS, columns=None if RECORD in names else names)
         elif source.read_at(len(ARROW_FILE), 0) == ARROW_FILE:
             batches = ipc.open_file(source).read_all().to_batches(ROWS)
         else:
             batches = ipc.open_stream(source)
         for batch in batches:
             names = _found(columns, batch.schema.names, path)
-            for record in batch.select([name for name in names if name in batch.schema.names]).to_pylist():
-                yield [record.get(name) for name in names]
+            for record in (batch if RECORD in names else batch.select(names)).to_pylist():
+                yield _values(_without_nulls(record), names)
 
 
 def csv_rows(path: Path, columns: Sequence[str]) -> Rows:
     """Read a CSV or TSV file. The header is the first line that has the columns, and it shows the separator."""
     csv.field_size_limit(2**31 - 1)
-    top, separator, header = _header(path, [column for column in columns if not isinstance(column, OptionalColumn)])
+    top, separator, header = _header(path, [column for column in columns if column != RECORD])
     no_header = " (if the file has no header, add a first line that names the columns, separated as in the rows)"
     names = _found(columns, header, f"{path}, line {top}: the header", no_header)
     reader = _reader(path, top, separator, quoted=separator != "\t" or _is_quoted(path, top, len(header)))
@@ -84,8 +93,7 @@ def csv_rows(path: Path, columns: Sequence[str]) -> Rows:
             if "".join(row[len(header) :]).strip():
                 raise csv.Error(f"{len(row)} fields, but {len(header)} in the header")
             if row != header and "".join(row).strip():  # files that were concatenated repeat the header
-                record = dict(zip(header, row, strict=False))
-                yield place, [record.get(name) for name in names]
+                yield place, _values(dict(zip(header, row, strict=False)), names)
             place = f"line {top + reader.line_num + 1}"
     except csv.Error as error:
         advice = f"put texts that contain {separator!r} or quotes in double quotes, and double the quotes in them"
@@ -161,7 +169,7 @@ def json_rows(path: Path, columns: Sequence[str]) -> Rows:
     """Read JSON Lines, or a JSON array of objects."""
     for place, record in _objects(path):
         names = list(record) if isinstance(record, dict) else []
-        yield place, [record.get(name) for name in _found(columns, names, f"{path}, {place}: the object")]
+        yield place, _values(record, _found(columns, names, f"{path}, {place}: the object"))
 
 
 def _objects(path: Path) -> Iterator[tuple[str, Any]]:

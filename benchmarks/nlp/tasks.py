@@ -1,5 +1,6 @@
 """The language tasks, by their names in recipes."""
 
+from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.corpora import CORPORA
 from benchmarks.nlp.encoder_task import DataOptions
 from benchmarks.nlp.labelled_task import LabelledTask
@@ -21,4 +22,4 @@ def classification(recipe: Recipe, may_fetch: bool = True) -> Task:
     return LabelledTask(recipe, may_fetch)
 
 
-TASKS: dict[str, TaskFactory] = {**dict.fromkeys(CORPORA, LanguageTask), "passages": classification}
+TASKS: dict[str, TaskFactory] = {**dict.fromkeys(CORPORA, LanguageTask), "chat": ChatTask, "passages": classification}

@@ -21,11 +21,16 @@ class Part(NamedTuple):
     """A line, or a part of a line longer than `MAX_CHARACTERS`, which is cut between words if possible.
 
     begins, ends: whether this is the first or the last part of the line.
+    answers: for a conversation, the ranges of characters that are trained.
+    warnings: what is not used as the record at `place` means it.
     """
 
     text: str
     begins: bool = True
     ends: bool = True
+    answers: Sequence[tuple[int, int]] = ()
+    warnings: Sequence[str] = ()
+    place: str = ""
 
     @property
     def characters(self) -> int:

@@ -11,7 +11,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 
@@ -20,7 +20,7 @@ from numpy.typing import ArrayLike
 
 from benchmarks.cache import cache_folder, key_of, load_or_create
 from benchmarks.nlp.texts import Part, Text
-from benchmarks.nlp.tokenizing import Encoder, TokenizerSource
+from benchmarks.nlp.tokenizing import TOKEN, ChatEncoder, Encoder, TokenizerSource
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import sha256, sync, write_whole
 from horovod_dpsgd.terminal.progress import bar, say
@@ -41,6 +41,7 @@ class Tokens:
     words: int
     lines: int
     tokenizer: str
+    warnings: tuple[str, ...] = ()
 
     @property
     def vocabulary(self) -> int:
@@ -88,7 +89,11 @@ def _map(folder: Path, verify: bool) -> Tokens | None:
             return None
         numbers = np.memmap(path, dtype, mode="r") if manifest["tokens"] else np.empty(0, dtype)
         counts = np.array(manifest["counts"], np.int64)
-        return Tokens(numbers, counts, manifest["words"], manifest["lines"], manifest["tokenizer"])
+        warnings = tuple(
+            f"{warning} ({count:,} of {manifest['lines']:,} records, first in {place})"
+            for warning, (count, place) in manifest.get("warnings", {}).items()
+        )
+        return Tokens(numbers, counts, manifest["words"], manifest["lines"], manifest["tokenizer"], warnings)
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
@@ -104,6 +109,7 @@ class Progress:
     words: int = 0
     lines: int = 0
     parts: int = 0  # as `Text.parts` yields them
+    warnings: dict[str, tuple[int, str]] = field(default_factory=dict)  # how often each occurs, and where first
 
 
 def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
@@ -118,11 +124,15 @@ def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
         for parts in _batches(todo):
             numbers = encoder.encode_parts(parts)
             file.write(numbers.astype(done.dtype).tobytes())
-            done.counts = np.add(done.counts, np.bincount(numbers, minlength=encoder.vocabulary))
+            done.counts = np.add(done.counts, np.bincount(numbers & TOKEN, minlength=encoder.vocabulary))
             done.tokens += len(numbers)
             done.words += sum(len(part.text.split()) for part in parts)
             done.lines += sum(part.begins for part in parts)
             done.parts += len(parts)
+            for part in parts:
+                for warning in part.warnings:
+                    count, place = done.warnings.get(warning, (0, part.place))
+                    done.warnings[warning] = count + 1, place
             shown.update(sum(part.characters for part in parts))
             if time.monotonic() - saved > SAVE_SECONDS:
                 file.flush()
@@ -147,7 +157,8 @@ def _resumed(folder: Path, encoder: Encoder) -> Progress:
             return done
     for name in (MANIFEST, TOKENS):  # they are not overwritten, because another run may have mapped the tokens
         (folder / name).unlink(missing_ok=True)
-    return Progress(encoder.digest, "uint16" if encoder.vocabulary <= 2**16 else "uint32", [0] * encoder.vocabulary)
+    is_wide = encoder.vocabulary > 2**16 or isinstance(encoder, ChatEncoder)
+    return Progress(encoder.digest, "uint32" if is_wide else "uint16", [0] * encoder.vocabulary)
 
 
 def _batches(parts: Iterable[Part]) -> Iterator[list[Part]]:

@@ -32,6 +32,8 @@ UNKNOWN = "<unk>"  # stands for rare words in WikiText
 NEWLINE = "Ċ"  # "\n" in byte-level tokenizers
 LINE_ENDS = ("[SEP]", "</s>", "<|endoftext|>")  # used as line ends with tokenizers that drop or do not know "\n"
 UNKNOWN_LETTER = "\ue000"  # a private-use code point, which no vocabulary has
+FIRST, ANSWER = 2**31, 2**30  # bits that mark the first token of a conversation, and the tokens of its answers
+TOKEN = ANSWER - 1  # the bits of the token itself
 
 
 class Encoder:
@@ -83,6 +85,20 @@ class Encoder:
         raise DataError(f"the tokenizer has no token for the end of a line: neither a newline nor {LINE_ENDS}")
 
 
+class ChatEncoder(Encoder):
+    """Encodes conversations, and sets the bits `FIRST` and `ANSWER` in their tokens."""
+
+    def encode_parts(self, parts: Sequence[Part]) -> np.ndarray:
+        encodings = self.tokenizer.encode_batch([part.text for part in parts], add_special_tokens=False)
+        conversations = [np.array(encoding.ids, np.int64) for encoding in encodings]
+        for part, encoding, numbers in zip(parts, encodings, conversations, strict=True):
+            starts, ends = np.reshape(encoding.offsets, (-1, 2)).T
+            for start, end in part.answers:
+                numbers[(ends > start) & (starts < end)] |= ANSWER
+            numbers[:1] = numbers[:1] & TOKEN | FIRST  # the first token cannot be predicted
+        return np.concatenate(conversations)
+
+
 @dataclass(frozen=True)
 class TrainedTokenizer:
     """Byte-level BPE with `vocabulary` tokens, trained on `text` once and then kept in the cache."""
@@ -129,10 +145,11 @@ class TrainedTokenizer:
 @dataclass(frozen=True)
 class ExistingTokenizer:
     """An existing tokenizer. place: a tokenizer.json, a folder that holds one or any tokenizer that transformers reads,
-    or a name on the hub; may_fetch: whether this learner may download it."""
+    or a name on the hub; may_fetch: whether this learner may download it; marks_answers: see `ChatEncoder`."""
 
     place: str
     may_fetch: bool
+    marks_answers: bool = False
 
     @property
     def description(self) -> str:
@@ -144,6 +161,8 @@ class ExistingTokenizer:
         return "given", FORMAT, fingerprint(files) or self.place
 
     def encoder(self) -> Encoder:
+        if self.marks_answers:
+            return ChatEncoder(for_transformers(ExistingTokenizer(self.place, self.may_fetch)).backend_tokenizer)
         path = Path(self.place)
         file = path / FILE if path.is_dir() else path
         if file.is_file():

@@ -1,0 +1,95 @@
+"""Supervised fine-tuning on conversations."""
+
+import math
+import zlib
+from itertools import groupby
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from benchmarks.cache import key_of
+from benchmarks.nlp import models, unigram
+from benchmarks.nlp.language_task import HELD_OUT, LanguageTask
+from benchmarks.nlp.token_files import Tokens
+from benchmarks.nlp.tokenizing import ANSWER, FIRST, TOKEN, for_transformers
+from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.training import Batch
+
+
+class ChatTask(LanguageTask):
+    """Trains a language model on the answers in conversations. Each conversation is one sample.
+
+    A batch holds the tokens [B, block_size], a mask of the answers, and their mean length in the batch [B]. Tokens are
+    padded on the right, so a causal model needs no attention mask.
+    """
+
+    answers_only = True
+    tokens_per_word = math.nan  # the answers' words are not counted
+
+    def _read(self, may_fetch: bool) -> None:
+        if self.recipe.synthetic or self.options.vocabulary:
+            raise RecipeError("task chat takes neither --synthetic nor data_options.vocabulary: use --set task=text")
+        train, heldout, title = self._text(may_fetch)
+        self.classes, self.train = train.vocabulary, self._conversations(train, "train")
+        checksums = np.array([zlib.crc32(sample) for sample in self.train])
+        if heldout:
+            self.heldout = self._conversations(heldout, self.options.heldout)
+        else:  # unlike the end of a sorted file, this is a fair sample, and it keeps duplicates together
+            chosen = checksums.argsort(kind="stable")[: math.ceil(HELD_OUT * len(checksums))]
+            self.train, self.heldout = np.delete(self.train, chosen), self.train[chosen]
+        self.samples, self.checksum = len(self.train), int(key_of(checksums.tolist())[:8], 16)
+        self.recipe.steps_per_epoch(self.samples)  # raises if they do not fill a batch
+        self._choose_evaluated()
+        predicted = np.concatenate([sample[sample & ANSWER > 0] & TOKEN for sample in self.heldout[self.evaluated]])
+        self.entropy = unigram.entropy(train.counts)
+        self.unigram_loss = unigram.cross_entropy(np.bincount(predicted, minlength=self.classes), train.counts)
+        held_out = len(self.evaluated)
+        self.data = f"{title}, {self.samples:,} conversations (checksum {self.checksum:08x}); held out: {held_out:,}"
+        if may_fetch:
+            self.say(f"the first sample, with the trained tokens in [[ ]]: {self.marked(self.train[0])!r}")
+
+    def _conversations(self, tokens: Tokens, part: str) -> np.ndarray:
+        """Return the truncated conversations that have an answer, as an array of views of the mapped file."""
+        size = self.options.block_size
+        whole = np.split(np.asarray(tokens.numbers), np.flatnonzero(tokens.numbers >= FIRST))[1:]
+        kept = [sample[:size] for sample in whole if (sample[:size] & ANSWER).any()]
+        summary = (
+            f"{part}: {sum(len(sample) > size for sample in whole):,} of {len(whole):,} conversations are cut to "
+            f"{size} tokens (data_options.block_size), and {len(whole) - len(kept):,} are left out because they have "
+            "no answer to train on"
+        )
+        if not kept:
+            raise DataError("; ".join([summary, *tokens.warnings]))
+        self.say(summary)
+        return np.fromiter(kept, object)
+
+    def marked(self, sample: np.ndarray) -> str:
+        """Return the text of a sample, with the trained tokens in double brackets."""
+        assert self.tokenizing
+        tokenizer, text = for_transformers(self.tokenizing), ""
+        for is_answer, numbers in groupby(sample.tolist(), lambda number: number & ANSWER):
+            piece = tokenizer.decode([number & TOKEN for number in numbers])
+            text += f"[[{piece}]]" if is_answer else piece
+        return text
+
+    def known_by(self) -> dict[str, float]:
+        return {"samples": self.samples, "checksum": self.checksum}
+
+    def _batch(self, samples: np.ndarray) -> Batch:
+        padded = [np.pad(sample, (0, self.options.block_size - len(sample))) for sample in samples]
+        numbers = torch.from_numpy(np.array(padded, np.int64))
+        is_answer = numbers & ANSWER > 0
+        return numbers & TOKEN, is_answer, is_answer.sum(1).float().mean().repeat(len(samples))
+
+    def _predictions(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
+        tokens, is_answer, _ = batch
+        last = int(is_answer.nonzero()[:, 1].max())
+        predicted = is_answer[:, 1 : last + 1]
+        return models.logits(model, tokens[:, :last])[predicted].float(), tokens[is_answer]
+
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        # A mean over each micro-batch would make the tokens' weights depend on `accumulate`.
+        *_, mean_lengths = batch
+        return F.cross_entropy(*self._predictions(model, batch), reduction="sum") / mean_lengths.sum()
