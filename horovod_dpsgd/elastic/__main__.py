@@ -27,6 +27,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from horovod_dpsgd.elastic import end_watcher
 from horovod_dpsgd.elastic.learner import SIGNALS, Learner, divide_gpus
 from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.elastic import options, records
@@ -82,6 +83,8 @@ def main() -> int:
     for index, gpus in enumerate(args.gpus):
         ranks = [_environment(args, index, rank) | gpus for rank in range(size)]
         slots.append(Slot(partial(Learner, command, ranks, path), needs_store=size > 1))
+    if args.places > args.learners:
+        end_watcher.start(records.Record.new(path), args.secret, args.silence)
     return supervise(slots, received, args)
 
 

@@ -58,7 +58,9 @@ def learn(number):
         time.sleep(STEP_SECONDS)
         optimizer.step()
 
-    for _ in range(3):
+    with optimizer.averaged():  # it uses all links, so that they have both of their connections
+        network.note(batches=[0, *[10_000] * LEARNERS])  # as many digits as in a long job
+    for _ in range(15):
         step()
     figures |= rates("training", step) | rates("idle", lambda: time.sleep(1))
     assert len(network.training()) == LEARNERS - 1

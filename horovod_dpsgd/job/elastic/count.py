@@ -22,7 +22,7 @@ class BatchCount:
         self._network = network
         self.stops: set[int] = set()
         self.saved_for, self._can_save = 0, False
-        self._peers: tuple[Peer, ...] = ()
+        self._merged: dict[Peer, Sequence[int]] = {}  # the counts of each peer that need not be merged again
 
     @property
     def origin(self) -> int:
@@ -34,6 +34,7 @@ class BatchCount:
         return counts + [0] * (self._network.options.places - len(counts))
 
     def restart(self, step: int) -> None:
+        self._merged = dict.fromkeys(self._merged, ())
         self._network.note(batches=[step])
 
     def hear(self, batches: Sequence[int], step: int) -> None:
@@ -44,21 +45,23 @@ class BatchCount:
                 own = network.status.batches if batches[0] == self.origin else ()
                 network.set_status(batches=[*map(max, zip_longest(own, batches, fillvalue=0))])
 
-    def _hear_all(self, step: int) -> int:
+    def hear_all(self, step: int) -> int:
         """Merge the counts in the others' statuses, and return the highest step that one of them has reached."""
         with self._network.changed:
-            before, history = self._peers, self._network.status.history
-            self._peers = tuple(peer for peer in self._network.peers.values() if peer.status.history == history)
-            for peer in {*before, *self._peers}:  # one that has ended since has a count, too
-                if peer.status.history == history:
+            before, history = self._merged, self._network.status.history
+            peers = [peer for peer in self._network.peers.values() if peer.status.history == history]
+            for peer in {*before, *peers}:  # one that has ended since has a count, too
+                if peer.status.history == history and peer.status.batches is not before.get(peer):
                     self.hear(peer.status.batches, step)
-        return max((peer.status.step for peer in self._peers if peer.status.stage >= Stage.TRAINING), default=0)
+            tables = ((peer, peer.status.batches) for peer in peers)
+            self._merged = {peer: table if table and table[0] <= step else () for peer, table in tables}
+        return max((peer.status.step for peer in peers if peer.status.stage >= Stage.TRAINING), default=0)
 
     def add_batch(self, step: int) -> int:
         """Count a batch of this learner, which it began at `step`, and return its next step."""
         network = self._network
         with network.changed:  # so that no save is acknowledged between choosing the step and reporting it
-            furthest, counts = self._hear_all(step), self.by_place
+            furthest, counts = self.hear_all(step), self.by_place
             counts[network.status.place or 0] += 1
             self.stops = {stop for stop in self.stops if stop > step}
             reached = self.origin + sum(counts) // len(counts)
@@ -89,7 +92,7 @@ class BatchCount:
             return [peer for peer in network.training().values() if peer.status.saves <= self.saved_for]
 
         network.wait_for(lambda: not late(), lambda: f"{late()[0]} has not acknowledged a save", late=late)
-        if step < self._hear_all(step):
+        if step < self.hear_all(step):
             return False
         self.saved_for = network.status.saves
         return True

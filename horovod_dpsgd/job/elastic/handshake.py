@@ -21,13 +21,16 @@ import hmac
 import json
 import os
 import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 from horovod_dpsgd.job.elastic import tls
-from horovod_dpsgd.job.elastic.connection import Connection
+from horovod_dpsgd.job.elastic.connection import Connection, connect
 from horovod_dpsgd.job.elastic.malformed import Malformed, decoding, field
+from horovod_dpsgd.job.elastic.options import Address
 
-PROTOCOL = b"DPSGD/8\n"
+PROTOCOL = b"DPSGD/9\n"
 TOKEN = 32  # bytes of a nonce, and of an HMAC-SHA256
 MAX_FROM_CLIENT, MAX_FROM_LISTENER = 2**16, 2**22  # bytes of a signed message
 HANDSHAKE_TIMEOUT = 10.0  # seconds for all four round trips, which may queue behind other learners' weights
@@ -101,7 +104,22 @@ class Handshake:
         with decoding("a greeting"):
             return {**json.loads(text)}
 
+    async def receive_within(self, seconds: float) -> dict[str, Any]:
+        with self._connection.within(seconds):
+            return await self.receive()
+
     def _sign(self, text: bytes) -> bytes:
         signature = hmac.digest(self._secret, self._transcript + text, "sha256")
-        self._transcript += signature
+        self._transcript = signature  # it depends on all that came before
         return signature
+
+
+@asynccontextmanager
+async def request(address: Address, secret: str, **greeting: Any) -> AsyncIterator[Handshake]:
+    """Greet a learner without joining its job, and yield the handshake on which it replies. Raises OSError."""
+    with await connect(address, HANDSHAKE_TIMEOUT) as socket:
+        with (connection := Connection(socket)).within(HANDSHAKE_TIMEOUT):
+            handshake = Handshake(connection, secret, is_client=True)
+            await handshake.authenticate()
+            await handshake.send(greeting)
+        yield handshake

@@ -4,8 +4,10 @@ A script that ends with status 0 announces that it has finished. If others conti
 left early or they have missed an early stop. Nobody can tell which, so they fail rather than overwrite a result.
 """
 
+import json
 import logging
 import os
+import random
 import sys
 import threading
 import time
@@ -25,6 +27,7 @@ from horovod_dpsgd.terminal.command_line import BAD_INPUT
 log = logging.getLogger(__name__)
 
 RESTART = 1  # an exit status after which the launcher starts a replacement
+WATCHED = 4  # the number of learners on other hosts whose addresses the launcher gets
 
 
 class LeftOver(SystemExit):
@@ -79,10 +82,12 @@ class Lifecycle:
         self._network.note(is_first=is_lowest and own.stage == Stage.TRAINING and not self._has_first_finished())
 
     def _note_other_hosts(self, training: dict[int, Peer]) -> None:
-        """Tell later learners of this launcher the size of the job, if it could end without the launcher's knowing."""
+        """If the job could end on other hosts, record whom the launcher can ask, and the size of the job."""
         local = self._record.of_all(records.FOUND_JOB)
-        has_other_hosts = any(records.Record(peer.status.record).id not in local for peer in training.values())
-        if has_other_hosts and not self._options.done and len(training) + 1 > self.earlier_size():
+        remote = [peer for peer in training.values() if records.Record(peer.status.record).id not in local]
+        if chosen := random.SystemRandom().sample(remote, min(len(remote), WATCHED)):
+            self._record.set(records.REMOTE_LEARNERS, json.dumps([[*p.address, p.status.history] for p in chosen]))
+        if remote and not self._options.done and len(training) + 1 > self.earlier_size():
             self._record.set(records.JOB_SIZE, len(training) + 1)
 
     def is_replacement(self) -> bool:
@@ -178,6 +183,7 @@ class Lifecycle:
     def is_done(self) -> bool:
         """Return whether the supervisor reports that the job has ended."""
         has_succeeded = "0" in self._record.of_all(records.EXIT_STATUS).values()
+        has_succeeded |= bool(self._record.latest(records.JOB_ENDED))
         return has_succeeded or (self._options.done is not None and os.path.exists(self._options.done))
 
     def _has_exited_with_zero(self, peer: Peer) -> bool:

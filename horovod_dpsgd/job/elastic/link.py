@@ -1,6 +1,8 @@
 """Messages between two learners: a header in JSON, then the bytes of a tensor. Nothing is pickled."""
 
+import asyncio
 import json
+import socket
 import struct
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -32,14 +34,21 @@ def new_bytes(size: int) -> Tensor:
 
 
 class Link(Connection):
-    """A connection that carries messages, once the handshake is over."""
+    """A connection that carries messages, once the handshake is over.
 
-    message_end = 0  # the value of `received` at which the latest payload is complete
+    message_end: the value of `received` at which the latest payload is complete.
+    used: set when the first payload travels in either direction, and at the latest when its owner closes it.
+    """
+
+    def __init__(self, connection: socket.socket) -> None:
+        super().__init__(connection)
+        self.message_end, self.used = 0, asyncio.Event()
 
     async def send(self, message: Message) -> None:
         header, size = json.dumps(message.header, separators=(",", ":")).encode(), len(message.payload)
         await self.write(PREFIX.pack(PROTOCOL, len(header), size) + header)
         if size:
+            self.used.set()
             await (self.write_gently if message.is_bulk else self.write)(message.payload.numpy().data)
 
     async def receive(self, allocate: Callable[[int], Tensor] = new_bytes) -> Message:
@@ -53,6 +62,7 @@ class Link(Connection):
             if not size:
                 return Message(header)
             payload = allocate(size)
+        self.used.set()
         self.message_end = self.received + size
         await self.read_into(payload.numpy().data)
         return Message(header, payload)

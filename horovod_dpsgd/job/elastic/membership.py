@@ -33,7 +33,6 @@ log = logging.getLogger(__name__)
 
 DISCOVERY_SECONDS = 3 * HEARTBEAT  # seconds in which a running job finds a rendezvous port that has just opened
 REUNION = 3  # times `silence`: how long a replacement without a checkpoint waits for the other learners of its job
-REUNION_TO_RESUME = 10  # the same with a checkpoint, if it needs them for `min_learners`
 REQUEST, REPLY = ("request",), ("reply",)  # tags
 EARLY_NUMBERS = 1024  # in all means before the job begins. Every heartbeat carries them, for later learners
 
@@ -228,15 +227,12 @@ class Membership:
         """A replacement that finds nobody cannot tell a job that has died from one that has ended and saved its model.
 
         Without a checkpoint it would train a new one from step 0, and overwrite that. If all are back, none has ended.
-        With a checkpoint it may resume, but must not keep its host forever for learners that will not come.
         """
         placed = self._placed()
-        has_checkpoint, too_few = any(status.step for status in placed), self._why_too_few()
-        if len(placed) >= earlier_size or (has_checkpoint and not too_few):
+        if len(placed) >= earlier_size or any(status.step for status in placed):
             return None
-        reason = f"{len(placed)} of the job's {earlier_size} learners are back, and "
-        reason += "that is too few (--min-learners)" if has_checkpoint else "none has a checkpoint"
-        if time.monotonic() < since + (REUNION_TO_RESUME if has_checkpoint else REUNION) * self.options.silence:
+        reason = f"{len(placed)} of the job's {earlier_size} learners are back, and none has a checkpoint"
+        if time.monotonic() < since + REUNION * self.options.silence:
             return reason
         log.error("learner %d does not begin the job again, since it may have ended: %s", self.place, reason)
         raise LeftOver(CUT_OFF)

@@ -38,6 +38,7 @@ log = logging.getLogger(__name__)
 
 MAX_UNAUTHENTICATED = 128  # clients. One more displaces the oldest, so idle ones cannot block the port
 MAX_CALLS = 4  # the number of links that a learner opens at a time
+EAGER_PLACES = 8  # a larger job starts sooner if links get their second connection only when they carry tensors
 RETRY = 0.5  # seconds
 MAX_WARNINGS = 100  # so that unauthenticated clients cannot fill the log
 
@@ -78,6 +79,10 @@ class Mesh(ABC):
     @abstractmethod
     async def _keep_urgent(self, peer: Peer, link: Link) -> None:
         """Serve a link's connection for urgent messages until it is broken."""
+
+    @abstractmethod
+    async def _report_end(self, launcher: Handshake) -> None:
+        """Send heartbeats to another host's launcher, and finally the news that the job has ended."""
 
     @abstractmethod
     def _fail(self, error: BaseException) -> None:
@@ -157,16 +162,21 @@ class Mesh(ABC):
                 self._unauthenticated.remove(link)
                 if not peer:
                     link.interrupt()  # closing with unread bytes would look like a crash to the client
-            if peer:
+            if isinstance(peer, Handshake):
+                await self._report_end(peer)
+            elif peer:
                 await (self._keep(peer) if link is peer.link else self._keep_urgent(peer, link))
 
-    async def _greet_client(self, link: Link) -> Peer | None:
+    async def _greet_client(self, link: Link) -> Peer | Handshake | None:
+        """Return the learner whose link is kept, or the handshake with a launcher that waits for the job's end."""
         handshake = Handshake(link, self.options.secret, is_client=False)
         await handshake.authenticate(self.options.encrypt)
         greeting = await handshake.receive()
         if greeting.get("wants") == "status":
             await handshake.send(self._report())
             return None
+        if greeting.get("wants") == "end":
+            return handshake if greeting.get("history") == self.status.history else None
         with decoding("a greeting"):
             client, called = _address(greeting["learners"][0]), _address(greeting["called"])
         if greeting.get("wants") == "urgent":
@@ -270,6 +280,8 @@ class Mesh(ABC):
 
     async def _connect_urgent(self, peer: Peer) -> None:
         """Add the second connection to a link. Until that succeeds the link works without it."""
+        if self.options.places > EAGER_PLACES:
+            await peer.link.used.wait()
         while self.peers.get(peer.address) is peer:
             with suppress(OSError):
                 async with self._dial(peer.address, wants="urgent") as (link, _):

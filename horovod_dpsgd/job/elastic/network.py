@@ -16,6 +16,7 @@ from torch import Tensor
 
 from horovod_dpsgd.job.elastic import background
 from horovod_dpsgd.job.elastic.events import EventLog
+from horovod_dpsgd.job.elastic.handshake import Handshake
 from horovod_dpsgd.job.elastic.link import Link, Message, new_bytes
 from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.job.elastic.mesh import Mesh
@@ -69,6 +70,7 @@ class Network(Mesh):
         self._late: Callable[[], Iterable[Peer]] = tuple
         self.monitor = TrainingMonitor()
         self._download: DownloadMonitor | None = None
+        self._launchers, self._has_finished = set[Handshake](), False  # see `_report_end`
         self._hosts_of_lost: dict[int | None, Address] = {}  # by place, so that they do not pile up
         background.loop().call_soon_threadsafe(self._start)
 
@@ -193,8 +195,10 @@ class Network(Mesh):
 
     def leave(self) -> None:
         """Announce the script's end. Return when the others have disconnected, and so have read all messages."""
+        self._has_finished = self.status.stage == Stage.FINISHED
         self.announce(stage=Stage.ENDED)
-        self.wait_for(lambda: not self.peers, lambda: f"learner {self.status.place} sends its last messages")
+        waiting = f"learner {self.status.place} sends its last messages"
+        self.wait_for(lambda: not (self.peers or self._launchers), lambda: waiting)
         self.close()
 
     def close(self) -> None:
@@ -241,7 +245,7 @@ class Network(Mesh):
                 self.set_status(**self.monitor.measure(self.status, has_partners=bool(self.training())))
                 self.set_status(receives=(download := self._download) and download.measure(self.status.place))
                 if beat % self._heartbeat_period() == 0:
-                    self._send_status(*self.peers.values())
+                    self._send_heartbeats()
                 self._drop_silent()
                 self._end_if_hung()
                 if self.status.stage != Stage.ENDED:
@@ -249,6 +253,11 @@ class Network(Mesh):
                     self._discover_peers()
                     self._warn_of_absent()
             await asyncio.sleep(HEARTBEAT)
+
+    def _send_heartbeats(self) -> None:
+        """Send the per-place tables to only a few peers, in turn, or the bytes would grow with the square of them."""
+        for number, peer in enumerate(sorted(self.peers.values(), key=lambda peer: peer.tables_sent_at)):
+            peer.send_status(self.status, with_tables=number < HEARTBEAT_PEERS)
 
     def _heartbeat_period(self) -> int:
         """Return the time between heartbeats in units of HEARTBEAT. At least three must fit into `silence`."""
@@ -305,6 +314,20 @@ class Network(Mesh):
         statuses = {self.address: self.status} | {peer.address: peer.status for peer in self.peers.values()}
         return report(statuses, self._empty_places())
 
+    async def _report_end(self, launcher: Handshake) -> None:
+        self._launchers.add(launcher)
+        try:
+            has_left = False
+            while not has_left:
+                await asyncio.sleep(HEARTBEAT)
+                has_left = self.status.stage == Stage.ENDED
+                await asyncio.wait_for(launcher.send({"has_ended": self._has_finished}), self.options.silence)
+        except asyncio.TimeoutError:
+            log.debug("a launcher has stopped reading its heartbeats")
+        finally:
+            self._launchers.remove(launcher)
+            background.notify_soon(self.changed)
+
     def _end_if_hung(self) -> None:
         """End this process if its script hangs. Its heartbeats would keep the others waiting forever."""
         others = [peer.status for peer in self.training().values()]
@@ -341,6 +364,7 @@ class Network(Mesh):
                 self._hosts_of_lost[peer.status.place] = self._rendezvous_of(peer)
                 if self.peers.get(peer.address) is peer:
                     del self.peers[peer.address]
+                peer.link.used.set()
                 self.changed.notify_all()
 
     async def _keep_urgent(self, peer: Peer, link: Link) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple, get_type_hints
@@ -151,7 +152,7 @@ class Peer:
         self.urgent: Outbox | None = None
         self.inbox: dict[tuple[Any, ...], Message] = {}
         self.last_posted: dict[Any, tuple[Any, ...]] = {}
-        self.is_lost = False
+        self.is_lost, self.tables_sent_at = False, 0.0
         self._outbox, self._changed = outbox, changed
         self._sent_serial = self._received_serial = 0  # of the newest status in each direction
         self._heard: dict[bool, Status] = {}  # the last status of each connection, by whether it is the urgent one
@@ -180,8 +181,15 @@ class Peer:
         """Return whether the payload of a message may be overwritten."""
         return self._outbox.sent >= number or self.is_lost
 
-    def send_status(self, status: Status) -> None:
-        """Send what has changed in this learner's status, over both connections. Call it with `changed` held."""
+    def send_status(self, status: Status, with_tables: bool = True) -> None:
+        """Send what has changed in this learner's status, over both connections. Call it with `changed` held.
+
+        with_tables: whether to update `batches` and `link_kbits` too, which have an entry for every place.
+        """
+        if not with_tables and (known := self._outbox.status) and known.history == status.history:
+            status = status._replace(batches=known.batches, link_kbits=known.link_kbits)
+        else:
+            self.tables_sent_at = time.monotonic()
         self._sent_serial += 1
         for outbox in filter(None, (self.urgent, self._outbox)):
             outbox.post(Message({"status": status.as_json(outbox.status), "serial": self._sent_serial}))

@@ -18,8 +18,9 @@ RECORD = re.compile(r"(/proc/\d+/fd/\d+)/([0-9a-f]{32})")
 FOUND_JOB, HAS_STATE, HAS_TRAINED, FINISHED = "found-job", "has-state", "has-trained", "finished"
 JOB_NAME = "job-name"
 JOB_SIZE = "job-size"  # only if the job has other launchers, and so can end without this one's knowing
-# The key that the launcher sets
-EXIT_STATUS = "exit-status"
+REMOTE_LEARNERS = "remote-learners"  # the addresses and histories of a few learners of those launchers, as JSON
+# The keys that the launcher sets
+EXIT_STATUS, JOB_ENDED = "exit-status", "job-ended"
 
 
 def create_file() -> str:
@@ -52,12 +53,18 @@ class Record:
 
     def of_all(self, key: str) -> dict[str, str]:
         """Return the latest value of each learner that the launcher has ever started, by its ID."""
+        return dict(self._entries(key))
+
+    def latest(self, key: str) -> str | None:
+        """Return the value that was set last, by anybody."""
+        return next((value for _, value in reversed(self._entries(key))), None)
+
+    def _entries(self, key: str) -> list[tuple[str, str]]:
         try:
             text = Path(self._path).read_text() if self._has_launcher() else ""
         except (FileNotFoundError, ProcessLookupError, PermissionError):  # the launcher has just ended
-            return {}
-        entries = (line.split(" ", 2) for line in text.split("\n")[:-1])  # the last line may be incomplete
-        return {learner: value for learner, its_key, value in entries if its_key == key}
+            return []
+        return re.findall(rf"^(\w+) {key} (.*)\n", text, re.MULTILINE)  # the last line may be incomplete
 
     def _has_launcher(self) -> bool:
         try:

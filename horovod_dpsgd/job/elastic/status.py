@@ -15,8 +15,7 @@ from typing import Any
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import options
-from horovod_dpsgd.job.elastic.connection import Connection, connect
-from horovod_dpsgd.job.elastic.handshake import HANDSHAKE_TIMEOUT, Handshake
+from horovod_dpsgd.job.elastic.handshake import HANDSHAKE_TIMEOUT, request
 from horovod_dpsgd.terminal.command_line import OneLineParser, complain, exit_on_user_error
 
 PROGRAM = "horovod-dpsgd status"
@@ -39,12 +38,8 @@ async def ask(meet: Sequence[options.Address], secret: str) -> Any:
     reasons = []
     for address in meet:
         try:
-            socket = await connect(address, HANDSHAKE_TIMEOUT)
-            with socket, (connection := Connection(socket)).within(HANDSHAKE_TIMEOUT):
-                handshake = Handshake(connection, secret, is_client=True)
-                await handshake.authenticate()
-                await handshake.send({"wants": "status"})
-                return await handshake.receive()
+            async with request(address, secret, wants="status") as handshake:
+                return await handshake.receive_within(HANDSHAKE_TIMEOUT)
         except OSError as error:
             reasons.append(f"{address}: {error}")
     raise MachineError(f"no status from {'; '.join(reasons)}")

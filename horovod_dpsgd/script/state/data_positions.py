@@ -59,8 +59,7 @@ class DataPositions:
         """Add the steps that all have taken since the last update. Collective among the ranks of a learner."""
 
         def counted(membership: Membership) -> tuple[int, list[int]]:
-            for peer in membership.network.training().values():
-                membership.count.hear(peer.status.batches, step)
+            membership.count.hear_all(step)
             return membership.count.origin, membership.count.by_place
 
         origin, steps = self._leader.call(counted) if self._leader else (0, [step] * len(self.steps))
