@@ -81,5 +81,5 @@ class Job:
         self.write("last", max(self.news(place)["step"] for place in places) + 100)
         assert [command.wait(PATIENCE) for command in self.commands] == [0] * len(self.commands), self.log
         firsts, means = zip(*(json.loads((self.folder / f"{k}.result").read_text()) for k in places), strict=True)
-        assert firsts == (True, *[False] * (len(places) - 1))
+        assert sum(firsts) == 1
         assert all(mean == means[0] for mean in means) and all(abs(weight - 1) < 1e-3 for weight in means[0])

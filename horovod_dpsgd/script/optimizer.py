@@ -321,7 +321,7 @@ class DecentralizedOptimizer(Wrapper):
 
     @property
     def is_first(self) -> bool:
-        """Whether this learner should log and save: rank 0, or in an elastic job the lowest rank that is training."""
+        """Whether this learner should log and save: rank 0, or in an elastic job the one that has trained longest."""
         return self._run.is_first
 
     def register_state(self, *things: Any) -> None:

@@ -11,7 +11,7 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -64,8 +64,12 @@ class Lifecycle:
 
     # Who writes
 
-    def note_present(self, places: Iterable[int] | None = None) -> None:
-        """After a step or a mean: decide who is first. places: those in the mean; by default all that train."""
+    def note_present(self, writers: Sequence[int] | None = None) -> None:
+        """After a step or a mean: decide who is first. writers: see `Mean`.
+
+        It is the learner that has trained longest, because a replacement lacks the script's variables, such as its best
+        loss. Learners that take a mean without that one choose among themselves only if they are the majority.
+        """
         own, training = self._network.status, self._network.training()
         if any(self._known.get(place) is not peer for place, peer in training.items()):
             self._note_other_hosts(training)
@@ -74,12 +78,11 @@ class Lifecycle:
             self._has_state = True
             self._record.set(records.HAS_STATE)
         self._is_failing = False  # the script has caught its SystemExit
-        if places is None:
-            statuses = [own, *(peer.status for peer in training.values())]
-            is_lowest = min(statuses, key=lambda each: (not each.is_healthy, each.place)) is own
-        else:
-            is_lowest = own.place == min(places, default=None)
-        self._network.note(is_first=is_lowest and own.stage == Stage.TRAINING and not self._has_first_finished())
+        statuses = [own, *(peer.status for peer in training.values())]
+        is_chosen = min(statuses, key=lambda each: (not each.is_healthy, each.generation, each.place)) is own
+        if writers is not None:
+            is_chosen = own.place in writers[:1] and (is_chosen or 2 * len(writers) > len(statuses))
+        self._network.note(is_first=is_chosen and own.stage == Stage.TRAINING and not self._has_first_finished())
 
     def _note_other_hosts(self, training: dict[int, Peer]) -> None:
         """If the job could end on other hosts, record whom the launcher can ask, and the size of the job."""

@@ -34,7 +34,7 @@ SEGMENTS, MIN_SEGMENT = 8, 2**18  # elements
 class Mean(NamedTuple):
     """tensor: the mean [n] of the learners at `places`. If there are none, it is this learner's own tensor.
 
-    writers: the places of the learners that have this mean, and may write it.
+    writers: the places of the learners that have this mean and may write it, in the order in which they have joined.
     """
 
     tensor: Tensor
@@ -67,7 +67,7 @@ def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True, s
     if absent := sorted(expected - call.members.keys()):
         log.warning("learner %d, step %d: this mean is without learners %s", call.place, network.status.step, absent)
     writers = [place for place, member in call.members.items() if member["counts"] or member["is_healthy"]]
-    return Mean(call.tensor, call.counted, writers)
+    return Mean(call.tensor, call.counted, sorted(writers, key=lambda place: call.members[place]["generation"]))
 
 
 def traffic(nbytes: float, learners: int) -> float:
@@ -89,6 +89,7 @@ class _Call:
         self._network, self.place, self.index, self.tensor = network, network.status.place, index, tensor
         self._own = {"born": network.status.born, "tensor": [len(tensor), str(tensor.dtype)], "counts": counts}
         self._own |= {"is_healthy": network.status.is_healthy, "is_saving": network.is_saving}
+        self._own["generation"] = network.status.generation
         self.members: dict[int, Any] = {}
 
     @property

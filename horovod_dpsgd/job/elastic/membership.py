@@ -250,7 +250,7 @@ class Membership:
     def begin_job(self, step: int) -> None:
         """Train from this learner's own state. The others fetch it."""
         self.count.restart(step)
-        self.network.note(missed_steps=0)
+        self.network.note(missed_steps=0, generation=self.network.status.generation or 1)
         self._train_from(step)
 
     def wait_for_request(self) -> bool:
@@ -265,7 +265,7 @@ class Membership:
     def resume_job(self, step: int) -> None:
         """Train from a checkpoint that is ahead of the job. The others fetch this learner's state."""
         log.warning("learner %d has a checkpoint that is ahead of the job: all resume from step %d", self.place, step)
-        self.network.note(resumed=step)
+        self.network.note(resumed=step, generation=self._generation())
         self.begin_job(step)
 
     def _resumed(self) -> int:
@@ -285,7 +285,7 @@ class Membership:
     def note_state_taken(self) -> None:
         """Call it before loading a whole state. The batch counts of the previous history no longer apply."""
         if self.network.next_history:
-            self.network.note(history=self.network.next_history, batches=(), resumed=0)
+            self.network.note(history=self.network.next_history, batches=(), resumed=0, generation=0)
 
     def begin_step(self, step: int) -> None:
         """Take part in `step`, and no more in the means before it."""
@@ -299,8 +299,11 @@ class Membership:
     def _train_from(self, step: int) -> None:
         advance(self.network, WEIGHTS, [step - 1])
         advance(self.network, MEAN, [self.mean_index(step), 0, 0])
-        self.network.announce(stage=Stage.TRAINING, step=step)
+        self.network.announce(stage=Stage.TRAINING, step=step, generation=self._generation())
         self.network.events.write("joined", self.network.status)
+
+    def _generation(self) -> int:
+        return self.network.status.generation or 1 + max((other.generation for other in self._others()), default=0)
 
     def is_behind(self, slack: int) -> bool:
         """Return whether this learner has just reconnected to others, and the job is more than `slack` steps ahead."""

@@ -195,7 +195,7 @@ class Network(Mesh):
 
     def leave(self) -> None:
         """Announce the script's end. Return when the others have disconnected, and so have read all messages."""
-        self._has_finished = self.status.stage == Stage.FINISHED
+        self._has_finished = self.status.stage == Stage.FINISHED and not self.training()
         self.announce(stage=Stage.ENDED)
         waiting = f"learner {self.status.place} sends its last messages"
         self.wait_for(lambda: not (self.peers or self._launchers), lambda: waiting)

@@ -45,6 +45,7 @@ class Status(NamedTuple):
     is_first, is_healthy: see `lifecycle` and `health`. record: the name of its `records.Record`.
     history: the time at which its group started training, which serves as the group's ID. A partition keeps it.
     trained: the number of batches that its state was trained on, by all learners.
+    generation: 1 if it has begun the job, or else one more than that of any learner it has joined. 0 until it trains.
     is_unlinked: whether it has waited in vain for a link to some learner. Others then take their places first.
     resumed: the step of its checkpoint, if that was ahead of the job.
     save_at: in a synchronous job, the step at which it asks for a checkpoint.
@@ -86,6 +87,7 @@ class Status(NamedTuple):
     history: int = 0
     trained: int = 0
     is_unlinked: bool = False
+    generation: int = 0
 
     def as_json(self, before: Status | None = None) -> dict[str, Any]:
         """Return the fields that differ from `before`, or else from their defaults."""
