@@ -28,11 +28,10 @@ from horovod_dpsgd.script.checkpoints import local_files
 from horovod_dpsgd.system.checkpoint_files import damage, peek
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
-from horovod_dpsgd.training import checkpoint, model_folder
+from horovod_dpsgd.training import checkpoint, frozen_base, model_folder, run_folder
 from horovod_dpsgd.training.checkpoint import Manifest
 
 SCRIPT_FILES = ("checkpoint-*.pt", "learner[-_]*.pt", "checkpoint-*/learner[-_]*.pt")
-NO_BASE = "The checkpoint lacks the frozen base. Load that first, and then this file with strict=False"
 
 
 def main() -> None:
@@ -43,20 +42,16 @@ def main() -> None:
     args = p.parse_args()
     with exit_on_user_error(p.prog):
         is_of_command = checkpoint.folders(args.runs[0] / "checkpoints")  # any other file there is the user's
-        if not is_of_command and (files := _files_of_script(args.runs, args.step)):
-            return _export_script(files, args.output)
+        is_elastic = (args.runs[0] / run_folder.JOB).exists()
+        folders = [run / "checkpoints" for run in args.runs] if is_elastic else args.runs
+        if not is_of_command and (files := _files_of_script(folders, args.step)):
+            return _export_script(files, args.output, args.runs[0] if is_elastic else None)
         if len(args.runs) > 1:
             raise UserError(f"none of {', '.join(map(str, args.runs))} holds a script's checkpoint")
         manifest = _manifest(args.runs[0] / "checkpoints", args.step)
         weights = checkpoint.mean_model(manifest)  # tied tensors are stored separately, under each of their names
-        file = args.output
-        if file.is_dir() or not file.suffix[1:2].isalpha():  # adapter-v1.5 is a folder, model.h5 an unknown format
-            file, keys = model_folder.copy(args.runs[0], args.output)
-            weights = {name: weights[key] for name, key in keys.items()}
-        elif checkpoint.read(manifest, 0)["algorithm"].get("left_out", {}).keys() - weights.keys():
-            print(NO_BASE)
-        save(weights, file)
-    count = sum(tensor.numel() for tensor in weights.values())
+        left_out = checkpoint.read(manifest, 0)["algorithm"].get("left_out", {})
+        file, count = _write(weights, left_out, args.output, args.runs[0])
     print(f"{file}: the mean of {manifest.learners} learners after step {manifest.step}, {count} numbers")
 
 
@@ -81,14 +76,24 @@ def _files_of_script(folders: list[Path], step: int | None) -> list[Path]:
     return [newest] if ages[newest][1] else local_files.saved_with(newest, local_files.newest_by_learner(ages).values())
 
 
-def _export_script(files: list[Path], output: Path) -> None:
-    if not output.suffix:
+def _export_script(files: list[Path], output: Path, run: Path | None) -> None:
+    """run: the folder of a training command that has written these files in an elastic job."""
+    if not (output.suffix or run):
         raise UserError(f"{output}: a script's checkpoint is exported to a .safetensors or .pt file")
     state = local_files.decentralized_part(local_files.load_mean(files))
-    save(state["model"], output)
-    print(f"{output}: the model after step {state['step']}, from {', '.join(map(str, files))}")
-    if state.get("left_out"):
-        print(NO_BASE)
+    file, _ = _write((frozen_base.saved(run) if run else {}) | state["model"], state.get("left_out", {}), output, run)
+    print(f"{file}: the model after step {state['step']}, from {', '.join(map(str, files))}")
+
+
+def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, run: Path | None) -> tuple[Path, int]:
+    """Write a state dict or a run's model folder. Returns the file with the weights, and their number."""
+    if run and (output.is_dir() or not output.suffix[1:2].isalpha()):  # adapter-v1.5 is a folder, but not model.h5
+        output, keys = model_folder.copy(run, output)
+        weights = {name: weights[key] for name, key in keys.items()}
+    elif left_out.keys() - weights.keys():
+        print("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
+    save(weights, output)
+    return output, sum(tensor.numel() for tensor in weights.values())
 
 
 def save(weights: dict[str, Tensor], path: Path) -> None:

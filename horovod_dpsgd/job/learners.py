@@ -249,6 +249,15 @@ class Learners(Placement):
         longest = self._begin_collective(what, len(data))
         return self.group.gather(data, lambda done: self.wait_until(done, what), longest)
 
+    def gather_living(self, numbers: Sequence[float]) -> dict[int, list[float]]:
+        """Return the `numbers` of each rank that takes part, up to rounding. Unlike `gather` it works in elastic jobs.
+
+        Those have only means, so each rank fills its own row of a table.
+        """
+        table = torch.zeros(self.size, 1 + len(numbers), dtype=torch.float64, device="cpu")
+        table[self.rank] = table.new_tensor([1, *numbers])
+        return {rank: (row[1:] / row[0]).tolist() for rank, row in enumerate(self.mean(table)) if row[0]}
+
     def gather_on_node(self, thing: Any) -> list[Any]:
         """Return the `thing` of every learner of this one's node, by rank. Collective, for all learners."""
         return [value for rank, value in enumerate(self.gather(thing)) if self.shares_memory_with(rank)]

@@ -333,7 +333,9 @@ class DecentralizedOptimizer(Wrapper):
         for thing in things:
             self._run.register(thing)
 
-    def checkpointing(self, folder: str | os.PathLike[str], every: int) -> AbstractContextManager[None]:
+    def checkpointing(
+        self, folder: str | os.PathLike[str], every: int, omit_frozen: bool = False
+    ) -> AbstractContextManager[None]:
         """Resume from the checkpoint in `folder`, and keep it up to date while the `with` block trains. Collective.
 
         It holds the mean of the learners' weights, the optimizer's state and all that is registered. It is also saved
@@ -343,7 +345,10 @@ class DecentralizedOptimizer(Wrapper):
         Args:
             folder: A folder for this run alone. It is created if needed.
             every: The number of steps between two checkpoints.
+            omit_frozen: Leave a large frozen base, such as LoRA's, out of the checkpoints of an elastic job. A fixed
+                group always does.
         """
+        self._run.omits_frozen = omit_frozen
         return Checkpoint(self._run, Path(folder), every).kept()
 
     def averaged(self, *others: mean.Weights) -> AbstractContextManager[None]:

@@ -52,7 +52,7 @@ class Run:
     on_step: if set, it is called when a step begins, with the job's step at the last call and now.
     """
 
-    local_checkpoints = awaits_mean = False
+    local_checkpoints = omits_frozen = awaits_mean = False
 
     def __init__(self, participant: Participant, everyone: Learners) -> None:
         self.participant, self.algorithm, self.replica = participant, participant.algorithm, participant.replica

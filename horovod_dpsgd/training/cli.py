@@ -1,38 +1,41 @@
 """The command line that all `benchmarks/*/train.py` share."""
 
 import argparse
-import fcntl
-import json
 import logging
 import math
 import os
 import secrets
 import sys
 import time
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
+from horovod_dpsgd import init
 from horovod_dpsgd.algorithms import ALGORITHMS, taking
-from horovod_dpsgd.errors import DataError, RecipeError, UserError
+from horovod_dpsgd.errors import DataError, ModelError, RecipeError, UserError
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.job.signals import Requests
-from horovod_dpsgd.system.processes import environment_local_rank
-from horovod_dpsgd.terminal.command_line import exit_on_user_error
+from horovod_dpsgd.system.processes import environment_local_rank, is_elastic
+from horovod_dpsgd.terminal.command_line import exit_on_user_error, give_up
 from horovod_dpsgd.terminal.progress import bar, say
-from horovod_dpsgd.training import checkpoint, model_folder, recipe_file
+from horovod_dpsgd.training import checkpoint, model_folder, recipe_file, run_folder
 from horovod_dpsgd.training.arguments import parser
+from horovod_dpsgd.training.base_trainer import BaseTrainer
 from horovod_dpsgd.training.consistency import check_consistency
+from horovod_dpsgd.training.elastic_trainer import ElasticTrainer, check_recipe
 from horovod_dpsgd.training.from_recipe import members
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.recipe import Recipe, check_resumable
-from horovod_dpsgd.training.run_log import CONFIG, RESULT
+from horovod_dpsgd.training.run_log import CONFIG
 from horovod_dpsgd.training.task import Task
 
 TaskFactory = Callable[[Recipe, bool], Task]  # arguments: the recipe, and whether it may download missing data
@@ -61,8 +64,13 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
         recipe = _recipe(args, recipe_folder, default_recipe)
         if recipe.task not in tasks:
             raise RecipeError(f"unknown task {recipe.task!r}: choose one of {', '.join(tasks)}")
-        learners = replace(connect(), stall_timeout=recipe.stall_timeout)
-        recipe.check_installed(learners.group.uses_mpi)
+        if is_elastic():
+            check_recipe(recipe)
+        else:
+            learners = replace(connect(), stall_timeout=recipe.stall_timeout)
+            recipe.check_installed(learners.group.uses_mpi)
+    if is_elastic():
+        return _train_elastically(args, recipe, tasks[recipe.task])
 
     hardware.use_threads(learners)
     hardware.use_device(learners, recipe.device)
@@ -81,6 +89,42 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
         print(_interruption(trainer) if result is None else _summary(result), flush=True)
     if result is None:
         sys.exit(INTERRUPTED_STATUS)
+
+
+def _train_elastically(args: argparse.Namespace, recipe: Recipe, make: TaskFactory) -> None:
+    """Train as one learner of an elastic job. It prepares by itself, since the others may be training already."""
+    learners = cast(ElasticLearners, replace(init(), stall_timeout=recipe.stall_timeout))
+    ranks, job = learners.permanent.patient(), learners.leader.options.job
+    hardware.use_device(learners, recipe.device)
+    # All learners must choose the same name, at any time
+    folder = args.output or Path("runs", f"{recipe.task}-{recipe.algo}-{zlib.crc32((job + recipe.text()).encode()):x}")
+    try:
+        recipe.check_learners(learners.size)
+        ranks.by_first(partial(_claim_for_job, folder, bool(args.resume), job))
+        # Any learner may have to download or cache the data, so those of a host take turns
+        with run_folder.writing(folder, f"data-{ranks.group.host}") if ranks.rank == 0 else nullcontext():
+            task = make_task(recipe, make, ranks)
+        trainer = ElasticTrainer(recipe, task, learners, folder)
+    except UserError as error:
+        refuse(ranks, error)
+    try:
+        result = trainer.train()
+    except (DataError, ModelError, RecipeError) as error:  # after other errors a replacement may succeed
+        give_up(error)
+    if result is None:
+        if learners.local_rank == 0:
+            print(_interruption(trainer), flush=True)
+        sys.exit(INTERRUPTED_STATUS)
+    if trainer.optimizer.is_first:
+        print(_summary(result), flush=True)
+
+
+def _claim_for_job(folder: Path, resume: bool, job: str) -> None:
+    try:
+        with run_folder.writing(folder):
+            run_folder.claim(folder, resume, job)
+    except OSError as error:
+        raise RecipeError(f"cannot write to {folder}: {error.strerror}") from error
 
 
 def _prepare(
@@ -127,17 +171,11 @@ def _should_log(record: logging.LogRecord) -> bool:
 def _print_plan(trainer: Trainer, manifest: checkpoint.Manifest | None, resume: str | None) -> None:
     """Print what is about to be trained, and from where."""
     recipe, task, learners = trainer.recipe, trainer.task, trainer.learners
-    weights = sum(p.numel() for p in trainer.model.parameters())
-    trained = sum(p.numel() for p in trainer.model.parameters() if p.requires_grad)
-    origin = "pretrained" if task.pretrained else "randomly initialized"
-    frozen = f", {trained:,} trainable" if trained < weights else ""
-    network = f"{task.network or recipe.model} ({weights:,} weights, {origin}{frozen})"
-    length = f"{trainer.total_steps} steps ({trainer.total_steps / recipe.steps_per_epoch(task.samples):.3g} epochs)"
     job = f"{learners.size} learners on {learners.nodes} node(s), "
     if learners.size == 1:
         job = ""
         trainer.log.say("1 learner: nobody to average with (`mpirun -np 4` before the command starts 4)")
-    trainer.log.say(f"{job}{length}, {task.data}, {network} -> {trainer.folder}")
+    trainer.log.say(f"{job}{trainer.description()}")
     if recipe.compile:
         trainer.log.say("the first step compiles the model, which may take minutes")
     if manifest:
@@ -163,9 +201,7 @@ def _ended_after(folder: Path, total: int, newest: checkpoint.Manifest | None, s
 
     A run that diverged may have no checkpoint. A damaged result, or a last checkpoint that was lost, is made anew.
     """
-    try:
-        result = json.loads((folder / RESULT).read_text())
-    except (OSError, ValueError):
+    if not (result := run_folder.read_result(folder)):
         return None
     steps: int = result["steps"]
     done = (newest.step if newest else 0) if saves_at_end else steps
@@ -203,26 +239,13 @@ def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool) -
     """Make the run folder if needed, and lock it. Return it, and a new file in it for `_check_shared`."""
     recipe.check_learners(size)
     folder = output or Path("runs") / f"{recipe.task}-{recipe.algo}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
-    if os.path.exists(folder / CONFIG) and not resume:
-        raise RecipeError(f"{folder} already holds a run: give another --output, or --resume to continue it")
     marker = folder / f".seen-by-all-{secrets.token_hex(8)}"
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        _lock(folder)
+        run_folder.claim(folder, resume)
         marker.touch()
     except OSError as error:
         raise RecipeError(f"cannot write to {folder}: {error.strerror}") from error
     return folder, marker
-
-
-def _lock(folder: Path) -> None:
-    lock = os.open(folder / ".lock", os.O_RDWR | os.O_CREAT)  # closed, and free again, when the process ends
-    try:
-        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError) as error:
-        raise RecipeError(f"another job is writing to {folder}") from error
-    except OSError as error:  # file systems without locks
-        say(f"{folder} cannot be locked ({error.strerror}): make sure that no other job writes there")
 
 
 def _check_shared(marker: Path, learners: Learners) -> None:
@@ -264,7 +287,7 @@ def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:
     return task
 
 
-def _interruption(trainer: Trainer) -> str:
+def _interruption(trainer: BaseTrainer) -> str:
     return (
         f"interrupted by {trainer.interrupted} after step {trainer.step} of {trainer.total_steps}; "
         f"resume with --output {trainer.folder} --resume"

@@ -43,7 +43,7 @@ class DivergenceWatch:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.at_step, self._chance_since = state["at_step"], state["chance_since"]
         self._left_chance = state["left_chance"]
-        self._last.extend(state["last"])
+        self._last = deque(state["last"], WINDOW)
 
     def end(self, steps: int, heldout_loss: float) -> None:
         """Note the end of the run: it has diverged if it was at chance for the last MIN_PATIENCE steps."""

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms import Algorithm
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.training.task import Task, to_device
 
 Advance = Callable[[int], object]  # is called with the number of samples of each batch
@@ -43,6 +44,18 @@ def evaluate_averaged(algorithm: Algorithm, task: Task, advance: Advance, part: 
     return _mean(learners.sum(share), task)
 
 
+def evaluate_among_living(algorithm: Algorithm, learners: Learners, task: Task, advance: Advance, part: str) -> Heldout:
+    """Evaluate the current model in an elastic job. The shards of ranks that are absent, or die, go to the others."""
+    shards, living, total = list(range(learners.size)), learners.gather_living([]), _no_scores(task)
+    while shards:
+        by_rank = {rank: shards[index :: len(living)] for index, rank in enumerate(living)}
+        scores = [_score(algorithm, task, part, k, learners.size, advance) for k in by_rank.get(learners.rank, ())]
+        living = learners.gather_living(sum(scores, _no_scores(task)).flatten().tolist())
+        total += total.new_tensor(list(living.values())).sum(0).view_as(total)
+        shards = [shard for rank in by_rank if rank not in living for shard in by_rank[rank]]
+    return _mean(total, task)
+
+
 def evaluate_own(algorithm: Algorithm, task: Task, advance: Advance = lambda _samples: None) -> list[Heldout]:
     """Evaluate every learner's own model on all held-out data; by rank. Collective."""
     return algorithm.learners.gather(_mean(_score(algorithm, task, "heldout", 0, 1, advance), task))
@@ -69,7 +82,7 @@ def _score(algorithm: Algorithm, task: Task, part: str, shard: int, shards: int,
     model, device = algorithm.model, algorithm.parameters.device.type
     training = model.training
     model.eval()
-    sums = torch.zeros(1 + len(task.groups), 3 + len(task.other_errors), dtype=torch.float64)
+    sums = _no_scores(task)
     for batch in task.shard_batches(part, shard, shards):
         score = task.score(model, to_device(batch, device))
         rows = [(each.loss, each.errors, each.samples) for each in (score, *score.groups)]
@@ -78,6 +91,10 @@ def _score(algorithm: Algorithm, task: Task, part: str, shard: int, shards: int,
         advance(len(batch[0]))
     model.train(training)
     return sums
+
+
+def _no_scores(task: Task) -> Tensor:
+    return torch.zeros(1 + len(task.groups), 3 + len(task.other_errors), dtype=torch.float64)
 
 
 def _mean(sums: Tensor, task: Task) -> Heldout:

@@ -26,6 +26,14 @@ def leave_out(state: dict[str, Any], names: Collection[str], run: Path | None) -
         write_state(run / FILE, base)
 
 
+def write_once(run: Path, model: nn.Module, without: Collection[str]) -> None:
+    """Write the model's untrained tensors to the run folder, except those named, unless it has them."""
+    if not (run / FILE).exists():
+        state = model.state_dict(keep_vars=True)
+        frozen = {name: t.data.cpu() for name, t in state.items() if not (t.requires_grad or name in without)}
+        write_state(run / FILE, frozen)
+
+
 def saved(run: Path) -> dict[str, Any]:
     """Return the run's copy of the base, which is empty if it has none. Raises DataError if it is damaged."""
     if not (path := run / FILE).exists():

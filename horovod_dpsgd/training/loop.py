@@ -1,4 +1,4 @@
-"""The training loop: one for all tasks and all algorithms.
+"""Training in a fixed group, for all tasks and all algorithms.
 
 batch -> algorithm.begin_step() -> forward, backward -> algorithm.end_step() -> log
 
@@ -7,35 +7,27 @@ batch is trained on once, and from time to time all learners synchronize to log,
 """
 
 import time
-from collections import deque
-from collections.abc import Iterable, Iterator
-from contextlib import nullcontext
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, cast
-
-import numpy as np
-import torch
-from torch import Tensor
+from typing import Any
 
 from horovod_dpsgd.gossip.counter import SharedCounter
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.training import checkpoint, diagnostics, frozen_base, model_folder
-from horovod_dpsgd.training.delays import Stopwatch, delay
-from horovod_dpsgd.training.divergence import DivergenceWatch
+from horovod_dpsgd.training.base_trainer import BaseTrainer
 from horovod_dpsgd.training.evaluation import Heldout, evaluate_averaged, evaluate_own, own_are_averaged
-from horovod_dpsgd.training.from_recipe import make_algorithm, make_schedule
-from horovod_dpsgd.training.measured import StepRecord
+from horovod_dpsgd.training.from_recipe import make_algorithm
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.result import result_of, staleness
-from horovod_dpsgd.training.run_log import INTERRUPTED, RESULT, RunLog, SilentRunLog, git_revision
-from horovod_dpsgd.training.task import Batch, Part, Sampler, Task, split, to_device
+from horovod_dpsgd.training.run_log import INTERRUPTED, RESULT, RunLog
+from horovod_dpsgd.training.task import Batch, Part, Task
 
 SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between two synchronizations
 
 
-class Trainer:
+class Trainer(BaseTrainer):
     """One run of a recipe on a task, in `folder`. All methods are collective.
 
     resume_from: the checkpoint to resume from. If it has another number of learners, all start from their mean.
@@ -54,35 +46,20 @@ class Trainer:
         resume_from: checkpoint.Manifest | None = None,
         requests: Requests | None = None,
     ) -> None:
-        self.recipe, self.task, self.learners, self.folder = recipe, task, learners, folder
-        self.total_steps = recipe.total_steps(task.samples)
-        self.schedule = make_schedule(recipe, task.samples)
-        seed_everything(recipe.seed)
-        self.model = learners.all_or_none(task.make_model, "making the model").to(recipe.device)
+        super().__init__(recipe, task, learners, folder)
         self.algorithm = make_algorithm(recipe, task.samples, self.model, learners)
-        # The same weights, and called as the model is
-        called = cast(torch.nn.Module, torch.compile(self.model)) if recipe.compile else self.model
-        self._network = self.algorithm.network(called)
+        self.optimizer, self._network = self.algorithm.optimizer, self.algorithm.network(self._network)
         seed_everything(seed_for("learner", recipe.seed, learners.rank))  # dropout, augmentation
-        self.divergence = DivergenceWatch(task.chance_loss, recipe.warmup_steps(task.samples), self.total_steps)
-        self.step = 0
-        self.interrupted = ""
         self._requests = requests or Requests()
         self._requests.save_seconds = 60 * recipe.checkpoint_minutes
-        self._started, self._seconds_before = time.perf_counter(), 0.0  # before: until the run was resumed
-        # The git commits that the run has used. Read now, because the code may change during training
-        self.code = [learners.by_first(git_revision)]
         self._writes_base = recipe.save_frozen and learners.rank == 0
         if resume_from is not None:
             self._resume(resume_from)
         parts_done = self.step * learners.size
         self._counter = SharedCounter(learners, parts_done) if self.algorithm.asynchronous else None
-        self.log: SilentRunLog = (
-            RunLog(folder, recipe, self.step, self.total_steps) if learners.rank == 0 else SilentRunLog()
-        )
-        self.measured = StepRecord()
+        if learners.rank == 0:
+            self.log = RunLog(folder, recipe, self.step, self.total_steps)
         self._logged = self.step  # up to which the mean losses are logged
-        self._computing = Stopwatch(recipe.device) if recipe.jitter or recipe.slow_learner else None
 
     def train(self) -> dict[str, Any] | None:
         """Train to the end, or until the run has diverged; return what `result.json` holds.
@@ -159,64 +136,20 @@ class Trainer:
         intervals = [every for every in (recipe.log_every, recipe.eval_every, recipe.checkpoint_every) if every]
         return min(self.total_steps, latest, *(self.step - self.step % every + every for every in intervals))
 
-    def _batches(self, parts: Iterable[Part]) -> Iterator[tuple[Part, Batch]]:
-        """This learner's batches: the samples of these parts of global batches."""
-        recipe = self.recipe
-        sampler = Sampler(self.task.samples, recipe.batch_size, self.learners.size, recipe.seed, self.task.order)
-        taken: deque[Part] = deque()  # a task may ask for batches ahead of their use
-
-        def indices() -> Iterator[Tensor]:
-            for part in parts:
-                taken.append(part)
-                yield sampler.indices(part)
-
-        for batch in self.task.train_batches(indices()):
-            yield taken.popleft(), to_device(batch, recipe.device)
-
     # A step
 
-    def _train_step(self, step: int, batch: Batch, start: float) -> None:
-        """Take a step, which began at `start` by the performance counter, when its batch was asked for."""
-        optimizer = self.algorithm.optimizer
-        lr = self.schedule(step)
-        for group in optimizer.param_groups:
-            group["lr"] = lr
+    def _begin_step(self, step: int, batch: Batch, lr: float) -> float:
         self.algorithm.begin_step()
-        if self.recipe.diagnostics and step % self.recipe.diagnostics_every == 0:
-            measuring = time.perf_counter()
-            with self.log.aside("measuring noise and learning rate"):
-                dynamics = diagnostics.measure(self.algorithm, self.recipe, self.task, self._loss, step, batch, lr)
-            self.log.metrics(step + 1, dynamics)
-            start += time.perf_counter() - measuring  # it is no part of the step
-        if self._computing:
-            self._simulate_straggler(self._computing)  # before the gradients, which SSGD sends as they come
-        with self._computing or nullcontext():
-            optimizer.zero_grad()
-            loss = self._backward(batch)
+        if not self.recipe.diagnostics or step % self.recipe.diagnostics_every:
+            return 0.0
+        start = time.perf_counter()
+        with self.log.aside("measuring noise and learning rate"):
+            dynamics = diagnostics.measure(self.algorithm, self.recipe, self.task, self._loss, step, batch, lr)
+        self.log.metrics(step + 1, dynamics)
+        return time.perf_counter() - start
+
+    def _end_step(self) -> None:
         self.algorithm.end_step()
-        self.measured.add(step, loss, time.perf_counter() - start, self.algorithm.exposed_seconds)
-        self.log.done(step + 1)
-
-    def _backward(self, batch: Batch) -> Tensor:
-        """Add the gradient of the batch's mean loss to `p.grad`, in `accumulate` micro-batches; return that loss."""
-        losses = []
-        for part in split(batch, self.recipe.accumulate):
-            loss = self._loss(part) / self.recipe.accumulate
-            loss.backward()
-            losses.append(loss.detach())
-        return sum(losses[1:], losses[0])
-
-    def _loss(self, batch: Batch) -> Tensor:
-        with torch.autocast(self.recipe.device, torch.bfloat16, enabled=self.recipe.amp):
-            return self.task.loss(self._network, batch)
-
-    def _simulate_straggler(self, computing: Stopwatch) -> None:
-        """Sleep for the delay of `slow_learner` and `jitter`, in proportion to the last step's compute time."""
-        recipe, own_rank = self.recipe, self.learners.rank
-        rank, factor = recipe.slow_rank_and_factor
-        late = delay(factor if rank == own_rank else 1.0, recipe.jitter, recipe.seed, own_rank, self.algorithm.step)
-        if late > 0:
-            time.sleep(late * computing.seconds)
 
     # Synchronization points
 
@@ -264,13 +197,7 @@ class Trainer:
             losses = self.learners.mean(sums).tolist()  # a step has as many parts as there are learners
         losses = self.learners.broadcast(losses)  # MPI need not give all the same bits, and all must agree
         self.divergence.see(self._logged, losses)
-        metrics = {
-            "epoch": self.step / self.recipe.steps_per_epoch(self.task.samples),
-            "lr": self.schedule(self.step - 1),
-            "train_loss": float(np.mean(losses)),
-            "train_loss_max": float(np.max(losses)),
-        }
-        self.log.metrics(self.step, metrics | times)
+        self.log.metrics(self.step, self._training_metrics(losses) | times)
         if self.algorithm.staleness is not None:
             self.log.histogram(self.step, "staleness", staleness(self.algorithm))
         self._logged = self.step
@@ -278,12 +205,7 @@ class Trainer:
     # Checkpoints and the result
 
     def _save_checkpoint(self) -> None:
-        state: dict[str, Any] = {
-            "algorithm": self.algorithm.state_dict(),
-            "divergence": self.divergence.state_dict(),
-            "seconds": self._seconds(),
-            "code": self.code,
-        }
+        state = {"algorithm": self.algorithm.state_dict(), **self._run_state()}
         folder, keep = self.folder / "checkpoints", self.recipe.keep
         with self.log.aside("saving a checkpoint"):
             base = self.learners.patient().by_first(lambda: model_folder.base_weights(self.folder, self.model))
@@ -300,22 +222,19 @@ class Trainer:
         else:
             state = checkpoint.load(manifest, self.learners)
         self.learners.patient().all_or_none(lambda: frozen_base.restore(state["algorithm"], self.model), "resuming")
-        self._seconds_before = state["seconds"]
-        self.code = [*(commit for commit in state["code"] if commit not in self.code), *self.code]
+        self._load_run_state(state)
         self.algorithm.load_state_dict(state["algorithm"])
-        self.divergence.load_state_dict(state["divergence"])
         self.step = manifest.step
 
     def _result(self) -> dict[str, Any]:
         """Evaluate the run, which has ended, and return its result."""
-        seconds, heldout = self._seconds(), self._evaluate()
+        time_and_code, heldout = self._time_and_code(), self._evaluate()
         self.divergence.end(self.step, heldout.loss)
         by_learner = self._evaluate_own(heldout) if self.recipe.eval_own else None
         result = result_of(
             self.recipe, self.task, self.algorithm, self.measured, self.divergence, self.step, heldout, by_learner
         )
-        code = " then ".join(map(str, self.code)) if any(self.code) else None
-        return result | {"wall_seconds": seconds, "git": code}
+        return result | time_and_code
 
     def _evaluate_own(self, averaged: Heldout) -> list[Heldout]:
         """Evaluate the learners' own models, unless they are the averaged one."""
@@ -323,7 +242,3 @@ class Trainer:
             return [averaged] * self.learners.size
         with self.log.aside("evaluating the learners' own models", self.task.heldout_samples, "sample") as advance:
             return evaluate_own(self.algorithm, self.task, advance)
-
-    def _seconds(self) -> float:
-        """How long the run has taken, all its parts together."""
-        return self._seconds_before + time.perf_counter() - self._started

@@ -40,16 +40,19 @@ class StepRecord:
 
         The sums are in float64; the times are NaN if it took no step in that range. The stored losses are cleared.
         """
-        sums = torch.zeros(end - first, dtype=torch.float64)
-        if self._losses:
-            steps, values = zip(*self._losses, strict=True)
-            sums.index_add_(0, torch.tensor(steps) - first, torch.stack(values).double().cpu())
-        new = slice(len(self.step_seconds) - len(self._losses), None)
-        self._losses.clear()
-        return sums, {
+        (steps, losses, times), sums = self.take(), torch.zeros(end - first, dtype=torch.float64)
+        return sums.index_add_(0, torch.tensor(steps, dtype=torch.int64) - first, losses), times
+
+    def take(self) -> tuple[list[int], Tensor, dict[str, float]]:
+        """Return the steps since the last call, their losses in float64, and their median times."""
+        taken, self._losses = self._losses, []
+        losses = torch.stack([loss for _, loss in taken]) if taken else torch.empty(0)
+        new = slice(len(self.step_seconds) - len(taken), None)
+        times = {
             "step_seconds": median(self.step_seconds[new]),
             "exposed_communication_seconds": median(self.exposed_seconds[new]),
         }
+        return [step for step, _ in taken], losses.double().cpu(), times
 
 
 def median(values: Sequence[float]) -> float:

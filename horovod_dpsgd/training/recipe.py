@@ -25,6 +25,7 @@ LENGTHS = {"epochs", "max_steps"}
 WATCHING = {
     "log_every", "eval_every", "eval_own", "checkpoint_every", "checkpoint_minutes", "checkpoint_at_end", "keep",
     "diagnostics", "diagnostics_every", "diagnostics_samples", "diagnostics_hessian", "save_frozen",
+    "local_checkpoints",
 }  # fmt: skip
 FREE = LENGTHS | WATCHING | {"data_dir", "stall_timeout", "slow_learner", "jitter"}  # may change on resuming
 ELSEWHERE = "elsewhere"  # the validation context of a recipe for another machine
@@ -111,6 +112,7 @@ class Recipe(BaseModel):
     checkpoint_every: int = Field(1000, ge=0)
     checkpoint_at_end: bool = True  # unless it has diverged; false for runs of which only the result is wanted
     save_frozen: bool = True  # keep one copy of a LoRA run's base in the run folder
+    local_checkpoints: bool = False  # elastic jobs: learners save their own states, as they always do in a fixed group
     checkpoint_minutes: float = Field(0.0, ge=0, le=1e6)  # also save this long after the last checkpoint; 0: off
     keep: int = Field(3, ge=0)  # the number of newest checkpoints; 0: all
     diagnostics: bool = False

@@ -7,6 +7,7 @@ import numpy as np
 
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.algorithms.averaging import consensus_distance
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.evaluation import Heldout
@@ -16,6 +17,48 @@ from horovod_dpsgd.training.run_log import versions
 from horovod_dpsgd.training.task import Task
 
 STEPS_OF_TRAFFIC = 64  # enough to average over a random topology
+MEASUREMENTS = (
+    "heldout_by_learner", "consensus_distance", "samples_per_second", "step_seconds_median", "step_seconds_by_learner",
+    "steps_by_learner", "exposed_communication_seconds_median", "staleness", "skipped_averages", "bytes_sent_per_step",
+    "bytes_sent_between_nodes_per_step",
+)  # fmt: skip
+
+
+def outcome_of(
+    recipe: Recipe,
+    task: Task,
+    algorithm: Algorithm,
+    learners: Learners,
+    divergence: DivergenceWatch,
+    steps: int,
+    heldout: Heldout,
+) -> dict[str, Any]:
+    """Return a result with what one learner knows by itself. The `MEASUREMENTS` of all learners are None."""
+    return {
+        "task": recipe.task,
+        "model": recipe.model,
+        "algo": recipe.algo,
+        "topology": algorithm.topology_name,
+        "optimizer": recipe.optimizer,
+        "learners": learners.size,
+        "global_batch": recipe.batch_size,
+        "lr": recipe.lr,
+        "seed": recipe.seed,
+        "data": task.data,
+        "classes": list(task.class_names) or None,
+        "chance_loss": task.chance_loss,
+        "steps": steps,
+        "epochs": steps / recipe.steps_per_epoch(task.samples),
+        "ended": "completed" if steps >= recipe.total_steps(task.samples) else "diverged",
+        "diverged": divergence.diverged,
+        "diverged_at_step": divergence.at_step,
+        "heldout": _heldout(heldout, task),
+        **dict.fromkeys(MEASUREMENTS),
+        "versions": versions(),
+        "hosts": list(learners.hosts),
+        "machine": machine.in_words(),
+        "config": recipe.model_dump(mode="json"),
+    }
 
 
 def result_of(
@@ -37,25 +80,7 @@ def result_of(
     parts = learners.gather(len(measured.step_seconds))
     exposed = learners.gather(median(measured.exposed_seconds))
     busy = learners.mean_of(sum(measured.step_seconds) + measured.waited_seconds)
-    return {
-        "task": recipe.task,
-        "model": recipe.model,
-        "algo": recipe.algo,
-        "topology": algorithm.topology_name,
-        "optimizer": recipe.optimizer,
-        "learners": learners.size,
-        "global_batch": recipe.batch_size,
-        "lr": recipe.lr,
-        "seed": recipe.seed,
-        "data": task.data,
-        "classes": list(task.class_names) or None,
-        "chance_loss": task.chance_loss,
-        "steps": steps,
-        "epochs": steps / recipe.steps_per_epoch(task.samples),
-        "ended": "completed" if steps >= recipe.total_steps(task.samples) else "diverged",
-        "diverged": divergence.diverged,
-        "diverged_at_step": divergence.at_step,
-        "heldout": _heldout(heldout, task),
+    return outcome_of(recipe, task, algorithm, learners, divergence, steps, heldout) | {
         "heldout_by_learner": by_learner and {"error_percent": [learner.error_percent for learner in by_learner]},
         "consensus_distance": consensus_distance(algorithm),
         "samples_per_second": sum(parts) * recipe.batch_size / learners.size / busy if busy else None,
@@ -67,10 +92,7 @@ def result_of(
         "skipped_averages": _skipped_averages(algorithm),
         "bytes_sent_per_step": _bytes_sent(algorithm, recipe.local_steps, between_nodes=False),
         "bytes_sent_between_nodes_per_step": _bytes_sent(algorithm, recipe.local_steps, between_nodes=True),
-        "versions": versions(),
-        "hosts": list(learners.hosts),
         "machine": "; ".join(dict.fromkeys(learners.gather(machine.in_words()))),
-        "config": recipe.model_dump(mode="json"),
     }
 
 

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from horovod_dpsgd import __version__
-from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.connecting import connect_any
 from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
 from horovod_dpsgd.terminal import installed, progress
 from horovod_dpsgd.training.recipe import Recipe
@@ -117,7 +117,7 @@ def versions() -> dict[str, str]:
     """Return the versions of all that a result may depend on."""
     packages = ("torch", "torchvision", "numpy", "mpi4py", "horovod", "transformers", "tokenizers")
     found = {name: installed.version(name) or "not installed" for name in packages}
-    library = connect().group.name
+    library = connect_any().group.name
     return {"horovod_dpsgd": __version__, "python": platform.python_version(), **found, "mpi_library": library}
 
 

@@ -72,8 +72,12 @@ class Landscape:
         """Load a checkpoint's mean weights w_a and BatchNorm statistics into the model, and return w_a, [numel]."""
         if manifest.folder not in self._cached:
             self._cached = {manifest.folder: checkpoint.mean_model(manifest)}  # only the last: models may be large
-        self.model.load_state_dict(self._cached[manifest.folder])
+        self._load(self._cached[manifest.folder])
         return self.objective.weights()
+
+    def _load(self, weights: dict[str, Tensor]) -> None:
+        frozen = {name: p for name, p in self.model.named_parameters(remove_duplicate=False) if not p.requires_grad}
+        self.model.load_state_dict(frozen | weights)  # a LoRA run's checkpoints may lack its base
 
     def state(self, manifest: Manifest) -> list[Tensor]:
         """Return the weights, followed by the BatchNorm statistics."""
@@ -84,7 +88,7 @@ class Landscape:
         mean = self.enter(manifest)
         total = 0.0
         for rank in range(manifest.learners):
-            self.model.load_state_dict(checkpoint.read(manifest, rank)["algorithm"]["model"])
+            self._load(checkpoint.read(manifest, rank)["algorithm"]["model"])
             total += float((self.objective.weights() - mean).square().sum())
         return (total / (manifest.learners * self.objective.dimension)) ** 0.5
 

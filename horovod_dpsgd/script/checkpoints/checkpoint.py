@@ -46,14 +46,6 @@ def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callabl
     return True  # this learner is behind the job, whose first learner saves
 
 
-def _largest(learners: Learners, number: int) -> int:
-    """Return the largest number of any learner. An elastic job has only means, so each learner fills one column."""
-    table = torch.zeros(2, learners.size, dtype=torch.float64, device="cpu")
-    table[0, learners.rank], table[1, learners.rank] = number, 1
-    numbers, shares = learners.mean(table)
-    return round(float((numbers / shares).nan_to_num().max()))
-
-
 class Checkpoint:
     """Resumes a script's run, and decides when and how it is saved. See `DecentralizedOptimizer.checkpointing`."""
 
@@ -178,7 +170,8 @@ class Checkpoint:
         self._finish_writing()  # which frees its memory, and lets the mean replace all local files
         with run.averaged(*self._modules()):
             # After a partition the counts differ. All take the largest, so that no later save seems to be older
-            self._left_to_other = run.progress.batches = _largest(learners, run.progress.batches)
+            (largest,) = max(learners.gather_living([run.progress.batches]).values())
+            self._left_to_other = run.progress.batches = round(largest)
             is_saved = write_once(learners, partial(self._take_snapshot, run.checkpoint), write)
             # Every other disk of an elastic job gets the mean too, since any of them may be lost
             if is_saved and isinstance(learners, ElasticLearners) and run.can_save():

@@ -176,8 +176,9 @@ class ElasticRun(Run):
         return self.own_checkpoint() if self._leader.call(lambda membership: membership.lifecycle.is_first()) else None
 
     def own_checkpoint(self) -> dict[str, Any] | None:
-        """It keeps a frozen base, since users may load all of its "model"."""
-        return self._checkpoint(self._ranks.is_leader, True, partial(rank_states.combined, ranks=self._ranks))
+        """By default it keeps a frozen base, since users may load all of its "model"."""
+        combine = partial(rank_states.combined, ranks=self._ranks)
+        return self._checkpoint(self._ranks.is_leader, not self.omits_frozen, combine)
 
     def read_checkpoint(self, read: Callable[[], Any], read_copy: Callable[[int, str | None], Any]) -> Any:
         """Each learner reads what it has. `Joining` finds the newest."""

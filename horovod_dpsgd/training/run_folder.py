@@ -1,0 +1,93 @@
+"""Create and lock a run's folder. The hosts of a fixed group share one, and those of an elastic job may or may not."""
+
+import fcntl
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
+from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training import checkpoint, frozen_base, model_folder
+from horovod_dpsgd.training.recipe import Recipe
+from horovod_dpsgd.training.run_log import CONFIG, INTERRUPTED, METRICS, RESULT
+from horovod_dpsgd.training.task import Task
+
+JOB = ".job"  # holds the name of the last elastic job that has used the folder
+
+
+def claim(folder: Path, resume: bool, job: str = "") -> None:
+    """Create the folder if needed, and keep other jobs out until this process ends. Raises RecipeError or OSError.
+
+    job: the name of an elastic job, whose learners and their replacements all claim the folder.
+    """
+    was_elastic = os.path.exists(folder / JOB)
+    is_own = was_elastic and (folder / JOB).read_text() == job
+    if os.path.exists(folder / CONFIG) and not (resume or is_own):
+        raise RecipeError(f"{folder} already holds a run: give another --output, or --resume to continue it")
+    if checkpoint.folders(folder / "checkpoints") if job else was_elastic and any(folder.glob("checkpoints/*.pt")):
+        launcher = "horovodrun, mpirun or torchrun" if job else "horovod-dpsgd elastic"
+        raise RecipeError(f"{folder} was trained under {launcher}: resume it in the same way")
+    folder.mkdir(parents=True, exist_ok=True)
+    lock = os.open(folder / ".lock", os.O_RDWR | os.O_CREAT)  # closed, and free again, when the process ends
+    if not is_own:
+        _lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, folder)
+        if job:
+            write_whole(folder / JOB, job)
+    if job:
+        _lock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB, folder)
+
+
+@contextmanager
+def writing(folder: Path, what: str = "files") -> Iterator[None]:
+    """Let the learners that share this folder run the block one at a time."""
+    folder.mkdir(parents=True, exist_ok=True)
+    with open(folder / f".lock-{what}", "a") as file:
+        _lock(file.fileno(), fcntl.LOCK_EX, folder)
+        yield
+
+
+def _lock(descriptor: int, mode: int, folder: Path) -> None:
+    try:
+        fcntl.lockf(descriptor, mode)
+    except (BlockingIOError, PermissionError) as error:
+        raise RecipeError(f"another job is writing to {folder}") from error
+    except OSError as error:  # file systems without locks
+        say(f"{folder} cannot be locked ({error.strerror}): make sure that no other job writes there")
+
+
+def read_result(folder: Path) -> dict[str, Any]:
+    """Return the run's result. It is empty if the file is missing or damaged."""
+    try:
+        return dict(json.loads((folder / RESULT).read_text()))
+    except (OSError, ValueError):
+        return {}
+
+
+# What every learner of an elastic job writes, so that each disk has a complete run
+
+
+def write_start(folder: Path, recipe: Recipe, task: Task, model: nn.Module) -> None:
+    with writing(folder):
+        write_whole(folder / CONFIG, recipe.text())
+        model_folder.prepare(folder, task, model)
+        if base := model_folder.base_weights(folder, model):
+            frozen_base.write_once(folder, model, without=() if recipe.save_frozen else base)
+
+
+def write_metrics(folder: Path, lines: list[dict[str, float]]) -> None:
+    write_whole(folder / METRICS, "".join(f"{json.dumps(line)}\n" for line in json_numbers(lines)))
+
+
+def write_end(folder: Path, result: dict[str, Any], metrics: list[dict[str, float]], overwrites: bool) -> None:
+    """Write the result and the metrics. overwrites: whether to replace a result of the same step."""
+    with writing(folder):
+        if overwrites or read_result(folder).get("steps") != result["steps"]:
+            write_metrics(folder, metrics)
+            write_json(folder / RESULT, result)
+        (folder / INTERRUPTED).unlink(missing_ok=True)
