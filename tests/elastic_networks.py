@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from elastic_jobs import PATIENCE
 
 from horovod_dpsgd.elastic.__main__ import free_address
+from horovod_dpsgd.job.elastic.mesh import EAGER_PLACES
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.options import Address, Options
 from horovod_dpsgd.job.elastic.peer import Stage
@@ -41,7 +42,8 @@ class Networks(list):
         for _ in range(count):
             self.add(**options).announce(place=len(self) - 1, stage=Stage.TRAINING, sent={MEAN: [0, 0], WEIGHTS: [-1]})
         until(lambda: all(len(network.training()) == len(self) - 1 for network in self))
-        until(lambda: all(peer.urgent for network in self for peer in network.training().values()))
+        if self.options["places"] <= EAGER_PLACES:
+            until(lambda: all(peer.urgent for network in self for peer in network.training().values()))
         return self
 
 

@@ -10,12 +10,14 @@ from contextlib import nullcontext
 import pytest
 import torch
 from elastic_jobs import PATIENCE
-from elastic_networks import Networks, in_thread, together, until
+from elastic_networks import SECRET, Networks, in_thread, together, until
 
+from horovod_dpsgd.elastic import end_watcher
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import membership, mesh, records, tls
 from horovod_dpsgd.job.elastic.health import Health, Survey, survey
 from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
+from horovod_dpsgd.job.elastic.mean import mean
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.job.signals import DeferredSignals
@@ -220,14 +222,51 @@ def test_a_mean_before_the_job_begins_is_the_same_for_later_learners():
             late.early_mean([0.0] * 1024)
 
 
-def test_a_replacement_with_a_checkpoint_does_not_wait_forever_for_min_learners(monkeypatch, caplog):
-    monkeypatch.setattr(membership, "REUNION_TO_RESUME", 0)
+@pytest.mark.parametrize("has_finished", [True, False])
+def test_a_replacement_with_a_checkpoint_waits_unless_its_launcher_has_heard_of_the_end(monkeypatch, has_finished):
+    monkeypatch.setattr(membership, "REUNION", 0)
     monkeypatch.setattr(membership, "DISCOVERY_SECONDS", 0)
-    (record := records.Record.new(records.create_file())).set(records.JOB_SIZE, 2)
+    record = records.Record.new(records.create_file())
     monkeypatch.setenv("DPSGD_RECORD", record.name)
-    with Networks(2) as networks, pytest.raises(SystemExit, match="3"):
-        Membership(networks.add()).wait_for_job(25)
-    assert "--min-learners" in caplog.text
+    end_watcher.start(record, SECRET, PATIENCE)
+    with Networks(2).add_training(2) as (own, other):
+        Lifecycle(own).note_present()
+        own.close()
+        until(lambda: other._launchers and not other.peers)
+        if has_finished:
+            other.announce(stage=Stage.FINISHED)
+            other.leave()
+    with Networks(2) as networks:
+        waiting = in_thread(lambda: Membership(networks.add()).wait_for_job(25))
+        if not has_finished:
+            with pytest.raises(TimeoutError):
+                waiting.result(2)
+            record.set(records.JOB_ENDED)
+        with pytest.raises(SystemExit, match="0"):
+            waiting.result(PATIENCE)
+
+
+def test_the_role_of_the_first_stays_with_the_learner_that_has_trained_longest():
+    with Networks(3) as networks:
+        members = together(Membership, [networks.add(place=place) for place in range(3)])
+        members[2].begin_job(0)
+        for count, member in enumerate([members[1], members[0]], 1):
+            until(lambda count=count, member=member: len(member.network.training()) == count)
+            member.begin_step(0)
+        until(lambda: all(len(network.training()) == 2 for network in networks))
+
+        def firsts(writers=None):
+            for member in members:
+                member.lifecycle.note_present(writers)
+            return [member.place for member in members if member.lifecycle.is_first()]
+
+        for member in members:
+            member.begin_step(0)
+        assert together(lambda network: mean(network, lambda: torch.ones(1)).writers, networks) == [[2, 1, 0]] * 3
+        assert (firsts(), firsts([2, 1, 0]), firsts([1, 0]), firsts([0])) == ([2], [2], [1], [])
+        members.pop().network.close()
+        until(lambda: all(len(member.network.training()) == 1 for member in members))
+        assert firsts() == [1]
 
 
 def test_a_leader_below_the_quorum_is_not_first_and_cannot_succeed():
@@ -256,3 +295,16 @@ def test_records_and_tls_work_with_the_python_of_conda(monkeypatch):
     (record := records.Record.new(records.create_file())).set(records.EXIT_STATUS, 3)
     _, certificate = tls.server.__wrapped__()
     assert record.get(records.EXIT_STATUS) == "3" and certificate
+
+
+def test_a_large_job_sends_its_tables_in_turn_and_adds_connections_when_it_needs_them(monkeypatch):
+    monkeypatch.setattr("horovod_dpsgd.job.elastic.network.HEARTBEAT_PEERS", 1)
+    with Networks(mesh.EAGER_PLACES + 1).add_training(3) as (own, *others):
+        with own.changed:
+            own.note(batches=[7])
+            for informed in (1, 2):
+                own._send_heartbeats()
+                assert sum(peer._outbox.status.batches == [7] for peer in own.peers.values()) == informed
+        assert not any(peer.urgent for peer in own.peers.values())
+        together(lambda each: mean(each, lambda: torch.ones(3)), [own, *others])
+        until(lambda: all(peer.urgent for peer in own.peers.values()))

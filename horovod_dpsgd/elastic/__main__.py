@@ -1,6 +1,7 @@
-"""Run a fault-tolerant training job: start learners on this host, and restart each one that dies.
+"""Run a fault-tolerant training job: start learners, and restart each one that dies.
 
     horovod-dpsgd elastic --learners 4 train.py ARGUMENTS                        # one host
+    horovod-dpsgd elastic -H host1:8,host2:8 train.py ARGUMENTS                  # all hosts, by ssh
     horovod-dpsgd elastic --places 16 --meet host1:29400 --learners 8 train.py   # on each host, at any time
     horovod-dpsgd elastic --learners 2 --ranks-per-learner 4 train.py            # DDP or FSDP2 within each learner
 
@@ -8,7 +9,7 @@ Each learner has its own process group. If one of its ranks dies, the whole lear
 A learner is always restarted after SIGKILL or SIGTERM, up to --max-restarts times in a row after an error, and never
 after exit status 2 or 3. Status 0 ends the job. The command exits with status 0 only if the job has reached its end.
 
-The command forwards SIGUSR1, SIGUSR2 and SIGTERM (and SIGINT, as SIGTERM) to the learners of this host. Except after
+The command forwards SIGUSR1, SIGUSR2 and SIGTERM (and SIGINT, as SIGTERM) to the learners it has started. Except after
 SIGUSR1, it then waits until they have saved a checkpoint and exited. Closing the terminal does not stop the job.
 """
 
@@ -27,14 +28,14 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from horovod_dpsgd.elastic import end_watcher
+from horovod_dpsgd.elastic import end_watcher, hostfile, remote
 from horovod_dpsgd.elastic.learner import SIGNALS, Learner, divide_gpus
+from horovod_dpsgd.elastic.output import PROGRAM, say
 from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.elastic import options, records
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount, count, count_from_zero
 
-PROGRAM = "horovod-dpsgd elastic"
 PORTS = range(15000, 30000)  # below those that Linux gives to outgoing connections
 KILLED = (-signal.SIGKILL, -signal.SIGTERM)
 HEALTHY_AFTER = 600.0  # seconds of uptime, after which earlier failures are forgotten
@@ -77,9 +78,12 @@ def main() -> int:
     for number in SIGNALS:
         signal.signal(number, lambda number, _frame: received.append(signal.Signals(number)))
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as under nohup, the learners inherit this
-    args = _arguments()
+    args = (parser := _parser()).parse_args()
+    if args.hosts or args.attach:
+        return _remote_job(parser, args).supervise(received)
+    _complete(parser, args)
     command = [sys.executable, *["-m"] * args.module, str(args.script), *args.arguments]
-    path, size, slots = records.create_file(), args.ranks_per_learner, []
+    path, size, slots = os.environ.pop(records.FILE_VARIABLE, "") or records.create_file(), args.ranks_per_learner, []
     for index, gpus in enumerate(args.gpus):
         ranks = [_environment(args, index, rank) | gpus for rank in range(size)]
         slots.append(Slot(partial(Learner, command, ranks, path), needs_store=size > 1))
@@ -106,7 +110,7 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
             pid, status, record = slot.learner.pid, slot.learner.status, slot.learner.record
             if status == 0 and not record.get(records.FOUND_JOB):
                 failure = 1
-                _say(f"process {pid} ended without joining the job: it has not trained with DecentralizedOptimizer")
+                say(f"process {pid} ended without joining the job: it has not trained with DecentralizedOptimizer")
             record.set(records.EXIT_STATUS, status)
             if status == 0:
                 is_done = True
@@ -116,14 +120,14 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
                 continue
             plan = None if is_done else slot.replace(args.max_restarts)
             how = f"by signal {-status}" if status < 0 else f"with status {status}"
-            _say(f"process {pid} ended {how}: {plan or 'it is not replaced'}")
+            say(f"process {pid} ended {how}: {plan or 'it is not replaced'}")
             if not plan:
                 slots.remove(slot)
                 if status not in KILLED or not has_finished:
                     failure = status if status > 0 else 128 - status
         are_too_few = 0 < len(slots) < needed and not is_done
         if are_too_few and not any(slot.learner.record.get(records.HAS_STATE) for slot in slots):
-            _say("too few learners are left to begin the job (--min-learners)")
+            say("too few learners are left to begin the job (--min-learners)")
             _stop(slots, signal.SIGTERM, args.grace)
             break
     return failure
@@ -134,7 +138,7 @@ def _tell_other_hosts(done: Path | None) -> None:
         if done:
             done.touch()
     except OSError as error:
-        _say(f"the job has ended, but {done} (DPSGD_DONE) cannot be created: {error.strerror}")
+        say(f"the job has ended, but {done} (DPSGD_DONE) cannot be created: {error.strerror}")
 
 
 def _stop(slots: list[Slot], number: int, grace: float) -> None:
@@ -147,14 +151,8 @@ def _stop(slots: list[Slot], number: int, grace: float) -> None:
     while (learners := [learner for learner in learners if not learner.poll()]) and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL)
     for learner in learners:
-        _say(f"the learner of process {learner.pid} is killed: it has not ended within --grace")
+        say(f"the learner of process {learner.pid} is killed: it has not ended within --grace")
         learner.kill()
-
-
-def _say(line: str) -> None:
-    """Print a line without a buffer: Python exits with status 120 if it cannot flush one."""
-    with suppress(OSError):  # the terminal is closed or the disk is full, so there is nowhere to report it
-        os.write(2, os.fsencode(f"{PROGRAM}: {line}\n"))
 
 
 def _environment(args: argparse.Namespace, index: int, rank: int = 0) -> dict[str, str]:
@@ -169,7 +167,7 @@ def _environment(args: argparse.Namespace, index: int, rank: int = 0) -> dict[st
         "DPSGD_ENCRYPT": "0" if args.no_encrypt else os.environ.get("DPSGD_ENCRYPT", ""),
         "DPSGD_JOB": args.job,
         "DPSGD_PLACES": args.places,
-        "DPSGD_PLACE": index if args.places == args.learners else "",
+        "DPSGD_PLACE": "" if args.first_place is None else args.first_place + index,
         "DPSGD_MIN_LEARNERS": args.min_learners or args.learners,
         "DPSGD_QUORUM": args.quorum or os.environ.get("DPSGD_QUORUM", ""),
         "DPSGD_SILENCE": args.silence,
@@ -198,12 +196,23 @@ def free_address() -> options.Address:
     raise MachineError("no free port was found at 127.0.0.1: pass one with --meet")
 
 
-def _arguments() -> argparse.Namespace:
+def _parser() -> OneLineParser:
     p = OneLineParser(PROGRAM, description=__doc__)
     add = p.add_argument
-    add("--learners", type=count, required=True, metavar="N", help="the number of learners to start on this host")
-    add("--ranks-per-learner", type=count, default=1, metavar="K",
-        help="the number of processes of each learner, the same on all hosts (default: 1)")  # fmt: skip
+    where = p.add_mutually_exclusive_group(required=True).add_argument
+    where("--learners", type=count, metavar="N", help="the number of learners to start on this host")
+    where("-H", "--hosts", "--host", type=hostfile.from_list, metavar="HOST:SLOTS,...",
+          help="start one process for each slot of these hosts, by ssh")  # fmt: skip
+    where("--hostfile", "-hostfile", dest="hosts", type=hostfile.from_file, metavar="FILE", help="like -H, from a file")
+    where("--attach", metavar="JOB", help="watch or stop a job that -H has started from this host")
+    add("-x", dest="variables", action="append", default=[], metavar="NAME[=VALUE]",
+        help="with -H: set this environment variable on all hosts")  # fmt: skip
+    add("-p", "--ssh-port", type=count, metavar="PORT", help="with -H: the port of ssh")
+    add("-i", "--ssh-identity-file", type=Path, metavar="FILE", help="with -H: the private key for ssh")
+    add("--ranks-per-learner", type=count, metavar="K",
+        help="the number of processes of each learner, the same on all hosts (default: 1; with several hosts in -H, "
+        "the greatest common divisor of their slots)")  # fmt: skip
+    add("--first-place", type=count_from_zero, metavar="N", help="take the places from N on (default: any free ones)")
     add("--places", type=count, metavar="N", help="the maximum number of learners on all hosts; required with --meet")
     add("--meet", type=options.addresses, metavar="HOST:PORT,...", help="rendezvous addresses, the same on all hosts")
     add("--secret-file", type=Path, metavar="FILE", help="holds the job's shared secret (default: $DPSGD_SECRET)")
@@ -223,18 +232,45 @@ def _arguments() -> argparse.Namespace:
     add("--grace", type=amount, default=0, metavar="SECONDS", help="time from SIGTERM to SIGKILL (default: no limit)")
     add("--events", type=Path, metavar="FILE", help="append joins, lost learners and saves to FILE, as JSON lines")
     add("-m", "--module", action="store_true", help="the script is the name of a module, as with `python -m`")
-    add("script", type=Path, help="the training script")
+    add("script", type=Path, help="the training script").required = False  # not with --attach
     add("arguments", nargs=argparse.REMAINDER, help="the arguments of the script").required = False
-    args = p.parse_args()
+    return p
+
+
+def _check_script(p: OneLineParser, args: argparse.Namespace) -> None:
+    if args.script is None:
+        p.error("the following arguments are required: script")
+    if not (args.module or args.script.exists()):
+        p.error(f"there is no script {args.script}")
+
+
+def _remote_job(p: OneLineParser, args: argparse.Namespace) -> remote.RemoteJob:
+    for name in ("places", "first_place", "meet", "listen", "advertise", "job"):
+        if getattr(args, name):
+            p.error(f"--{name.replace('_', '-')} follows from the hosts. For a firewall, choose the ports with --ports")
+    try:
+        if args.attach:
+            return remote.RemoteJob(args.attach)
+        _check_script(p, args)
+        return remote.RemoteJob(remote.create_job(args, args.ports[0] if args.ports else free_address().port))
+    except (UserError, OSError) as error:
+        p.error(str(error))
+
+
+def _complete(p: OneLineParser, args: argparse.Namespace) -> None:
+    """Check the options for the learners of this host, and add the values that follow from them."""
+    if args.variables or args.ssh_port or args.ssh_identity_file:
+        p.error("-x, --ssh-port and --ssh-identity-file need -H or --hostfile")
     if args.meet and not args.places:
         p.error("--meet needs --places: the most learners on all hosts together")
-    args.places = args.places or args.learners
-    if (most := max(args.learners, args.min_learners or 0, args.quorum or 0)) > args.places:
+    args.places, args.ranks_per_learner = args.places or args.learners, args.ranks_per_learner or 1
+    if args.places == args.learners:
+        args.first_place = args.first_place or 0
+    if (most := max((args.first_place or 0) + args.learners, args.min_learners or 0, args.quorum or 0)) > args.places:
         p.error(f"{most} learners do not fit into {args.places} places")
     if not args.meet and (args.listen or args.advertise or args.places > args.learners):
         p.error("--listen, --advertise and more --places than --learners are for several hosts, which need --meet")
-    if not (args.module or args.script.exists()):
-        p.error(f"there is no script {args.script}")
+    _check_script(p, args)
     if args.events and (args.events.is_dir() or not os.access(args.events.parent, os.W_OK)):
         p.error(f"--events: {args.events} cannot be written")
     args.done = Path(done).absolute() if (done := os.environ.get("DPSGD_DONE")) else None  # shared with other hosts
@@ -252,8 +288,7 @@ def _arguments() -> argparse.Namespace:
         p.error(str(error))
     if args.places > args.learners:  # on Debian a host's own name stands for 127.0.1.1
         reach = ", which other hosts cannot reach" if args.address.startswith(("127.", "::1")) else ""
-        _say(f"learners listen at {args.address}{reach}")
-    return args
+        say(f"learners listen at {args.address}{reach}")
 
 
 if __name__ == "__main__":

@@ -84,6 +84,8 @@ class ElasticTrainer(BaseTrainer):
         self.model.train()
         with suppress(_Stop), optimizer.checkpointing(self.folder / "checkpoints", save_every, omit_frozen=is_lora):
             self.step = self._logged = optimizer.steps_taken
+            if self.step < self.total_steps:  # the final evaluation of a shorter run came after its checkpoint
+                self._metrics = run_folder.final_metrics(self.folder, self.step) or self._metrics
             seed_everything(seed_for("learner", recipe.seed, self.learners.rank, *filter(None, [self.step])))
             for interval in optimizer.intervals(self.total_steps, self._loader(), recipe.eval_every or save_every):
                 self._train_interval(interval)
@@ -104,7 +106,7 @@ class ElasticTrainer(BaseTrainer):
         raise _Stop
 
     def _loader(self) -> Any:
-        """Return this rank's parts of the global batches. They follow its own count, since the job's step may repeat."""
+        """Return this rank's parts of the global batches. They follow its own count, as the job's step may repeat."""
 
         def read(first: int) -> Iterator[tuple[Part, Batch]]:
             return self._batches(Part(number, self.learners.rank) for number in count(first))

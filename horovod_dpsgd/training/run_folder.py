@@ -15,7 +15,7 @@ from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import checkpoint, frozen_base, model_folder
 from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.run_log import CONFIG, INTERRUPTED, METRICS, RESULT
+from horovod_dpsgd.training.run_log import CONFIG, INTERRUPTED, METRICS, RESULT, whole_lines
 from horovod_dpsgd.training.task import Task
 
 JOB = ".job"  # holds the name of the last elastic job that has used the folder
@@ -67,6 +67,13 @@ def read_result(folder: Path) -> dict[str, Any]:
         return dict(json.loads((folder / RESULT).read_text()))
     except (OSError, ValueError):
         return {}
+
+
+def final_metrics(folder: Path, step: int) -> list[dict[str, float]]:
+    """Return the metrics of a run that has ended at `step`, or none if the folder holds no such run."""
+    with writing(folder):
+        has_ended = read_result(folder).get("steps") == step and (folder / METRICS).exists()
+        return list(map(json.loads, whole_lines((folder / METRICS).read_text()))) if has_ended else []
 
 
 # What every learner of an elastic job writes, so that each disk has a complete run

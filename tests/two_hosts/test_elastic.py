@@ -13,13 +13,17 @@ from benchmarks.two_hosts.netns import run_on_host1, why_not
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
 
 
-def scene(*arguments):
-    words = [sys.executable, Path(__file__).with_name("elastic_scenes.py"), *arguments]
+def scene(*arguments, program="elastic_scenes.py"):
+    words = [sys.executable, Path(__file__).with_name(program), *arguments]
     env = {"PYTHONPATH": f"{REPOSITORY}:{REPOSITORY / 'tests'}"}
     done = run_on_host1(list(map(str, words)), HUNG, env=env, cwd=REPOSITORY)
     assert done.returncode == 0, done.stderr[-6000:]
     print(done.stdout)
     return done.stdout
+
+
+def test_one_command_trains_through_a_lost_host_and_a_lost_terminal(tmp_path):
+    scene("whole-life", tmp_path, program="lost_host.py")
 
 
 def test_after_a_partition_there_is_one_job(loaded_python, tmp_path, soak):

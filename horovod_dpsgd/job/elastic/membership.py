@@ -205,7 +205,8 @@ class Membership:
         return [status for status in (self.network.status, *self._others()) if status.place is not None]
 
     def _why_too_few(self) -> str | None:
-        least, there = max(self.options.min_learners, self.options.quorum), len(self._placed())
+        expected = int(self.network.record.latest(records.MIN_LEARNERS) or self.options.min_learners)
+        least, there = max(expected, self.options.quorum), len(self._placed())
         return f"the job begins with {least} learners, and has {there}" if there < least else None
 
     def _parent(self) -> Peer | None:

@@ -12,6 +12,7 @@ from pathlib import Path
 from horovod_dpsgd.system import memory_files
 
 FILE_NAME = "horovod_dpsgd-records"
+FILE_VARIABLE = "DPSGD_RECORDS"  # gives a launcher the file of the agent that has started it
 RECORD = re.compile(r"(/proc/\d+/fd/\d+)/([0-9a-f]{32})")
 
 # The keys that a learner sets
@@ -21,6 +22,7 @@ JOB_SIZE = "job-size"  # only if the job has other launchers, and so can end wit
 REMOTE_LEARNERS = "remote-learners"  # the addresses and histories of a few learners of those launchers, as JSON
 # The keys that the launcher sets
 EXIT_STATUS, JOB_ENDED = "exit-status", "job-ended"
+MIN_LEARNERS = "min-learners"  # with -H it replaces the option, and follows the hosts that can be reached
 
 
 def create_file() -> str:

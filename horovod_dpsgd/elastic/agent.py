@@ -1,0 +1,162 @@
+"""The program that ssh runs on each host for `horovod-dpsgd elastic -H`. It connects `remote` to the host's launcher.
+
+The launcher runs in a session of its own and writes to a log file, so it outlives the connection. The next agent finds
+it again by a locked state file, which afterwards holds its exit status.
+
+The standard input has a `Request` and then commands, as JSON lines. The standard output has a line that begins with
+`ATTACHED`, and then the log. The exit status is the launcher's.
+"""
+
+import fcntl
+import ipaddress
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic import options, records
+from horovod_dpsgd.system import launching
+from horovod_dpsgd.terminal.command_line import give_up
+
+ATTACHED = "horovod-dpsgd: attached at byte "
+CONNECTION_LOST = 255  # the exit status of ssh
+PREEMPTED = (128 + signal.SIGKILL, 128 + signal.SIGTERM, options.CUT_OFF)  # after these a launcher is started again
+STATE_BYTES = 128  # the state is overwritten in place, which a full disk allows
+RENDEZVOUS_HOSTS = 4  # the number of other hosts that a new learner asks for the job
+POLL_INTERVAL = 0.1  # seconds
+
+
+class Request(NamedTuple):
+    """Tells an agent which launcher to attach to, and how to start it if it is not running.
+
+    addresses: those of all hosts. position: this host's index among them. port: that of the rendezvous.
+    offset: the bytes of the log that have been shown already.
+    """
+
+    job: str
+    addresses: list[str]
+    position: int
+    port: int
+    arguments: list[str]
+    variables: dict[str, str]
+    offset: int = 0
+    may_start: bool = True
+
+
+def job_folder(job: str) -> Path:
+    """Return the folder of a job's logs and state on this host."""
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "horovod_dpsgd", job)
+
+
+def main() -> int:
+    request = Request(**json.loads(sys.stdin.readline()))
+    try:
+        (folder := job_folder(request.job)).mkdir(0o700, parents=True, exist_ok=True)
+        state = os.open(folder / f"host-{request.position}.state", os.O_RDWR | os.O_CREAT, 0o600)
+        (log := folder / f"host-{request.position}.log").touch()
+        if request.may_start and _exit_status(state) in PREEMPTED:
+            _start_detached(request, state, log)
+    except (OSError, MachineError) as error:
+        give_up(error, "horovod-dpsgd elastic")
+    threading.Thread(target=_obey, args=[state], daemon=True).start()
+    with log.open("rb") as file:
+        offset = file.seek(request.offset if request.offset <= log.stat().st_size else 0)  # the disk may be a new one
+        print(f"\n{ATTACHED}{offset}", flush=True)
+        status = None
+        while status is None:
+            time.sleep(POLL_INTERVAL)
+            status = _exit_status(state)
+            sys.stdout.buffer.write(file.read())
+            sys.stdout.flush()
+    return 1 if status == CONNECTION_LOST else status
+
+
+def _obey(state: int) -> None:
+    for command in map(json.loads, sys.stdin):
+        if _exit_status(state) is None and "pid" in (launcher := _read(state)):
+            with suppress(ProcessLookupError, FileNotFoundError):  # it has just ended
+                if "signal" in command:
+                    os.kill(launcher["pid"], command["signal"])
+                else:
+                    records.Record.new(launcher["records"]).set(*command["record"])
+    os._exit(CONNECTION_LOST)
+
+
+def _exit_status(state: int) -> int | None:
+    """Return the launcher's exit status, or None while it runs. One that has left none counts as killed."""
+    try:
+        os.lockf(state, os.F_TEST, 0)
+    except (BlockingIOError, PermissionError):
+        return None
+    return int(_read(state).get("status", 128 + signal.SIGKILL))
+
+
+def _read(state: int) -> Any:
+    return json.loads(os.pread(state, STATE_BYTES, 0).strip(b"\0") or "{}")  # a power failure may leave zeros
+
+
+def _write(state: int, **values: object) -> None:
+    os.pwrite(state, json.dumps(values).encode().ljust(STATE_BYTES), 0)
+
+
+def _start_detached(request: Request, state: int, log: Path) -> None:
+    """Fork a process that runs the launcher and holds the lock. Returns when it has started."""
+    command = [sys.executable, "-m", "horovod_dpsgd.elastic", *network_options(request), *request.arguments]
+    started, starting = os.pipe()
+    if os.fork():
+        os.close(starting)
+        os.read(started, 1)
+        return
+    os.setsid()
+    fcntl.lockf(state, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    _write(state, status=1)
+    with log.open("ab") as file:
+        for descriptor in range(3):  # sshd keeps a connection open for as long as its pipes are
+            os.dup2(file.fileno(), descriptor)
+    # A host that shuts down sends SIGTERM to all processes, and the launcher must have time to save
+    signal.signal(signal.SIGTERM, lambda _number, _frame: None)
+    environment = os.environ | request.variables | {records.FILE_VARIABLE: (path := records.create_file())}
+    launcher = launching.start(command, [signal.SIGUSR1], env=environment, stdin=subprocess.DEVNULL)
+    _write(state, pid=launcher.pid, records=path)
+    os.close(starting)
+    status = launcher.wait()
+    _write(state, status=status if status >= 0 else 128 - status)
+    os._exit(0)
+
+
+def network_options(request: Request) -> list[str]:
+    """Return the options by which this host's learners meet the others. Raises MachineError if it has no address.
+
+    A name may mean something else on each host: Debian resolves a host's own to 127.0.1.1, and a cloud's public address
+    is on none of its interfaces.
+    """
+    name = request.addresses[request.position]
+    others = [other for other in request.addresses if other != name and not _is_loopback(_resolved(other))]
+    meet = [options.Address(other, request.port) for other in others[:RENDEZVOUS_HOSTS]]
+    own = options.own_address([*meet, options.Address(name, request.port)], None)
+    is_behind_nat = (public := _resolved(name)) and not options.is_own(public)
+    words = [f"--meet={','.join(map(str, [*meet, options.Address(own, request.port)]))}"]
+    return [*words, f"--advertise={public}"] if is_behind_nat else words
+
+
+def _resolved(name: str) -> str | None:
+    try:
+        return str(min(socket.getaddrinfo(name, None))[4][0])  # IPv4 comes first
+    except socket.gaierror:
+        return None
+
+
+def _is_loopback(address: str | None) -> bool:
+    return address is not None and ipaddress.ip_address(address).is_loopback
+
+
+if __name__ == "__main__":
+    os._exit(main())  # a normal exit would abort, because the other thread holds the lock of the standard input

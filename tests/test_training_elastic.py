@@ -1,0 +1,95 @@
+"""The training programs as elastic jobs on one host. two_hosts/lost_host.py has several."""
+
+import subprocess
+import sys
+
+import pytest
+import torch
+from conftest import HUNG, PROGRAMS, REPOSITORY, environment, error_line, run
+
+from horovod_dpsgd.elastic.__main__ import free_address
+from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.report import runs
+from horovod_dpsgd.training import run_folder
+
+pytestmark = pytest.mark.mpi
+TRAIN = REPOSITORY / "benchmarks/cv/train.py"
+SHORT = ["--synthetic", "--batch-size=48", "--max-steps=20", "--eval-every=10", "--log-every=5", "--topology=matching"]
+
+
+@pytest.fixture
+def elastic(loaded_python):
+    def start(options, *words, status=0):
+        launcher = [loaded_python, "-m", "horovod_dpsgd.elastic", "--max-restarts=0", *options.split()]
+        return run([*launcher, *map(str, words)], HUNG, status)
+
+    return start
+
+
+def exported(python, folder):
+    run([python, "-m", "horovod_dpsgd.export", str(folder), str(folder / "model.pt")], HUNG, 0)
+    return torch.load(folder / "model.pt")
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_without_faults_the_model_is_that_of_a_fixed_group(elastic, torchrun, loaded_python, tmp_path, ranks):
+    keys = ("accumulate=2", "clip_norm=0.3", "momentum=0.5", f"ranks_per_learner={ranks}")
+    words = [TRAIN, *SHORT, "--warmup=5", *(f"--set={key}" for key in keys), "--output"]
+    torchrun(2 * ranks, *words, tmp_path / "fixed")
+    done = elastic(f"--learners=2 --ranks-per-learner={ranks}", *words, tmp_path / "elastic")
+    assert done.stdout.count("held-out loss") == 1 and "the script" not in done.stderr
+    fixed, ours = (runs.load(tmp_path / name) for name in ("fixed", "elastic"))
+    assert ours.result.keys() == fixed.result.keys() and ours.result["learners"] == 2 * ranks
+    assert [(line["step"], *line) for line in ours.metrics] == [(line["step"], *line) for line in fixed.metrics]
+    assert ours.curve("heldout_loss")[1] == pytest.approx(fixed.curve("heldout_loss")[1], rel=1e-5)
+    torch.testing.assert_close(exported(loaded_python, ours.folder), exported(loaded_python, fixed.folder))
+
+
+def test_the_survivors_evaluate_a_dead_learners_shard_and_continue_its_log(elastic, tmp_path):
+    elastic("--learners=3", TRAIN, *SHORT, "--output", tmp_path / "calm")
+    elastic("--learners=3", PROGRAMS / "train_dies_in_evaluation.py", *SHORT, "--output", tmp_path / "hit", status=7)
+    calm, hit = (runs.load(tmp_path / name) for name in ("calm", "hit"))
+    assert hit.curve("heldout_loss")[1][0] == pytest.approx(calm.curve("heldout_loss")[1][0], rel=1e-9)
+    assert [line["step"] for line in hit.metrics] == [5, 10, 10, 15, 20, 20]
+
+
+def test_every_disk_gets_the_whole_run_and_an_empty_one_resumes_from_the_other(loaded_python, tmp_path):
+    def train(disks, *more):
+        words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=2", "--min-learners=2"]
+        words += [f"--meet={free_address()}", TRAIN, *SHORT, "--algo=adpsgd", "--resume=auto", *more]
+        hosts = [subprocess.Popen([*words, "--output", tmp_path / disk], env=environment()) for disk in disks]
+        assert [host.wait(HUNG) for host in hosts] == [0, 0]
+        return [runs.load(tmp_path / disk) for disk in disks]
+
+    before = train("ab")
+    assert train("ab") == before  # a run that has ended stays as it is
+    old, new = train("bc", "--max-steps=30")
+    assert list(old.curve("heldout_loss")[0]) == [10, 20, 30] and new.heldout_loss == old.heldout_loss
+    assert new.curve("heldout_loss")[1][0] == before[0].curve("heldout_loss")[1][0]
+    torch.testing.assert_close(exported(loaded_python, old.folder), exported(loaded_python, new.folder))
+
+
+def test_divergence_is_a_result(elastic, tmp_path):
+    elastic("--learners=2", TRAIN, *SHORT, "--lr=1e30", "--output", tmp_path)
+    result = runs.load(tmp_path).result
+    assert (result["ended"], result["steps"]) == ("diverged", 10)
+
+
+@pytest.mark.parametrize("option", ["--algo=ssgd", "--diagnostics"])
+def test_what_needs_a_fixed_group_is_refused(elastic, tmp_path, option):
+    done = elastic("--learners=2", TRAIN, "--synthetic", option, "--output", tmp_path / "run", status=2)
+    assert done.stderr.count("needs a fixed group") == 1 and not (tmp_path / "run").exists()
+
+
+def test_a_folder_belongs_to_one_job(tmp_path):
+    run_folder.claim(tmp_path, False, "ours")
+    (tmp_path / "config.yaml").touch()
+    code = f"from horovod_dpsgd.training.run_folder import *; folder = Path({str(tmp_path)!r}); "
+    code += "claim(folder, False, 'ours'); print('joined'); claim(folder, True, 'other')"
+    done = run([sys.executable, "-c", code], HUNG, 1)
+    assert "joined" in done.stdout and "another job is writing" in done.stderr
+    assert "already holds a run" in error_line(RecipeError, run_folder.claim, tmp_path, False, "other")
+    (tmp_path / "checkpoints/step-00000001").mkdir(parents=True)
+    assert "under horovodrun" in error_line(RecipeError, run_folder.claim, tmp_path, True, "other")
+    (tmp_path / "checkpoints/checkpoint-1.pt").touch()
+    assert "under horovod-dpsgd elastic" in error_line(RecipeError, run_folder.claim, tmp_path, True)
