@@ -421,7 +421,9 @@ def test_the_cost_of_a_gigabyte(soak, encrypt, is_busy):
 def test_the_command_passes_on_whether_to_encrypt(monkeypatch, flags, given, value):
     monkeypatch.setenv("DPSGD_ENCRYPT", given)
     monkeypatch.setattr(sys, "argv", ["elastic", "--learners", "1", *flags, __file__])
-    monkeypatch.setattr(os, "environ", command._environment(command._arguments(), 0))
+    args = (parser := command._parser()).parse_args()
+    command._complete(parser, args)
+    monkeypatch.setattr(os, "environ", command._environment(args, 0))
     assert Options.from_environment().encrypt == value
 
 
