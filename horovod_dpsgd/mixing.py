@@ -19,7 +19,7 @@ class Mixing:
     """How learners mix their weights. Raises ValueError for values of a wrong type or size.
 
     compression: "bfloat16" exchanges weights rounded to bfloat16. With a number N an exchange sends at most 1/N of
-        their float32 size (see `gossip.modulo`). With "auto" each pair sends what its link carries in a step.
+        their float32 size (see `gossip.codecs.modulo`). With "auto" each pair sends what its link carries in a step.
     local_steps: average only once in this many steps; nothing is sent in between.
     mixing_strength: move only this fraction of the way to the average. A number, or a function of the step.
     mixing_delay: average the weights of this many steps ago, so that an exchange may take longer than a step. It must

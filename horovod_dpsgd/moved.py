@@ -27,12 +27,18 @@ MOVES = {
         "hessian lanczos landscape=planes objective planes smoothing stability"
     ),
     ("horovod_dpsgd.doctor", "horovod_dpsgd.doctor"): "judgement=findings",
-    ("horovod_dpsgd.elastic", "horovod_dpsgd.gossip"): "exchange=elastic",
+    ("horovod_dpsgd.elastic", "horovod_dpsgd.gossip.transports"): "exchange=elastic",
     ("horovod_dpsgd.elastic", "horovod_dpsgd.script"): "optimizer",
     ("horovod_dpsgd.elastic", "horovod_dpsgd.job.elastic"): "learners link membership network options peer state swap",
-    ("horovod_dpsgd.gossip", "horovod_dpsgd.gossip"): (
-        "base=exchange main_memory=host_memory neighbours=host_memory nodes=hierarchical pairs=asynchronous "
-        "peers=host_memory progress=engine room=shared_memory slots=exchange"
+    ("horovod_dpsgd.gossip", "horovod_dpsgd.gossip"): "base=exchange slots=exchange",
+    ("horovod_dpsgd.gossip", "horovod_dpsgd.gossip.async_pairs"): (
+        "asynchronous counter elastic_pairs learner_messages pair_coding pair_protocol pending pairs=asynchronous"
+    ),
+    ("horovod_dpsgd.gossip", "horovod_dpsgd.gossip.codecs"): "chunks codec extrapolation modulo",
+    ("horovod_dpsgd.gossip", "horovod_dpsgd.gossip.transports"): (
+        "all_reduce elastic hierarchical host_memory nccl partners engine messages shared_memory staging window "
+        "main_memory=host_memory neighbours=host_memory nodes=hierarchical peers=host_memory progress=engine "
+        "room=shared_memory"
     ),
     ("horovod_dpsgd.gossip", "horovod_dpsgd.script.step"): "joining=uneven_inputs",
     ("horovod_dpsgd.groups", "horovod_dpsgd.job.groups"): "alone find group mpi torch_distributed",

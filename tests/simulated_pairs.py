@@ -15,9 +15,9 @@ from types import SimpleNamespace
 
 import torch
 
-from horovod_dpsgd.gossip import elastic_pairs, pair_coding, pair_protocol
-from horovod_dpsgd.gossip.codec import CopyCodec
-from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.gossip.async_pairs import elastic_pairs, pair_coding, pair_protocol
+from horovod_dpsgd.gossip.codecs.codec import CopyCodec
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.learners import Leader
 from horovod_dpsgd.job.elastic.link import Message

@@ -16,7 +16,7 @@ from benchmarks.two_hosts.netns import run_on_host1, why_not
 from horovod_dpsgd.doctor import __main__ as command
 from horovod_dpsgd.doctor import findings, probes
 from horovod_dpsgd.doctor.findings import Facts
-from horovod_dpsgd.gossip import shared_memory
+from horovod_dpsgd.gossip.transports import shared_memory
 
 OPEN_MPI_5 = "Open MPI v5.0.11, package: Open MPI user@localhost Distribution, ident: 5.0.11, repo rev: v5.0.11rc1\0"
 OPEN_MPI_418 = "Open MPI v4.1.8, package: Open MPI user@localhost Distribution, ident: 4.1.8, repo rev: v4.1.8\0"

@@ -12,12 +12,12 @@ from elastic_jobs import PATIENCE
 from elastic_networks import Networks, in_thread, until
 from simulated_pairs import COUNTERS, NUMEL, SLACK, Job, learner_of_one_rank, published
 
-from horovod_dpsgd.gossip import elastic_pairs
-from horovod_dpsgd.gossip.codec import CopyCodec
-from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
-from horovod_dpsgd.gossip.modulo import ModuloCodec
-from horovod_dpsgd.gossip.pair_coding import LinkRate, PairCoding
-from horovod_dpsgd.gossip.pending import Corrections
+from horovod_dpsgd.gossip.async_pairs import elastic_pairs
+from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
+from horovod_dpsgd.gossip.async_pairs.pair_coding import LinkRate, PairCoding
+from horovod_dpsgd.gossip.async_pairs.pending import Corrections
+from horovod_dpsgd.gossip.codecs.codec import CopyCodec
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.link import Message

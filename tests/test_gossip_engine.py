@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from horovod_dpsgd.gossip.engine import Pending
-from horovod_dpsgd.gossip.messages import MPIMessages
+from horovod_dpsgd.gossip.transports.engine import Pending
+from horovod_dpsgd.gossip.transports.messages import MPIMessages
 
 
 def test_a_job_that_fails_is_not_taken_for_done():

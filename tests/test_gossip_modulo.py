@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from horovod_dpsgd import topology
-from horovod_dpsgd.gossip.codec import HEADER_BYTES
-from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.parameters import FlatParameters
 
 SHAPES = (90, 100), (7,), (4, 8, 5, 5), (3000,)

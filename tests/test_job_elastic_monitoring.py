@@ -7,9 +7,9 @@ import pytest
 import torch
 from elastic_networks import Networks, until
 
-from horovod_dpsgd.gossip import elastic
-from horovod_dpsgd.gossip.codec import CopyCodec
-from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.gossip.codecs.codec import CopyCodec
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
+from horovod_dpsgd.gossip.transports import elastic
 from horovod_dpsgd.job.elastic import monitoring
 from horovod_dpsgd.job.elastic.options import Address
 from horovod_dpsgd.job.elastic.peer import Stage, Status

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from horovod_dpsgd.gossip import shared_memory
+from horovod_dpsgd.gossip.transports import shared_memory
 from horovod_dpsgd.system import cgroups
 
 KB = 2**10

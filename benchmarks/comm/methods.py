@@ -10,7 +10,7 @@ from torch import nn
 
 from benchmarks.timing import measure
 from horovod_dpsgd import gossip, topology
-from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Compression
 from horovod_dpsgd.parameters import FlatParameters

@@ -13,8 +13,8 @@ import torch
 
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.gossip import PairAveraging
-from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
-from horovod_dpsgd.gossip.pair_coding import PairCoding
+from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
+from horovod_dpsgd.gossip.async_pairs.pair_coding import PairCoding
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.topology import Matching, restrict
 

@@ -21,9 +21,9 @@ from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.algorithms.rescaling.partners import Sketches
 from horovod_dpsgd.gossip import Exchange, PairAveraging
-from horovod_dpsgd.gossip.codec import Codec, CopyCodec
-from horovod_dpsgd.gossip.elastic_pairs import ElasticPairs
-from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
+from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.pytorch.optimizers import without_learning_rate

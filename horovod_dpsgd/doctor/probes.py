@@ -14,10 +14,10 @@ import torch
 from horovod_dpsgd import __version__
 from horovod_dpsgd.doctor import findings
 from horovod_dpsgd.doctor.findings import MESSAGE_BYTES, WORLD_WINDOW, Facts, Finding
-from horovod_dpsgd.gossip.counter import SharedCounter
-from horovod_dpsgd.gossip.engine import ProgressEngine
-from horovod_dpsgd.gossip.shared_memory import MAPS, free_space, lack_of_space
-from horovod_dpsgd.gossip.window import Window
+from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
+from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.shared_memory import MAPS, free_space, lack_of_space
+from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.shutdown import abort
 from horovod_dpsgd.pytorch.devices import gpu_name

@@ -1,13 +1,13 @@
 """The gossip layer: exchange weights through shared memory inside a node, and by messages between nodes or GPUs."""
 
-from horovod_dpsgd.gossip.all_reduce import AllReduceExchange
-from horovod_dpsgd.gossip.asynchronous import PairAveraging
+from horovod_dpsgd.gossip.async_pairs.asynchronous import PairAveraging
 from horovod_dpsgd.gossip.choice import create
 from horovod_dpsgd.gossip.exchange import Exchange
-from horovod_dpsgd.gossip.hierarchical import NodeExchange
-from horovod_dpsgd.gossip.host_memory import HostMemoryExchange, MainMemoryExchange, NeighbourExchange
-from horovod_dpsgd.gossip.partners import PartnerExchange
-from horovod_dpsgd.gossip.window import Window
+from horovod_dpsgd.gossip.transports.all_reduce import AllReduceExchange
+from horovod_dpsgd.gossip.transports.hierarchical import NodeExchange
+from horovod_dpsgd.gossip.transports.host_memory import HostMemoryExchange, MainMemoryExchange, NeighbourExchange
+from horovod_dpsgd.gossip.transports.partners import PartnerExchange
+from horovod_dpsgd.gossip.transports.window import Window
 
 __all__ = [
     "AllReduceExchange",

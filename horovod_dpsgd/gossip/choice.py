@@ -1,14 +1,14 @@
 """Choose the exchange for a topology."""
 
-from horovod_dpsgd.gossip.all_reduce import AllReduceExchange, CompressedAllReduceExchange
-from horovod_dpsgd.gossip.codec import Codec
-from horovod_dpsgd.gossip.elastic import ElasticExchange
+from horovod_dpsgd.gossip.codecs.codec import Codec
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.gossip.exchange import Exchange
-from horovod_dpsgd.gossip.hierarchical import NodeExchange
-from horovod_dpsgd.gossip.host_memory import HostMemoryExchange
-from horovod_dpsgd.gossip.modulo import ModuloCodec
-from horovod_dpsgd.gossip.nccl import NcclExchange
-from horovod_dpsgd.gossip.window import NoSharedMemory
+from horovod_dpsgd.gossip.transports.all_reduce import AllReduceExchange, CompressedAllReduceExchange
+from horovod_dpsgd.gossip.transports.elastic import ElasticExchange
+from horovod_dpsgd.gossip.transports.hierarchical import NodeExchange
+from horovod_dpsgd.gossip.transports.host_memory import HostMemoryExchange
+from horovod_dpsgd.gossip.transports.nccl import NcclExchange
+from horovod_dpsgd.gossip.transports.window import NoSharedMemory
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.groups.nccl import takes_nccl
 from horovod_dpsgd.job.learners import Learners

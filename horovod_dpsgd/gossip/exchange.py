@@ -23,10 +23,10 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import Block, Blocks
-from horovod_dpsgd.gossip.codec import Codec, CopyCodec
-from horovod_dpsgd.gossip.engine import ProgressEngine
+from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.on_gpu import SAMPLE, GPUMixer
-from horovod_dpsgd.gossip.staging import Staging
+from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.staging import Staging
 from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, copy_by_dtype

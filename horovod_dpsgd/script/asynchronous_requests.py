@@ -4,7 +4,7 @@ All must save at the same step, or their collective calls would not pair up. So 
 steps at a time, by raising a shared counter. A signal locks the counter, and all save at the last reserved step.
 """
 
-from horovod_dpsgd.gossip.counter import SharedCounter
+from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import ROUND_SECONDS, Asked, Pace, Requests
 

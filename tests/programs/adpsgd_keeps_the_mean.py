@@ -19,8 +19,8 @@ from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms.adpsgd import ADPSGD, initiates
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.gossip import PairAveraging
-from horovod_dpsgd.gossip.codec import CopyCodec
-from horovod_dpsgd.gossip.pair_coding import PairCoding
+from horovod_dpsgd.gossip.async_pairs.pair_coding import PairCoding
+from horovod_dpsgd.gossip.codecs.codec import CopyCodec
 from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing

@@ -6,7 +6,7 @@ import time
 import torch
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.gossip import elastic
+from horovod_dpsgd.gossip.transports import elastic
 
 elastic.STAYS_SECONDS = 1
 model = torch.nn.Linear(1, 1)

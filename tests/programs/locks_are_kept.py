@@ -12,7 +12,7 @@ from functools import partial
 import problems
 import torch
 
-from horovod_dpsgd.gossip.window import Window
+from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.waiting import wait_until
 
 learners, times = problems.start(stall_timeout=10.0), int(sys.argv[1])

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from horovod_dpsgd import gossip, topology
-from horovod_dpsgd.gossip import host_memory, shared_memory
-from horovod_dpsgd.gossip.staging import Staging
+from horovod_dpsgd.gossip.transports import host_memory, shared_memory
+from horovod_dpsgd.gossip.transports.staging import Staging
 from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters

@@ -11,7 +11,7 @@ import problems
 import torch
 
 from horovod_dpsgd import gossip, topology
-from horovod_dpsgd.gossip import shared_memory
+from horovod_dpsgd.gossip.transports import shared_memory
 from horovod_dpsgd.parameters import FlatParameters
 
 learners = problems.start()

@@ -4,9 +4,9 @@ from unittest import mock
 
 import torch
 
-from horovod_dpsgd.gossip import pending
-from horovod_dpsgd.gossip.codec import CopyCodec
-from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.gossip.async_pairs import pending
+from horovod_dpsgd.gossip.codecs.codec import CopyCodec
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Matching
 

@@ -78,7 +78,7 @@ torch.cuda.set_device(dpsgd.local_rank())
 mock.patch.object(Learners, "broadcast_").start()
 mock.patch("horovod_dpsgd.script.state.state_sync.checksum", return_value=0).start()
 # cuFFT does not run on the stand-in. A copy has the same result's memory, and one launch
-mock.patch("horovod_dpsgd.gossip.modulo._fourier", lambda rows, inverse=False: rows.clone()).start()
+mock.patch("horovod_dpsgd.gossip.codecs.modulo._fourier", lambda rows, inverse=False: rows.clone()).start()
 for case, arguments in CASES.items():
     gc.collect()  # or the buffers of the last case would be freed during this one
     costs = measure(**arguments)

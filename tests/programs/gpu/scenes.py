@@ -15,9 +15,9 @@ from torch import nn
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import parameters, topology
-from horovod_dpsgd.gossip.codec import CopyCodec
-from horovod_dpsgd.gossip.modulo import ModuloCodec
-from horovod_dpsgd.gossip.pending import PendingWeights
+from horovod_dpsgd.gossip.async_pairs.pending import PendingWeights
+from horovod_dpsgd.gossip.codecs.codec import CopyCodec
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.pytorch import process_groups
 
 IS_ELASTIC = "DPSGD_MEET" in os.environ

@@ -16,8 +16,8 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.gossip.async_pairs.pair_coding import SHARE, UNMEASURED, LinkRate, PairCoding
 from horovod_dpsgd.gossip.exchange import looks_finite
-from horovod_dpsgd.gossip.pair_coding import SHARE, UNMEASURED, LinkRate, PairCoding
 from horovod_dpsgd.job.elastic.malformed import Malformed
 from horovod_dpsgd.parameters import FlatParameters
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.gossip.shared_memory import MPIMemory, allocate
+from horovod_dpsgd.gossip.transports.shared_memory import MPIMemory, allocate
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.waiting import PeerLost
 

@@ -14,10 +14,10 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.engine import ProgressEngine
-from horovod_dpsgd.gossip.partners import PartnerExchange
-from horovod_dpsgd.gossip.staging import staging
-from horovod_dpsgd.gossip.window import Window
+from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.partners import PartnerExchange
+from horovod_dpsgd.gossip.transports.staging import staging
+from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.waiting import UNEQUAL
 
 log = logging.getLogger(__name__)

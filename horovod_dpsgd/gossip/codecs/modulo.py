@@ -30,9 +30,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.chunks import Chunks
-from horovod_dpsgd.gossip.codec import HEADER_BYTES, Codec, Messages
-from horovod_dpsgd.gossip.extrapolation import Extrapolation, copy_past
+from horovod_dpsgd.gossip.codecs.chunks import Chunks
+from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES, Codec, Messages
+from horovod_dpsgd.gossip.codecs.extrapolation import Extrapolation, copy_past
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
 from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.topology import Topology

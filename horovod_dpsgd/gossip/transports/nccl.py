@@ -9,9 +9,9 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.codec import HEADER_BYTES
-from horovod_dpsgd.gossip.engine import ProgressEngine
-from horovod_dpsgd.gossip.partners import PartnerExchange
+from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES
+from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.partners import PartnerExchange
 from horovod_dpsgd.job.groups.nccl import NcclGroup
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.topology import TOPOLOGIES

@@ -14,8 +14,8 @@ from typing import Any, cast
 
 from torch import Tensor
 
-from horovod_dpsgd.gossip.codec import Codec, CopyCodec
-from horovod_dpsgd.gossip.modulo import ModuloCodec
+from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Topology

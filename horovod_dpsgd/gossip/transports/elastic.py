@@ -15,8 +15,8 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.partners import PartnerExchange
-from horovod_dpsgd.gossip.staging import staging
+from horovod_dpsgd.gossip.transports.partners import PartnerExchange
+from horovod_dpsgd.gossip.transports.staging import staging
 from horovod_dpsgd.job.elastic.health import Survey, start_survey
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.network import Network

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import Block
-from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
-from horovod_dpsgd.gossip.messages import Job, completion
+from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.messages import Job, completion
 from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.groups.nccl import NcclGroup, duplicate_for
 from horovod_dpsgd.pytorch.tensors import difference

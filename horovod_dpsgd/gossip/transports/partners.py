@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import Block
-from horovod_dpsgd.gossip.codec import HEADER_BYTES
+from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
 
 # C's name of the flag that the processor raises at inf - inf. NumPy's warnings come from it too. 0: not known

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.pair_protocol import Header, Sent
+from horovod_dpsgd.gossip.async_pairs.pair_protocol import Header, Sent
 from horovod_dpsgd.job.elastic.ranks import Pipes, Ranks
 
 ENDED = (EOFError, BrokenPipeError)  # of a pipe. If a rank has died, the launcher ends the others

@@ -13,11 +13,11 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.gossip.async_pairs.pair_protocol import Sent, can_average
 from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, Blocks
-from horovod_dpsgd.gossip.chunks import Chunks
-from horovod_dpsgd.gossip.codec import Codec
-from horovod_dpsgd.gossip.modulo import ModuloCodec
-from horovod_dpsgd.gossip.pair_protocol import Sent, can_average
+from horovod_dpsgd.gossip.codecs.chunks import Chunks
+from horovod_dpsgd.gossip.codecs.codec import Codec
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.parameters import FlatParameters, scratch_elements
 
 

@@ -21,12 +21,12 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.engine import ProgressEngine
+from horovod_dpsgd.gossip.async_pairs.pair_coding import PairCoding
+from horovod_dpsgd.gossip.async_pairs.pair_protocol import NOTHING, Header, PairProtocol, Sent, can_average
 from horovod_dpsgd.gossip.exchange import looks_finite, mix_into
-from horovod_dpsgd.gossip.messages import IDLE, MOVING, Job, MPIMessages, completion
-from horovod_dpsgd.gossip.pair_coding import PairCoding
-from horovod_dpsgd.gossip.pair_protocol import NOTHING, Header, PairProtocol, Sent, can_average
-from horovod_dpsgd.gossip.window import Window
+from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.messages import IDLE, MOVING, Job, MPIMessages, completion
+from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.groups.mpi import all_done
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters

@@ -20,9 +20,9 @@ from weakref import WeakKeyDictionary
 
 from torch import Tensor
 
-from horovod_dpsgd.gossip.learner_messages import LearnerMessages
-from horovod_dpsgd.gossip.pair_coding import SHARE, PairCoding
-from horovod_dpsgd.gossip.pair_protocol import (
+from horovod_dpsgd.gossip.async_pairs.learner_messages import LearnerMessages
+from horovod_dpsgd.gossip.async_pairs.pair_coding import SHARE, PairCoding
+from horovod_dpsgd.gossip.async_pairs.pair_protocol import (
     ANSWER,
     ECHO,
     NOTHING,
@@ -33,7 +33,7 @@ from horovod_dpsgd.gossip.pair_protocol import (
     Request,
     Sent,
 )  # fmt: skip
-from horovod_dpsgd.gossip.pending import PendingWeights
+from horovod_dpsgd.gossip.async_pairs.pending import PendingWeights
 from horovod_dpsgd.job.elastic.health import Survey, survey
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.link import Message

@@ -16,10 +16,10 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, Block
-from horovod_dpsgd.gossip.engine import ProgressEngine
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
-from horovod_dpsgd.gossip.messages import IDLE, Job
-from horovod_dpsgd.gossip.window import Window
+from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.messages import IDLE, Job
+from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import Hierarchical
 

@@ -13,7 +13,7 @@ from concurrent.futures import Future
 
 from torch import Tensor
 
-from horovod_dpsgd.gossip.messages import QUIET, GlooMessages, Job, MPIMessages, completion
+from horovod_dpsgd.gossip.transports.messages import QUIET, GlooMessages, Job, MPIMessages, completion
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort

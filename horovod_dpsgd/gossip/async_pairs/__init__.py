@@ -1,0 +1,1 @@
+"""Asynchronous pairs: two learners average at any time, and nobody waits for them."""

@@ -1,0 +1,1 @@
+"""Codecs turn weights into messages, and two learners' messages into a correction."""
