@@ -16,8 +16,9 @@ IN_VENV = . .venv/bin/activate &&
 PYTEST = $(IN_VENV) python -m pytest -n $$(($$(nproc) + 1)) --maxschedchunk 1
 
 # The tests that need no extra of setup.cfg
-LIBRARY = script job gossip algorithms pytorch ddp torchrun parameters topology library elastic headroom_trial
-LIBRARY_TESTS = $(filter-out %_benchmark.py,$(foreach name,$(LIBRARY),$(wildcard tests/test_$(name)*.py)))
+LIBRARY = script job gossip algorithms pytorch elastic platforms/test_ddp.py platforms/test_torchrun.py \
+    test_parameters.py test_topology.py project/test_library.py headroom/test_trial.py
+LIBRARY_TESTS = $(addprefix tests/,$(LIBRARY))
 
 # An environment for the site and the release. It is small, because neither needs PyTorch.
 TOOLS ?= .venv-tools

@@ -111,7 +111,7 @@ def fork_server(python: str | Path, folder: Path, variables: dict[str, str] | No
 
     The program takes a script, -m or -c like `python`, and runs it in a process that the server forks.
     """
-    path, program, tests = folder / "socket", folder / "python", REPOSITORY / "tests"
+    path, program, tests = folder / "socket", folder / "python", REPOSITORY / "tests/support"
     env = environment() | (variables or {})
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(path))
@@ -277,7 +277,7 @@ def folder(tmp_path_factory) -> Path:
 @pytest.fixture
 def text(tmp_path) -> Path:
     """A folder with a generated text."""
-    from sample_text import write  # loads PyTorch
+    from support.sample_text import write  # loads PyTorch
 
     return write(tmp_path / "voyages")
 

@@ -305,7 +305,7 @@ DATA_SETS = {
     ),
     "mnist-images": DataSet(
         title="MNIST", samples=60_000, classes=10, channels=1, size=28,
-        mean=(0.1307,), std=(0.3081,),  # tests/test_cv_mnist.py computes them
+        mean=(0.1307,), std=(0.3081,),  # tests/cv/test_mnist.py computes them
         augmentation=CropAndFlip(2, False), find=find_mnist,
     ),
     "imagenet": IMAGENET,

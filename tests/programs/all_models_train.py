@@ -20,7 +20,7 @@ Trainer._save_checkpoint = Trainer._log_interval  # saves no checkpoints, which 
 PLAIN = ("mlp", "vgg16-plain")  # not models of these tasks; other tests cover them
 BY_ALL = ("efficientnet-b0",)  # chosen because it has unused parameters
 SMALL_FOR_IMAGENET = "mobilenet_v3_small"  # torchvision's, like those of the paper
-FEW = (*BY_ALL, SMALL_FOR_IMAGENET, "vgg11-plain")  # without `all`. test_cv_models.py trains the others in one process
+FEW = (*BY_ALL, SMALL_FOR_IMAGENET, "vgg11-plain")  # without `all`. cv/test_models.py trains the others in one process
 STEPS = 2  # the second step mixes the weights that were exchanged after the first
 
 

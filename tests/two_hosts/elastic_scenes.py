@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import psutil
-from elastic_jobs import PATIENCE, Job
+from support.elastic_jobs import PATIENCE, Job
 
 SWITCH = ["nsenter", "--target", "1", "--net"]  # process 1 of the emulated world has the switch
 MEET = ["--meet", "host1:29400"]

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from elastic_jobs import Job
+from support.elastic_jobs import Job
 
 SCRIPT = Path(__file__).resolve().parents[2] / "hostfiles/slurm-elastic.sbatch"
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from conftest import HUNG, REPOSITORY
-from hub import weights_or_skip
+from support.hub import weights_or_skip
 
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 

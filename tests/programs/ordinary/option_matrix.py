@@ -71,5 +71,5 @@ def check_synchronous_options_bring_learners_closer_and_keep_the_mean() -> None:
 
 
 def check_asynchronous_options_bring_learners_closer_and_keep_the_mean() -> None:
-    if learners.group.uses_mpi:  # tests/test_gossip_elastic_pairs.py has the elastic jobs
+    if learners.group.uses_mpi:  # tests/gossip/test_elastic_pairs.py has the elastic jobs
         try_all_options(asynchronous=True)

@@ -1,4 +1,4 @@
-"""`rescale_updates` among real learners. tests/test_algorithms_rescaling.py has what one process can show."""
+"""`rescale_updates` among real learners. tests/algorithms/test_rescaling.py has what one process can show."""
 
 from __future__ import annotations
 

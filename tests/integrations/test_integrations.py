@@ -1,0 +1,110 @@
+"""DPSGD in the training loops of other frameworks, and their examples."""
+
+import os
+import re
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from conftest import PROGRAMS, REPOSITORY
+
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.integrations import process_group, warn_if_older
+
+
+def files(folder: Path) -> set[str]:
+    return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+
+
+def check_the_example_learned(done) -> None:
+    assert "own weights" not in done.stderr, "the frameworks evaluate and save the mean"
+    found = re.findall(r"^accuracy ([\d.]+) %", done.stdout, re.MULTILINE)
+    assert len(found) == 1, "only one learner prints"
+    assert float(found[0]) > 90
+
+
+@pytest.mark.mpi
+def test_transformers_trainer(mpirun, tmp_path):
+    pytest.importorskip("accelerate")
+    done = mpirun(2, PROGRAMS / "framework_transformers.py", tmp_path)
+    check_the_example_learned(done)
+    assert done.stdout.count("train_runtime") == 8, "only learner 0 logs the example and seven more runs"
+    checkpoints = {f"checkpoint-{step}" for step in (2, 4, 6, 8, 9)}
+    assert {path.name for path in (tmp_path / "whole").iterdir()} == checkpoints
+    assert {"optimizer.pt", "learner_1.pt"} <= files(tmp_path / "whole" / "checkpoint-4")
+
+
+@pytest.mark.mpi
+def test_accelerate(mpirun, tmp_path):
+    pytest.importorskip("accelerate")
+    done = mpirun(2, PROGRAMS / "framework_accelerate.py", tmp_path)
+    check_the_example_learned(done)
+    assert files(tmp_path / "model") == {"model.safetensors"}
+
+
+@pytest.mark.mpi
+def test_lightning(mpirun, tmp_path):
+    pytest.importorskip("lightning")
+    done = mpirun(2, PROGRAMS / "framework_lightning.py", tmp_path)
+    check_the_example_learned(done)
+    names = {"epoch=0.ckpt", "epoch=1.ckpt", "epoch=2.ckpt"}
+    assert files(tmp_path / "whole" / "checkpoints") == names | {f"learner_1/{name}" for name in names} | {"last.ckpt"}
+
+
+def test_lightning_is_refused_in_an_elastic_job(monkeypatch):
+    pytest.importorskip("lightning")
+    from horovod_dpsgd.integrations.lightning import DecentralizedStrategy
+
+    monkeypatch.setenv("DPSGD_MEET", "127.0.0.1:29400")
+    with pytest.raises(MachineError, match="Lightning cannot work in an elastic job"):
+        DecentralizedStrategy()
+
+
+@pytest.mark.parametrize(("version", "is_old"), [("4.9.1", True), ("4.56.0.dev0", False), ("5.1.0rc1", False)])
+def test_an_old_framework_is_named(caplog, version, is_old):
+    warn_if_older(SimpleNamespace(__name__="framework", __version__=version), "4.56")
+    assert (f"framework {version} is not supported" in caplog.text) == is_old
+
+
+def test_a_trainer_that_would_count_its_own_steps_is_refused_in_an_elastic_job(monkeypatch):
+    pytest.importorskip("accelerate")
+    from horovod_dpsgd.integrations.transformers import Trainer, decentralized
+
+    monkeypatch.setenv("DPSGD_MEET", "127.0.0.1:29400")
+    monkeypatch.delattr(Trainer, "set_initial_training_values")
+    with pytest.raises(MachineError, match="upgrade transformers"):
+        decentralized(Trainer)
+
+
+@pytest.mark.parametrize(("has_xpu", "backend"), [(False, "gloo"), (True, "cpu:gloo,xpu:xccl")])
+def test_frameworks_get_the_cpu_only_without_any_accelerator(has_xpu, backend):
+    with (
+        mock.patch.dict(os.environ, {"DPSGD_MEET": "127.0.0.1:29400"}),
+        mock.patch("torch.cuda.is_available", return_value=False),
+        mock.patch("torch.xpu.is_available", return_value=has_xpu),
+        mock.patch.object(process_group, "connect_any"),
+        mock.patch.object(process_group.processes, "at_orderly_exit"),
+        mock.patch.object(process_group, "distributed") as distributed,
+    ):
+        distributed.is_initialized.return_value = False
+        distributed.Backend.default_device_backend_map = {"cpu": "gloo", "xpu": "xccl"}
+        process_group.imitate_torchrun()
+        assert ("ACCELERATE_USE_CPU" in os.environ) != has_xpu
+        assert distributed.init_process_group.call_args.args == (backend,)
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("example", ["huggingface_accelerate", "lightning_trainer"])
+def test_examples_train_without_mpi(torchrun, tmp_path, example):
+    pytest.importorskip("accelerate")
+    pytest.importorskip("lightning")
+    done = torchrun(2, REPOSITORY / "examples" / f"{example}.py", tmp_path)
+    check_the_example_learned(done)
+    assert "have equal weights" not in done.stderr, "each learner has its own part of the data"
+
+
+def test_the_plain_example_is_the_readmes():
+    """tests/project/test_library.py runs this script."""
+    script = (REPOSITORY / "examples" / "three_lines.py").read_text().split('"""\n\n', 1)[1]
+    assert f"```python\n{script}```" in (REPOSITORY / "README.md").read_text()

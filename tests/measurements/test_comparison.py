@@ -1,0 +1,117 @@
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from argparse import Namespace
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+from conftest import REPOSITORY
+
+from benchmarks.comparison import __main__ as command
+from benchmarks.comparison import plan
+from benchmarks.comparison.preloaded import ForkServer
+from benchmarks.comparison.report import report, share_of_batches
+from benchmarks.comparison.runs import missing, read
+from horovod_dpsgd.errors import DataError, UserError
+
+PUBLISHED = REPOSITORY / "results/comparison"
+
+
+def result(situation, method, seed, loss, batches=100):
+    """A run of 10 s, as a results file holds it."""
+    run = plan.planned(situation, method, seed, seconds=10, **plan.SITUATIONS[situation])
+    curve = {"times": [0, 10], "batches": [0, batches], "losses": [7.0, loss]}
+    about = {"cpu_load": 0.25, "late_ms": 1, "commit": "abc", "machine": "a laptop", "text": "novels"}
+    return json.loads(json.dumps(vars(run) | curve | about))
+
+
+def test_the_possible_batches_are_those_of_all_hosts_at_their_speeds():
+    assert share_of_batches(result("fast-network", "ddp", 0, 1, batches=50)) == pytest.approx(50)
+    assert share_of_batches(result("straggler", "ddp", 0, 1, batches=87.5)) == pytest.approx(100)
+
+
+def test_the_table_has_a_row_for_each_method_and_shows_who_is_best(tmp_path):
+    results = [result("fast-network", "ddp", seed, 4.0 + seed) for seed in range(3)]
+    results += [result("slow-link", "dpsgd", seed, 3.0, 90) for seed in range(3)]
+    results += [result("slow-link", "diloco", seed, 2.0 + seed, 80) for seed in range(2)]
+    lines = report(results, tmp_path / "figure.png").splitlines()
+    assert [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:5]] == [
+        ["DPSGD", "not measured", "3.00 (3.00 - 3.00); 90 (90 - 90) %"],
+        ["DDP with restarts", "**5.00 (4.00 - 6.00)**; 100 (100 - 100) %", "not measured"],
+        ["torchft, streaming DiLoCo", "not measured", "**2.50 (2.00 - 3.00)**; 80 (80 - 80) %, 2 of 3 seeds"],
+    ]
+    assert (tmp_path / "figure.png").stat().st_size
+
+
+def test_results_of_the_former_task_are_refused(tmp_path):
+    former = result("fast-network", "ddp", 0, 1)
+    del former["text"]
+    with pytest.raises(DataError, match="runs on MNIST"):
+        report([former], tmp_path / "figure.png")
+
+
+def test_a_list_resumes_but_does_not_mix_settings():
+    done = [result("fast-network", "ddp", 0, 1)]
+    runs = [plan.planned("fast-network", method, seed, seconds=10) for seed in (0, 1) for method in ("ddp", "dpsgd")]
+    assert missing(runs, done, "novels") == runs[1:]
+    with pytest.raises(UserError, match="other seconds"):
+        missing([replace(runs[2], seconds=20)], done, "novels")
+    with pytest.raises(UserError, match="other text"):
+        missing(runs, done, "poems")
+
+
+def test_all_methods_meet_the_same_deaths_which_spare_the_rendezvous_and_the_straggler():
+    for method in plan.GRIDS:
+        run = plan.planned("all-at-once", method, 1, **plan.SITUATIONS["all-at-once"])
+        assert run.faults() == [(40, "killed", 2), (100, "silent", 1)]
+        assert run.shares() == [1, 1, 1, 1 if method == "dpsgd" else 0.5]
+
+
+def test_the_settings_are_the_best_of_the_published_tuning(monkeypatch):
+    def published(trials, path, *_):
+        assert not missing(trials, read(path), "novels")
+        return read(path)
+
+    monkeypatch.setattr(command, "measure_all", published)
+    chosen = command.tune(Namespace(methods=plan.GRIDS, output=PUBLISHED, data_dir=None, jobs=1))
+    assert chosen.splitlines() == [f"{method}: {settings}" for method, settings in plan.TUNED.items()]
+
+
+def test_the_readme_shows_the_published_medians(tmp_path):
+    table = report(read(PUBLISHED / "runs.jsonl"), tmp_path / "figure.png")
+    assert (PUBLISHED / "table.md").read_text() == table + "\n"
+    readme = (PUBLISHED.parents[1] / "README.md").read_text()
+    for row in table.splitlines()[2:7]:
+        assert re.sub(r" \(.*?\)| +(?= \|)", "", row) in readme
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_process_and_its_proxy_end_together(tmp_path):
+    def main(what):
+        if what == "exit":
+            sys.exit(int(os.environ["STATUS"]))
+        signal.pause()
+
+    def start(what):
+        proxy = subprocess.Popen([sys.executable, *server.proxy, what], env=os.environ | {"STATUS": "7"})
+        while not server.children:
+            server.serve(0.05)
+        return proxy
+
+    def end_of(proxy):
+        while server.children:
+            server.serve(0.05)
+        return proxy.wait()
+
+    with open(tmp_path / "log", "w") as log, closing(ForkServer(tmp_path / "s", main, log)) as server:
+        assert end_of(start("exit")) == 7
+        proxy = start("wait")
+        os.kill(*server.children, signal.SIGKILL)
+        assert end_of(proxy) == -signal.SIGKILL
+        proxy = start("wait")
+        proxy.terminate()
+        assert end_of(proxy) == -signal.SIGTERM

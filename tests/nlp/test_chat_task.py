@@ -1,0 +1,108 @@
+"""Each conversation is one sample, and only its answers are trained on."""
+
+import pytest
+import torch
+from conftest import REPOSITORY, error_line
+from support.sample_text import recipe
+
+from benchmarks.nlp.chat_task import ChatTask
+from benchmarks.nlp.messages import exchange
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.training.task import split
+from nlp.test_dialogues import save_tokenizer, transformers, write
+
+pytestmark = pytest.mark.usefixtures("cache")
+TURNS = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}</s> {% endfor %}"
+TEMPLATE = TURNS + "{{ 'a:' if add_generation_prompt }}"
+THINKS_LAST = TEMPLATE.replace(":{{", ":{{ 'hm ' if loop.last and m.role == 'assistant' }}{{")
+FIRST, SECOND = exchange("a", "a"), exchange("b", "c")
+BOTH, LAST = "u:a</s> a:[[a</s>]] u:b</s> a:[[c</s>]] ", "u:a</s> a:a</s> u:b</s> a:[[c</s>]] "
+CALL = {"role": "assistant", "tool_calls": [{"function": {"name": "a", "arguments": {}}}]}
+COUNTING = [{"prompt": str(number), "completion": "x" * number} for number in range(1, 21)]
+
+
+def chat_task(folder, records, template=TEMPLATE, **options):
+    save_tokenizer(folder, template)
+    options = {"vocabulary": None, "tokenizer": str(folder / "tokenizer"), "block_size": 64} | options
+    return ChatTask(recipe("chat", write(folder / "a.jsonl", records), data_options=options, batch_size=1))
+
+
+@pytest.mark.parametrize(
+    ("template", "record", "expected"),
+    [
+        (TEMPLATE, {"text": "not read", "messages": FIRST + SECOND}, BOTH),
+        (TURNS, {"messages": FIRST + SECOND}, BOTH),
+        (THINKS_LAST, {"messages": FIRST + SECOND}, BOTH.replace("[[c", "[[hm c")),
+        (TEMPLATE, {"instruction": "b", "output": "c", "history": [["a", "a"]]}, BOTH),
+        (TEMPLATE, {"messages": [FIRST[0], FIRST[1] | {"weight": 0}, *SECOND]}, LAST),
+        (TEMPLATE, {"prompt": [*FIRST, SECOND[0]], "completion": SECOND[1:]}, LAST),
+        (None, {"prompt": "é", "completion": "ü"}, "<s>é\n[[ü</s>]]"),
+    ],
+)
+def test_the_answers_are_trained_on_and_shown(tmp_path, capsys, template, record, expected):
+    chat_task(tmp_path, [record] * 2, template)
+    assert repr(expected) in capsys.readouterr().err
+
+
+def test_named_columns_are_read_and_cuts_are_counted(tmp_path, capsys):
+    records = [{"q": "a", "input": "bcdefg"}] * 2 + [{"q": "too long", "input": "b"}]
+    made = chat_task(tmp_path, records, prompt_column="q", answer_column="input", block_size=9)
+    assert [made.marked(sample) for sample in made.train] == ["u:a</s> a:[[bc]]"]
+    assert "3 of 3 conversations are cut to 9 tokens (data_options.block_size), and 1 are" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("record", "warning", "is_kept"),
+    [
+        ({"messages": [FIRST[0], CALL, *SECOND]}, "leaves out tool_calls", False),
+        ({"messages": exchange("a", " ")}, "an answer is empty", False),
+        ({"messages": FIRST, "tools": [{"name": "a"}]}, "leaves out tools", True),
+        ({"messages": [FIRST[0], FIRST[1] | {"thinking": "a"}]}, "the thinking of assistant messages", True),
+        ({"messages": FIRST, "images": ["a.png"]}, "the column 'images' is not read", True),
+    ],
+)
+def test_what_is_lost_is_named_also_with_cached_tokens(tmp_path, capsys, record, warning, is_kept):
+    made = chat_task(tmp_path, [{"messages": FIRST}, {"messages": SECOND}, record])
+    ChatTask(made.recipe)
+    assert capsys.readouterr().err.count(f"{warning} (1 of 3 records, first in {tmp_path}/a.jsonl, line 3)") == 2
+    assert made.samples == 1 + is_kept
+
+
+@pytest.mark.parametrize(
+    ("answer", "options", "cause"),
+    [
+        (CALL, {}, "no answer to train on; the model's chat template leaves out tool_calls"),
+        (FIRST[1] | {"weight": 0.5}, {}, "must be 0 or 1"),
+        (FIRST[1] | {"content": [{"type": "image"}]}, {}, "message 2 has a part other than text"),
+        (FIRST[1], {"prompt_column": "q"}, "both prompt_column and answer_column"),
+    ],
+)
+def test_bad_input_is_refused(tmp_path, answer, options, cause):
+    assert cause in error_line(UserError, chat_task, tmp_path, [{"messages": [FIRST[0], answer]}], **options)
+
+
+def small_model():
+    return transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=258, n_embd=8, n_layer=1, n_head=1)).eval()
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_the_loss_is_that_of_transformers(tmp_path, accumulate):
+    made, model = chat_task(tmp_path, COUNTING), small_model()
+    tokens, is_answer, _ = batch = next(made.train_batches([torch.tensor([0, 1, 9, 17])]))
+    expected = model(tokens, attention_mask=tokens > 0, labels=tokens.where(is_answer, -100)).loss
+    torch.testing.assert_close(sum(made.loss(model, part) for part in split(batch, accumulate)) / accumulate, expected)
+
+
+@pytest.mark.mpi
+def test_the_recipe_resumes_exactly_without_saving_the_base(mpirun, tmp_path):
+    pytest.importorskip("peft")
+    save_tokenizer(tmp_path, TEMPLATE)
+    small_model().save_pretrained(tmp_path / "tokenizer")
+    command = [REPOSITORY / "benchmarks/nlp/train.py", "--recipe=fine-tune-chat", "--set=checkpoint_every=4"]
+    command += [f"--set=model=hf:{tmp_path}/tokenizer", "--data-dir", write(tmp_path / "a.jsonl", COUNTING)]
+    mpirun(1, *command, f"--output={tmp_path}/run")
+    whole = (last := tmp_path / "run/checkpoints/step-00000006").rename(tmp_path / "whole")
+    mpirun(1, *command, f"--output={tmp_path}/run", "--resume")
+    resumed, expected = (torch.load(folder / "learner-000.pt")["algorithm"]["model"] for folder in (last, whole))
+    torch.testing.assert_close(resumed, expected, rtol=0, atol=0)
+    assert all(".lora_" in name for name in resumed) and not (tmp_path / "run/frozen.pt").exists()

@@ -1,0 +1,93 @@
+"""Every fault ends the whole job soon. The output names the learner, and the last checkpoint stays intact.
+
+tests/reliability defines the faults and injects them. Each job has its own /dev/shm and its own folder for
+temporary files, so that the tests find what it leaves behind.
+"""
+
+import json
+import math
+import shutil
+
+import pytest
+from conftest import REPOSITORY, mpi_library, slow
+from reliability import faults
+from reliability.faults import AT_STEP, EVERY, FAULTS, STALL_SECONDS
+
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.skipif(not faults.can_make_worlds(), reason="no mount namespaces here: unshare --mount is refused"),
+    pytest.mark.skipif("open-mpi" not in mpi_library().lower() and "open mpi" not in mpi_library().lower(),
+                       reason=f"{mpi_library()}: the reasons expected are Open MPI's"),
+]  # fmt: skip
+SOON = 120.0  # seconds; about ten on an idle machine
+SOAK = REPOSITORY / "tests/reliability/soak.py"
+STOPPED = "stopped (SIGSTOP), DPSGD"
+# In the first, Horovod's threads keep both cores busy. training/test_checkpoint.py also kills learners as the others do
+SLOW = ("stopped (SIGSTOP), SSGD", "killed in forward, DPSGD", "killed in forward, SSGD")
+# Two are enough, as horovodrun becomes mpirun: one learner that is killed, and one that exits
+UNDER_HOROVODRUN = ("killed in the exchange, DPSGD", "an exception")
+
+
+def check(fault: faults.Fault, outcome: faults.Outcome) -> None:
+    assert outcome.reason, f"no reason is given: {outcome.output[-3000:]}"
+    assert outcome.status == fault.status or (fault.status is None and outcome.status != 0), outcome.output[-3000:]
+    assert not outcome.left
+    if fault.kind != "none" and fault.starts:
+        assert not math.isnan(outcome.seconds), "the fault did not happen"
+        assert outcome.seconds < SOON
+    if fault.starts and not fault.disk:
+        last = AT_STEP // EVERY * EVERY
+        # AD-PSGD's learners are not at the same step, so the job may be some global batches ahead or behind.
+        near = (last - EVERY, last, last + EVERY)
+        assert outcome.intact == last or (fault.algo == faults.ADPSGD and outcome.intact in near)
+    if fault.disk:
+        assert outcome.intact is not None
+    if not fault.starts:
+        assert outcome.intact is None
+        assert outcome.output.count(".py: error: ") == 1
+        assert "Traceback" not in outcome.output
+
+
+@pytest.mark.parametrize("fault", [slow(f) if f.name in SLOW else f for f in FAULTS], ids=lambda fault: fault.name)
+def test_under_mpirun(loaded_python, tmp_path, fault):
+    check(fault, faults.inject(fault, tmp_path, python=loaded_python))
+
+
+@pytest.mark.slow
+def test_mpirun_ends_a_stopped_learner_that_it_has_started_itself(tmp_path):
+    fault = next(fault for fault in FAULTS if fault.name == STOPPED)
+    check(fault, faults.inject(fault, tmp_path, learners=2))
+
+
+@pytest.mark.parametrize("name", UNDER_HOROVODRUN)
+def test_under_horovodrun(loaded_python, tmp_path, name):
+    if shutil.which("horovodrun") is None:
+        pytest.skip("no horovodrun on PATH")
+    fault = next(fault for fault in FAULTS if fault.name == name)
+    check(fault, faults.inject(fault, tmp_path, horovodrun=True, python=loaded_python))
+
+
+@pytest.mark.parametrize("algo", ["dpsgd", "adpsgd"])
+def test_sixteen_learners_on_few_cores_neither_stall_nor_grow(mpirun, tmp_path, algo, soak):
+    """A short form of `python -m benchmarks.reliability --only soak`."""
+    options = ["--minutes", 2 if soak else 0.05, "--delay", 0.01, "--algo", algo]
+    mpirun(16, SOAK, *options, "--output", tmp_path / "soak.json")
+    soaked = json.loads((tmp_path / "soak.json").read_text())
+    assert (soaked["learners"], soaked["stalls"]) == (16, 0)
+    assert soaked["steps"] >= 16 * 25
+
+
+def test_stopped_learners_end_with_their_launcher(tmp_path):
+    """A stopped learner cannot react to the end of mpirun, so the kernel has to kill it."""
+    fault = next(fault for fault in FAULTS if fault.kind == "stop")
+    killed = faults.inject(fault, tmp_path, kill_launcher=True, learners=2)
+    assert not [each for each in killed.left if each.startswith("process")]
+    assert killed.seconds < STALL_SECONDS
+
+
+def test_without_a_fault_the_same_job_ends_well(loaded_python, tmp_path):
+    """The tests above are meaningful only if the job succeeds without a fault."""
+    outcome = faults.inject(
+        faults.Fault("none", "none", faults.DPSGD, "held-out error"), tmp_path, python=loaded_python
+    )
+    assert (outcome.status, outcome.left, outcome.intact) == (0, [], 60)
