@@ -110,7 +110,7 @@ class Adaptable(Algorithm):
     def take_masters(self) -> bool:
         """Exchange master copies that the optimizer has made. Collective. Returns whether all learners have some."""
         trained = self._trained()
-        has_new = all(self.learners.permanent.gather(len(self.masters.find(trained)[1]) > len(self.masters.of)))
+        has_new = all(self.learners.fixed_group.gather(len(self.masters.find(trained)[1]) > len(self.masters.of)))
         if has_new:
             self.masters.update(trained)  # now: closing an asynchronous exchange changes the weights
             self.take_new_parameters()

@@ -95,7 +95,7 @@ def average_(
     if learners.size == 1 or not tensors:
         return
     wide = functools.reduce(torch.promote_types, (t.dtype for t in tensors), dtype)
-    numel, is_fixed = sum(t.numel() for t in tensors), learners.permanent is learners
+    numel, is_fixed = sum(t.numel() for t in tensors), learners.fixed_group is learners
     if is_coded and is_fixed and coded_mean.is_worthwhile(numel, wide):
         _average_in_segments(views_by_bucket(tensors, coded_mean.segment_length(numel // 2)), learners)
     elif gpus := nccl.borrow(learners, f"a mean of {numel} numbers in {len(tensors)} tensors"):

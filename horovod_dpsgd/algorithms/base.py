@@ -151,7 +151,7 @@ class Algorithm(ABC):
         flat = FlatParameters(self.model, [*of_model, *held.values()])
         pairs = zip(flat.named().items(), flat.strides, strict=True)
         orders = {(name, p.shape): order for (name, p), order in pairs if p.dim() > 1}
-        gathered = self.learners.permanent.gather(orders)
+        gathered = self.learners.fixed_group.gather(orders)
         for (rank, other), (key, order) in product(enumerate(gathered), gathered[0].items()):
             if other.get(key, order) != order:
                 raise ModelError(f"learners 0 and {rank} must use the same memory format for {key[0]}")
@@ -276,7 +276,7 @@ def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -
     for name, t in tensors.items():
         if t.layout != torch.strided or any(size > 1 and not t.stride(axis) for axis, size in enumerate(t.shape)):
             raise ModelError(f"{name} is sparse, or expanded from fewer numbers: register a dense copy of it")
-    learners = learners.permanent  # the others of an elastic job get their weights when they join
+    learners = learners.fixed_group  # the others of an elastic job get their weights when they join
     layout = " ".join(f"{name}{tuple(t.shape)}{t.dtype}{t.requires_grad}" for name, t in tensors.items())
     own = {name: checksum([t]) for name, t in tensors.items() if not is_wrapper(t)}
     layouts, checksums = zip(*learners.gather((hashlib.sha256(layout.encode()).hexdigest(), own)), strict=True)

@@ -65,7 +65,7 @@ class Decentralized(Adaptable):
         # Comparing sketches needs common steps and waits for a recent message, which `mixing_delay` is meant to avoid
         is_in_step = not (self.asynchronous or settings.mixing_delay)
         compares = is_in_step and self.rescaler.is_active and self.counterparts.size > self._steps_per_average()
-        all_compare = all(learners.permanent.gather(compares))
+        all_compare = all(learners.fixed_group.gather(compares))
         self._sketches = Sketches(self.rescaler, self.counterparts, self.topology) if all_compare else None
         self._make_exchange_of_part()
 
@@ -245,7 +245,7 @@ def check_agreement(topology: Topology, size: int, learners: Learners) -> None:
         matrix = topology.matrix(step)
         digest.update(matrix.tobytes())
         is_valid = is_valid and np.allclose(matrix, matrix.T) and np.allclose(matrix.sum(axis=1), 1)
-    if len(set(learners.permanent.gather(digest.hexdigest()))) > 1:
+    if len(set(learners.fixed_group.gather(digest.hexdigest()))) > 1:
         raise ValueError("the learners' topologies differ: all must be made with the same name and seed")
     if not is_valid:
         raise ValueError(f"the matrices of topology {topology.name} are not symmetric and doubly stochastic")

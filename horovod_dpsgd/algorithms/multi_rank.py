@@ -46,7 +46,7 @@ class Replicated(Replica):
         self.counterparts = learners.counterparts([ranks[self.rank] for ranks in members])
         self.updated_by: int | None = None
         self._root: int | None = None
-        permanent = learners.permanent
+        permanent = learners.fixed_group
         self._is_elastic = permanent is not learners  # DDP's group is then the learner, and no rank calls `join()`
         device = parameters_of(optimizer)[0].device
         if (key := (permanent.group, distributed.group.WORLD, self.size, device)) not in _gradients:

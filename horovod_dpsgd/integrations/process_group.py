@@ -30,7 +30,7 @@ def imitate_torchrun() -> None:
         os.environ["ACCELERATE_USE_CPU"] = "true"  # otherwise accelerate assumes that there is only one process
         os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # with "cpu:0", transformers 4 cannot load a checkpoint
     if not other_accelerator():  # this group would have no backend for it
-        learners.permanent.group.make_default()
+        learners.fixed_group.group.make_default()
     if processes.is_elastic():
         _start_group_of_learner(learners)
         return

@@ -6,8 +6,8 @@
 Each block of weights carries a checksum of q. It repairs one weight that was out of range, and a block with more is
 requested again with more bits. So a wrong estimate of the distance costs time, but never gives a wrong q.
 
-Unlike `gossip.codecs.modulo`, whose errors later steps correct, this does not rotate the weights. Zeros therefore stay zero,
-and hosts with different processors decode the same bits.
+Unlike `gossip.codecs.modulo`, whose errors later steps correct, this does not rotate the weights. Zeros therefore
+stay zero, and hosts with different processors decode the same bits.
 """
 
 import hashlib

@@ -55,7 +55,7 @@ def _connect() -> Learners:
     processes.at_orderly_exit(functools.partial(_end, learners.patient()))
     hardware.limit_threads(learners)
     if is_launched or learners.size > 1:
-        place = processes.Place(learners.rank, learners.size, learners.local_rank, learners.local_size)
+        place = processes.RankInfo(learners.rank, learners.size, learners.local_rank, learners.local_size)
         processes.export_place(place)
     return learners
 

@@ -35,7 +35,7 @@ _node_groups: dict[Group, tuple[Learners, Learners]] = {}  # the ranks of this n
 
 @dataclass(frozen=True)
 class Learners(Placement):
-    """The learners of one job, as seen by one of them.
+    """The ranks of one job, as seen by one of them. Each is a learner, unless several ranks form one.
 
     group: their connection. Its messages cannot be confused with Horovod's or the user's.
     whereabouts: tells the others which call this learner waits in, for stall messages.
@@ -66,8 +66,8 @@ class Learners(Placement):
             raise MachineError(f"{what} needs MPI, and these learners are connected by {self.group.name}: use mpirun")
 
     @property
-    def permanent(self) -> Learners:
-        """Those that cannot leave, for calls that need an answer from each. In an elastic job: this one's ranks."""
+    def fixed_group(self) -> Learners:
+        """The ranks that cannot leave, for calls that need an answer from each. If elastic: this learner's."""
         return self
 
     def among(self, ranks: Sequence[int]) -> Learners:

@@ -20,7 +20,7 @@ ALGO = "DPSGD_ALGO"  # in the environment, so that scripts and frameworks can be
 
 def wants_ssgd(job: Learners) -> bool:
     """Return whether rank 0's environment asks for SSGD. Collective."""
-    name = job.permanent.broadcast(os.environ.get(ALGO))
+    name = job.fixed_group.broadcast(os.environ.get(ALGO))
     if name not in (None, "", "ssgd", "dpsgd"):
         raise ValueError(f"{ALGO} is {name!r}: ssgd averages gradients, dpsgd does what the script says")
     if name == "ssgd" and job.rank == 0:  # the variable may be left over from another run
@@ -30,7 +30,7 @@ def wants_ssgd(job: Learners) -> bool:
 
 def choose_members(job: Learners, ranks_per_learner: subgroups.RanksPerLearner) -> list[list[int]]:
     """Return the ranks of each learner. Collective."""
-    if len(set(wanted := job.permanent.gather(ranks_per_learner or 1))) > 1:
+    if len(set(wanted := job.fixed_group.gather(ranks_per_learner or 1))) > 1:
         raise ValueError(f"ranks_per_learner must be the same on all ranks, but they have {wanted}")
     return subgroups.members(job.node_of, ranks_per_learner)
 

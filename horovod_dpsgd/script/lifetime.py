@@ -28,7 +28,7 @@ def before_new_optimizer(job: Learners, model: nn.Module) -> None:
             "Call its close() first, to continue from their mean"
         )
     participants = list(open_in[job.group])
-    everyone = job.permanent.gather([participant.run() is None for participant in participants])
+    everyone = job.fixed_group.gather([participant.run() is None for participant in participants])
     for participant, *dropped in zip(participants, *everyone, strict=True):
         if all(dropped):
             participant.leave()

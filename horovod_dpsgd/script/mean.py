@@ -37,7 +37,7 @@ def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bo
                 until_done.enter_context(other.replica.no_sync())
             exchanged = {id(p) for other in together for p in other.algorithm.exchanged()}  # some may be frozen now
             trained = [p for p in model.parameters() if p.requires_grad or id(p) in exchanged]
-            moving = moving_averages(model, modules, trained, learners.permanent)
+            moving = moving_averages(model, modules, trained, learners.fixed_group)
             held = (p for other in together for p in other.algorithm.parameters.parameters)  # also beside the model
             weights = {id(t): t for t in (*trained, *held, *tensors, *moving)}
             floating = [t for t in weights.values() if t.is_floating_point()]

@@ -139,7 +139,7 @@ class DecentralizedOptimizer(Wrapper):
         module = model.module if isinstance(model, DistributedDataParallel) else model
         with job.inside("DecentralizedOptimizer()"):
             kind = "ssgd" if choice.wants_ssgd(job) else "adpsgd" if asynchronous else "dpsgd"
-            members = choice.choose_members(job, job.permanent.size if is_elastic else ranks_per_learner)
+            members = choice.choose_members(job, job.fixed_group.size if is_elastic else ranks_per_learner)
             if is_sharded or has_mesh:
                 from horovod_dpsgd.script.state.sharded import Sharded  # loads much of PyTorch
 
@@ -155,7 +155,7 @@ class DecentralizedOptimizer(Wrapper):
             self.participant = _join_exchange(replica, job, settings, kind, model)
         self.algorithm = self.participant.algorithm
         if ranks_per_learner is None and self.algorithm.topology and not refused(ranks_per_learner="host"):
-            subgroups.suggest(job.permanent)
+            subgroups.suggest(job.fixed_group)
         make_run = (AsynchronousRun if asynchronous else elastic_run.ElasticRun) if is_elastic else Run
         self._run: Run = make_run(self.participant, job)
         self._run.local_checkpoints = local_checkpoints and kind != "ssgd"
@@ -424,7 +424,7 @@ def _join_exchange(replica: Replica, job: Learners, settings: Settings, kind: st
     """Bring the learners to a common state, and connect them. Collective."""
     learners = replace(replica.learners, while_waiting=partial(attend, job.group))
     with learners.inside("DecentralizedOptimizer()"):
-        was_trained = state_sync.start_from_mean(replica.model, learners.permanent)
+        was_trained = state_sync.start_from_mean(replica.model, learners.fixed_group)
         algorithm = choice.make_algorithm(replica, learners, settings, kind)
         if not was_trained:
             state_sync.broadcast_state(algorithm)

@@ -38,13 +38,16 @@ LEARNER_VARIABLE = "HOROVOD_DPSGD_LEARNER"  # tells worker processes the process
 has_asked_for_rank = False  # whether the script has called `rank()` or `init()` in this process
 
 
-class Place(NamedTuple):
+class RankInfo(NamedTuple):
     """A learner's ranks and the numbers of learners, in the job and on its node."""
 
     rank: int
     size: int
     local_rank: int
     local_size: int
+
+
+Place = RankInfo  # its released name
 
 
 def is_launched() -> bool:
@@ -129,7 +132,7 @@ def sparing_children() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def export_place(place: Place) -> None:
+def export_place(place: RankInfo) -> None:
     """Tell the worker processes that this learner starts that they are workers, by an environment variable.
 
     Workers started by `spawn` or `forkserver` import the script again. They must not start MPI: the launcher's
@@ -138,7 +141,7 @@ def export_place(place: Place) -> None:
     os.environ[LEARNER_VARIABLE] = " ".join(map(str, (os.getpid(), *place)))
 
 
-def learner_above() -> Place | None:
+def learner_above() -> RankInfo | None:
     """Return the place of the learner that started this process as a worker; None if this is not a worker."""
     process = multiprocessing.current_process()
     # multiprocessing sets `_inheriting` while a worker imports the script again
@@ -146,7 +149,7 @@ def learner_above() -> Place | None:
     if not is_worker or LEARNER_VARIABLE not in os.environ:
         return None
     learner, *numbers = map(int, os.environ[LEARNER_VARIABLE].split())
-    place = Place(*numbers)
+    place = RankInfo(*numbers)
     # multiprocessing starts learners, too: this one itself, or those of a larger job than its parent's
     return None if learner == os.getpid() or size_by_pytorch() > place.size else place
 

@@ -39,13 +39,13 @@ class BaseTrainer(ABC):
         self.total_steps = recipe.total_steps(task.samples)
         self.schedule = make_schedule(recipe, task.samples)
         seed_everything(recipe.seed)
-        self.model = learners.permanent.all_or_none(task.make_model, "making the model").to(recipe.device)
+        self.model = learners.fixed_group.all_or_none(task.make_model, "making the model").to(recipe.device)
         # The same weights, and called as the model is
         self._network = cast(torch.nn.Module, torch.compile(self.model)) if recipe.compile else self.model
         self.divergence = DivergenceWatch(task.chance_loss, recipe.warmup_steps(task.samples), self.total_steps)
         self.step, self.interrupted = 0, ""
         self._started, self._seconds_before = time.perf_counter(), 0.0  # before: until the run was resumed
-        self.code = [learners.permanent.by_first(git_revision)]  # now, because the code may change during training
+        self.code = [learners.fixed_group.by_first(git_revision)]  # now, because the code may change during training
         self.log, self.measured = SilentRunLog(), StepRecord()
         self._computing = Stopwatch(recipe.device) if recipe.jitter or recipe.slow_learner else None
 

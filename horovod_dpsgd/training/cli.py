@@ -94,7 +94,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
 def _train_elastically(args: argparse.Namespace, recipe: Recipe, make: TaskFactory) -> None:
     """Train as one learner of an elastic job. It prepares by itself, since the others may be training already."""
     learners = cast(ElasticLearners, replace(init(), stall_timeout=recipe.stall_timeout))
-    ranks, job = learners.permanent.patient(), learners.leader.options.job
+    ranks, job = learners.fixed_group.patient(), learners.leader.options.job
     hardware.use_device(learners, recipe.device)
     # All learners must choose the same name, at any time
     folder = args.output or Path("runs", f"{recipe.task}-{recipe.algo}-{zlib.crc32((job + recipe.text()).encode()):x}")

@@ -56,7 +56,7 @@ class ElasticTrainer(BaseTrainer):
 
     def __init__(self, recipe: Recipe, task: Task, learners: Learners, folder: Path) -> None:
         super().__init__(recipe, task, learners, folder)
-        learners.permanent.patient().by_first(lambda: run_folder.write_start(folder, recipe, task, self.model))
+        learners.fixed_group.patient().by_first(lambda: run_folder.write_start(folder, recipe, task, self.model))
         self.optimizer = DecentralizedOptimizer(
             make_optimizer(recipe, self.model),
             self.model,
@@ -187,7 +187,7 @@ class ElasticTrainer(BaseTrainer):
         result = outcome_of(self.recipe, self.task, self.algorithm, self.learners, self.divergence, self.step, heldout)
         result |= time_and_code | {"samples_per_second": sum(speeds) or None, "step_seconds_median": mean(step_seconds)}
         # A learner that was too late for the first one's mean has evaluated another model
-        if any(are_first) and self.learners.permanent.rank == 0:
+        if any(are_first) and self.learners.fixed_group.rank == 0:
             run_folder.write_end(self.folder, result, self._metrics, overwrites=self.optimizer.is_first and speed > 0)
         return result
 

@@ -300,7 +300,8 @@ def test_under_torchrun_weights_are_exchanged_and_compared(torchrun) -> None:
     assert found["exchange"] == ("ok", "by shared memory: 6 steps equal eq. 2") and " 1 MB in " in found["bandwidth"][1]
     assert found["compression"][0] == found["two ranks"][0] == "ok" and "for 1 MB" in found["cost of a step"][1]
     spoilt = (
-        "import sys; from horovod_dpsgd.doctor import __main__ as command; from horovod_dpsgd.gossip import staging\n"
+        "import sys; from horovod_dpsgd.doctor import __main__ as command\n"
+        "from horovod_dpsgd.gossip.transports import staging\n"
         "staging.Staging.copy_in = lambda self, areas: [area.flip(0) for area in areas]\n"
         "sys.exit(command.main())"
     )

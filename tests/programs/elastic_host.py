@@ -14,16 +14,16 @@ from pathlib import Path
 import torch
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.job.elastic.mesh import Mesh
+from horovod_dpsgd.job.elastic.mesh import Discovery
 
 
-def accept_unless_isolated(mesh, greeting, link, is_kept, accept=Mesh._accept_greeting):
+def accept_unless_isolated(mesh, greeting, link, is_kept, accept=Discovery._accept_greeting):
     if Path("isolated").exists() and greeting["status"]["born"] != mesh.status.born:
         raise ConnectionError("isolated")
     return accept(mesh, greeting, link, is_kept)
 
 
-Mesh._accept_greeting = accept_unless_isolated
+Discovery._accept_greeting = accept_unless_isolated
 model = torch.nn.ParameterList([torch.zeros(1)])
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, **json.loads(sys.argv[1]))
 network = dpsgd.init().membership.network

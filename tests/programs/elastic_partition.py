@@ -14,12 +14,12 @@ from pathlib import Path
 import torch
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.job.elastic.mesh import Mesh
+from horovod_dpsgd.job.elastic.mesh import Discovery
 
 folder, place = Path(sys.argv[1]), dpsgd.rank()
 model = torch.nn.ParameterList([torch.zeros(2)])
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, asynchronous=True)
-network, batches, connect = dpsgd.init().membership.network, 0, Mesh._connect_all
+network, batches, connect = dpsgd.init().membership.network, 0, Discovery._connect_all
 
 
 def train(done):
@@ -42,7 +42,7 @@ with optimizer.checkpointing(folder / "checkpoint", every=10**6):
         model[0].grad = torch.full([2], gradient)
         optimizer.step()
     train(lambda: batches >= 60)  # the reports of learning rates are compared
-    Mesh._connect_all = lambda *_: None
+    Discovery._connect_all = lambda *_: None
     train_until_both_are("ready")
     for peer in network.training().values():
         peer.link.interrupt()
@@ -53,7 +53,7 @@ with optimizer.checkpointing(folder / "checkpoint", every=10**6):
     (folder / f"next{place}").rename(folder / f"alone{place}")
     while not (folder / f"alone{1 - place}").exists():
         time.sleep(0.01)
-    Mesh._connect_all = connect
+    Discovery._connect_all = connect
     while not network.peers:
         time.sleep(0.01)
     end = max(int((folder / f"alone{each}").read_text()) for each in range(2)) + 100

@@ -1,4 +1,4 @@
-"""What a learner takes of another's registered dataset or sampler. platforms/test_simulated_gpu.py has the devices of states."""
+"""What a learner takes of another's registered dataset or sampler."""
 
 import random
 

@@ -104,7 +104,7 @@ class ElasticExchange(PartnerExchange):
 
     def _wait_for_partners(self, _: object) -> list[tuple[dict[int, float], list[int], dict[int, Tensor]]]:
         assert self._swap
-        self._stragglers.begin_wait(may_warn=self.learners.membership.is_first)
+        self._stragglers.begin_wait(may_warn=self.learners.membership.should_log)
         self._whole = cast(Swap, self._swap()).wait()
         self._stragglers.end_wait()
         parts, places = {k: message.split(self._sizes) for k, message in self._whole.items()}, list(self._peers)

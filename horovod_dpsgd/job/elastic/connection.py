@@ -40,7 +40,9 @@ _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 class Connection:
-    """One coroutine may write while another reads. Both raise OSError once the connection is broken.
+    """Moves bytes over a TCP socket, in the clear or by TLS.
+
+    One coroutine may write while another reads. Both raise OSError once the connection is broken.
 
     silent: seconds since the last received byte. The owner increases it as time passes.
     received: all bytes so far.

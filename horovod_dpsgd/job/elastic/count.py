@@ -9,7 +9,9 @@ from horovod_dpsgd.job.elastic.swap import MEAN
 
 
 class BatchCount:
-    """Keeps `Status.batches`: the step from which the job began or resumed, then the batches of each place since.
+    """Counts the batches of all learners, from which the job's step follows.
+
+    `Status.batches` has the step from which the job began or resumed, then the batches of each place since.
 
     Only a place's learner increments its count. So the highest known count is right in any order of messages, and the
     batches of a dead learner stay counted. Counts from an earlier origin are ignored.

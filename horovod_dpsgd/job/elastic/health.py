@@ -81,7 +81,7 @@ def survey(tensors: Iterable[Tensor]) -> Survey:
 
 
 class Health:
-    """Keeps `Status.is_healthy`. Once it is False, it stays so until `accept`."""
+    """Judges whether this learner's weights may be sent. A false `Status.is_healthy` stays so until `accept`."""
 
     def __init__(self, network: Network) -> None:
         self._network = network

@@ -96,7 +96,7 @@ class ElasticLearners(Learners):
         return int(os.environ.get("LOCAL_WORLD_SIZE", processes.environment_local_size()))
 
     @property
-    def permanent(self) -> Learners:
+    def fixed_group(self) -> Learners:
         if self.are_counterparts:
             return Learners(0, (0,), (self.group.host,), self.group, self.whereabouts)
         ranks = self.leader.ranks
@@ -213,5 +213,5 @@ def connect() -> ElasticLearners:
     nodes = tuple(rank // size for rank in range(leader.options.places * size))  # no two learners share memory
     hosts = tuple(alone.host if node == leader.place else "unknown" for node in nodes)
     job = ElasticLearners(leader.place * size + own.rank, nodes, hosts, alone, own.whereabouts, leader=leader)
-    processes.export_place(processes.Place(job.rank, job.size, job.local_rank, job.local_size))
+    processes.export_place(processes.RankInfo(job.rank, job.size, job.local_rank, job.local_size))
     return job

@@ -35,8 +35,9 @@ class LeftOver(SystemExit):
 
 
 class Lifecycle:
-    """slack: the steps that a learner may take beyond another's end, as in a script that stops by the clock.
+    """Decides whether this learner writes results, may keep training, and ends the job when it exits.
 
+    slack: the steps that a learner may take beyond another's end, as in a script that stops by the clock.
     signals: those that the script defers until its next checkpoint.
     """
 

@@ -19,8 +19,9 @@ MAX_HEADER = 2**26  # bytes
 
 
 class Message(NamedTuple):
-    """header: anything that JSON can hold. payload: bytes [n] in host memory.
+    """What one learner sends to another.
 
+    header: anything that JSON can hold. payload: bytes [n] in host memory.
     is_bulk: whether it is a long transfer over a slow link, which must leave room for others.
     """
 

@@ -32,8 +32,9 @@ SEGMENTS, MIN_SEGMENT = 8, 2**18  # elements
 
 
 class Mean(NamedTuple):
-    """tensor: the mean [n] of the learners at `places`. If there are none, it is this learner's own tensor.
+    """The result of `mean`.
 
+    tensor: the mean [n] of the learners at `places`. If there are none, it is this learner's own tensor.
     writers: the places of the learners that have this mean and may write it, in the order in which they have joined.
     """
 

@@ -60,8 +60,8 @@ class Membership:
         return self.network.options
 
     @property
-    def is_first(self) -> bool:
-        """For log messages only. Code that writes a result must call `lifecycle.is_first()`."""
+    def should_log(self) -> bool:
+        """Whether this learner prints the job's warnings. To write a result, call `lifecycle.is_first()` instead."""
         return self.network.status.is_first
 
     def _note_joined(self) -> None:

@@ -43,7 +43,7 @@ RETRY = 0.5  # seconds
 MAX_WARNINGS = 100  # so that unauthenticated clients cannot fill the log
 
 
-class Mesh(ABC):
+class Discovery(ABC):
     """The half of `Network` that finds other learners and admits them.
 
     changed: guards all attributes, and is notified when a message is received or sent, or a link opens or closes.

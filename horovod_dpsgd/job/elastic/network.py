@@ -19,7 +19,7 @@ from horovod_dpsgd.job.elastic.events import EventLog
 from horovod_dpsgd.job.elastic.handshake import Handshake
 from horovod_dpsgd.job.elastic.link import Link, Message, new_bytes
 from horovod_dpsgd.job.elastic.malformed import Malformed, field
-from horovod_dpsgd.job.elastic.mesh import Mesh
+from horovod_dpsgd.job.elastic.mesh import Discovery
 from horovod_dpsgd.job.elastic.monitoring import (
     DownloadMonitor,
     ProgressOfOthers,
@@ -39,7 +39,7 @@ SEARCHERS = 8  # learners that connect to the rendezvous in one heartbeat, on av
 EMPTY_WARNING_SECONDS = 60.0  # seconds after which empty places are reported
 
 
-class Network(Mesh):
+class Network(Discovery):
     """This learner's links. The network's thread keeps them up until `leave` or `close`.
 
     has_reunited: whether a link to a learner that trains was made while this one trained.

@@ -137,7 +137,7 @@ class Checkpoint:
             self._save_locally()
         if asked:
             self._finish_writing()
-            self._learners.permanent.patient().barrier()  # the first rank that ends makes a launcher kill the others
+            self._learners.fixed_group.patient().barrier()  # the first rank that ends makes a launcher kill the others
             self._signals.deliver(must_end=asked is Asked.END)
 
     def _deliver_if_written(self) -> None:

@@ -48,7 +48,7 @@ class UnaveragedCheck:
         expected = ddp.ignored(model) | set(map(id, [*running_statistics(model), *non_persistent_buffers(model)]))
         named = [*model.named_buffers(), *((k, p) for k, p in model.named_parameters() if not p.is_floating_point())]
         checked = {k: t for k, t in named if id(t) not in expected and t.numel() > 1 and not k.endswith(("_u", "_v"))}
-        first, *others = learners.permanent.gather({k: fingerprint(t) for k, t in checked.items() if is_plain(t)})
+        first, *others = learners.fixed_group.gather({k: fingerprint(t) for k, t in checked.items() if is_plain(t)})
         names = [k for k in first if k not in self._reported and any(other.get(k) != first[k] for other in others)]
         if names and learners.rank == 0:
             self._reported.update(names)

@@ -66,7 +66,7 @@ class AsynchronousRun(ElasticRun):
         return keeps_weights
 
     def _count_batches(self, steps: int) -> int:
-        """Not by steps, which may last for many batches: a second checkpoint within one would not seem newer."""
+        """Return the batches of all learners since the last call. Unlike steps, they tell two checkpoints apart."""
         before, self._counted = self._counted, self._leader.call(lambda membership: sum(membership.count.by_place))
         return self._counted - before
 
@@ -160,7 +160,7 @@ class BatchShareCheck:
             self._watched, self._before, self._since = (training, membership.count.origin), counts, time.monotonic()
         batches = {place: counts[place] - self._before[place] for place in (membership.place, *training)}
         total, is_early = sum(batches.values()), time.monotonic() < self._since + WATCHED_SECONDS
-        if is_early or total < WATCHED_STEPS * len(batches) or not membership.is_first:
+        if is_early or total < WATCHED_STEPS * len(batches) or not membership.should_log:
             return
         for place in batches.keys() - self._warned:
             if batches[place] < MIN_SHARE * total / len(batches):

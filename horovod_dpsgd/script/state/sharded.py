@@ -53,7 +53,7 @@ class Sharded(Replica):
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, job: Learners, mesh: DeviceMesh | None):
         meshes = {p.device_mesh for p in model.parameters() if isinstance(p, DTensor)}
         if mesh is None:
-            self.rank, self.size = job.permanent.rank, job.permanent.size
+            self.rank, self.size = job.fixed_group.rank, job.fixed_group.size
             if any(own.size() != self.size for own in meshes):
                 raise ModelError(f"an elastic learner is one replica: shard the model over all {self.size} ranks")
             counterparts = job.counterparts(range(self.rank, job.size, self.size))

@@ -103,8 +103,8 @@ class StateSync:
         mixing = f"{algorithm.topology_name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
         self.progress = Progress(ranks)
         self.positions = DataPositions(algorithm.replica.counterparts, algorithm.asynchronous)
-        self._is_elastic = learners.permanent is not learners  # there any learner resumes from the state of any other
-        self._loaded = Loaded(f"learner {learners.permanent.rank} of {learners.size}, topology {mixing}")
+        self._is_elastic = learners.fixed_group is not learners  # there any learner resumes from the state of any other
+        self._loaded = Loaded(f"learner {learners.fixed_group.rank} of {learners.size}, topology {mixing}")
 
     @property
     def step(self) -> int:
@@ -182,7 +182,7 @@ class StateSync:
         weights = checksum(algorithm.named_weights().values())
         progress = self.progress.state_dict() | self.positions.state_dict()
         loaded = self._loaded._replace(weights=weights, weights_may_differ=self.weights_may_differ, progress=progress)
-        everyone: list[Loaded] = algorithm.learners.permanent.gather(loaded)
+        everyone: list[Loaded] = algorithm.learners.fixed_group.gather(loaded)
         self.is_reached, self.weights_may_differ, self._loaded = True, True, Loaded(self._loaded.name)
         first = everyone[0]
         if all(peer.saved_by == peer.name for peer in everyone):
@@ -260,7 +260,7 @@ def state_of(root: int, algorithm: Adaptable, among: Learners | None = None) -> 
     The state of parameters that DistributedDataParallel ignores is this learner's own.
     """
     own = algorithm.optimizer.state_dict()
-    state: dict[str, Any] = from_root(own, among or algorithm.learners.permanent, root)
+    state: dict[str, Any] = from_root(own, among or algorithm.learners.fixed_group, root)
     ignored = ddp.ignored(algorithm.model)
     for number, p in by_number(algorithm.optimizer, own).items():
         if id(p) in ignored:
@@ -272,7 +272,7 @@ def broadcast_state(
     algorithm: Adaptable, root: int = 0, with_rates: bool = True, among: Learners | None = None
 ) -> None:
     """Broadcast the optimizer's state to all learners, or `among` some. Collective. with_rates: its groups, too."""
-    among = among or algorithm.learners.permanent
+    among = among or algorithm.learners.fixed_group
     state, own = state_of(root, algorithm, among), algorithm.optimizer.state_dict()
     leaves: list[Any] = []
     map_state(leaves.append, [state, own])

@@ -64,7 +64,7 @@ class Participant:
         is_in_training = any(other.state_sync.weights_may_differ for other in self.of_model())
         self.state_sync: StateSync = StateSync(algorithm, is_in_training, ranks)
         self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
-        self.callers = StateDictCallers(algorithm.learners.permanent)
+        self.callers = StateDictCallers(algorithm.learners.fixed_group)
         is_first = not self.of_model()
         self.usage.may_warn &= is_first  # one warning for a model is enough
         self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.joining.refuse, is_first, job.rank)
