@@ -32,7 +32,7 @@ SITE = *.md CITATION.cff LICENSE benchmarks docs examples horovod_dpsgd hostfile
 
 help:
 	@echo "make env    build .venv with PyTorch, MPI and Horovod; then: . .venv/bin/activate"
-	@echo "make demo   make env, then compare DPSGD and DDP on a slow link, with a straggler and deaths"
+	@echo "make demo   make env, then the paper's result on MNIST, and DPSGD against DDP on a slow link with faults"
 	@echo "make demo-rates   make env, then compare SSGD and DPSGD over the learning rate"
 	@echo "make check  make env, then the linters and the tests that start no learners"
 	@echo "make test   make env, then the linters and the tests that CI runs (all but those of make soak)"
@@ -49,9 +49,14 @@ help:
 env:
 	@$(PYTHON) tools/bootstrap.py $(if $(MPI),--mpi $(MPI)) $(MORE)
 
-# A part of results/comparison that needs neither torchft nor a download
+# One seed of results/first-comparison, and a part of results/comparison that needs no torchft
+MNIST = $(IN_VENV) horovodrun -np 8 python benchmarks/cv/train.py --recipe mnist-deep --seed 2
 demo: env
-	rm -f runs/demo/runs.jsonl
+	rm -rf runs/demo/runs.jsonl runs/demo/ssgd runs/demo/dpsgd
+	$(MNIST) --algo ssgd --output runs/demo/ssgd
+	$(MNIST) --algo dpsgd --output runs/demo/dpsgd
+	$(IN_VENV) horovod-dpsgd report runs/demo/ssgd runs/demo/dpsgd
+	@echo "This is one seed, and rounding can change it. results/first-comparison has 30"
 	$(IN_VENV) python -m benchmarks.comparison demo --output runs/demo
 	@echo "The figure is runs/demo/comparison.png"
 

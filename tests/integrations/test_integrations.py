@@ -102,9 +102,3 @@ def test_examples_train_without_mpi(torchrun, tmp_path, example):
     done = torchrun(2, REPOSITORY / "examples" / f"{example}.py", tmp_path)
     check_the_example_learned(done)
     assert "have equal weights" not in done.stderr, "each learner has its own part of the data"
-
-
-def test_the_plain_example_is_the_readmes():
-    """tests/project/test_library.py runs this script."""
-    script = (REPOSITORY / "examples" / "three_lines.py").read_text().split('"""\n\n', 1)[1]
-    assert f"```python\n{script}```" in (REPOSITORY / "README.md").read_text()

@@ -85,8 +85,8 @@ def test_the_readme_shows_the_published_medians(tmp_path):
     table = report(read(PUBLISHED / "runs.jsonl"), tmp_path / "figure.png")
     assert (PUBLISHED / "table.md").read_text() == table + "\n"
     readme = (PUBLISHED.parents[1] / "README.md").read_text()
-    for row in table.splitlines()[2:7]:
-        assert re.sub(r" \(.*?\)| +(?= \|)", "", row) in readme
+    dpsgd, ddp, *_, diloco = (re.findall(r"; (\d+) ", row)[-1] for row in table.splitlines()[2:7])
+    assert f"DPSGD completes {dpsgd} %" in readme and f"DiLoCo {diloco} %, and DDP {ddp} %" in readme
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

@@ -93,12 +93,8 @@ def reasons_of_failures(checks, run):
 
 
 @pytest.mark.mpi
-def test_the_script_in_the_readme_runs(mpirun, tmp_path):
-    scripts = re.findall(r"```python\n(.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)
-    whole = [script for script in scripts if "DecentralizedOptimizer" in script and "for epoch" in script]
-    assert len(whole) == 1
-    (tmp_path / "train.py").write_text(whole[0])
-    done = mpirun(2, tmp_path / "train.py")
+def test_the_plain_example_runs(mpirun):
+    done = mpirun(2, REPOSITORY / "examples/three_lines.py")
     accuracy = float(re.search(r"accuracy ([\d.]+) %", done.stdout).group(1))
     assert accuracy > 90
     assert "own weights" not in done.stderr
