@@ -46,15 +46,15 @@ class Replicated(Replica):
         self.counterparts = learners.counterparts([ranks[self.rank] for ranks in members])
         self.updated_by: int | None = None
         self._root: int | None = None
-        permanent = learners.fixed_group
-        self._is_elastic = permanent is not learners  # DDP's group is then the learner, and no rank calls `join()`
+        fixed = learners.fixed_group
+        self._is_elastic = fixed is not learners  # DDP's group is then the learner, and no rank calls `join()`
         device = parameters_of(optimizer)[0].device
-        if (key := (permanent.group, distributed.group.WORLD, self.size, device)) not in _gradients:
+        if (key := (fixed.group, distributed.group.WORLD, self.size, device)) not in _gradients:
             for_ddp = None if self._is_elastic else _process_group(learners, members)
-            ranks = permanent.among(range(self.size) if self._is_elastic else own)
+            ranks = fixed.among(range(self.size) if self._is_elastic else own)
             _gradients[key] = LearnerGradients(ranks, device, for_ddp)
         self.gradients = _gradients[key]
-        self.gradients.ranks = replace(self.gradients.ranks, stall_timeout=permanent.stall_timeout)
+        self.gradients.ranks = replace(self.gradients.ranks, stall_timeout=fixed.stall_timeout)
         self.gradients.add(optimizer, model)
 
     # The weights

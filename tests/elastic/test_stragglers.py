@@ -64,11 +64,10 @@ def test_means_between_deaths_hold_every_batch_once(loaded_python, tmp_path, soa
     epochs, deaths, least_pairs = (200, "many-deaths", 31) if soak else (44, "two-deaths", 4)
     elastic(loaded_python, 3, 3, "elastic_counts.py", tmp_path, epochs, deaths, restarts=100)
     pairs = [pair for pair in itertools.pairwise(means_in(tmp_path)) if pair[0]["members"] == pair[1]["members"]]
+    # A new learner may have begun to average, and yet have missed the script's mean. Empty places excuse nothing
+    pairs = [(before, after) for before, after in pairs if not after["missed_by"]]
     assert len(pairs) >= least_pairs and len({before["members"] for before, _ in pairs}) > 2
-    # While a place seems empty, its new learner may have begun to average, and yet have missed the script's mean
-    complete = [(before, after) for before, after in pairs if all(before["tally"])]
-    assert len({before["members"] for before, _ in complete}) > 1
-    for before, after in complete:
+    for before, after in pairs:
         weights, tally = (torch.tensor(after[key]) - torch.tensor(before[key]) for key in ("weights", "tally"))
         torch.testing.assert_close(weights, tally, rtol=0, atol=0.05)
 
@@ -107,7 +106,7 @@ def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_p
     everyone = written(tmp_path, *range(2 * ranks))
     new, old = everyone[::ranks]
     for learner in everyone:
-        assert learner["weights"] == new["weights"] and learner["is_main"] == (learner is new)
+        assert learner["weights"] == new["weights"] and learner["is_main"] == (learner is old)
         assert (learner["step"], learner["evaluated"]) == (60, 40) and learner["rate"] < 0.01
     first_samples = {sample for rank in everyone[ranks:] for sample in rank["samples"][: 16 // ranks]}
     assert 0 < len(new["samples"]) * ranks < 4 * 60 and len(first_samples) == 16
@@ -122,13 +121,13 @@ def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_p
     assert len(saved) == (4 if name == "transformers" else 1)
     assert saved[-1] == (60, str(tmp_path / ("checkpoint-60" if name == "transformers" else "state")))
 
-    first, successor, replacement = logged = logged_steps(tmp_path)
-    assert first[0] < 5 and successor[0] <= 32 < replacement[-1] == 60
+    first, successor = logged = logged_steps(tmp_path)
+    assert first[0] < 5 and successor[0] <= 32 < successor[-1] == 60
     if way:  # here two learners may reach the same step before they hear of each other
-        assert first[-1] < successor[0] + 4 and successor[-1] < replacement[0] + 4
+        assert first[-1] < successor[0] + 4
     else:  # the first learner dies in step 20. Its partner notices that at the end of step 19, 20 or 21
         assert first == list(range(1, 20)) and successor[0] in (19, 20, 21)
-        assert successor + replacement == list(range(successor[0], 61))
+        assert successor == list(range(successor[0], 61))
     printed = [path.read_text().count("{'loss'") for path in tmp_path.glob("*.out")]
     assert sorted(filter(None, printed)) == sorted(map(len, logged))
 

@@ -140,10 +140,10 @@ def test_a_share_is_extrapolated_for_a_partner_that_asks_an_update_early_or_on_t
 class AdamJob(Job):
     """Adam on a noisy quadratic loss. At the learning rate 0.01 it oscillates from a curvature of about 4,000 on."""
 
-    def __init__(self, monkeypatch, curvature, extrapolates):
+    def __init__(self, monkeypatch, curvature, extrapolates, seconds):
         self.curvature, self.has_bounded_updates, self.optimizers = curvature, extrapolates, {}
         monkeypatch.setattr(elastic_pairs.PairProtocol, "_numbers", count())  # they choose the signs of the codes
-        super().__init__(monkeypatch, 0, 32, [0.1, 0.1, 0.12], lambda *_: (1e9, 1e-3))
+        super().__init__(monkeypatch, 0, 32, seconds, lambda *_: (1e9, 1e-3))
 
     def update(self, learner):
         if learner not in self.optimizers:
@@ -154,13 +154,18 @@ class AdamJob(Job):
         return update
 
 
-@pytest.mark.parametrize(("curvature", "most"), [(0, 0.99), (30, 1.05), (1e4, 1.05)])
+EQUAL, UNEQUAL = [0.1] * 4, [0.1, 0.1, 0.12]  # seconds for a step. At unequal speeds fewer exchanges are extrapolated
+
+
+@pytest.mark.parametrize(
+    ("curvature", "seconds", "most"), [(0, EQUAL, 0.92), (0, UNEQUAL, 0.97), (30, UNEQUAL, 1.05), (1e4, UNEQUAL, 1.05)]
+)
 def test_extrapolation_brings_learners_closer_where_the_loss_is_flat_and_is_harmless_elsewhere(
-    monkeypatch, curvature, most
+    monkeypatch, curvature, seconds, most
 ):
     distances = []
     for extrapolates in (False, True):
-        job = AdamJob(monkeypatch, curvature, extrapolates)
+        job = AdamJob(monkeypatch, curvature, extrapolates, seconds)
         job.run(5)
         samples = [job.run(0.1) or torch.stack([each.weights for each in job.living]).var(0).mean() for _ in range(50)]
         distances.append(sum(samples) ** 0.5)

@@ -61,9 +61,18 @@ class Tally(torch.nn.Module):
 
     def note(self, what):
         seen = {"what": what, "members": self.batches[-1].item(), "weights": model[0].tolist()}
+        seen["missed_by"] = missed_by
         print(json.dumps(seen | {"tally": self.batches[:-1].tolist()}), file=lines, flush=True)
 
 
+def note_writers(writers=None):
+    if writers is not None:
+        missed_by[:] = membership.network.training().keys() - set(writers)
+    note_present(writers)
+
+
+membership, missed_by = dpsgd.init().membership, []
+note_present, membership.lifecycle.note_present = membership.lifecycle.note_present, note_writers
 Peer.post = post_late
 if not deaths:
     Outbox.post = post_with_latency

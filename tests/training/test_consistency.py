@@ -25,7 +25,7 @@ def test_a_digest_tells_names_and_contents(tmp_path):
 
 def test_own_modules_are_neither_python_s_nor_installed():
     names = consistency.own_modules().keys()
-    assert "test_training_consistency" in names
+    assert __name__ in names
     assert not names & {"json", "torch", "pytest"}
 
 

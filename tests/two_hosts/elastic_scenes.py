@@ -62,6 +62,8 @@ def example(job, hosts):
     for number, learner in enumerate(learners()):
         learner.kill()
         job.until(lambda number=number: job.log.count("joins the job") > number)
+    for tenth in range(100, 1000, 100):  # only a job that makes no progress has hung. A death may swallow a line
+        job.until(lambda tenth=tenth: any(f"epoch {epoch} of" in job.log for epoch in range(tenth, 1001, 10)))
     assert [command.wait(PATIENCE) for command in job.commands] == [0] * hosts, job.log
     print(job.log)
 

@@ -74,7 +74,7 @@ def whole_life():
     assert not secret.parent.stat().st_mode & 0o077
     assert not any(secret.read_text() in str(process.info) for process in psutil.process_iter(["cmdline"]))
     cut_power(until_more_steps)
-    until(lambda: len(joins("host2")) == 2)
+    until(lambda: "[host2] learner 1 joins" in log.read_text())
     assert re.search(r"host2 is lost.*host2 is back.*\[host2] learner 1 joins", log.read_text(), re.DOTALL)
 
     command.kill()  # and with it the connections
