@@ -52,15 +52,21 @@ def learn(number):
     barrier.wait()
     figures, network = {"start: s": time.monotonic() - start}, dpsgd.init().membership.network
 
+    if number == 0:
+        print(figures, file=sys.stderr)
+
     def step():
         optimizer.zero_grad()
         model(torch.randn(16)).square().sum().backward()
         time.sleep(STEP_SECONDS)
         optimizer.step()
 
-    with optimizer.averaged():  # it uses all links, so that they have both of their connections
-        network.note(batches=[0, *[10_000] * LEARNERS])  # as many digits as in a long job
-    for _ in range(15):
+    dpsgd.init().mean(torch.zeros(LEARNERS))  # it uses all links, so that they have both of their connections
+    for _ in range(5):
+        step()
+    barrier.wait()
+    network.note(batches=[0, *[10_000] * LEARNERS])  # as many digits as in a long job
+    for _ in range(5):
         step()
     figures |= rates("training", step) | rates("idle", lambda: time.sleep(1))
     assert len(network.training()) == LEARNERS - 1
