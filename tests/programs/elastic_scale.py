@@ -62,6 +62,8 @@ def learn(number):
         optimizer.step()
 
     dpsgd.init().mean(torch.zeros(LEARNERS))  # it uses all links, so that they have both of their connections
+    network.wait_for(lambda: all(peer.urgent for peer in network.peers.values()), lambda: "second connections")
+    barrier.wait()
     for _ in range(5):
         step()
     barrier.wait()

@@ -116,6 +116,8 @@ class Membership:
     def _why_not_connected(self) -> str | None:
         network = self.network
         if missing := self._unreachable():
+            if network.is_shaking_hands():
+                return f"it is connecting to {len(missing)} more learners"
             return (
                 f"no connection with the learner at {min(missing)}, in either direction. One of the two hosts must "
                 "accept connections: open its --ports in the firewall, publish them with --advertise, or use a VPN"

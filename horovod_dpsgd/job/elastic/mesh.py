@@ -20,7 +20,7 @@ import time
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from importlib import import_module
 from typing import Any
@@ -67,6 +67,7 @@ class Discovery(ABC):
         self._connecting: set[Address] = set()  # the learners that this one calls
         self._reached: set[Address] = set()  # those of them that have accepted the TCP connection
         self._calls = asyncio.Semaphore(MAX_CALLS)
+        self._urgent_calls = asyncio.Semaphore(1 if options.places > EAGER_PLACES else EAGER_PLACES)
         self._unauthenticated: list[Link] = []
         self._warned: set[object] = set()
         self._listeners: list[asyncio.Task[None]] = []
@@ -202,6 +203,10 @@ class Discovery(ABC):
         """Return the learners that others have listed, and to which a link is still being made."""
         return self._connecting - self.peers.keys()
 
+    def is_shaking_hands(self) -> bool:
+        """Return whether a learner has accepted a connection that is not yet a link."""
+        return bool(self._reached.difference(self.peers))
+
     def _ask_all(self, addresses: set[Address]) -> None:
         """Ask these rendezvous addresses for the learners that they know, and connect to those."""
         if self.address in addresses:  # a container may be unable to reach its own published port
@@ -284,7 +289,9 @@ class Discovery(ABC):
             await peer.link.used.wait()
         while self.peers.get(peer.address) is peer:
             with suppress(OSError):
-                async with self._dial(peer.address, wants="urgent") as (link, _):
+                async with AsyncExitStack() as connection:
+                    async with self._urgent_calls:  # a mean uses all links at once, and their handshakes would time out
+                        link, _ = await connection.enter_async_context(self._dial(peer.address, wants="urgent"))
                     return await self._keep_urgent(peer, link)
             await asyncio.sleep(RETRY)
 
