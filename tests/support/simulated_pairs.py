@@ -187,6 +187,8 @@ class Job:
         self.saved_for = self.oldest_request = 0
         for module in (elastic_pairs, pair_coding, pair_protocol):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
+        # A request's number chooses the codec's signs, so it must not depend on the tests that ran before
+        monkeypatch.setattr(pair_protocol.PairProtocol, "_numbers", itertools.count(seed))
         monkeypatch.setattr(elastic_pairs, "meet", lambda _: self._bring_the_next_to_the_mean())
         for place, step_seconds in enumerate(seconds):
             self.start(place, step_seconds, torch.zeros(NUMEL))
