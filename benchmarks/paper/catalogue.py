@@ -12,13 +12,16 @@ from benchmarks.paper import (
     mnist,
     nlp,
     pretrained,
+    quality,
     rescaling,
     runtime,
     slow_links,
 )
 from benchmarks.paper.experiment import Experiment
 
-SUBJECTS = (first_comparison, cv, asr, nlp, landscapes, mixing, runtime, slow_links, pretrained, rescaling, mnist)
+SUBJECTS = (
+    first_comparison, cv, asr, nlp, landscapes, mixing, runtime, slow_links, pretrained, rescaling, quality, mnist,
+)  # fmt: skip
 EXPLAINED = (
     "5 seeds: on two cores, about how long training takes, by the runs kept in results/ (a guess where none are);\n"
     "starting the learners, mostly 16, comes on top. runs: of one seed, here / with --scale paper, some shared.\n"
