@@ -2,9 +2,9 @@
 
     python -m benchmarks.comparison --jobs 5 --data-dir TEXT --output runs/comparison
 
-run:    five methods on a fast network, on a slow link, and on that link with a straggler and deaths.
+run:    five methods on a fast network, on a slow link, and on that link with a straggler and faults.
 report: the table and the figure of the runs that have finished. `run` ends with it.
-tune:   each method's settings, by the final loss with a separate seed.
+tune:   each method's settings for each link, by the final loss with a separate seed.
 demo:   the last situation with one seed, in four minutes. It needs no torchft. Where hosts cannot be emulated, it has
         no slow link and no silent host.
 
@@ -14,7 +14,7 @@ Runs that the folder already holds are not repeated.
 import argparse
 import math
 from dataclasses import replace
-from itertools import product
+from itertools import product, zip_longest
 from pathlib import Path
 
 from benchmarks.comparison import plan
@@ -26,20 +26,22 @@ from horovod_dpsgd.terminal.command_line import OneLineParser, count
 
 
 def tune(args: argparse.Namespace) -> str:
-    best = {method: {key: values[0] for key, values in plan.GRIDS[method].items()} for method in args.methods}
+    methods = {plan.TUNED_AS.get(method, method) for method in args.methods}
+    grids = {(link, method): plan.GRIDS[method] for link, method in plan.TUNED if method in methods}
+    best = {cell: {key: values[0] for key, values in grid.items()} for cell, grid in grids.items()}
     for stage in range(max(map(len, best.values()))):
-        trials = [
-            plan.trial(method, best[method] | {key: value}, key)
-            for method in best
-            for key, values in list(plan.GRIDS[method].items())[stage : stage + 1]
-            for value in values
-        ]
-        trials.sort(key=lambda run: run.settings["lr"])  # so that different methods run together, as in the comparison
+        candidates = {
+            cell: [plan.trial(*cell, best[cell] | {key: value}) for value in values]
+            for cell, grid in grids.items()
+            for key, values in list(grid.items())[stage : stage + 1]
+        }
+        # So that different methods run together, as in the comparison
+        trials = [run for together in zip_longest(*candidates.values()) for run in together if run]
         results = measure_all(trials, args.output / "tuning.jsonl", args.data_dir, args.jobs)
         losses = {(r["method"], r["situation"]): r["losses"][-1] for r in results if math.isfinite(r["losses"][-1])}
-        for run in sorted(trials, key=lambda run: -losses.get((run.method, run.situation), math.inf)):
-            best[run.method] = run.settings
-    return "\n".join(f"{method}: {settings}" for method, settings in best.items())
+        for cell, runs in candidates.items():
+            best[cell] = min(runs, key=lambda run: losses.get((run.method, run.situation), math.inf)).settings
+    return "\n".join(f"{cell}: {settings}" for cell, settings in best.items())
 
 
 def compare(args: argparse.Namespace) -> str:
@@ -67,7 +69,7 @@ def main() -> None:
     add("what", nargs="?", choices=["run", "report", "tune", "demo"], default="run", help="default: %(default)s")
     add("--output", type=Path, default=Path("runs/comparison"), metavar="FOLDER", help="default: %(default)s")
     add("--data-dir", type=Path, metavar="FOLDER", help=TEXT_HELP)
-    add("--methods", nargs="+", choices=plan.GRIDS, default=list(plan.GRIDS), help="default: all")
+    add("--methods", nargs="+", choices=plan.METHODS, default=plan.METHODS, help="default: all")
     add("--situations", nargs="+", choices=situations, default=situations[:3], help="default: the first three")
     add("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")
     add("--seconds", type=count, metavar="N", help=f"of each run (default: {plan.Run.seconds})")

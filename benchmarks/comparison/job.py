@@ -19,7 +19,7 @@ from typing import IO, Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.distributed import run as torchrun
 
 from benchmarks import mpi
@@ -40,8 +40,8 @@ SNAPSHOTS = 8
 class Job:
     """The processes of a run. Each learner has a launcher of its own, as on a cluster."""
 
-    def __init__(self, run: Run, task: LanguageTask, folder: str, log: IO[str]) -> None:
-        self.run, self.progress = run, learner.Progress(run, task)
+    def __init__(self, run: Run, task: LanguageTask, initial: Tensor, folder: str, log: IO[str]) -> None:
+        self.run, self.progress = run, learner.Progress(run, initial)
         self._task, self._folder, self._log, self._secret = task, Path(folder), log, secrets.token_hex()
         self._server, self._port = ForkServer(self._folder / "socket", self._main, log), free_address().port
         self._hosts = (f"host{n}" if run.hosts else "127.0.0.1" for n in range(1, hosts_of(run) + 1))
@@ -78,7 +78,10 @@ class Job:
         self._launchers[index] = host, subprocess.Popen(words, env=env, stdout=self._log, stderr=self._log)
 
     def strike(self, kind: str, index: int) -> None:
-        """Kill a learner. A silent one loses its link first, and its launcher too, and a spare host takes over."""
+        """End a learner, which its launcher restarts. A preempted one gets SIGTERM, and the time to save.
+
+        A silent one loses its link first, and its launcher too, and a spare host takes over.
+        """
         print(f"comparison: learner {index} is {kind}", file=self._log, flush=True)
         if kind == "silent":
             host, launcher = self._launchers[index]
@@ -88,7 +91,10 @@ class Job:
             self.launch(index)
         for pid, child in list(self._server.children.items()):
             if child.arguments[1] == str(index) and (kind == "silent" or child.arguments[0] == "learner"):
-                self._server.kill(pid)
+                if kind == "preempted":
+                    os.kill(pid, signal.SIGTERM)
+                else:
+                    self._server.kill(pid)
 
     def serve(self) -> None:
         """Let a moment pass. Raises MachineError if a launcher has given up."""
@@ -130,12 +136,14 @@ def hosts_of(run: Run) -> int:
     return len(run.speeds) + sum(kind == "silent" for _, kind, _ in run.faults())
 
 
-def measure(run: Run, text: Path, logs: Path, marker: Path) -> dict[str, Any]:
+def measure(run: Run, text: Path, initial: Tensor, logs: Path, marker: Path) -> dict[str, Any]:
     """Run a job, on new emulated hosts if it needs them, and return the results. Raises MachineError if it fails.
 
-    marker: a file that is removed when the job is ready. The clock starts when no other is left in its folder.
+    marker: a file that passes on the `initial` weights, and is removed when the job is ready. The clock starts when no
+        other is left in its folder.
     """
     os.environ["TWO_HOSTS_SSH"] = "fake"  # nothing here uses ssh, so no host needs to start a server
+    torch.save(initial, marker)
     paths = [str(path) for path in (text, logs / f"{marker.name}.log", marker)]
     words = [sys.executable, "-m", __name__, json.dumps([vars(run), paths, sorted(os.sched_getaffinity(0))])]
     env, limit = launching.environment() | {"OMP_NUM_THREADS": "1"}, run.seconds + 2 * START_LIMIT
@@ -158,18 +166,18 @@ def _measure_here(run: Run, text: Path, log: Path, marker: Path) -> dict[str, An
     # torchrun's rendezvous calls inspect.stack() often. For the frames of `python -m` that would search all modules.
     inspect.modulesbyfile["<frozen runpy>"] = "runpy"
     inspect.stack()
-    task = learner.language_task(text, run.width)
+    task, initial = learner.language_task(text, run.width), torch.load(marker)
     gc.freeze()  # or the garbage collector of each forked process would copy all of PyTorch's objects
     atexit.register(gc.unfreeze)  # or extension modules would report them as leaked
-    with TemporaryDirectory() as folder, open(log, "w") as lines, closing(Job(run, task, folder, lines)) as job:
+    with TemporaryDirectory() as folder, log.open("w") as out, closing(Job(run, task, initial, folder, out)) as job:
         _start(job, marker)
         result, snapshots = _watch(job)
-    model, losses = learner.network(run, task).requires_grad_(False), []
-    for weights in [*snapshots, job.progress.weights[0]] if run.batch_seconds else snapshots[:2]:
-        nn.utils.vector_to_parameters(weights, model.parameters())
+    losses = []
+    for weights in snapshots if run.batch_seconds else snapshots[:1]:
+        model = learner.network(task, weights).requires_grad_(False)
         scores = [task.score(model, batch) for batch in task.shard_batches("heldout", 0, 1)]
         losses.append(round(sum(score.loss for score in scores) / sum(score.samples for score in scores), 4))
-    return result | {"losses": losses[:-1], "loss_of_learner_0": losses[-1]}
+    return result | {"losses": losses}
 
 
 def _start(job: Job, marker: Path) -> None:
@@ -193,10 +201,13 @@ def _watch(job: Job) -> tuple[dict[str, Any], list[Tensor]]:
     while len(times) <= SNAPSHOTS:
         job.serve()
         now = time.monotonic() - progress.start[0]
+        if now > run.seconds + 4 * TIMEOUT:
+            raise MachineError(f"the final model was not saved after {now:.0f} s")
         if faults and now >= faults[0][0]:
             job.strike(*faults.pop(0)[1:])
-        if now >= len(times) * run.seconds / SNAPSHOTS:
-            weights = job.snapshot()
+        is_final = run.is_whole_job and len(times) == SNAPSHOTS  # then the saved model counts, whenever it is there
+        if now >= len(times) * run.seconds / SNAPSHOTS and (progress.end[0] or not is_final):
+            weights = progress.weights[0].clone() if is_final else job.snapshot()
             snapshots.append(snapshots[-1] if weights is None else weights)
             times.append(round(now, 3))
             batches.append(progress.batches[0])
@@ -205,6 +216,7 @@ def _watch(job: Job) -> tuple[dict[str, Any], list[Tensor]]:
         "cpu_load": round(1 - idle / total, 3),
         "late_ms": round(1000 * progress.late.sum() / max(1, progress.computed.sum()), 2),
         "computed": progress.computed.tolist(),
+        "mean_seconds": round(progress.mean_seconds[0], 2),
         "times": times,
         "batches": batches,
     }, snapshots

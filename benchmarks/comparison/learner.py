@@ -1,47 +1,45 @@
-"""The task, and the training loop of each method."""
+"""The task, and the training loop that all methods share."""
 
-import itertools
 import os
+import signal
 import time
-from collections.abc import Callable, Iterator
-from datetime import timedelta
+from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, distributed, nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
-from torch.optim import Optimizer
+from torch import Tensor, nn
 
-import horovod_dpsgd as dpsgd
-from benchmarks.comparison.plan import OF_TORCHFT, PEERS, TIMEOUT, Run
+from benchmarks.comparison.methods import Learner, Step, by_ddp, by_dpsgd, by_torchft
+from benchmarks.comparison.plan import OF_TORCHFT, PEERS, Run
 from benchmarks.nlp.language_task import LanguageTask
 from horovod_dpsgd.training import recipe_file
 
-WARMUP = 0.2  # of the time
-CLIP_NORM = 0.25
-CHECKPOINT_EVERY = 5  # steps, so that DDP loses little but the time to restart
-
-
-class Step(NamedTuple):
-    """What to call for the next batch. batches: how many of all learners the model has been trained on so far."""
-
-    batches: float
-    module: nn.Module
-    optimizer: Optimizer
-    average_gradients: Callable[[], None] = lambda: None
+BETAS, CLIP_NORM = (0.9, 0.95), 0.25
+PRETRAINING_STEPS, PRETRAINING_BATCH, PRETRAINING_LR = 200, 16, 0.003
+EVALUATIONS = (0.2, 0.85)  # as fractions of the time. No method is recovering from a fault then
+EVALUATION_BATCHES = 5  # as long as an evaluation takes
 
 
 class Progress:
     """Memory that the learners share with the process that measures them, with a row for each learner."""
 
-    def __init__(self, run: Run, task: LanguageTask) -> None:
-        self.weights = nn.utils.parameters_to_vector(network(run, task).parameters()).detach()
-        self.weights = self.weights.repeat(len(run.speeds), 1).share_memory_()
-        # start: on the monotonic clock, 0 until then. pids: of the process that has written the row.
+    def __init__(self, run: Run, initial: Tensor) -> None:
+        self.initial, self.weights = initial, initial.repeat(len(run.speeds), 1).share_memory_()
+        # start, end: on the monotonic clock, 0 until then. mean_seconds: what the last evaluation waited for its model
+        times = torch.zeros(3, len(run.speeds), dtype=torch.float64).share_memory_().numpy()
+        self.start, self.end, self.mean_seconds = times
+        # pids: of the process that has written the row.
         # batches: see `Step`. computed: its own batches. late: the seconds by which these took too long in all.
-        counters = torch.zeros(6, len(run.speeds), dtype=torch.float64).share_memory_().numpy()
-        self.ready, self.start, self.pids, self.batches, self.computed, self.late = counters
+        counters = torch.zeros(5, len(run.speeds), dtype=torch.float64).share_memory_().numpy()
+        self.ready, self.pids, self.batches, self.computed, self.late = counters
+
+    def wait_for_start(self, index: int) -> None:
+        self.ready[index] = 1
+        while not self.start[index]:
+            time.sleep(0.01)
+
+    def publish(self, index: int, model: nn.Module) -> None:
+        torch.cat([p.detach().flatten() for p in model.parameters()], out=self.weights[index])
 
 
 def language_task(text: Path, width: int) -> LanguageTask:
@@ -51,120 +49,80 @@ def language_task(text: Path, width: int) -> LanguageTask:
     return LanguageTask(recipe_file.load("novels-cpu", Path(__file__).parents[1] / "nlp/recipes", keys))
 
 
-def network(run: Run, task: LanguageTask) -> nn.Module:
-    torch.manual_seed(run.seed)
-    return task.make_model()
+@cache
+def initial_weights(text: Path, width: int, seed: int, is_pretrained: bool) -> Tensor:
+    """Return the weights from which all methods start.
+
+    For its first 100 steps or so, this model only guesses tokens by their frequency. A method that makes few steps
+    would end on that plateau, and its loss would say nothing. Pretraining takes all methods beyond it.
+    """
+    task = language_task(text, width)
+    torch.manual_seed(seed)
+    model = task.make_model()
+    adamw = torch.optim.AdamW(model.parameters(), betas=BETAS)
+    for step in range(PRETRAINING_STEPS if is_pretrained else 0):
+        adamw.param_groups[0]["lr"] = PRETRAINING_LR * (step + 1) / PRETRAINING_STEPS
+        adamw.zero_grad()
+        task.loss(model, next(task.train_batches([torch.randint(task.samples, (PRETRAINING_BATCH,))]))).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
+        adamw.step()
+    return nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+def network(task: LanguageTask, weights: Tensor) -> nn.Module:
+    model = task.make_model()
+    sizes = [p.numel() for p in model.parameters()]
+    for parameter, values in zip(model.parameters(), weights.split(sizes), strict=True):
+        parameter.detach().copy_(values.view_as(parameter))
+    return model
 
 
 def learn(run: Run, index: int, task: LanguageTask, progress: Progress, folder: Path) -> None:
-    """Train until the process is killed. index: of the learner, which a replacement inherits."""
-    model, shares = network(run, task), run.shares()
-    adamw = torch.optim.AdamW(model.parameters(), run.settings["lr"], betas=(0.9, 0.95), fused=True)
-    if run.method in OF_TORCHFT:
-        steps = by_torchft(run, model, adamw, index)
-    else:
-        steps = by_ddp(run, model, adamw, folder) if run.method in PEERS else by_dpsgd(run, model, adamw)
-    seconds = run.batch_seconds * shares[index] / run.speeds[index]
-    for batches, module, optimizer, average_gradients in steps:
-        progress.ready[index], progress.batches[index], progress.pids[index] = 1, batches, os.getpid()
-        if seconds:  # else the time of a step is measured, and the copy would count
-            torch.cat([p.detach().flatten() for p in model.parameters()], out=progress.weights[index])
-        while not progress.start[index]:
-            time.sleep(0.01)
-        began = time.monotonic()
-        generator = torch.Generator().manual_seed(hash((run.seed, index, int(progress.computed[index]))))
-        chosen = torch.randint(task.samples, (round(run.batch * shares[index]),), generator=generator)
-        optimizer.zero_grad()
-        loss = task.loss(module, next(task.train_batches([chosen]))) * shares[index] * len(shares) / sum(shares)
-        # The forward pass takes a third of the time. An all-reduce can overlap with all the rest
-        time.sleep(max(0, began + seconds / 3 - time.monotonic()))
-        progress.late[index] += time.monotonic() - began - seconds / 3
-        loss.backward()
-        average_gradients()
-        nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
-        time.sleep(max(0, began + seconds - time.monotonic()))
-        passed = (time.monotonic() - float(progress.start[index])) / run.seconds
-        for group in optimizer.param_groups:
-            group["lr"] = run.settings["lr"] * max(0, min(passed / WARMUP, (1 - passed) / (1 - WARMUP)))
-        optimizer.step()
+    """Train, and wait until the process is killed. index: of the learner, which a replacement inherits."""
+
+    def passed() -> float:
+        """Return the fraction of the time for training, which leaves room for the final mean."""
+        return float((time.monotonic() - progress.start[index]) / (run.seconds - progress.mean_seconds[0]))
+
+    model, warmup = network(task, progress.initial), run.settings["warmup"]
+    adamw = torch.optim.AdamW(model.parameters(), run.settings["lr"], BETAS, fused=True)
+    method = by_torchft if run.method in OF_TORCHFT else by_ddp if run.method in PEERS else by_dpsgd
+    evaluations = len(EVALUATIONS)  # so that a replacement skips those that were due before it had joined
+    if run.is_whole_job:
+        progress.wait_for_start(index)
+    for step in method(run, Learner(index, model, adamw, folder, lambda: run.is_whole_job and passed() >= 1)):
+        progress.batches[index], progress.pids[index] = step.batches, os.getpid()
+        if run.batch_seconds:  # else the time of a step is measured, and the copy would count
+            progress.publish(index, model)
+        progress.wait_for_start(index)
+        _compute_gradients(run, index, task, progress, step)
+        for group in step.optimizer.param_groups:
+            group["lr"] = run.settings["lr"] * max(0, min(passed() / warmup, (1 - passed()) / (1 - warmup)))
+        step.optimizer.step()
         progress.computed[index] += 1
+        began = time.monotonic()
+        done, evaluations = evaluations, sum(began >= progress.start[index] + at * run.seconds for at in EVALUATIONS)
+        if run.is_whole_job and evaluations > done:
+            with step.evaluating():
+                progress.mean_seconds[index] = time.monotonic() - began
+                time.sleep(EVALUATION_BATCHES * run.batch_seconds)
+    progress.publish(index, model)
+    progress.end[index] = time.monotonic()
+    signal.pause()
 
 
-def by_dpsgd(run: Run, model: nn.Module, adamw: Optimizer) -> Iterator[Step]:
-    options: dict[str, Any] = {"asynchronous": True, "compression": "auto"} if run.method == "dpsgd" else {}
-    optimizer = dpsgd.DecentralizedOptimizer(adamw, model, rescale_updates=True, **options)
-    while True:
-        yield Step(optimizer.steps_taken * len(run.speeds), model, optimizer)
-
-
-def by_ddp(run: Run, model: nn.Module, adamw: Optimizer, folder: Path) -> Iterator[Step]:
-    distributed.init_process_group("gloo")
-    # Only now, because the ranks may take longer to start
-    distributed.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT))
-    first, path = 0, folder / "checkpoint.pt"
-    if path.exists():
-        first, state = torch.load(path)
-        _load(model, adamw, state)
-    module = nn.parallel.DistributedDataParallel(model, init_sync=False)  # all have loaded the same weights
-    if run.method == "powersgd":
-        low_rank = powerSGD_hook.PowerSGDState(None, int(run.settings["rank"]), start_powerSGD_iter=2)
-        module.register_comm_hook(low_rank, powerSGD_hook.powerSGD_hook)
-    else:
-        module.register_comm_hook(None, default_hooks.fp16_compress_hook)
-    for step in itertools.count(first):
-        yield Step(step * sum(run.shares()), module, adamw)
-        if distributed.get_rank() == 0 and (step + 1) % CHECKPOINT_EVERY == 0:
-            torch.save((step + 1, _state(model, adamw)), folder / "partial.pt")
-            (folder / "partial.pt").rename(path)
-
-
-def by_torchft(run: Run, model: nn.Module, adamw: Optimizer, index: int) -> Iterator[Step]:
-    import torchft
-    from torchft.local_sgd import DiLoCo
-
-    class Float16Manager(torchft.Manager):
-        """Sends float16, as DDP's hook does. torchft's own quantization needs a GPU."""
-
-        def allreduce(self, tensor: Tensor, should_quantize: bool = False) -> Any:
-            work = super().allreduce(half := tensor.half())
-            work.get_future().then(lambda _: tensor.copy_(half))
-            return work
-
-    def average_gradients() -> None:
-        """In place of torchft's DistributedDataParallel: in 0.2.0 an assertion in it ends the survivors of a death."""
-        gradients = [p.grad for p in model.parameters() if p.grad is not None]
-        flat = nn.utils.parameters_to_vector(gradients)
-        manager.allreduce(flat).wait()
-        nn.utils.vector_to_parameters(flat, gradients)
-
-    def committed() -> float:
-        return float(manager.batches_committed() - manager.current_step() * sum(1 - share for share in run.shares()))
-
-    host, timeout = os.environ["COMPARISON_HOST"], timedelta(seconds=run.settings.get("timeout", TIMEOUT))
-    store = distributed.TCPStore(host, 0, is_master=True, wait_for_workers=False)
-    manager = Float16Manager(
-        torchft.ProcessGroupGloo(timeout), lambda state: _load(model, adamw, state), lambda: _state(model, adamw),
-        min_replica_size=1, replica_id=str(index), use_async_quorum=run.method != "diloco", init_sync=False,
-        rank=0, world_size=1, hostname=host, store_addr=host, store_port=store.port, timeout=timeout,
-    )  # fmt: skip
-    if run.method == "diloco":
-        embedding, *others = model.children()  # about half of the weights
-        parts, every = [embedding, nn.ModuleList(others)], int(run.settings["fragment_every"])
-        rate, momentum = run.settings["outer_lr"], run.settings["outer_momentum"]
-        outer = [torch.optim.SGD(part.parameters(), rate, momentum, nesterov=True) for part in parts]
-        streaming = {"fragment_sync_delay": 2, "fragment_update_alpha": 0.5, "use_bucketization": True}
-        with DiLoCo(manager, parts, adamw, outer, len(parts) * every, **streaming):
-            for local in itertools.cycle(range(every)):
-                yield Step(committed() * every + local * sum(run.shares()), model, adamw)
-    optimizer = torchft.Optimizer(manager, adamw)
-    while True:
-        yield Step(committed(), model, optimizer, average_gradients)
-
-
-def _state(model: nn.Module, optimizer: Optimizer) -> dict[str, Any]:
-    return {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
-
-
-def _load(model: nn.Module, optimizer: Optimizer, state: dict[str, Any]) -> None:
-    model.load_state_dict(state["model"])
-    optimizer.load_state_dict(state["optimizer"])
+def _compute_gradients(run: Run, index: int, task: LanguageTask, progress: Progress, step: Step) -> None:
+    """Run a batch, and sleep for the rest of the time that a GPU would take."""
+    began, shares = time.monotonic(), run.shares()
+    seconds = run.batch_seconds * shares[index] / run.speeds[index]
+    generator = torch.Generator().manual_seed(hash((run.seed, index, int(progress.computed[index]))))
+    chosen = torch.randint(task.samples, (round(run.batch * shares[index]),), generator=generator)
+    step.optimizer.zero_grad()
+    loss = task.loss(step.module, next(task.train_batches([chosen]))) * shares[index] * len(shares) / sum(shares)
+    # The forward pass takes a third of the time. An all-reduce can overlap with all the rest
+    time.sleep(max(0, began + seconds / 3 - time.monotonic()))
+    progress.late[index] += time.monotonic() - began - seconds / 3
+    loss.backward()
+    step.average_gradients()
+    nn.utils.clip_grad_norm_(step.module.parameters(), CLIP_NORM)
+    time.sleep(max(0, began + seconds - time.monotonic()))

@@ -1,16 +1,21 @@
 """What the comparison runs: the situations, the methods, and the settings that are tuned."""
 
 from dataclasses import dataclass, field
+from itertools import cycle
 from typing import Any
 
-FIRST_DEATH, DEATH_EVERY = 40, 60  # seconds
+FIRST_DEATH, DEATH_EVERY, PREEMPTION_AT = 40, 60, 70  # seconds
 # Seconds after which every method gives up on a silent host. torchft needs more than 10 to heal a replica here
 TIMEOUT = 15
 
 
 @dataclass(frozen=True)
 class Run:
-    """One job. Its learning rate reaches 0 after `seconds`, and then it ends."""
+    """One job, which has `seconds` to train.
+
+    is_whole_job: whether that time includes the start, checkpoints, evaluations and the final save. Otherwise only the
+        steps are timed. A whole job with deaths also has a preemption with a notice.
+    """
 
     situation: str
     method: str
@@ -24,15 +29,19 @@ class Run:
     hosts: bool = False  # each learner has an emulated host
     rate: str | None = None  # of each host's link
     deaths: tuple[str, ...] = ()  # "killed" or "silent", in turn
+    is_whole_job: bool = True
 
     def faults(self) -> list[tuple[int, str, int]]:
-        """Return the second, the kind and the learner of each death.
+        """Return the second, the kind and the learner of each fault.
 
         Learner 0 is spared because it hosts the rendezvous, and the last one because it may be the straggler.
         """
         seconds = range(FIRST_DEATH, self.seconds, DEATH_EVERY) if self.deaths else ()
+        faults = list(zip(seconds, cycle(self.deaths)))
+        if faults and self.is_whole_job:
+            faults.append((PREEMPTION_AT, "preempted"))
         others = len(self.speeds) - 2
-        return [(at, self.deaths[n % len(self.deaths)], 1 + (self.seed + n) % others) for n, at in enumerate(seconds)]
+        return [(at, kind, 1 + (self.seed + n) % others) for n, (at, kind) in enumerate(sorted(faults))]
 
     def shares(self) -> list[float]:
         """Return the part of a batch that each learner takes. A peer shrinks a straggler's, so that nobody waits."""
@@ -48,25 +57,24 @@ SITUATIONS: dict[str, dict[str, Any]] = {
 }
 
 # `tune` tries one setting after the other, each with the best of those before it and the first of those after it
-RATES: dict[str, tuple[float, ...]] = {"lr": (0.0015, 0.003, 0.006, 0.012, 0.024)}
+SCHEDULES: dict[str, tuple[float, ...]] = {"lr": (0.006, 0.012, 0.024), "warmup": (0.2, 0.05, 0.4)}
+OUTER = {"outer_momentum": (0.5, 0.2, 0.8), "outer_lr": (1.0, 0.7, 1.4), "fragment_every": (10, 5, 20)}
 GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
-    "dpsgd": RATES,
-    "ddp": RATES,
-    "powersgd": RATES | {"rank": (4, 8, 16)},
-    "torchft": RATES,
-    "diloco": RATES | {"outer_momentum": (0.5, 0.2, 0.9), "outer_lr": (1.0, 0.7, 1.4), "fragment_every": (10, 5, 20)},
+    "dpsgd": SCHEDULES,
+    "ddp": SCHEDULES,
+    "powersgd": SCHEDULES | {"rank": (8, 4, 16)},
+    "diloco": SCHEDULES | OUTER,
 }
 TUNING_SEED = 100
-# As `python -m benchmarks.comparison tune` prints them
-TUNED: dict[str, dict[str, float]] = {
-    "dpsgd": {"lr": 0.006},
-    "ddp": {"lr": 0.003},
-    "powersgd": {"lr": 0.003, "rank": 4},
-    "torchft": {"lr": 0.006},
-    "diloco": {"lr": 0.003, "outer_momentum": 0.2, "outer_lr": 1.4, "fragment_every": 10},
+# As `python -m benchmarks.comparison tune` prints them. Fewer steps fit on the slow link, which changes the best values
+TUNED: dict[tuple[str, str], dict[str, float]] = {
+    (s, m): {k: v[0] for k, v in g.items()} for s in ("fast-network", "slow-link") for m, g in GRIDS.items()
 }
+# These use the settings of a method that computes the same update, or nearly so
+TUNED_AS = {"torchft": "ddp", "elastic": "dpsgd", "torchrun": "dpsgd", "mpirun": "dpsgd"}
 ELASTIC, OF_TORCHFT = ("dpsgd", "elastic"), ("torchft", "diloco")
 PEERS = ("ddp", "powersgd", *OF_TORCHFT)
+METHODS = ("dpsgd", *PEERS)
 NAMES = {
     "dpsgd": "DPSGD",
     "ddp": "DDP with restarts",
@@ -82,11 +90,11 @@ NAMES = {
 
 def planned(situation: str, method: str, seed: int, **details: Any) -> Run:
     """Return a run with the method's tuned settings."""
-    return Run(situation, method, seed, TUNED.get(method, TUNED["dpsgd"]), **details)
+    link = "slow-link" if details.get("rate") else "fast-network"
+    return Run(situation, method, seed, TUNED[link, TUNED_AS.get(method, method)], **details)
 
 
-def trial(method: str, settings: dict[str, float], varied: str) -> Run:
-    """Return a run for tuning: of the learning rate on the fast network, and of other settings on the slow link."""
-    situation = "fast-network" if varied == "lr" else "slow-link"
+def trial(situation: str, method: str, settings: dict[str, float]) -> Run:
+    """Return a run for tuning."""
     name = "-".join(map(str, [situation, *settings.values()]))
     return Run(name, method, TUNING_SEED, settings, hosts=True, **SITUATIONS[situation])

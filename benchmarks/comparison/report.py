@@ -1,6 +1,6 @@
 """The table and the figure of the comparison."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,7 @@ Result = dict[str, Any]  # a line of a results file: the fields of a `Run`, and 
 
 def share_of_batches(result: Result) -> float:
     """Return the batches that went into the model, in % of those that the hosts could compute if none died."""
-    return float(100 * result["batches"][-1] * result["batch_seconds"] / (result["seconds"] * sum(result["speeds"])))
+    return float(100 * result["batches"][-1] * result["batch_seconds"] / (result["times"][-1] * sum(result["speeds"])))
 
 
 def report(results: Sequence[Result], figure: Path) -> str:
@@ -27,28 +27,29 @@ def report(results: Sequence[Result], figure: Path) -> str:
     columns = grouped(results, lambda result: result["situation"].replace("-", " "))
     _draw(columns, figure)
     methods = [method for method in NAMES if any(result["method"] == method for result in results)]
-    rows = [[NAMES[method], *(_cell(column, method) for column in columns.values())] for method in methods]
+
+    def table(title: str, measure: Callable[[Result], float], digits: int) -> str:
+        rows = [[NAMES[name], *(_cell(runs, name, measure, digits) for runs in columns.values())] for name in methods]
+        return markdown([title, *columns], rows) + "\n"
+
     sources = sorted({f"{r['seconds']} s on {r['text']}, commit {r['commit']}, {r['machine']}" for r in results})
     return "\n".join([
-        markdown(["", *columns], rows),
-        "",
-        "The final held-out loss; then the batches that went into the model, in % of those that were possible.",
-        f"Medians (ranges) over seeds {sorted({result['seed'] for result in results})}. Bold: the lowest median loss.",
+        table("Final held-out loss", lambda result: result["losses"][-1], 2),
+        table("Throughput, %", share_of_batches, 0),
+        "Throughput: the batches that went into the model, in % of what the hosts could compute without any pause.",
+        f"Medians (ranges) over seeds {sorted({result['seed'] for result in results})}.",
         f"The machine's CPU load was {median_and_range([100 * r['cpu_load'] for r in results], 0)} %, and a forward "
         f"pass ended {median_and_range([r['late_ms'] for r in results], 1)} ms late on average.",
         f"Measured for {'; '.join(sources)}.",
     ])  # fmt: skip
 
 
-def _cell(column: list[Result], method: str) -> str:
+def _cell(column: list[Result], method: str, measure: Callable[[Result], float], digits: int) -> str:
     by_method = grouped(column, lambda result: result["method"])
     if not (runs := by_method.get(method)):
         return "not measured"
-    losses = {name: [run["losses"][-1] for run in others] for name, others in by_method.items()}
-    mark = "**" if np.median(losses[method]) == np.nanmin([np.median(each) for each in losses.values()]) else ""
-    shares = median_and_range([share_of_batches(run) for run in runs], 0)
-    fewer = f", {len(runs)} of {most} seeds" if len(runs) < (most := max(map(len, losses.values()))) else ""
-    return f"{mark}{median_and_range(losses[method])}{mark}; {shares} %{fewer}"
+    fewer = f", {len(runs)} of {most} seeds" if len(runs) < (most := max(map(len, by_method.values()))) else ""
+    return median_and_range([measure(run) for run in runs], digits) + fewer
 
 
 def _draw(columns: dict[str, list[Result]], path: Path) -> None:

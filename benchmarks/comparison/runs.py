@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 
 from benchmarks.cache import cache_folder
 from benchmarks.comparison.job import measure
-from benchmarks.comparison.learner import language_task
+from benchmarks.comparison.learner import initial_weights
 from benchmarks.comparison.plan import OF_TORCHFT, Run
 from benchmarks.comparison.report import Result
 from benchmarks.nlp import layouts
@@ -73,16 +73,19 @@ def measure_all(runs: Sequence[Run], path: Path, data_dir: Path | None, jobs: in
         raise UserError(f"torchft is missing: leave it out of --methods, or {INSTALL}")
     if any(run.hosts for run in runs) and (reason := why_not()):
         raise MachineError(reason)
-    language_task(text, Run.width)  # tokenizes it once, and not in each job
     versions = {"python": platform.python_version()} | {name: metadata.version(name) for name in packages}
     about = {"commit": git_revision(), "versions": versions, "machine": machine.in_words(), "jobs": jobs}
     (logs := path.absolute().parent / "logs").mkdir(parents=True, exist_ok=True)
     for first in range(0, len(runs), jobs):
         together = {f"{run.situation}-{run.method}-{run.seed}": run for run in runs[first : first + jobs]}
+        initial = {name: initial_weights(text, run.width, run.seed, run.is_whole_job) for name, run in together.items()}
         with TemporaryDirectory() as folder, ThreadPoolExecutor(jobs) as pool:
             for name in together:
                 Path(folder, name).touch()
-            futures = [pool.submit(measure, run, text, logs, Path(folder, name)) for name, run in together.items()]
+            futures = [
+                pool.submit(measure, run, text, initial[name], logs, Path(folder, name))
+                for name, run in together.items()
+            ]
         for number, ((name, run), future) in enumerate(zip(together.items(), futures, strict=True), first + 1):
             try:
                 result = vars(run) | future.result() | about | {"text": text.name}

@@ -16,6 +16,7 @@ Runs that the folder already holds are not repeated.
 
 import argparse
 import itertools
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -49,6 +50,7 @@ def measure(args: argparse.Namespace) -> None:
         raise UserError(f"{args.what} cannot measure {', '.join(unknown)} here, only {', '.join(known)}")
     pairs = itertools.product(args.methods or known, range(args.seeds))
     runs = [run for method, seed in pairs for run in runs_of(args.what, method, seed, args.seconds)]
+    runs = [replace(run, is_whole_job=False) for run in runs]
     measure_all(runs, args.output / f"{args.what}-runs.jsonl", args.data_dir)
 
 
