@@ -119,8 +119,9 @@ class Membership:
             if network.is_shaking_hands():
                 return f"it is connecting to {len(missing)} more learners"
             return (
-                f"no connection with the learner at {min(missing)}, in either direction. One of the two hosts must "
-                "accept connections: open its --ports in the firewall, publish them with --advertise, or use a VPN"
+                f"no connection with the learner at {min(missing)}, in either direction. Unless it has failed, one "
+                "of the two hosts must accept connections: open its --ports in the firewall, publish them with "
+                "--advertise, or use a VPN"
             )
         answers = {address: network.answers.get(address, "no answer") for address in self.options.meet}
         if network.training() and self._listed():
