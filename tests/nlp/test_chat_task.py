@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from conftest import REPOSITORY, error_line
+from conftest import HUNG, REPOSITORY, error_line, run
 from support.sample_text import recipe
 
 from benchmarks.nlp.chat_task import ChatTask
@@ -106,3 +106,19 @@ def test_the_recipe_resumes_exactly_without_saving_the_base(mpirun, tmp_path):
     resumed, expected = (torch.load(folder / "learner-000.pt")["algorithm"]["model"] for folder in (last, whole))
     torch.testing.assert_close(resumed, expected, rtol=0, atol=0)
     assert all(".lora_" in name for name in resumed) and not (tmp_path / "run/frozen.pt").exists()
+
+
+@pytest.mark.mpi
+def test_an_elastic_job_saves_only_the_adapter_and_peft_loads_it(loaded_python, tmp_path):
+    peft = pytest.importorskip("peft")
+    save_tokenizer(tmp_path, TEMPLATE)
+    small_model().save_pretrained(tmp_path / "tokenizer")
+    command = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2", "--max-restarts=0"]
+    command += [f"{REPOSITORY}/benchmarks/nlp/train.py", "--recipe=fine-tune-chat", f"--output={tmp_path}/run"]
+    command += [f"--set=model=hf:{tmp_path}/tokenizer", f"--data-dir={write(tmp_path / 'a.jsonl', COUNTING)}"]
+    run(command, HUNG, 0)
+    saved = torch.load(max(tmp_path.glob("run/checkpoints/checkpoint-*.pt")))["model"]
+    run([loaded_python, "-m", "horovod_dpsgd.export", f"{tmp_path}/run", f"{tmp_path}/adapter"], HUNG, 0)
+    loaded = peft.PeftModel.from_pretrained(small_model(), tmp_path / "adapter").state_dict()
+    torch.testing.assert_close([value for name, value in loaded.items() if ".lora_" in name], list(saved.values()))
+    assert all(value.any() for value in saved.values())

@@ -97,7 +97,7 @@ def whole_life():
 def measure(lost_at):
     command = start(*HOSTS, *sys.argv[3:], "--output", run)
     if lost_at:
-        until(lambda: step() >= lost_at)
+        until(lambda: step() >= lost_at or command.poll() is not None)
         cut_power(lambda: time.sleep(5))
     assert command.wait() == 0, log.read_text()
     result = json.loads((run / "result.json").read_text())
