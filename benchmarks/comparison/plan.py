@@ -68,7 +68,16 @@ GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
 TUNING_SEED = 100
 # As `python -m benchmarks.comparison tune` prints them. Fewer steps fit on the slow link, which changes the best values
 TUNED: dict[tuple[str, str], dict[str, float]] = {
-    (s, m): {k: v[0] for k, v in g.items()} for s in ("fast-network", "slow-link") for m, g in GRIDS.items()
+    ("fast-network", "dpsgd"): {"lr": 0.012, "warmup": 0.2},
+    ("fast-network", "ddp"): {"lr": 0.012, "warmup": 0.2},
+    ("fast-network", "powersgd"): {"lr": 0.012, "warmup": 0.2, "rank": 16},
+    ("fast-network", "diloco"): {
+        "lr": 0.012, "warmup": 0.2, "outer_momentum": 0.8, "outer_lr": 0.7, "fragment_every": 5,
+    },
+    ("slow-link", "dpsgd"): {"lr": 0.006, "warmup": 0.2},
+    ("slow-link", "ddp"): {"lr": 0.012, "warmup": 0.2},
+    ("slow-link", "powersgd"): {"lr": 0.012, "warmup": 0.4, "rank": 8},
+    ("slow-link", "diloco"): {"lr": 0.012, "warmup": 0.2, "outer_momentum": 0.5, "outer_lr": 0.7, "fragment_every": 5},
 }
 # These use the settings of a method that computes the same update, or nearly so
 TUNED_AS = {"torchft": "ddp", "elastic": "dpsgd", "torchrun": "dpsgd", "mpirun": "dpsgd"}
