@@ -95,6 +95,8 @@ def learn(run: Run, index: int, task: LanguageTask, progress: Progress, folder: 
         if run.batch_seconds:  # else the time of a step is measured, and the copy would count
             progress.publish(index, model)
         progress.wait_for_start(index)
+        if run.method in OF_TORCHFT and not progress.computed[index]:
+            _wait_for_replicas(progress)
         _compute_gradients(run, index, task, progress, step)
         for group in step.optimizer.param_groups:
             group["lr"] = run.settings["lr"] * max(0, min(passed() / warmup, (1 - passed()) / (1 - warmup)))
@@ -109,6 +111,13 @@ def learn(run: Run, index: int, task: LanguageTask, progress: Progress, folder: 
     progress.publish(index, model)
     progress.end[index] = time.monotonic()
     signal.pause()
+
+
+def _wait_for_replicas(progress: Progress) -> None:
+    """Do for torchft what --min-learners does, or its first replica would train alone and then heal all others."""
+    while not progress.pids.all():
+        time.sleep(0.01)
+    time.sleep(0.3)  # until their heartbeats have reached the lighthouse
 
 
 def _compute_gradients(run: Run, index: int, task: LanguageTask, progress: Progress, step: Step) -> None:
