@@ -2,6 +2,7 @@
 
 import statistics
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from benchmarks.paper import nlp
 from benchmarks.paper.cells import Cell, Method, Net, dpsgd, settings
@@ -26,7 +27,9 @@ def _cell(net: Net, method: Method, lr: str) -> Cell:
 # DPSGD takes DDP's best learning rate, as somebody who comes from DDP would
 TUNED = [*(_cell(GPT2, method, "0.0001") for method in (DDP, WHOLE, COMPRESSED)), _cell(GPT2, ALONE, "0.0001")]
 ALSO_TRIED = [_cell(GPT2, method, lr) for method in (DDP, ALONE) for lr in ("0.00005", "0.0002")]
+LONG_WARMUP = replace(nlp.NOVELS, label="twice the warm-up", options=("--warmup", "200"))
 SMALL = [_cell(nlp.NOVELS, method, "0.006") for method in (DDP, WHOLE, COMPRESSED)]
+SMALL += [_cell(LONG_WARMUP, method, "0.006") for method in (DDP, COMPRESSED)]
 
 
 def _jobs(cells: Sequence[Cell], _scale: Scale, seeds: Sequence[int]) -> list[Job]:
@@ -34,13 +37,14 @@ def _jobs(cells: Sequence[Cell], _scale: Scale, seeds: Sequence[int]) -> list[Jo
 
 
 def _paired(outcomes: Outcomes) -> Iterator[str]:
-    """Report each cell against the first, which is DDP's."""
-    of_ddp = {run.result["seed"]: run.heldout_loss for run in next(iter(outcomes.runs.values()))}
+    """Report each cell against the first of its network, which is DDP's."""
 
     def row(cell: Cell, runs: list[Run]) -> dict[str, str]:
+        of_ddp = {run.result["seed"]: run.heldout_loss for run in next(iter(outcomes.of(cell.net).values()))}
         gaps = [run.heldout_loss - of_ddp[run.result["seed"]] for run in runs if run.result["seed"] in of_ddp]
         error = f" ± {statistics.stdev(gaps) / len(gaps) ** 0.5:.3f}" if len(gaps) > 1 else ""
         return {
+            "task": cell.net.label,
             "method": cell.method.label,
             "learning rate": cell.rung,
             "held-out loss": median_and_range([run.heldout_loss for run in runs], 3),
