@@ -13,6 +13,9 @@ from conftest import REPOSITORY
 
 from benchmarks.comparison import __main__ as command
 from benchmarks.comparison import plan
+from benchmarks.comparison.job import measure
+from benchmarks.comparison.learner import initial_weights
+from benchmarks.comparison.plan import Run
 from benchmarks.comparison.preloaded import ForkServer
 from benchmarks.comparison.report import report, share_of_batches
 from benchmarks.comparison.runs import missing, read
@@ -34,15 +37,31 @@ def test_the_possible_batches_are_those_of_all_hosts_at_their_speeds():
     assert share_of_batches(result("straggler", "ddp", 0, 1, batches=87.5)) == pytest.approx(100)
 
 
-def test_the_table_has_a_row_for_each_method_and_shows_who_is_best(tmp_path):
+def test_a_late_final_save_lowers_the_throughput():
+    assert share_of_batches(result("fast-network", "ddp", 0, 1) | {"times": [0, 12.5]}) == pytest.approx(80)
+
+
+@pytest.mark.mpi
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["dpsgd", "ddp"])
+def test_a_whole_job_ends_with_a_saved_model_that_has_learned(method, tmp_path, cache):
+    (tmp_path / "train.txt").write_text("".join(path.read_text() for path in sorted(REPOSITORY.glob("docs/*.md"))))
+    run = Run("short", method, 0, {"lr": 0.003, "warmup": 0.01}, 12, (1, 1), batch_seconds=0.1, width=16)
+    (tmp_path / "markers").mkdir()
+    measured = measure(run, tmp_path, initial_weights(tmp_path, 16, 0, False), tmp_path, tmp_path / "markers/job")
+    assert measured["losses"][-1] < measured["losses"][0] and measured["times"][-1] >= run.seconds
+
+
+def test_the_table_has_a_row_for_each_method(tmp_path):
     results = [result("fast-network", "ddp", seed, 4.0 + seed) for seed in range(3)]
     results += [result("slow-link", "dpsgd", seed, 3.0, 90) for seed in range(3)]
     results += [result("slow-link", "diloco", seed, 2.0 + seed, 80) for seed in range(2)]
     lines = report(results, tmp_path / "figure.png").splitlines()
-    assert [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:5]] == [
-        ["DPSGD", "not measured", "3.00 (3.00 - 3.00); 90 (90 - 90) %"],
-        ["DDP with restarts", "**5.00 (4.00 - 6.00)**; 100 (100 - 100) %", "not measured"],
-        ["torchft, streaming DiLoCo", "not measured", "**2.50 (2.00 - 3.00)**; 80 (80 - 80) %, 2 of 3 seeds"],
+    assert [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:5] + lines[8:9]] == [
+        ["DPSGD", "not measured", "3.00 (3.00 - 3.00)"],
+        ["DDP with restarts", "5.00 (4.00 - 6.00)", "not measured"],
+        ["torchft, streaming DiLoCo", "not measured", "2.50 (2.00 - 3.00), 2 of 3 seeds"],
+        ["DPSGD", "not measured", "90 (90 - 90)"],
     ]
     assert (tmp_path / "figure.png").stat().st_size
 
@@ -65,9 +84,9 @@ def test_a_list_resumes_but_does_not_mix_settings():
 
 
 def test_all_methods_meet_the_same_deaths_which_spare_the_rendezvous_and_the_straggler():
-    for method in plan.GRIDS:
+    for method in plan.METHODS:
         run = plan.planned("all-at-once", method, 1, **plan.SITUATIONS["all-at-once"])
-        assert run.faults() == [(40, "killed", 2), (100, "silent", 1)]
+        assert run.faults() == [(40, "killed", 2), (70, "preempted", 1), (100, "silent", 2)]
         assert run.shares() == [1, 1, 1, 1 if method == "dpsgd" else 0.5]
 
 
@@ -77,7 +96,7 @@ def test_the_settings_are_the_best_of_the_published_tuning(monkeypatch):
         return read(path)
 
     monkeypatch.setattr(command, "measure_all", published)
-    chosen = command.tune(Namespace(methods=plan.GRIDS, output=PUBLISHED, data_dir=None, jobs=1))
+    chosen = command.tune(Namespace(methods=plan.METHODS, output=PUBLISHED, data_dir=None, jobs=1))
     assert chosen.splitlines() == [f"{method}: {settings}" for method, settings in plan.TUNED.items()]
 
 
@@ -85,7 +104,7 @@ def test_the_readme_shows_the_published_medians(tmp_path):
     table = report(read(PUBLISHED / "runs.jsonl"), tmp_path / "figure.png")
     assert (PUBLISHED / "table.md").read_text() == table + "\n"
     readme = (PUBLISHED.parents[1] / "README.md").read_text()
-    dpsgd, ddp, *_, diloco = (re.findall(r"; (\d+) ", row)[-1] for row in table.splitlines()[2:7])
+    dpsgd, ddp, *_, diloco = (re.findall(r"\| (\d+) ", row)[-1] for row in table.splitlines()[10:15])
     assert f"DPSGD completes {dpsgd} %" in readme and f"DiLoCo {diloco} %, and DDP {ddp} %" in readme
 
 
