@@ -14,7 +14,7 @@ from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.report.table import median_and_range
 
 WHOLE = dpsgd("DPSGD, whole weights", RESCALED)
-ALONE = Method("One learner alone", ("--algo", "ssgd", "--batch-size", "4"), "ssgd", uses_mpi=False)
+ALONE = Method("One learner alone", ("--algo", "ssgd", *settings("batch_size=4")), "ssgd", uses_mpi=False)
 GPT2_OPTIONS = settings("batch_size=16", "max_steps=64", "warmup=6", "data_options.heldout_blocks=256")
 GPT2 = Net("distilgpt2", "nlp", "fine-tune-gpt2", GPT2_OPTIONS)
 
@@ -25,8 +25,9 @@ def _cell(net: Net, method: Method, lr: str) -> Cell:
 
 
 # DPSGD takes DDP's best learning rate, as somebody who comes from DDP would
-TUNED = [*(_cell(GPT2, method, "0.0001") for method in (DDP, WHOLE, COMPRESSED)), _cell(GPT2, ALONE, "0.0001")]
-ALSO_TRIED = [_cell(GPT2, method, lr) for method in (DDP, ALONE) for lr in ("0.00005", "0.0002")]
+TUNED = [_cell(GPT2, method, "0.00005") for method in (DDP, WHOLE, COMPRESSED, ALONE)]
+ALSO_TRIED = [_cell(GPT2, DDP, lr) for lr in ("0.0001", "0.0002")]
+ALSO_TRIED += [_cell(GPT2, ALONE, lr) for lr in ("0.000025", "0.0001")]
 LONG_WARMUP = replace(nlp.NOVELS, label="twice the warm-up", options=("--warmup", "200"))
 SMALL = [_cell(nlp.NOVELS, method, "0.006") for method in (DDP, WHOLE, COMPRESSED)]
 SMALL += [_cell(LONG_WARMUP, method, "0.006") for method in (DDP, COMPRESSED)]
