@@ -78,7 +78,11 @@ def measure_all(runs: Sequence[Run], path: Path, data_dir: Path | None, jobs: in
     (logs := path.absolute().parent / "logs").mkdir(parents=True, exist_ok=True)
     for first in range(0, len(runs), jobs):
         together = {f"{run.situation}-{run.method}-{run.seed}": run for run in runs[first : first + jobs]}
-        initial = {name: initial_weights(text, run.width, run.seed, run.is_whole_job) for name, run in together.items()}
+        # The tuned learning rates are too high for random weights. That does not matter if only steps are timed
+        initial = {
+            name: initial_weights(text, run.width, run.seed, is_pretrained=run.batch_seconds > 0)
+            for name, run in together.items()
+        }
         with TemporaryDirectory() as folder, ThreadPoolExecutor(jobs) as pool:
             for name in together:
                 Path(folder, name).touch()
