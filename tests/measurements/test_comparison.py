@@ -57,11 +57,13 @@ def test_the_table_has_a_row_for_each_method(tmp_path):
     results += [result("slow-link", "dpsgd", seed, 3.0, 90) for seed in range(3)]
     results += [result("slow-link", "diloco", seed, 2.0 + seed, 80) for seed in range(2)]
     lines = report(results, tmp_path / "figure.png").splitlines()
-    assert [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:5] + lines[8:9]] == [
+    assert [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:5] + lines[8:11]] == [
         ["DPSGD", "not measured", "3.00 (3.00 - 3.00)"],
         ["DDP with restarts", "5.00 (4.00 - 6.00)", "not measured"],
         ["torchft, streaming DiLoCo", "not measured", "2.50 (2.00 - 3.00), 2 of 3 seeds"],
         ["DPSGD", "not measured", "90 (90 - 90)"],
+        ["DDP with restarts", "100 (100 - 100)", "not measured"],
+        ["torchft, streaming DiLoCo", "not measured", "80 (80 - 80), 2 of 3 seeds"],
     ]
     assert (tmp_path / "figure.png").stat().st_size
 
