@@ -27,7 +27,9 @@ from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters
 
 mpi.LARGEST = 2**20  # so that weights travel in several messages
-
+# Measured times decide which averages are skipped, and the size of the messages of "auto". It mostly needs 20 steps,
+# but 1,700 if a busy machine keeps them at one chunk. test_elastic_pairs.py checks their size, with a simulated clock
+MAX_STEPS = {"bfloat16": 60, 16: 240, "auto": 5000}
 
 parser = problems.parser()
 parser.add_argument("steps", type=int)
@@ -76,24 +78,27 @@ def check(learners: Learners) -> None:
     if learners.rank == 0:
         print("exact after", averages)
     if learners.nodes == 3 == learners.size:
-        for compression in ("bfloat16", 16, "auto"):
-            check_compressed(learners, compression)
+        for compression, max_steps in MAX_STEPS.items():
+            check_compressed(learners, compression, max_steps)
 
 
-def check_compressed(learners: Learners, compression: str | int) -> None:
-    """Learners take one step apart, and then only average."""
+def check_compressed(learners: Learners, compression: str | int, max_steps: int) -> None:
+    """Learners take one step apart, and then only average until an eighth of their distance is left."""
     net = nn.ParameterList([torch.zeros(4000, device=problems.DEVICE)])
     settings = Settings.of(topology.create("ring", learners.size), Mixing(compression))
     algorithm = ADPSGD(torch.optim.SGD(net.parameters(), lr=1), net, learners, settings)
     net[0].grad = torch.randn(4000, generator=torch.Generator().manual_seed(learners.rank)).to(problems.DEVICE)
     mean = -learners.mean(net[0].grad)
-    for step in range(60):
+    for step in range(max_steps):
         algorithm.begin_step()
         algorithm.end_step(update=step == 0)
         if step % 2:
             algorithm.settle()
+            distance = max(learners.gather((net[0] - mean).std().item()))
+            if distance < 0.1:
+                break
+    assert distance < 0.1, (compression, distance)
     torch.testing.assert_close(learners.mean(net[0].detach()), mean, rtol=0, atol=1e-5)
-    assert (net[0] - mean).std() < 0.2, (compression, (net[0] - mean).std())
     assert compression != 16 or algorithm.bytes_sent(0, between_nodes=True) <= 4 * 4000 / 16
     algorithm.close()
 
