@@ -1,1 +1,1 @@
-"""DPSGD, DDP and torchft on one task: the time to the held-out loss of DDP, in four situations."""
+"""DPSGD, DDP and torchft on one task: the held-out loss after a fixed time, in four situations."""
