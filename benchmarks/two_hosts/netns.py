@@ -71,9 +71,13 @@ def run_on_host1(
     Raises subprocess.TimeoutExpired after `timeout` seconds, when everything in the world has been killed.
     """
     with tempfile.TemporaryDirectory(prefix="two-hosts-") as scratch:
+        variables = _environment(scratch) | dict(env or {})
+        # ssh does not pass XDG_CACHE_HOME on, and a host has no internet from which to fill a cache of its own
+        if (cache := Path(variables["XDG_CACHE_HOME"])).is_dir():
+            Path(scratch, ".cache").symlink_to(cache.absolute())
         return subprocess.run(
             [*_new_world(), "sh", str(_HERE / "world.sh"), scratch, rate or "-", sshd() or "-", _cores(hosts), *cmd],
-            env=_environment(scratch) | dict(env or {}),
+            env=variables,
             cwd=cwd,
             stdin=subprocess.DEVNULL,
             capture_output=capture,
