@@ -23,4 +23,4 @@ def check_arguments(description: str, default_recipe: str, *extras: str, images:
         arguments.parser(description, default_recipe).parse_args()
         installed.check_extra(*extras, images=images)
     if environment_rank() == 0 and environment_size() > 1 and "torch" not in sys.modules:
-        print(f"starting {environment_size()} learners: each imports PyTorch", file=sys.stderr, flush=True)
+        print(f"starting {environment_size()} ranks: each imports PyTorch", file=sys.stderr, flush=True)
