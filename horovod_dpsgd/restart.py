@@ -48,6 +48,9 @@ class Launcher:
 
     def run(self, command: Sequence[str]) -> int:
         """Run `command`, and return its status as shells do: 128 + N if signal N ended it, 127 if it cannot start."""
+        # Without a job there was nothing to save. Later requests are kept, because the job runs before `start` returns
+        while signal.SIGUSR1 in self._early:
+            self._early.remove(signal.SIGUSR1)
         try:
             job = launching.start(command, start_new_session=True)  # so that only this process sends it signals
         except MachineError as error:
@@ -64,7 +67,7 @@ class Launcher:
         self.told_to_end |= number != signal.SIGUSR1
         if self._job is not None:
             self._job.send_signal(number)
-        elif number != signal.SIGUSR1:  # without a job there is nothing to save
+        else:
             self._early.append(number)
 
 

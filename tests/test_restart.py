@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from conftest import HUNG, REPOSITORY, environment
@@ -123,6 +124,22 @@ def test_signals_are_passed_on_and_end_it(tmp_path):
             time.sleep(0.02)
     assert wrapper.wait(timeout=HUNG) == 1
     assert (tmp_path / "log").read_text().split() == ["ready", "saved", "ended"], "the job must not start again"
+
+
+@pytest.mark.parametrize(("while_starting", "forwarded"), [(False, []), (True, [signal.SIGUSR1])])
+def test_a_request_to_save_is_forwarded_if_the_job_may_have_started(monkeypatch, while_starting, forwarded):
+    handlers, received = {}, []
+
+    def start(*_, **__):
+        if while_starting:
+            handlers[signal.SIGUSR1](signal.SIGUSR1, None)
+        return SimpleNamespace(send_signal=received.append, wait=lambda: 0)
+
+    monkeypatch.setattr(signal, "signal", handlers.__setitem__)
+    monkeypatch.setattr(restart.launching, "start", start)
+    launcher = restart.Launcher()
+    handlers[signal.SIGUSR1](signal.SIGUSR1, None)
+    assert launcher.run(["job"]) == 0 and received == forwarded
 
 
 @pytest.mark.parametrize(
