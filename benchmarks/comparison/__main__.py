@@ -27,13 +27,12 @@ from horovod_dpsgd.terminal.command_line import OneLineParser, count
 
 def tune(args: argparse.Namespace) -> str:
     methods = {plan.TUNED_AS.get(method, method) for method in args.methods}
-    grids = {(link, method): plan.GRIDS[method] for link, method in plan.TUNED if method in methods}
-    best = {cell: {key: values[0] for key, values in grid.items()} for cell, grid in grids.items()}
-    for stage in range(max(map(len, best.values()))):
+    best = {(link, method): settings for (link, method), settings in plan.TUNED.items() if method in methods}
+    for key in args.settings:
         candidates = {
-            cell: [plan.trial(*cell, best[cell] | {key: value}) for value in values]
-            for cell, grid in grids.items()
-            for key, values in list(grid.items())[stage : stage + 1]
+            (link, method): [plan.trial(link, method, settings | {key: value}) for value in plan.GRIDS[method][key]]
+            for (link, method), settings in best.items()
+            if key in settings
         }
         # So that different methods run together, as in the comparison
         trials = [run for together in zip_longest(*candidates.values()) for run in together if run]
@@ -71,6 +70,8 @@ def main() -> None:
     add("--data-dir", type=Path, metavar="FOLDER", help=TEXT_HELP)
     add("--methods", nargs="+", choices=plan.METHODS, default=plan.METHODS, help="default: all")
     add("--situations", nargs="+", choices=situations, default=situations[:3], help="default: the first three")
+    tunable = list(dict.fromkeys(key for grid in plan.GRIDS.values() for key in grid))
+    add("--settings", nargs="+", choices=tunable, default=tunable, help="for `tune`, in this order (default: all)")
     add("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")
     add("--seconds", type=count, metavar="N", help=f"of each run (default: {plan.Run.seconds})")
     add("--torchft-timeout", type=count, metavar="SECONDS", help=f"of its all-reduce (default: {plan.TIMEOUT})")

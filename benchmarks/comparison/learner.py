@@ -14,8 +14,8 @@ from benchmarks.comparison.plan import OF_TORCHFT, PEERS, Run
 from benchmarks.nlp.language_task import LanguageTask
 from horovod_dpsgd.training import recipe_file
 
-BETAS, CLIP_NORM = (0.9, 0.95), 0.25
-PRETRAINING_STEPS, PRETRAINING_BATCH, PRETRAINING_LR = 200, 16, 0.003
+BETA_1, CLIP_NORM = 0.9, 0.25
+PRETRAINING_STEPS, PRETRAINING_BATCH, PRETRAINING_LR, PRETRAINING_BETA_2 = 200, 16, 0.003, 0.95
 EVALUATIONS = (0.2, 0.85)  # as fractions of the time. No method is recovering from a fault then
 EVALUATION_BATCHES = 5  # as long as an evaluation takes
 
@@ -59,7 +59,7 @@ def initial_weights(text: Path, width: int, seed: int, is_pretrained: bool) -> T
     task = language_task(text, width)
     torch.manual_seed(seed)
     model = task.make_model()
-    adamw = torch.optim.AdamW(model.parameters(), betas=BETAS)
+    adamw = torch.optim.AdamW(model.parameters(), betas=(BETA_1, PRETRAINING_BETA_2))
     for step in range(PRETRAINING_STEPS if is_pretrained else 0):
         adamw.param_groups[0]["lr"] = PRETRAINING_LR * (step + 1) / PRETRAINING_STEPS
         adamw.zero_grad()
@@ -85,7 +85,7 @@ def learn(run: Run, index: int, task: LanguageTask, progress: Progress, folder: 
         return float((time.monotonic() - progress.start[index]) / (run.seconds - progress.mean_seconds[0]))
 
     model, warmup = network(task, progress.initial), run.settings["warmup"]
-    adamw = torch.optim.AdamW(model.parameters(), run.settings["lr"], BETAS, fused=True)
+    adamw = torch.optim.AdamW(model.parameters(), run.settings["lr"], (BETA_1, run.settings["beta_2"]), fused=True)
     method = by_torchft if run.method in OF_TORCHFT else by_ddp if run.method in PEERS else by_dpsgd
     evaluations = len(EVALUATIONS)  # so that a replacement skips those that were due before it had joined
     if run.is_whole_job:
