@@ -66,11 +66,13 @@ class ADPSGD(Decentralized):
         if update:
             self.clip_gradients()
         self.replica.read()
+        own_step = self.exchange.step
         with self.exchange.mixed():  # x_j <- (x_j + x_k) / 2
             self.replica.write_back()
             self._update(update)  # x_j <- x_j - alpha grad L_j(w_j)
             self.replica.read()
             self.step = self.learners.count_batch(self.step)  # in the block, so that this step's request reports it
+        self.exchange_sketches(own_step)
         self.exposed_seconds = self.exchange.exposed_seconds
 
     def settle(self) -> None:

@@ -19,7 +19,7 @@ from horovod_dpsgd.algorithms.aliases import find_aliases
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.algorithms.rescaling import Rescaler
-from horovod_dpsgd.algorithms.rescaling.partners import Sketches
+from horovod_dpsgd.algorithms.rescaling.partners import AsynchronousSketches, Sketches
 from horovod_dpsgd.gossip import Exchange, PairAveraging
 from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
 from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
@@ -59,15 +59,28 @@ class Decentralized(Adaptable):
         self.topology, self.topology_name = settings.topology, settings.topology.name + self.replica.topology_suffix
         check_agreement(self.topology, self.counterparts.size, learners)
         super().__init__(optimizer, model, learners, settings)
-        is_enabled, step = bool(settings.rescale_updates), None if self.asynchronous else lambda: self.step
-        whole, may_warn = self.replica.script_optimizer, self.counterparts.rank == self.replica.rank == 0
-        self.rescaler = Rescaler(whole, model, self._averaged_learners, is_enabled, step, may_warn)
-        # Comparing sketches needs common steps and waits for a recent message, which `mixing_delay` is meant to avoid
-        is_in_step = not (self.asynchronous or settings.mixing_delay)
-        compares = is_in_step and self.rescaler.is_active and self.counterparts.size > self._steps_per_average()
-        all_compare = all(learners.fixed_group.gather(compares))
-        self._sketches = Sketches(self.rescaler, self.counterparts, self.topology) if all_compare else None
+        ranks_with_copies = 1 if self.replica.is_sharded else self.replica.size
+        self.rescaler = Rescaler(
+            self.replica.script_optimizer,
+            model,
+            self._averaged_learners,
+            is_enabled=bool(settings.rescale_updates),
+            step=lambda: self.step,
+            may_warn=self.counterparts.rank == self.replica.rank == 0,
+            is_asynchronous=self.asynchronous,
+            adjusts_moments=not settings.mix_moments,
+            exchanged_bytes=4 / (settings.compression_ratio or 1) / ranks_with_copies,
+        )
+        self._sketches = self._make_sketches()
         self._make_exchange_of_part()
+
+    def _make_sketches(self) -> Sketches | None:
+        is_useful = self.rescaler.is_active and self.counterparts.size > self._steps_per_average()
+        # A synchronous learner waits for a recent message, which `mixing_delay` is meant to avoid
+        own = is_useful and not self.settings.mixing_delay, self.rescaler.has_profiles
+        wanted, have_profiles = zip(*self.learners.fixed_group.gather(own), strict=True)
+        kind = AsynchronousSketches if self.asynchronous else Sketches
+        return kind(self.rescaler, self.counterparts, self.topology, any(have_profiles)) if all(wanted) else None
 
     def _make_exchange_of_part(self) -> None:
         self.part, self._origins = self.replica.own_part(self.parameters)
@@ -126,11 +139,10 @@ class Decentralized(Adaptable):
             self.idle_updates = max(0, self.idle_updates - 1)
         self.replica.after_update(self.rescaler)
 
-    def compare_gradients(self) -> None:
-        """Let `rescale_updates` see the noise that learners share. Call it in each step, when `step` has advanced."""
+    def exchange_sketches(self, step: int) -> None:
+        """Send and receive what `rescale_updates` needs from partners. Call it at the end of each step."""
         if self._sketches:
-            self._sketches.compare(self.step - 1)
-            self._sketches.send(self.step)
+            self._sketches.end(step)
 
     def own_state(self) -> dict[str, Any]:
         return self.rescaler.state_dict()
@@ -139,7 +151,7 @@ class Decentralized(Adaptable):
         self.replica.check_loaded_weights()
         self.rescaler.load_state_dict(state)
         if self._sketches:
-            self._sketches.send(self.step)
+            self._sketches.begin(self.step)
 
     def find_parameters(self, before: Iterable[torch.Tensor] = ()) -> FlatParameters:
         """As in `Adaptable`, but parameters that share their memory appear once."""

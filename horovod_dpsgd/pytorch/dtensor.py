@@ -1,9 +1,11 @@
 """Convert between a sharded tensor (DTensor), this rank's part of it, and the whole tensor."""
 
+import math
+from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, distributed
 
 
 def is_sharded(value: object) -> bool:
@@ -54,3 +56,31 @@ def sharded_like(like: Any, value: Any) -> Any:
     shard = torch.empty_like(like, dtype=value.dtype)
     local(shard).copy_(value)
     return shard
+
+
+def count_ranks(value: Any) -> int:
+    """Return the number of ranks that hold parts or copies of a sharded tensor, and 1 for any other."""
+    return int(value.device_mesh.size()) if is_sharded(value) else 1
+
+
+def sum_over_shards(values: Tensor, parameters: Sequence[Any], sizes: Sequence[int] | None = None) -> Tensor:
+    """Add up what each rank has computed from its parts of the parameters. Collective if any of them is sharded.
+
+    values: [..., columns], with one column for each parameter, or with as many as `sizes` says.
+    """
+    meshes = [getattr(p, "device_mesh", None) for p in parameters]
+    for mesh in dict.fromkeys(mesh for mesh in meshes if mesh is not None):
+        total = values.clone()
+        for group in mesh.get_all_groups():
+            distributed.all_reduce(total, group=group)
+        copies = [_count_copies(p) if own == mesh else 0 for p, own in zip(parameters, meshes, strict=True)]
+        repeats = torch.tensor(sizes or [1] * len(copies), device="cpu")
+        divisors = torch.tensor(copies, device="cpu").repeat_interleave(repeats).to(total.device, non_blocking=True)
+        values = torch.where(divisors > 0, total / divisors, values)
+    return values
+
+
+def _count_copies(sharded: Any) -> int:
+    """Return the number of ranks that hold the same part."""
+    placements = enumerate(sharded.placements)
+    return math.prod(sharded.device_mesh.size(axis) for axis, placement in placements if placement.is_replicate())

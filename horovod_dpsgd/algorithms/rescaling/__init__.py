@@ -9,6 +9,9 @@ shorter than under DDP by the factor
 Each learner estimates r for every tensor from its own gradients (`signal`), and multiplies that tensor's learning rate
 by c during the update (`groups`), if the optimizer normalizes its step (`optimizers`). `partners` shows noise that
 learners share, and `rows` corrects what has a gradient only in some steps.
+
+A learner's second moment also rests on 1/n of the samples, which harms rare tokens and classes. `second_moment` makes
+up for that.
 """
 
 from horovod_dpsgd.algorithms.rescaling.rescaler import Rescaler

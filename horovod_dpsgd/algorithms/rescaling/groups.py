@@ -1,14 +1,24 @@
-"""Give each tensor a learning rate of its own for one update, by splitting the optimizer's parameter groups."""
+"""Give each tensor its own learning rate and beta_2 for one update, by splitting the optimizer's parameter groups."""
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 Group = dict[str, Any]
 TENSORS = ("params", "param_names")  # the keys of a group that have an entry for each tensor
+
+
+class LongerMemory(NamedTuple):
+    """The beta_2 to use instead of the script's.
+
+    correction: multiplies the learning rate and eps, so that Adam's bias correction stays that of the script's beta_2.
+    """
+
+    beta: float
+    correction: float
 
 
 class SplitGroups:
@@ -21,16 +31,25 @@ class SplitGroups:
 
     factors: one for each parameter, in the order of the groups.
     divisors: of each parameter's weight decay, for optimizers that multiply it by the learning rate.
+    memories: one for each parameter, or None where the script's beta_2 stays. Only for PyTorch's own optimizers.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, factors: Sequence[float], divisors: Sequence[float]) -> None:
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        factors: Sequence[float],
+        divisors: Sequence[float],
+        memories: Sequence[LongerMemory | None] = (),
+    ) -> None:
         self._optimizer = optimizer
         self._list = optimizer.param_groups  # changed in place, because wrappers share it with the optimizer inside
         self._groups = list(self._list)
         self._parts: list[list[Group]] = []
-        remaining = zip(factors, divisors, strict=True)
+        remaining = zip(factors, divisors, memories or [None] * len(factors), strict=True)
+        self._has_memories = any(memories)
         for group in self._groups:
-            positions: dict[tuple[float, float], list[int]] = defaultdict(list, {(1.0, 1.0): []})
+            positions: dict[tuple[float, float, LongerMemory | None], list[int]] = defaultdict(list)
+            positions[1.0, 1.0, None] = []
             for position in range(len(group["params"])):
                 positions[next(remaining)].append(position)
             parts = [_part(group, *key, at) for key, at in positions.items()] if len(positions) > 1 else [group]
@@ -49,7 +68,10 @@ class SplitGroups:
         if self._has_patched:
             del vars(self._optimizer)["state_dict"]
         for group, parts in zip(self._groups, self._parts, strict=True):
-            for key, value in _shared(_main(parts)).items():
+            stored = _shared(_main(parts))
+            for key in stored.keys() & {"betas", "eps"} if self._has_memories else ():
+                del stored[key]  # these were ours
+            for key, value in stored.items():
                 if isinstance(value, Tensor) or key not in group or value is not group[key]:
                     parts[0][key] = value
             group.update({key: value for key, value in parts[0].items() if key not in TENSORS})
@@ -78,8 +100,11 @@ def _shared(part: Group) -> Group:
     return {key: value for key, value in part.items() if key not in (*TENSORS, "lr", "weight_decay")}
 
 
-def _part(group: Group, factor: float, divisor: float, positions: list[int]) -> Group:
+def _part(group: Group, factor: float, divisor: float, memory: LongerMemory | None, positions: list[int]) -> Group:
     part = group | {key: [group[key][i] for i in positions] for key in TENSORS if key in group}
+    if memory:
+        part |= {"betas": (group["betas"][0], memory.beta), "eps": group["eps"] * memory.correction}
+        factor *= memory.correction
     if factor != 1:  # a learning rate that is a tensor stays the same object
         part["lr"] = group["lr"] * factor
     if divisor != 1:

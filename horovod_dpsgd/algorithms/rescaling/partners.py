@@ -1,13 +1,19 @@
-"""Send a sketch of the latest gradients to a partner now and then, so that learners see which noise they share.
+"""Send a partner a sketch of the latest gradients, and the profiles of Adam's second moment, now and then.
 
-A sketch is sent before the step in which it is used, to a learner that mixes with this one in that step. So it is on
-its way before the weights that this partner waits for anyway, and the result does not depend on timing. In an elastic
-job nobody waits for a sketch.
+Sketches show which noise the learners share, and which tensors they use in the same steps. `profiles` has the rest.
+
+Synchronous learners send a message before the step in which it is used, to a learner that mixes with this one in that
+step. So it is on its way before the weights that this partner waits for anyway, and the result does not depend on
+timing. In an elastic job, and between asynchronous learners, nobody waits for a message.
 """
+
+from collections import defaultdict
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.algorithms.rescaling import profiles
 from horovod_dpsgd.algorithms.rescaling.rescaler import FIRST, Rescaler
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
 from horovod_dpsgd.job.learners import Learners
@@ -15,13 +21,31 @@ from horovod_dpsgd.topology import Topology
 
 EARLY, LATER = 100, 50  # sketches are compared every WINDOW steps in the first EARLY steps, and then every LATER steps
 MPI_EAGER_BYTES = 3000  # MPI delivers messages up to this size without further calls by the sender
-FIELDS = {"step": int, "piece": bytes, "is_last": bool}  # of a message
+FIELDS = {"number": int, "sketch_bytes": int, "share": int, "piece": bytes, "is_last": bool}  # of a piece of a message
+KEPT = 16  # sketches that wait for the other learner's sketch of the same batches
+
+
+class Message(NamedTuple):
+    """number: the step that uses it. An asynchronous learner gives its own number of updates. sketch: may be empty."""
+
+    number: int
+    sketch: bytes
+    profiles: profiles.Message
 
 
 def is_due(topology: Topology, step: int) -> bool:
     """Return whether learners compare sketches at the end of `step`: the first that mixes after a sketch was made."""
-    every = WINDOW if step < EARLY else LATER
-    return topology.exchange(step) is not None and (step - FIRST) % every < topology.local_steps
+    return topology.exchange(step) is not None and _since_sketch(step) < topology.local_steps
+
+
+def are_profiles_due(topology: Topology, step: int) -> bool:
+    """Return the same for profiles."""
+    is_first_exchange = topology.exchange(step) is not None and (step - FIRST) % WINDOW < topology.local_steps
+    return is_first_exchange and step >= profiles.FIRST_STEP - WINDOW
+
+
+def _since_sketch(step: int) -> int:
+    return (step - FIRST) % (WINDOW if step < EARLY else LATER)
 
 
 def rounded(sketch: Tensor) -> Tensor:
@@ -30,51 +54,108 @@ def rounded(sketch: Tensor) -> Tensor:
 
 
 class Sketches:
-    """The sketches that this learner sends and receives. Creating and closing it is collective."""
+    """The messages that a synchronous learner sends and receives. Creating and closing it is collective.
 
-    def __init__(self, rescaler: Rescaler, learners: Learners, topology: Topology) -> None:
-        self._rescaler, self._learners, self._topology = rescaler, learners, topology
+    has_profiles: whether any learner's optimizer has profiles. Otherwise messages are sent only for sketches.
+    """
+
+    def __init__(self, rescaler: Rescaler, learners: Learners, topology: Topology, has_profiles: bool) -> None:
+        self._rescaler, self._learners, self._topology, self._has_profiles = rescaler, learners, topology, has_profiles
         self._mailbox = learners.mailbox("sketch", FIELDS)
-        self._sent: tuple[int, Tensor] | None = None  # for which step, and this learner's sketch
-        self._pieces: dict[int, bytes] = {}  # of incomplete sketches, by sender
-        self._arrived: dict[int, bytes] = {}  # by step
+        self._sent: int | None = None  # the number of the last message, until its step has ended
+        self._pieces = defaultdict[int, list[bytes]](list)  # of incomplete messages, by sender
+        self._arrived: list[Message] = []
+        self._own: dict[int, Tensor] = {}  # the sketches that have not been compared, by number
+        self._others: dict[int, bytes] = {}
 
-    def send(self, step: int) -> None:
-        """Send the sketch for `step`, if one is due and has not been sent."""
-        topology, rank = self._topology, self._learners.rank
-        if not is_due(topology, step) or (self._sent and self._sent[0] == step):
-            return
-        self._sent = step, self._rescaler.sketch
-        payload = rounded(self._rescaler.sketch).flatten().view(torch.uint8)
-        for k in (k for k in topology.partners(step, rank) if topology.partner(step, k) == rank):
-            pieces = payload.split(MPI_EAGER_BYTES) if self._learners.group.uses_mpi else [payload]
-            for i, piece in enumerate(pieces, 1):
-                self._mailbox.send({"step": step, "piece": piece.numpy().tobytes(), "is_last": i == len(pieces)}, k)
+    def begin(self, step: int) -> None:
+        """Send the message for `step`, if one is due and has not been sent."""
+        topology, rank, has_sketch = self._topology, self._learners.rank, is_due(self._topology, step)
+        if self._sent != step and (has_sketch or (self._has_profiles and are_profiles_due(topology, step))):
+            receivers = [k for k in topology.partners(step, rank) if topology.partner(step, k) == rank]
+            self._send(step, has_sketch, receivers)
 
-    def compare(self, step: int) -> None:
-        """After the weights of `step` were mixed: let the rescaler compare the sketches, if that is due."""
-        self.send(step)  # if the learners have jumped to this step
-        if self._sent is None or self._sent[0] != step:
-            return
-        (_, own), self._sent, rank = self._sent, None, self._learners.rank
-        partner = self._topology.partner(step, rank)
-        if partner is not None:
-            line = f"learner {rank} waits for the gradient sketch of learner {partner}"
-            self._learners.wait_for(lambda: self._has_arrived(step) or not self._mailbox.is_reliable, lambda: line)
-        other = self._learners.gather_local(self._arrived.get(step, b""))[0]  # all ranks must choose the same factors
-        self._arrived = {due: sketch for due, sketch in self._arrived.items() if due > step}
-        if other and len(other) == own.numel():
-            self._rescaler.compare(own, torch.frombuffer(bytearray(other), dtype=torch.int8).view(own.shape))
+    def end(self, step: int) -> None:
+        """After the weights of `step` were mixed: give the rescaler the partner's message, if one is due."""
+        self.begin(step)  # if the learners have jumped to this step
+        if self._sent == step:
+            self._sent, rank = None, self._learners.rank
+            if (partner := self._topology.partner(step, rank)) is not None:
+                line = f"learner {rank} waits for the gradient sketch of learner {partner}"
+                self._learners.wait_for(lambda: self._has_arrived(step) or not self._mailbox.is_reliable, lambda: line)
+            self._use([message for message in self._arrived if message.number <= step])
+            self._arrived = [message for message in self._arrived if message.number > step]
+        self.begin(step + 1)
+
+    def _send(self, number: int, has_sketch: bool, receivers: list[int]) -> None:
+        self._sent, sketch, (share, codes) = number, b"", self._rescaler.profiles.outgoing
+        if has_sketch:
+            self._own = dict([*self._own.items(), (number, self._rescaler.sketch)][-KEPT:])
+            sketch = rounded(self._rescaler.sketch).numpy().tobytes()
+        header, payload = {"number": number, "sketch_bytes": len(sketch), "share": share}, sketch + codes
+        size = MPI_EAGER_BYTES if self._learners.group.uses_mpi else max(1, len(payload))
+        for receiver in receivers:
+            for start in range(0, max(1, len(payload)), size):
+                piece = {"piece": payload[start : start + size], "is_last": start + size >= len(payload)}
+                self._mailbox.send(header | piece, receiver)
+
+    def _receive(self) -> bool:
+        """Take one piece from the mailbox. Returns whether there was one."""
+        if not (received := self._mailbox.receive()):
+            return False
+        sender, (number, sketch_bytes, share, piece, is_last) = received[0], map(received[1].get, FIELDS)
+        self._pieces[sender].append(piece)
+        if is_last:
+            payload = b"".join(self._pieces.pop(sender))
+            sketch, codes = payload[:sketch_bytes], payload[sketch_bytes:]
+            self._arrived.append(Message(number, sketch, profiles.Message(share, codes)))
+        return True
 
     def _has_arrived(self, step: int) -> bool:
-        while step not in self._arrived and (message := self._mailbox.receive()):
-            sender, (due, piece, is_last) = message[0], map(message[1].get, FIELDS)
-            self._pieces[sender] = self._pieces.get(sender, b"") + piece
-            if is_last:
-                self._arrived[due] = self._pieces.pop(sender)
-        return step in self._arrived or self._mailbox.is_lost
+        while not any(message.number == step for message in self._arrived):
+            if not self._receive():
+                return self._mailbox.is_lost
+        return True
+
+    def _use(self, messages: list[Message]) -> None:
+        for message in self._learners.gather_local(messages)[0]:  # all ranks of a learner must take the same steps
+            self._rescaler.profiles.receive(message.profiles)
+            if message.sketch:
+                self._others[message.number] = message.sketch
+        for number in sorted(self._own.keys() & self._others.keys()):
+            own, other = self._own.pop(number), self._others.pop(number)
+            if len(other) == own.numel():
+                self._rescaler.compare(own, torch.frombuffer(bytearray(other), dtype=torch.int8).view(own.shape))
+        still_to_come = sorted(number for number in self._others if number > max(self._own, default=-1))
+        self._others = {number: self._others[number] for number in still_to_come[:KEPT]}
 
     def close(self) -> None:
         while self._learners.group.uses_mpi and self._mailbox.receive():
-            pass  # a sketch for a step that never came, which MPI might deliver to a later mailbox
+            pass  # a message for a step that never came, which MPI might deliver to a later mailbox
         self._mailbox.close()
+
+
+class AsynchronousSketches(Sketches):
+    """Each learner sends by its own number of updates, and then uses whatever has arrived.
+
+    Two sketches are compared if they have the same number, since that is when scripts draw the same random numbers.
+    Learners that are more than `KEPT` sketches apart keep the estimates that they have.
+    """
+
+    def begin(self, step: int) -> None:
+        pass
+
+    def end(self, step: int) -> None:
+        """step: the one by which this learner has chosen its last partner."""
+        updates = self._rescaler.updates
+        number = updates - (updates - FIRST) % WINDOW  # when the rescaler made its last sketch and profiles
+        if number < FIRST or number == self._sent or self._topology.exchange(step) is None:
+            return
+        partner, has_sketch = self._topology.partner(step, self._learners.rank), _since_sketch(number) == 0
+        has_news = has_sketch or bool(self._rescaler.profiles.outgoing.codes)
+        self._send(number, has_sketch, [partner] if has_news and partner is not None else [])
+        self._mailbox.refresh()
+        while self._receive():
+            pass
+        self._use(self._arrived)
+        self._arrived = []

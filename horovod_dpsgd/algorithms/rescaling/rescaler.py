@@ -10,9 +10,10 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import copy_state
-from horovod_dpsgd.algorithms.rescaling.groups import Group, SplitGroups
+from horovod_dpsgd.algorithms.rescaling.groups import Group, LongerMemory, SplitGroups
 from horovod_dpsgd.algorithms.rescaling.optimizers import Form, Momentum, OptimizerTraits, Rule, momentum_of, would_gain
 from horovod_dpsgd.algorithms.rescaling.rows import RareRows, frequency
+from horovod_dpsgd.algorithms.rescaling.second_moment import WITH_PROFILES, SecondMoment
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW, SignalShare
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.combined import members_of
@@ -24,6 +25,9 @@ FIRST = 5  # factors are renewed at steps 5, 15, 25, ..., since the host has to 
 LEVELS = 6  # factors are rounded to sqrt(n)^(k/6), since each value takes a parameter group, and so a kernel launch
 SUM = "initial_accumulator_value"  # a key of optimizers that sum the squared gradients, and forget none, as Adagrad
 SPARSE = {"SparseAdam", "Adagrad"}  # they update only the rows that a sparse gradient has
+# The share of an exchange's bytes that profiles may add. With the sketches it stays below a tenth
+PROFILE_SHARE = 0.07
+ADAFACTOR_SHORTFALL = 1.15  # a step that is shorter than DDP's by this factor gets a warning
 
 Closure = Callable[[], Any]
 
@@ -33,8 +37,11 @@ class Rescaler:
 
     learners: returns n, the number of learners whose noise averages out.
     is_enabled: whether to rescale at all.
-    step: returns the number of the step that all learners are at, from 0. None: this learner counts its updates.
-    may_warn: whether this learner warns about what trial steps of the optimizer leave open.
+    step: returns the job's step, from 0. None: this learner's number of `updates`.
+    may_warn: whether this learner warns about what it cannot correct.
+    is_asynchronous: whether the job's step may stand still or jump. The estimate then follows `updates`.
+    adjusts_moments: whether to give Adam's second moment more samples (see `second_moment`).
+    exchanged_bytes: what a rank sends for each weight in a step, which limits the size of `profiles`.
     factors: each parameter's factor in the last update, in the order of the optimizer's groups.
     """
 
@@ -48,14 +55,22 @@ class Rescaler:
         is_enabled: bool = True,
         step: Callable[[], int] | None = None,
         may_warn: bool = True,
+        *,
+        is_asynchronous: bool = False,
+        adjusts_moments: bool = True,
+        exchanged_bytes: float = 4,
     ) -> None:
         self._optimizer, self._model, self._learners, self._is_enabled = optimizer, model, learners, is_enabled
-        self._step = step
+        self._step, self._is_asynchronous = step or (lambda: self.updates), is_asynchronous
         self._traits = OptimizerTraits(optimizer, is_enabled, may_warn)
         self._signal, self._rows = SignalShare(), RareRows()
-        self._updates, self._are_factors_stale = 0, False
+        self.updates, self._are_factors_stale = 0, False
         self.factors: list[float] = []
         self._frequencies: list[float] = []  # the part of each factor that makes up for steps without a gradient
+        self._peaks = torch.zeros(2, 0, dtype=torch.float64, device="cpu")  # see `_mean_squares`
+        self._adjusts_moments, self._memories = adjusts_moments, dict[int, LongerMemory]()
+        self._second_moment = SecondMoment(optimizer, model, PROFILE_SHARE * WINDOW * exchanged_bytes)
+        self.profiles = self._second_moment.profiles
 
     @property
     def traits(self) -> OptimizerTraits:
@@ -73,6 +88,11 @@ class Rescaler:
     def is_active(self) -> bool:
         """Whether the step of any tensor is rescaled."""
         return self._is_enabled and any(self.traits.forms)
+
+    @property
+    def has_profiles(self) -> bool:
+        """Whether the optimizer has a second moment whose `profiles` partners can average."""
+        return self._adjusts_moments and any(name in WITH_PROFILES for name in self.traits.names)
 
     def suggest(self) -> None:
         """Log a hint, once per process, if this optimizer would gain by rescaling."""
@@ -104,18 +124,19 @@ class Rescaler:
                 self.observe()
                 self._note_rows()
             if has_gradients and not splits:
-                each = zip(self._traits.rules, self.factors, self._frequencies, strict=True)
-                divisors = [factor / often if rule is Rule.DECOUPLED else 1.0 for rule, factor, often in each]
+                memories = [self._memories.get(i) for i in range(len(self.factors))]
+                divisors = list(map(_decay_divisor, self._traits.rules, self.factors, self._frequencies, memories))
                 own = slice(0)
                 for member in members_of(self._optimizer):
                     own = slice(own.stop, own.stop + len(parameters_of(member)))
-                    splits.append(SplitGroups(member, self.factors[own], divisors[own]))
+                    splits.append(SplitGroups(member, self.factors[own], divisors[own], memories[own]))
 
         def end() -> None:
             if splits:
                 while splits:
                     splits.pop().restore()
                 self._rows.after_update()
+                self._second_moment.end_update()
 
         def evaluate() -> Any:
             nonlocal has_gradients
@@ -130,21 +151,28 @@ class Rescaler:
         finally:
             end()
 
+    @torch.no_grad()
     def observe(self) -> None:
-        """Take this step's gradients into the estimate, and update `factors` if that is due. `applied` calls it."""
-        held, step = self._held(), self._step() if self._step else self._updates
+        """Take this step's gradients into the estimate. Update `factors` and the moments if that is due."""
+        held, job_step = self._held(), self._step()
+        step = self.updates if self._is_asynchronous else job_step
         parameters, momenta = [p for p, *_ in held], [momentum_of(form, group) for _, group, _, form in held]
-        self._signal.observe(parameters, [_penalty(group, rule) for _, group, rule, _ in held], momenta, step)
-        self._updates += 1
+        squares = self._signal.observe(parameters, [_penalty(group, rule) for _, group, rule, _ in held], momenta, step)
+        self.updates += 1
         ones = [1.0] * len(held)
         self.factors, self._frequencies = (self.factors + ones)[: len(held)], (self._frequencies + ones)[: len(held)]
-        if (step + 1) % WINDOW == FIRST or self._signal.is_overdue:
+        is_due = (step + 1) % WINDOW == FIRST or self._signal.is_overdue
+        if self.has_profiles:  # before `collect`, so that the host waits for a GPU only once
+            self._second_moment.measure(self._traits.names, squares, job_step, is_due)
+        if is_due:
             betas = [_beta(group, momentum) for (_, group, _, _), momentum in zip(held, momenta, strict=True)]
             self._signal.collect(parameters, betas, momenta)
             self._are_factors_stale = True
+        self._memories = self._second_moment.adjust(self._learners())
         if self._are_factors_stale:
             self._are_factors_stale = False
             self._update_factors()
+            self._check_adafactor()
 
     def _note_rows(self) -> None:
         if not SPARSE.isdisjoint(self._traits.names) and (n := self._learners()) > 1:
@@ -172,40 +200,70 @@ class Rescaler:
         self._rows.shares = {i: [float(share[i]), float(shared[i])] for i in self._rows.hits if i < len(held)}
         is_adamax = torch.tensor([name == "Adamax" for name in self._traits.names], device="cpu")
         share = torch.where(is_adamax, share / (2 - share), share)  # noise weighs more in the largest gradient
-        floors = square.new_tensor([_floors(group, self._updates) for _, group, _, _ in held])
+        floors = square.new_tensor([_floors(group, self.updates) for _, group, _, _ in held])
         own = ddp.ignored(self._model)  # DDP does not average their gradients either
         is_rescaled = torch.tensor([bool(form) and id(p) not in own for p, _, _, form in held], device="cpu")
         often = frequency(self._signal.chance(), n)
         # The k-th step of Adagrad has the length 1 / sqrt(k), so DDP's more frequent steps are shorter
         more = often ** often.new_tensor([0.5 if SUM in group else 1 for _, group, _, _ in held])
-        factors = more * _noise_factors(share, square, floors, n / often)
+        inner, outer = floors.T
+        of_learner, of_ddp = (self._mean_squares(share, square, n / often) + inner).sqrt() + outer
+        # That is 1 / sqrt(r + (1 - r) / n), unless the floors are so large that the optimizer acts like SGD
+        factors = more * (of_learner / of_ddp).nan_to_num(1.0)
         self.factors, self._frequencies = (_rounded(t.where(is_rescaled, 1), n) for t in (factors, often))
+
+    def _mean_squares(self, share: Tensor, square: Tensor, n: Tensor) -> Tensor:
+        """Return the second moment of a learner's gradient, and that of the mean gradient of n learners: [2, tensors].
+
+        For AMSGrad these are the largest moments so far. Its first gradients are often the largest, and mostly signal.
+        """
+        squares, groups = square * torch.stack([share**0, share + (1 - share) / n]), [g for _, g, *_ in self._held()]
+        if not any(group.get("amsgrad") for group in groups):
+            return squares
+        # The maximum is taken before the bias correction
+        bias = square.new_tensor([1 - float(g["betas"][1]) ** self.updates if g.get("amsgrad") else 0 for g in groups])
+        self._peaks = torch.nn.functional.pad(self._peaks, (0, len(groups) - self._peaks.shape[1])).fmax(bias * squares)
+        return torch.where(bias > 0, self._peaks / bias, squares)
+
+    def _check_adafactor(self) -> None:
+        """PyTorch's Adafactor steps by min(lr, 1 / sqrt(step)), which no factor of the learning rate gets past."""
+        if not (self._traits.may_warn and "Adafactor" in self._traits.names):
+            return
+        states = self._optimizer.state
+        for (p, group, _, _), name, factor in zip(self._held(), self._traits.names, self.factors, strict=True):
+            step = float(states.get(p, {}).get("step", 0)) if name == "Adafactor" and factor > 1 else 0
+            if self._traits.may_warn and step and factor * group["lr"] * step**0.5 > ADAFACTOR_SHORTFALL:
+                self._traits.may_warn = False
+                log.warning(
+                    "From about step %d on, rescale_updates cannot give Adafactor the step size that it has under DDP, "
+                    "because torch.optim.Adafactor limits its learning rate to 1 / sqrt(step). Training becomes up to "
+                    "%.1f times slower. AdamW, and the Adafactor of transformers with relative_step=False, have no "
+                    "such limit",
+                    step, factor,
+                )  # fmt: skip
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state in host memory, under one key; nothing before the first rescaled update."""
-        state = {"updates": self._updates, "factors": self.factors, "signal": self._signal.state_dict()}
-        rows = {"hits": self._rows.hits, "updates": self._rows.updates, "shares": self._rows.shares}
-        state |= {"frequencies": self._frequencies, "has_news": self._are_factors_stale, "rows": rows}
-        return {"rescaling": copy_state(state)} if self._updates else {}
+        state = {"updates": self.updates, "factors": self.factors, "signal": self._signal.state_dict()}
+        state |= {"frequencies": self._frequencies, "has_news": self._are_factors_stale, "peaks": self._peaks}
+        state |= {"rows": self._rows.state_dict(), "second_moment": self._second_moment.state_dict()}
+        return {"rescaling": copy_state(state)} if self.updates else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`, among other keys. Without one the estimate starts anew."""
         own = copy_state(state.get("rescaling", {})) if self._is_enabled else {}
-        self._updates, self._are_factors_stale = own.get("updates", 0), own.get("has_news", False)
+        self.updates, self._are_factors_stale = own.get("updates", 0), own.get("has_news", False)
         self.factors, self._frequencies = own.get("factors", []), own.get("frequencies", [])
         self._signal, self._rows = SignalShare(), RareRows(**own.get("rows", {}))
+        self._peaks = own.get("peaks", self._peaks[:, :0])
+        self._second_moment.load_state_dict(own.get("second_moment", {}))
         if own:
             self._signal.load_state_dict(own["signal"])
 
 
-def _noise_factors(share: Tensor, square: Tensor, floors: Tensor, n: Tensor) -> Tensor:
-    """Return Adam's denominator for a learner's gradient over that for the mean gradient of n learners.
-
-    That is 1 / sqrt(r + (1 - r) / n), unless the `_floors` are so large that the optimizer acts like SGD.
-    """
-    inner, outer = floors.T
-    own, mean = ((square * part + inner).sqrt() + outer for part in (1, share + (1 - share) / n))
-    return (own / mean).nan_to_num(1.0)
+def _decay_divisor(rule: Rule, factor: float, frequency: float, memory: LongerMemory | None) -> float:
+    """Return by what to divide the weight decay, so that only more frequent updates make it stronger."""
+    return factor / frequency * (memory.correction if memory else 1) if rule is Rule.DECOUPLED else 1.0
 
 
 def _rounded(factors: Tensor, n: float) -> list[float]:

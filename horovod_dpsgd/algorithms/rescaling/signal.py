@@ -22,16 +22,18 @@ from functools import lru_cache
 from typing import Any
 
 import torch
-from torch import Tensor, distributed
+from torch import Tensor
 from torch.nn import functional
 
 from horovod_dpsgd.algorithms.rescaling.optimizers import Momentum
+from horovod_dpsgd.pytorch.dtensor import local, sum_over_shards
 
 SAMPLES = 1024  # elements of each tensor
 SMOOTHING = 0.2  # the weight of the newest inner product in p
 WINDOW, PROJECTIONS = 10, 16  # a sketch has this many steps, and this many random projections of each step's sample
 SIGNIFICANT = 2.5  # standard errors by which a partner's estimate must be larger
 SKETCH_DECAY = 0.9  # from one comparison with a partner to the next
+SAMPLED_ROWS = 32  # of a tensor in which the ordinary sample finds no gradient
 PRIOR = 4  # observations: the most that the guess of independent learners weighs in `chance`
 
 
@@ -53,16 +55,21 @@ class SignalShare:
         self._recent = torch.zeros(1, 0, dtype=torch.float64, device="cpu")  # r in the steps of the sketch
         self._uses = torch.zeros(3, 0, dtype=torch.float64, device="cpu")  # see `chance`
         self.sketch = torch.zeros(WINDOW * (PROJECTIONS + 1), 0, dtype=torch.float64, device="cpu")
+        self._misses = torch.zeros(1, 0, dtype=torch.float64, device="cpu")  # see `_find_trained_rows`
+        self._trained_rows: dict[int, Tensor] = {}
 
     @torch.no_grad()
     def observe(
         self, parameters: Sequence[Tensor], penalties: Sequence[float], momenta: Sequence[Momentum], step: int
-    ) -> None:
-        """Sample the gradients. penalties: for each parameter, the L2 weight decay that the optimizer adds to them."""
+    ) -> Tensor:
+        """Sample the gradients. Returns each sample's squared norm on this rank, in parts: [PROJECTIONS, tensors].
+
+        penalties: for each parameter, the L2 weight decay that the optimizer adds to the gradient.
+        """
         if len(parameters) != len(self._last):
             self._resize(len(parameters))
         last = self._last.to(parameters[0].device)
-        now = _sample([p.grad for p in parameters], last)
+        now = _sample([self._sampled_part(i, p.grad) for i, p in enumerate(parameters)], last)
         if any(penalties):
             weights = _sample([p if penalty else None for p, penalty in zip(parameters, penalties, strict=True)], last)
             now.addcmul_(weights, _vector(penalties, now.device)[:, None])
@@ -77,6 +84,27 @@ class SignalShare:
             terms[2] = used.square()
         self._pending.append((terms.view(4, len(now), -1, PROJECTIONS).sum(2).mT, present, step % WINDOW))
         self._last = now
+        return self._pending[-1][0][1]
+
+    def _sampled_part(self, position: int, gradient: Tensor | None) -> Tensor | None:
+        rows = self._trained_rows.get(position)
+        if gradient is None or rows is None or not len(part := local(gradient)):
+            return gradient
+        # The rows of a loaded state may be those of another shard
+        return part[rows.clamp(max=len(part) - 1).to(part.device, non_blocking=True)]
+
+    def _find_trained_rows(self, parameters: Sequence[Tensor], has_missed: Tensor) -> None:
+        """Sample only the rows with a gradient where the samples of 3, 7, 15, ... windows in a row were zero.
+
+        That happens if a script trains only a few rows of a table, such as those of new tokens.
+        """
+        self._misses = (self._misses + 1) * has_missed
+        for i in ((self._misses[0] > 1) & ((self._misses[0] + 1).log2().frac() == 0)).nonzero()[:, 0].tolist():
+            gradient = local(parameters[i].grad)
+            if gradient is not None and gradient.layout == torch.strided and gradient.numel() > SAMPLES:
+                rows = gradient.reshape(len(gradient), -1).any(1).cpu().nonzero()[:, 0]
+                if len(rows):
+                    self._trained_rows[i] = rows[:: math.ceil(len(rows) / SAMPLED_ROWS)]
 
     @property
     def is_overdue(self) -> bool:
@@ -91,7 +119,7 @@ class SignalShare:
         rates = torch.tensor([(b, *m) for b, m in zip(betas, momenta, strict=True)], dtype=torch.float64, device="cpu")
         (steps, present, places), self._pending = zip(*self._pending, strict=True), []
         pending = torch.stack([step.to(self._last.device).mT for step in steps]).mT.contiguous()
-        products = _sum_over_shards(pending, parameters).to("cpu", torch.float64)
+        products = sum_over_shards(pending, parameters).to("cpu", torch.float64)
         usable = torch.tensor(present, device="cpu") & products.isfinite().all(2).all(1)
         sketch = torch.zeros_like(self.sketch)
         for rows, is_usable, place in zip(products, usable, places, strict=True):
@@ -102,6 +130,7 @@ class SignalShare:
             sketch[place - WINDOW] = scale.where(scale > 0, 1) * (2 * has_gradient - 1)
         with_last, with_itself = products[:, :2].sum(2).where(usable[:, None], 0).sum(0, keepdim=True).unbind(1)
         self.sketch, self._recent = sketch, (with_last / with_itself).nan_to_num(0).clamp(0, 1)
+        self._find_trained_rows(parameters, usable.any(0) & (with_itself == 0))
 
     def compare(self, own: Tensor, other: Tensor) -> None:
         """Take into the estimate how an own sketch agrees with a partner's of the same steps, which has any scale."""
@@ -143,11 +172,13 @@ class SignalShare:
         self._sums, self._shared, self._recent, self._uses, self.sketch = (
             _padded(t, len(t), count) for t in (self._sums, self._shared, self._recent, self._uses, self.sketch)
         )
-        self._pending = []
+        self._pending, self._misses, self._trained_rows = [], _padded(self._misses, 1, count), {}
 
     def state_dict(self) -> dict[str, Any]:
         lists = {key: [step[i] for step in self._pending] for i, key in enumerate(("pending", "present", "places"))}
         tensors = {"last": self._last, "momentum": self._momentum, "sums": self._sums, "shared": self._shared}
+        tensors |= {"misses": self._misses}
+        lists |= {"trained_rows": [[i, rows] for i, rows in self._trained_rows.items()]}
         return lists | tensors | {"recent": self._recent, "uses": self._uses, "sketch": self.sketch}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -159,6 +190,7 @@ class SignalShare:
         self._sums, self._shared, self._recent, self._uses, self.sketch = (
             _padded(state.get(key, zero).to(zero), *zero.shape) for key, zero in zeros.items()
         )
+        self._misses, self._trained_rows = state.get("misses", self._misses), dict(state.get("trained_rows", ()))
         # The steps of version 0.2.0 have only <g_t, g_t-1> and |g_t|^2, and these in one part
         steps = [t if t.dim() == 3 else _padded(t[[0, 1, 1], None], 4, PROJECTIONS, count) for t in state["pending"]]
         self._pending = list(zip(steps, state["present"], state.get("places", [0] * len(steps)), strict=True))
@@ -240,14 +272,3 @@ def _spacing(shape: torch.Size) -> tuple[int, int]:
     while math.gcd(stride, numel) > 1:
         stride -= 1
     return min(numel, SAMPLES), stride
-
-
-def _sum_over_shards(products: Tensor, parameters: Sequence[Tensor]) -> Tensor:
-    """Return the inner products, [..., tensors], of whole tensors, so that all shards of one get the same factor."""
-    meshes = [getattr(p, "device_mesh", None) for p in parameters]
-    for mesh in dict.fromkeys(mesh for mesh in meshes if mesh is not None):
-        total = products.clone()
-        for group in mesh.get_all_groups():
-            distributed.all_reduce(total, group=group)
-        products = torch.where(_vector([other == mesh for other in meshes], total.device), total, products)
-    return products

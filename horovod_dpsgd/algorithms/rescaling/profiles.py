@@ -1,0 +1,164 @@
+"""Average with a partner how Adam's second moment is spread over a tensor's rows and columns.
+
+A learner may not have seen a rare token or class for a long time, while its partners have. Such a token is a row of a
+table, a column of a transposed one, or an element of a bias. A tensor's *profile* has the mean of the moment over each
+row and over each column, relative to its mean over the whole tensor. So profiles do not depend on a learner's step
+count, and averaging them leaves each learner its own level (see `memory`). A profile takes one byte for each number.
+"""
+
+import math
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.algorithms.rescaling.memory import Moment
+from horovod_dpsgd.pytorch.devices import Readback
+from horovod_dpsgd.pytorch.dtensor import count_ranks, is_sharded, local, part_of, sum_over_shards
+
+# A model that is trained from scratch begins on a plateau, on which it stayed longer if profiles were averaged
+FIRST_STEP = 200
+MAX_BYTES = 2**19  # of a message, on average. Large models send the profiles of some of their tensors in turn
+MAX_GROWTH = 2  # a row is multiplied by at most this, and the rest is added: the row of an unseen token is zero
+CODES_PER_OCTAVE, CODE_OF_MEAN, UNKNOWN = 5, 150, 255  # the code 0 stands for zero
+GOLDEN_RATIO = (5**0.5 - 1) / 2
+
+
+class Message(NamedTuple):
+    """share: which of the tensors it describes. codes: their profiles, one after the other."""
+
+    share: int = 0
+    codes: bytes = b""
+
+
+class Means(NamedTuple):
+    """The means over the rows and the columns of a share's moments, on their way to the host."""
+
+    share: int
+    moments: dict[int, Moment]
+    values: Readback
+
+
+class Profiles:
+    """The profiles that a learner sends and has received.
+
+    bytes_per_weight: the most that a message may add to the traffic of all ranks of a learner, on average.
+    outgoing: the message for the next partner.
+    """
+
+    def __init__(self, bytes_per_weight: float) -> None:
+        self._bytes_per_weight = bytes_per_weight
+        self.outgoing = Message()
+        self._received: dict[int, bytes] = {}  # by share
+        self._shares = 0
+
+    def receive(self, message: Message) -> None:
+        """Keep a partner's profiles until this learner next measures the same share."""
+        if message.codes and 0 <= message.share < self._shares:
+            self._received[message.share] = message.codes
+
+    def measure(self, moments: dict[int, Moment], number: int) -> Means | None:
+        """Start what `average` needs, for this learner's `number`-th message. Collective among the ranks of shards."""
+        parameters = [moment.parameter for moment in moments.values()]
+        ranks = max(map(count_ranks, parameters))  # each rank of a sharded learner sends the whole message
+        budget = min(MAX_BYTES, self._bytes_per_weight * sum(p.numel() for p in parameters) / ranks)
+        self._shares = max(1, math.ceil(sum(sum(p.shape[:2]) for p in parameters) / budget))
+        # Not simply in turn: with `local_steps`, the messages of some shares would never be sent
+        share = int(number * GOLDEN_RATIO % 1 * self._shares)
+        self.outgoing = Message()
+        chosen = dict(list(moments.items())[share :: self._shares])
+        if not (means := [_means(moment, axis) for _, moment, axis in _axes(chosen)]):
+            return None
+        owners = [moment.parameter for _, moment, _ in _axes(chosen)]
+        return Means(share, chosen, Readback(sum_over_shards(torch.cat(means), owners, list(map(len, means)))))
+
+    def average(self, measurement: Means, scales: dict[int, float]) -> bool:
+        """Average with the profiles received, if any, and make the next message. Returns whether moments have changed.
+
+        scales: by which the moments have been multiplied since the measurement.
+        """
+        positions, moments, axes = zip(*_axes(measurement.moments), strict=True)
+        sizes = [moment.parameter.shape[axis] for moment, axis in zip(moments, axes, strict=True)]
+        means, repeats = measurement.values.result(), torch.tensor(sizes, device="cpu")
+        levels = torch.stack([part.mean() for part in means.split(sizes)])
+        own = target = means / levels.repeat_interleave(repeats)  # NaN where a moment is missing, zero or infinite
+        codes = self._received.pop(measurement.share, b"")
+        if has_partner := len(codes) == len(own):
+            other = _decoded(codes)
+            target = torch.where(other.isnan(), own, (own + other) / 2)
+            factors = (target / own).nan_to_num(1, MAX_GROWTH).clamp(max=MAX_GROWTH)
+            levels *= levels.new_tensor([scales.get(i, 1.0) for i in positions])
+            terms = ((target - MAX_GROWTH * own) * levels.repeat_interleave(repeats)).nan_to_num(0, 0, 0).clamp(min=0)
+            changes = torch.stack([factors, terms]).to(moments[0].parameter.device, non_blocking=True)
+            _apply(list(zip(moments, axes, changes.split(sizes, 1), strict=True)))
+        self.outgoing = Message(measurement.share, _encoded(target))
+        return has_partner
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the messages as text, which every format of checkpoints can hold."""
+        return {
+            "shares": self._shares,
+            "share": self.outgoing.share,
+            "codes": self.outgoing.codes.hex(),
+            "received": [[share, codes.hex()] for share, codes in self._received.items()],
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._shares = state.get("shares", 0)
+        self.outgoing = Message(state.get("share", 0), bytes.fromhex(state.get("codes", "")))
+        self._received = {share: bytes.fromhex(codes) for share, codes in state.get("received", ())}
+
+
+def _axes(moments: dict[int, Moment]) -> Iterator[tuple[int, Moment, int]]:
+    """Yield each tensor with the axis of its rows, and of its columns. Those of a convolution are its channels."""
+    return ((i, moment, axis) for i, moment in moments.items() for axis in range(min(2, moment.parameter.dim())))
+
+
+def _means(moment: Moment, axis: int) -> Tensor:
+    """Return the moment's mean for each index along an axis. Of a shard, return its contribution to these means."""
+    p = moment.parameter
+    if not moment.state:
+        return torch.zeros(p.shape[axis], dtype=torch.float32, device=p.device)
+    values, others = local(moment.values), [other for other in range(p.dim()) if other != axis]
+    if not is_sharded(p):
+        return values.mean(others, dtype=torch.float32) if others else values.float()
+    means = torch.zeros(p.shape[axis], dtype=torch.float32, device=p.device)
+    if values.numel():
+        sums = values.sum(others, keepdim=True, dtype=torch.float32) if others else values
+        _along(means, p, axis).add_(sums, alpha=p.shape[axis] / p.numel())
+    return means
+
+
+def _along(vector: Tensor, p: Tensor, axis: int) -> Tensor:
+    """Return the view of a vector along an axis of `p` that belongs to this rank's part, and broadcasts to it."""
+    view = vector.view([-1 if other == axis else 1 for other in range(p.dim())])
+    if not is_sharded(p):
+        return view
+    return part_of(view.expand(p.shape), p)[tuple(slice(None if other == axis else 1) for other in range(p.dim()))]
+
+
+def _apply(changes: list[tuple[Moment, int, Tensor]]) -> None:
+    """Multiply each moment along an axis by the first row of its change, and add the second."""
+    vectors = []  # biases and norms are most of a model's tensors, and a GPU can take them all in two kernels
+    for moment, axis, change in changes:
+        if moment.state and (values := local(moment.values)).numel():
+            factors, terms = (_along(row, moment.parameter, axis) for row in change)
+            if values.dim() == 1:
+                vectors.append((values, factors, terms))
+            else:
+                torch.addcmul(terms, values, factors, out=values)
+    if vectors:
+        all_values, all_factors, all_terms = zip(*vectors, strict=True)
+        torch._foreach_mul_(all_values, all_factors)
+        torch._foreach_add_(all_values, all_terms)
+
+
+def _encoded(profile: Tensor) -> bytes:
+    codes = (CODES_PER_OCTAVE * profile.log2() + CODE_OF_MEAN).round().clamp(0, UNKNOWN - 1)
+    return bytes(codes.nan_to_num(UNKNOWN).to(torch.uint8).numpy().data)
+
+
+def _decoded(data: bytes) -> Tensor:
+    codes = torch.frombuffer(bytearray(data), dtype=torch.uint8).float()
+    return torch.exp2((codes - CODE_OF_MEAN) / CODES_PER_OCTAVE).where(codes > 0, 0).where(codes < UNKNOWN, math.nan)

@@ -1,0 +1,84 @@
+"""Give Adam's second moment as many samples as it has under DDP: by a longer `memory`, and by partners' `profiles`."""
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from horovod_dpsgd.algorithms.rescaling.groups import LongerMemory
+from horovod_dpsgd.algorithms.rescaling.memory import Moment, MomentMemory, Sums
+from horovod_dpsgd.algorithms.rescaling.profiles import FIRST_STEP, Means, Profiles
+from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
+from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch.dtensor import sum_over_shards
+from horovod_dpsgd.pytorch.optimizers import parameters_of
+
+WITH_MEMORY = ("Adam", "AdamW", "NAdam")
+WITH_PROFILES = (*WITH_MEMORY, "RAdam")  # RAdam derives its warm-up from beta_2, which must therefore stay
+
+
+class SecondMoment:
+    """Call `measure`, `adjust` and `end_update` in each update. They are collective among the ranks of a sharded model.
+
+    bytes_per_weight: see `Profiles`.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, bytes_per_weight: float) -> None:
+        self._optimizer, self._model = optimizer, model
+        self._memory, self.profiles = MomentMemory(), Profiles(bytes_per_weight)
+        self._remembering: dict[int, Moment] = {}  # the moments that can have a longer memory, by position
+        self._not_averaged: set[int] | None = None
+        self._sums: Sums | None = None
+        self._means: Means | None = None
+
+    def measure(self, names: list[str | None], squares: Tensor, step: int, is_due: bool) -> None:
+        """Start reading the moments if that `is_due`, or after a surge. The host does not wait for a GPU.
+
+        names: of each parameter's optimizer. squares: the result of `SignalShare.observe`.
+        """
+        if is_due or self._not_averaged is None:  # this walks through all modules
+            self._not_averaged = ddp.ignored(self._model)
+        moments = self._find(names, self._not_averaged)
+        self._remembering = {i: moment for i, moment in moments.items() if _can_remember(moment, names[i])}
+        self._memory.forget_changed(self._remembering)
+        if self._remembering:
+            has_surged = self._memory.has_surged(sum_over_shards(squares, parameters_of(self._optimizer)))
+            self._sums = self._memory.measure(self._remembering) if has_surged or is_due else None
+        if moments and is_due and step >= FIRST_STEP - WINDOW:
+            self._means = self.profiles.measure(moments, step // WINDOW)
+
+    def adjust(self, n: float) -> dict[int, LongerMemory]:
+        """Change the moments by what was measured, and return this update's settings by the parameters' positions."""
+        scales = self._memory.correct_levels(self._sums, n) if self._sums else {}
+        if self._means and self.profiles.average(self._means, scales) and self._remembering:
+            self._memory.note_changed_sums(self._remembering)
+        self._sums = self._means = None
+        return self._memory.begin_update(self._remembering)
+
+    def end_update(self) -> None:
+        self._memory.note_versions(self._remembering)
+
+    def _find(self, names: list[str | None], not_averaged: set[int]) -> dict[int, Moment]:
+        """AMSGrad is left out: it divides by the largest moment so far, which neither forgets nor can be averaged."""
+        states = self._optimizer.state
+        held = ((p, group) for group in self._optimizer.param_groups for p in group["params"])
+        return {
+            i: Moment(p, group, state if "exp_avg_sq" in (state := states.get(p, {})) else {})
+            for i, ((p, group), name) in enumerate(zip(held, names, strict=True))
+            if name in WITH_PROFILES and not group.get("amsgrad") and id(p) not in not_averaged
+            if p.requires_grad and p.is_floating_point() and p.numel()
+        }
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"memory": self._memory.state_dict(), "profiles": self.profiles.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._memory = MomentMemory()
+        self._memory.load_state_dict(state.get("memory", {}))
+        self.profiles.load_state_dict(state.get("profiles", {}))
+
+
+def _can_remember(moment: Moment, name: str | None) -> bool:
+    """A moment of 16 bits would stop decaying with a longer beta_2, and one in a tensor may be on the GPU."""
+    has_precision = bool(moment.state) and moment.values.dtype in (torch.float32, torch.float64)
+    return has_precision and name in WITH_MEMORY and isinstance(moment.group["betas"][1], float)
