@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 from tqdm import tqdm
 
+from benchmarks.stacked.learners import RescaledLearners
 from benchmarks.stacked.networks import Networks
 from horovod_dpsgd import mixing, topology
-from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Task
 from horovod_dpsgd.training.from_recipe import make_optimizer, make_schedule, make_settings
@@ -69,12 +69,15 @@ class StackedRun:
         settings = make_settings(recipe, samples, len(weights), range(len(weights)))
         self.topology = settings.topology if recipe.algo == "dpsgd" else None
         self._networks = networks
-        self._rescalers: list[tuple[nn.ParameterList, Rescaler]] = []
-        for row in weights if self.topology and recipe.rescale_updates else ():
-            tensors = nn.ParameterList(networks.named(row).values())  # views, whose optimizer never takes a step
-            n = len(weights) / recipe.local_steps
-            rescaler = Rescaler(make_optimizer(recipe, tensors), tensors, partial(float, n))
-            self._rescalers += [(tensors, rescaler)] if rescaler.is_active else []
+        self._rescaled: RescaledLearners | None = None  # they take the place of `optimizer`
+        if self.topology and recipe.rescale_updates:
+            self._rescaled = RescaledLearners(
+                weights,
+                lambda row: networks.named(row).values(),
+                partial(make_optimizer, recipe),
+                self.topology,
+                adjusts_moments=not recipe.mix_moments,
+            )
         self.train_losses: list[float] = []
         self.heldout_losses: dict[int, float] = {}
         self.heldout_errors: dict[int, float] = {}
@@ -88,33 +91,15 @@ class StackedRun:
             gradients *= (self.recipe.clip_norm / (gradients.norm(dim=1, keepdim=True) + CLIP_EPSILON)).clamp(max=1)
         if not self.recipe.mix_after_update:
             self._mix(step)
-        sketches = [rescaler.sketch for _, rescaler in self._rescalers]  # real learners send them before the step
-        self.weights.grad = gradients
-        self.optimizer.param_groups[0]["lr"] = self.schedule(step)
-        if self._rescalers:
-            self._rescaled_step(gradients)
+        if self._rescaled:
+            self._rescaled.update(step, gradients, self.schedule(step))
         else:
+            self.weights.grad = gradients
+            self.optimizer.param_groups[0]["lr"] = self.schedule(step)
             self.optimizer.step()
-        self.weights.grad = None
+            self.weights.grad = None
         if self.recipe.mix_after_update:
             self._mix(step)
-        if self._rescalers and self.topology and partners.is_due(self.topology, step):
-            for rank, (_, rescaler) in enumerate(self._rescalers):
-                if (partner := self.topology.partner(step, rank)) is not None:
-                    rescaler.compare(sketches[rank], partners.rounded(sketches[partner]))
-
-    def _rescaled_step(self, gradients: Tensor) -> None:
-        """Take the optimizer's step, with each tensor's update multiplied by the factor that its learner chooses."""
-        for (tensors, rescaler), row in zip(self._rescalers, gradients, strict=True):
-            for tensor, gradient in zip(tensors, self._networks.named(row).values(), strict=True):
-                tensor.grad = gradient
-            rescaler.observe()
-        factors = torch.tensor([rescaler.factors for _, rescaler in self._rescalers]).to(gradients)
-        sizes = torch.tensor([tensor.numel() for tensor in self._rescalers[0][0]], device=gradients.device)
-        decay = self.recipe.weight_decay * (self.recipe.optimizer == "adamw")
-        decayed = self.weights * (1 - self.optimizer.param_groups[0]["lr"] * decay)
-        self.optimizer.step()
-        self.weights.copy_(decayed.lerp_(self.weights, factors.repeat_interleave(sizes, 1)))
 
     def _mix(self, step: int) -> None:
         if self.topology is None:
@@ -125,6 +110,8 @@ class StackedRun:
         torch.set_float32_matmul_precision("highest")  # TF32 would round the weights
         for rows in (self.weights, *(moments for moments in state if moments.dim())):
             rows.copy_(matrix @ rows)
+        if self._rescaled and self.recipe.mix_moments:
+            self._rescaled.mix_moments(matrix)
         torch.set_float32_matmul_precision(precision)
 
     @torch.no_grad()
