@@ -9,9 +9,9 @@ from benchmarks.mpi import mpirun, mpirun_on
 from benchmarks.timing.output import REPOSITORY, Lines
 from benchmarks.two_hosts import netns
 
-EXCHANGE, STEP = "exchange.py", "step_overhead.py"
+EXCHANGE, STEP, TRANSPORTS = "exchange.py", "step_overhead.py", "transports.py"
 ALGOS, PEER = "floor,dpsgd,script,dpsgd-gloo,ssgd-gloo,ssgd", "decent-dp"
-FAST_LINK, SLOW_LINK = "1gbit", "100mbit"  # between emulated hosts, as for `tc`
+FAST_LINK, SLOW_LINK, NO_LIMIT = "1gbit", "100mbit", "-"  # between emulated hosts, as for `tc`
 FEW_SIZES = ("--sizes", "1KB,1MB", "--turns", "3", "--budget", "5")
 SMALL_STEPS = ("--model", "squeezenet1_1", "--batch-size", "2", "--image-size", "64", "--num-iters", "3")
 
@@ -52,7 +52,7 @@ class Job:
         """Describe where the job runs."""
         if self.hosts:
             return f"hosts {self.hosts}"
-        return f"two hosts, {self.link}" if self.link else "one node"
+        return f"two hosts, {'no limit' if self.link == NO_LIMIT else self.link}" if self.link else "one node"
 
 
 def load(job: Job, folder: Path) -> Lines:
@@ -69,13 +69,14 @@ def all_jobs() -> list[Job]:
         _exchange("exchange-n2", 2, "1KB,64KB,1MB,16MB,44MB,256MB"),
         _exchange("exchange-n4", 4, "1KB,1MB,44MB"),
         _exchange(f"exchange-two-hosts-{FAST_LINK}", 2, "1KB,64KB,1MB,44MB", FAST_LINK),
+        *(_transports(learners, link) for link in (FAST_LINK, NO_LIMIT) for learners in (2, 4)),
         _steps(PEER, budget=240, algos=PEER, at_once=10),  # it continues averaging for a moment after its last step
     ]
 
 
 def jobs_between(hosts: str) -> list[Job]:
     """Return the jobs for emulated hosts as jobs for two real hosts, with the network they have."""
-    fast = (job for job in all_jobs() if job.link == FAST_LINK)
+    fast = (job for job in all_jobs() if job.link == FAST_LINK and job.learners == 2)
     return [replace(job, name=job.name.removesuffix(f"-{FAST_LINK}"), link=None, hosts=hosts) for job in fast]
 
 
@@ -88,3 +89,10 @@ def _steps(name: str, budget: int, link: str | None = None, algos: str = ALGOS, 
 
 def _exchange(name: str, learners: int, sizes: str, link: str | None = None) -> Job:
     return Job(name, EXCHANGE, learners, ("--sizes", sizes, "--budget", "15"), FEW_SIZES, link)
+
+
+def _transports(learners: int, link: str) -> Job:
+    """With two learners on a host, the default recipe takes the hierarchical exchange."""
+    name = f"transports-n{learners}-{'unlimited' if link == NO_LIMIT else link}"
+    options = ("--budget", "30") if learners == 2 else ("--models", "mnist", "--budget", "20")
+    return Job(name, TRANSPORTS, learners, options, ("--models", "mnist", "--turns", "1"), link)

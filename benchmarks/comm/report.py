@@ -1,8 +1,10 @@
-"""Write the results as Markdown: steps.md and exchange.md, with commands, machine and versions."""
+"""Write the results as Markdown: steps.md, exchange.md and transports.md, with commands, machine and versions."""
 
+import statistics
+from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.comm.measurements import EXCHANGE, STEP, Job
+from benchmarks.comm.measurements import EXCHANGE, STEP, TRANSPORTS, Job
 from benchmarks.comm.methods import FLOOR
 from benchmarks.timing.measure import has_thread
 from benchmarks.timing.output import Lines, Row, duration, size_name, with_quartiles
@@ -10,7 +12,7 @@ from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import grouped
 
 Measured = dict[Job, Lines]
-TITLES = {STEP: "# A training step", EXCHANGE: "# One exchange of weights"}
+TITLES = {STEP: "# A training step", EXCHANGE: "# One exchange of weights", TRANSPORTS: "# One-sided MPI and messages"}
 NAMES = {  # of algorithms, in the order of the table
     "floor": "the floor: one copy of the weights, one mix",
     "dpsgd": "DPSGD, by MPI",
@@ -23,9 +25,10 @@ NAMES = {  # of algorithms, in the order of the table
 
 
 def write(measured: Measured, folder: Path) -> list[Path]:
-    """Write both files, and return their paths."""
+    """Write the files, and return their paths."""
     folder.mkdir(parents=True, exist_ok=True)
     pages = {folder / "steps.md": (STEP, steps), folder / "exchange.md": (EXCHANGE, exchange)}
+    pages[folder / "transports.md"] = TRANSPORTS, transports
     for file, (script, text_of) in pages.items():
         chosen = {job: result for job, result in measured.items() if job.script == script}
         done = {job: result for job, result in chosen.items() if result.rows}
@@ -76,6 +79,21 @@ def _cell(row: Row) -> str:
     return f"{duration(row['seconds'])} ({row['ratio']:.3g}{sent})"
 
 
+def transports(measured: Measured) -> str:
+    tables = (f"## {job.learners} learners, {job.place}\n\n{transports_table(of.rows)}" for job, of in measured.items())
+    return "\n\n".join([ROUNDS, *tables])
+
+
+def transports_table(rows: Sequence[Row]) -> str:
+    def cell(rounds: list[float], unit: float) -> str:
+        median, lowest, highest = (pick(rounds) / unit for pick in (statistics.median, min, max))
+        return f"{median:.3g} ({lowest:.3g} - {highest:.3g})"
+
+    units = {"seconds": 1e-3, "ratios": 1, "sent": 1e6, "memory": 1e6}
+    lines = [[row["model"], row["transport"], *(cell(row[key], unit) for key, unit in units.items())] for row in rows]
+    return table.markdown(["model", "transport", "step, ms", "ratio", "sent, MB", "memory, MB"], lines)
+
+
 def not_measured(measured: Measured) -> str:
     lines = [[result.name, line["what"], line["reason"]] for result in measured.values() for line in result.skipped]
     lines += [[result.name, "not yet"] for result in measured.values() if not result.rows and not result.skipped]
@@ -103,4 +121,8 @@ STEPS = (
 EXCHANGES = (
     "Median time, and its ratio to the floor: one `torch.lerp` in private memory, by all learners at once. Horovod has "
     "a floor of its own. `sends` is what a host sends over the network, in sizes of the buffer."
+)
+ROUNDS = (
+    "Median (range) of the rounds. The ratio is taken within a round: to the all-reduce for `mnist`, the default "
+    "recipe, and to messages for `resnet18`. `sent` is per host and step. `memory` is the exchange's, per learner."
 )

@@ -11,7 +11,8 @@ from torch.nn import functional as F
 VOCABULARY, CONTEXT, WIDTH, HEADS, LAYERS = 8192, 128, 256, 8, 6
 LANGUAGE_MODEL = "gpt-small"
 MLPS = {"mlp": 1024, "mlp-large": 3240}  # by width: two layers with 2.1 and 21 million weights
-CHOICES = "gpt-small, mlp, mlp-large, or one of torchvision's"
+MNIST = "mnist"  # the MLP of the default recipe
+CHOICES = "gpt-small, mlp, mlp-large, mnist, or one of torchvision's"
 
 
 class LanguageModel(nn.Module):
@@ -81,6 +82,9 @@ def make(name: str, batch_size: int, image_size: int, seed: int) -> Workload:
     if name.removeprefix("weights-only:") == LANGUAGE_MODEL:
         tokens = torch.randint(0, VOCABULARY, (batch_size, CONTEXT + 1), generator=numbers)
         return Workload(name, tokens[:, :-1], tokens[:, 1:].contiguous(), "seq")
+    if name == MNIST:
+        pixels = torch.rand(batch_size, 784, generator=numbers)
+        return Workload(name, pixels, torch.randint(0, 10, (batch_size,), generator=numbers), "img")
     shape = (MLPS[name],) if name in MLPS else (3, image_size, image_size)
     images = torch.randn(batch_size, *shape, generator=numbers)
     return Workload(name, images, torch.randint(0, 1000, (batch_size,), generator=numbers), "img")
@@ -92,6 +96,8 @@ def maker(name: str) -> Callable[[], nn.Module]:
         return LanguageModel
     if width := MLPS.get(name):
         return lambda: nn.Sequential(nn.Linear(width, width), nn.ReLU(), nn.Linear(width, width))
+    if name == MNIST:
+        return lambda: nn.Sequential(nn.Linear(784, 50), nn.ReLU(), nn.Linear(50, 50), nn.ReLU(), nn.Linear(50, 10))
     if name.startswith("weights-only:"):
         inner = maker(name.removeprefix("weights-only:"))
         return lambda: WeightsOnly(inner())

@@ -5,7 +5,7 @@ from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.gossip.exchange import Exchange
 from horovod_dpsgd.gossip.transports.all_reduce import AllReduceExchange, CompressedAllReduceExchange
 from horovod_dpsgd.gossip.transports.elastic import ElasticExchange
-from horovod_dpsgd.gossip.transports.hierarchical import NodeExchange
+from horovod_dpsgd.gossip.transports.hierarchical import NodeExchange, mixes_everyone
 from horovod_dpsgd.gossip.transports.host_memory import HostMemoryExchange
 from horovod_dpsgd.gossip.transports.nccl import NcclExchange
 from horovod_dpsgd.gossip.transports.window import NoSharedMemory
@@ -45,8 +45,9 @@ def create(
     kind = _kind(learners, parameters, topology, compressed)
     try:
         return kind(learners, parameters, topology, compressed, ahead, delay)
-    except NoSharedMemory:  # the next one can do without, and logs that
-        return HostMemoryExchange(learners, parameters, topology, compressed, ahead, delay)
+    except NoSharedMemory:  # these two can do without
+        kind = AllReduceExchange if isinstance(topology.graph, Complete) and learners.nodes > 1 else HostMemoryExchange
+        return kind(learners, parameters, topology, compressed, ahead, delay)
 
 
 def _kind(
@@ -67,5 +68,6 @@ def _kind(
     few = learners.size <= 2 or parameters.numel < DIVIDE_FROM
     if not everyone or (learners.nodes == 1 and few):
         return HostMemoryExchange
-    is_on_one_cpu = learners.nodes == 1 and parameters.device.type == "cpu"
-    return NodeExchange if is_on_one_cpu else AllReduceExchange
+    if compressed or parameters.device.type != "cpu" or not mixes_everyone(learners):
+        return AllReduceExchange
+    return NodeExchange if learners.size > 2 else HostMemoryExchange  # a node of one learner has nothing to average

@@ -50,11 +50,14 @@ class Pending:
 
 
 class ProgressEngine:
-    """Runs jobs on a thread, which also lets MPI answer other learners' requests. Creating one is collective."""
+    """Runs jobs on a thread, which also lets MPI answer other learners' requests. Creating one is collective.
 
-    def __init__(self, learners: Learners) -> None:
+    messages: what moves the weights, and is closed with the engine. The default is two-sided messages.
+    """
+
+    def __init__(self, learners: Learners, messages: MPIMessages | None = None) -> None:
         self._learners, group = learners, learners.group
-        self.messages = GlooMessages(group) if isinstance(group, TorchGroup) else MPIMessages(learners)
+        self.messages = messages or (GlooMessages(group) if isinstance(group, TorchGroup) else MPIMessages(learners))
         self._new: deque[Pending] = deque()
         self._wake = threading.Event()
         self._closing = False

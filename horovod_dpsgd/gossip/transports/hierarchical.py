@@ -3,7 +3,7 @@
 The weights are cut into as many segments as the node has learners, and each learner averages one segment for all:
 
     1. mean_A[s] = mean over the learners k of this node of p_k[s]     read in place, once everyone has published
-    2. mixed[s]  = (1-c) mean_A[s] + c mean_B[s]                       by messages with partner node B, if there is one
+    2. mixed[s]  = (1-c) mean_A[s] + c mean_B[s]                       swapped with partner node B, if there is one
     3. w_j       = mixed, all segments                                 read in place
 
 A learner thus reads twice the size of the model, however many learners its node has, and a node receives the model only
@@ -17,6 +17,7 @@ from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, Block
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
+from horovod_dpsgd.gossip.transports import one_sided
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine
 from horovod_dpsgd.gossip.transports.messages import IDLE, Job
 from horovod_dpsgd.gossip.transports.window import Window
@@ -29,14 +30,18 @@ WEIGHTS, MEAN = 0, 1  # the areas: the published weights; this learner's segment
 
 
 class NodeExchange(Exchange):
-    """The exchange for a `Hierarchical` topology, and for `Complete` on one node. It needs shared memory."""
+    """The exchange for a `Hierarchical` topology. It needs shared memory.
+
+    `Complete` has the same matrix on one node, and on two nodes of equal size.
+    """
 
     def _allocate(self) -> None:
         learners, parameters = self.learners, self.parameters
         if parameters.device.type != "cpu":
             raise ValueError("the hierarchical exchange supports only weights on the CPU")
         graph = self.topology.graph
-        self._nodes = graph if isinstance(graph, Hierarchical) else Hierarchical(graph.size)
+        node_of = learners.node_of if mixes_everyone(learners) else ()
+        self._nodes = graph if isinstance(graph, Hierarchical) else Hierarchical(graph.size, node_of=node_of)
         if self._nodes.node_of != learners.node_of:
             raise ValueError(
                 f"the topology has the learners on nodes {self._nodes.node_of}, but they are {learners.node_of}"
@@ -48,8 +53,10 @@ class NodeExchange(Exchange):
         sizes = [(parameters.numel, stop - start) for start, stop in self._segments]
         self.window = Window(learners, sizes.__getitem__, parameters.dtype)
         self.window.touch()
-        self._inbox = torch.zeros(self.stop - self.start, dtype=parameters.dtype, device="cpu")
-        self._engine = ProgressEngine(learners) if learners.nodes > 1 else None
+        if learners.nodes > 1:
+            puts = one_sided.connect(learners, self.window.areas[MEAN], count=1)
+            self._inbox = puts.inboxes[0] if puts else torch.zeros_like(self.window.areas[MEAN])
+            self._engine = ProgressEngine(learners, puts)
         self._waits_for = [learners.rank]  # the learners that a stall message names
 
     def restart(self, step: int) -> None:
@@ -134,6 +141,11 @@ class NodeExchange(Exchange):
             if low < high and self.learners.node_of[rank] == node:
                 overlaps[rank] = slice(low - self.start, high - self.start)
         return overlaps
+
+
+def mixes_everyone(learners: Learners) -> bool:
+    """Return whether one hierarchical exchange gives every learner the mean of all."""
+    return learners.nodes == 1 or (learners.nodes == 2 and 2 * learners.local_size == learners.size)
 
 
 def segment(learners: Learners, rank: int, numel: int) -> tuple[int, int]:

@@ -1,6 +1,7 @@
 """The exchange with the few partners of a topology through host memory: pairwise, without a barrier.
 
-Partners on this node are read in place, in shared memory. All others get messages, during forward and backward.
+Partners on this node are read in place, in shared memory. All others get the weights during forward and backward:
+by one-sided MPI, or else as messages.
 
 A learner that shares memory has two areas in the window, for the weights of even and of odd steps. It waits for two
 events only: its partners of step t have published their weights of t, and its partners of step t-2 have mixed the
@@ -14,11 +15,13 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.gossip.transports import one_sided
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine
 from horovod_dpsgd.gossip.transports.partners import PartnerExchange
 from horovod_dpsgd.gossip.transports.staging import staging
 from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.waiting import UNEQUAL
+from horovod_dpsgd.topology import TOPOLOGIES
 
 log = logging.getLogger(__name__)
 
@@ -44,14 +47,25 @@ class HostMemoryExchange(PartnerExchange):
         if self.window.problem and learners.rank == 0 and not HostMemoryExchange._has_warned_of_messages:
             HostMemoryExchange._has_warned_of_messages = True
             log.warning("weights are exchanged by messages, which is slower, because %s", self.window.problem)
-        if learners.nodes > 1 or self.window.problem:
-            self._engine = ProgressEngine(learners)
-        self._staging = staging(parameters.device)
         self._inboxes: list[Tensor] = []
+        if learners.nodes > 1 or self.window.problem:
+            count, is_pinned = self._most_partners_away(), parameters.device.type == "cuda"
+            puts = None if count is None else one_sided.connect(learners, self.window.areas[0], count, is_pinned)
+            self._engine, self._inboxes = ProgressEngine(learners, puts), puts.inboxes if puts else []
+        self._staging = staging(parameters.device)
         if learners.size > 1:
             self.window.touch()
             if parameters.device.type == "cuda":
                 self.window.pin()
+
+    def _most_partners_away(self) -> int | None:
+        """Return the most partners on other nodes in any step, or None if unknown. An MPI window cannot grow later."""
+        graph, learners = self.topology.graph, self.learners
+        if self.window.problem or graph.summed or type(graph) not in TOPOLOGIES.values():
+            return None
+        if graph.relabelled:
+            return max(len(graph.partners(0, rank)) for rank in range(graph.size))
+        return max(len(learners.on_other_nodes(graph.partners(step, learners.rank))) for step in range(graph.period))
 
     def restart(self, step: int) -> None:
         super().restart(step)

@@ -1,9 +1,4 @@
-"""Two kinds of messages with weights, MPI's and gloo's, as jobs for the progress engine.
-
-Weights are sent rather than fetched, since both sides know their partners from the topology. One-sided Gets would cost
-more: first a question whether the weights are published, then with Open MPI 5.0.11 three bytes over TCP for every byte
-(one with MPICH 4.3.2). They also need a window over all nodes, which Open MPI 4.1 cannot create there with threads.
-"""
+"""Two-sided messages with weights, MPI's and gloo's, as jobs for the progress engine. See also `one_sided`."""
 
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -34,6 +29,8 @@ def completion(test: Callable[[], bool]) -> Job:
 
 class MPIMessages:
     """Messages on a communicator of their own. Raises RuntimeError if MPI was started without MPI_THREAD_MULTIPLE."""
+
+    name = "MPI messages"
 
     def __init__(self, learners: Learners) -> None:
         from mpi4py import MPI
@@ -67,6 +64,8 @@ class MPIMessages:
 
 class GlooMessages:
     """The same by torch.distributed. gloo cannot test whether a message has arrived, so `swap` blocks until it has."""
+
+    name = "gloo"
 
     def __init__(self, group: TorchGroup) -> None:
         self._gloo = group.messages
