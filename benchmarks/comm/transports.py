@@ -46,6 +46,7 @@ def main() -> None:
     hardware.use_threads(learners)
     output = Output(args, "transports", learners)
     stopwatch = measure.Stopwatch(learners, args.turns, args.budget)
+    gc.freeze()  # or each count of memory would traverse all that PyTorch has imported
     for model in args.models:
         output.progress(f"measuring {model}")
         _compare(model, stopwatch, output)

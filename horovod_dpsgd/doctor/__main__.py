@@ -18,8 +18,8 @@ import torch
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.doctor import findings, probes
-from horovod_dpsgd.doctor.exchange import check_exchange
-from horovod_dpsgd.doctor.findings import MESSAGE_BYTES, WORLD_WINDOW, Finding
+from horovod_dpsgd.doctor.exchange import check_exchange, check_other_transport
+from horovod_dpsgd.doctor.findings import MESSAGE_BYTES, OTHER_TRANSPORT, WORLD_WINDOW, Finding
 from horovod_dpsgd.doctor.probes import HEAD_START, TIME_LIMIT, attempt
 from horovod_dpsgd.doctor.training import check_training
 from horovod_dpsgd.errors import MachineError
@@ -105,6 +105,9 @@ def try_exchange(learners: Learners, nbytes: int, compression: int, report: Repo
     for title, check in checks.items():
         if not report.failed:  # NCCL connects one partner after the other
             report.add(*attempt(learners, title, check, TIME_LIMIT + 2 * learners.size))
+    if learners.group.uses_mpi and learners.nodes > 1 and not report.failed:
+        other = partial(check_other_transport, learners, min(nbytes, EXCHANGED), device)
+        report.add(*attempt(learners, OTHER_TRANSPORT, other, level="warn"))
 
 
 def examine(learners: Learners, args: argparse.Namespace, report: Report) -> None:

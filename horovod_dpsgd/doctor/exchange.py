@@ -7,7 +7,9 @@ import torch
 from torch import nn
 
 from horovod_dpsgd import gossip, topology
-from horovod_dpsgd.doctor.findings import Finding, human
+from horovod_dpsgd.doctor.findings import OTHER_TRANSPORT, Finding, human
+from horovod_dpsgd.gossip.transports import one_sided
+from horovod_dpsgd.gossip.transports.one_sided import MESSAGES, ONE_SIDED
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 
@@ -49,6 +51,18 @@ def check_exchange(learners: Learners, nbytes: int, device: str) -> list[Finding
     ]
 
 
+def check_other_transport(learners: Learners, nbytes: int, device: str) -> list[Finding]:
+    """Repeat the exchange between nodes by the transport that training would not choose under MPI. Collective."""
+    other = MESSAGES if one_sided.chosen(learners) == ONE_SIDED else ONE_SIDED
+    setting = f"{one_sided.VARIABLE}={other}"
+    if other == ONE_SIDED and not one_sided.TESTED_LIBRARIES.match(learners.group.name):
+        return [Finding("skip", OTHER_TRANSPORT, f"one-sided calls may abort with this MPI: set {setting} to try them")]
+    with one_sided.choosing(other):
+        verdict, *figures = check_exchange(learners, nbytes, device)
+    detail = "; ".join(finding.detail for finding in [verdict, *figures[:1]])
+    return [Finding("ok" if verdict.level == "ok" else "warn", OTHER_TRANSPORT, f"with {setting}, {detail}")]
+
+
 def _timed_step(exchange: gossip.Exchange) -> float:
     """Return the seconds to copy, send, compare and mix the weights, with no computation to hide them."""
     exchange.learners.barrier("the doctor's exchange")
@@ -62,9 +76,5 @@ def _timed_step(exchange: gossip.Exchange) -> float:
 
 
 def _way(exchange: gossip.Exchange) -> str:
-    if not isinstance(exchange, gossip.HostMemoryExchange):
-        return "NCCL"
-    readable, learners = len(exchange.window.ranks), exchange.learners
-    ways = {"shared memory": readable > 1, "MPI" if learners.group.uses_mpi else "gloo": readable < learners.size}
-    way = " and ".join(name for name, is_used in ways.items() if is_used)
-    return way + " through host memory" * (exchange.parameters.device.type == "cuda")
+    is_staged = isinstance(exchange, gossip.HostMemoryExchange) and exchange.parameters.device.type == "cuda"
+    return exchange.route + " through host memory" * is_staged

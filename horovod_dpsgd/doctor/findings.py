@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 MESSAGE_BYTES = 4 * 2**20  # the size of the message that shows whether messages progress
-WORLD_WINDOW = "AD-PSGD window"  # a finding's title
+WORLD_WINDOW, OTHER_TRANSPORT = "AD-PSGD window", "other transport"  # titles of findings
 # Open MPI's parameters. osc/rdma is far faster than osc/ucx (open-mpi/ompi#10573), but in version 4 only UCX works
 OVER_TCP = {"pml": "ob1", "osc": "^ucx"}
 OVER_TCP_BEFORE_5 = {"osc": "sm,ucx", "opal_common_ucx_tls": "any", "opal_common_ucx_devices": "any"}

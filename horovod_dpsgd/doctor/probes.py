@@ -104,7 +104,7 @@ def check_message(learners: Learners, seconds: float) -> list[Finding]:
 
 
 def attempt_world_window(learners: Learners) -> list[Finding]:
-    """Try a window over all nodes. Only AD-PSGD needs one, so a problem is a warning and not a failure."""
+    """Try a window over all nodes. Only AD-PSGD cannot do without one, so a problem is only a warning."""
     engine = ProgressEngine(learners) if learners.nodes > 1 else None  # as in training
     found = attempt(learners, WORLD_WINDOW, lambda: check_counter(learners), level="warn")
     if engine:

@@ -1,4 +1,4 @@
-"""The gossip layer: exchange weights through shared memory inside a node, and by messages between nodes or GPUs."""
+"""The gossip layer: exchange weights through shared memory on a node, and by Put or messages between nodes or GPUs."""
 
 from horovod_dpsgd.gossip.async_pairs.asynchronous import PairAveraging
 from horovod_dpsgd.gossip.choice import create

@@ -51,8 +51,10 @@ class Exchange(ABC):
     is_unchanged: whether the weights are known to be the published ones, which spares `mix` a comparison.
     keeps_weights: whether the next exchange leaves this learner's weights as they are.
     exposed_seconds: exposed communication of the last step: time spent copying, waiting and mixing.
+    route: how the weights travel, in words.
     """
 
+    route: str
     _has_warned = False
     _engine: ProgressEngine | None = None  # made by `_allocate` if messages need one
 

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms import Algorithm
+from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything
 from horovod_dpsgd.training.delays import Stopwatch, delay
@@ -50,7 +51,7 @@ class BaseTrainer(ABC):
         self._computing = Stopwatch(recipe.device) if recipe.jitter or recipe.slow_learner else None
 
     def description(self) -> str:
-        """Return the run's length, data, model and folder, in one line."""
+        """Return the run's topology, length, data, model and folder, in one line."""
         recipe, task = self.recipe, self.task
         weights = sum(p.numel() for p in self.model.parameters())
         trained = sum(p.numel() for p in self.model.parameters() if p.requires_grad)
@@ -58,6 +59,8 @@ class BaseTrainer(ABC):
         frozen = f", {trained:,} trainable" if trained < weights else ""
         network = f"{task.network or recipe.model} ({weights:,} weights, {origin}{frozen})"
         length = f"{self.total_steps} steps ({self.total_steps / recipe.steps_per_epoch(task.samples):.3g} epochs)"
+        if isinstance(self.algorithm, Decentralized):
+            length = f"topology {self.algorithm.topology_name} by {self.algorithm.exchange.route}, {length}"
         return f"{length}, {task.data}, {network} -> {self.folder}"
 
     def _begin_step(self, step: int, batch: Batch, lr: float) -> float:

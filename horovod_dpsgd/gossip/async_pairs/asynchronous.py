@@ -24,7 +24,7 @@ from torch import Tensor
 from horovod_dpsgd.gossip.async_pairs.pair_coding import PairCoding
 from horovod_dpsgd.gossip.async_pairs.pair_protocol import NOTHING, Header, PairProtocol, Sent, can_average
 from horovod_dpsgd.gossip.exchange import looks_finite, mix_into
-from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.engine import ProgressEngine, describe_route
 from horovod_dpsgd.gossip.transports.messages import IDLE, MOVING, Job, MPIMessages, completion
 from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.groups.mpi import all_done
@@ -57,6 +57,7 @@ class PairAveraging(PairProtocol[int]):
         self._closed = False
         self._jobs: list[Job] = []  # for messages from and to other nodes
         self._engine = ProgressEngine(learners) if learners.nodes > 1 else None
+        self.route = describe_route(self.window, self._engine)
         if self._engine:
             self._messages = cast(MPIMessages, self._engine.messages)
             self._service = self._engine.submit(self._serve())

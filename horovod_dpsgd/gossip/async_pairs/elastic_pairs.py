@@ -72,6 +72,7 @@ class ElasticPairs:
         draw the same pairs and average the same share, which keeps them closer than pairs drawn one by one.
     """
 
+    route = "TCP"
     staleness = None
     exposed_seconds = 0.0
     _is_continuing = False

@@ -1,6 +1,6 @@
 """The exchange of all learners' weights by an all-reduce that runs during forward and backward.
 
-Used for the topology `complete` on several nodes, with GPUs, and under torch.distributed.
+Used for the topology `complete` on three or more nodes or unequal ones, with GPUs, and under torch.distributed.
 """
 
 from contextlib import suppress
@@ -19,6 +19,8 @@ from horovod_dpsgd.pytorch.tensors import difference
 
 class AllReduceExchange(Exchange):
     """Sums copies of all learners' weights: in host memory under MPI, and between GPUs by NCCL."""
+
+    route = "all-reduce"
 
     def _allocate(self) -> None:
         dtype = torch.promote_types(self.parameters.dtype, torch.float32)  # MPI cannot add 16-bit floats

@@ -38,6 +38,7 @@ class ElasticExchange(PartnerExchange):
     The leader sends the messages of all its learner's ranks as one, and gives each rank its part of those that come.
     """
 
+    route = "TCP"
     learners: ElasticLearners
 
     def _allocate(self) -> None:

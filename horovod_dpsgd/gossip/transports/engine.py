@@ -14,6 +14,7 @@ from concurrent.futures import Future
 from torch import Tensor
 
 from horovod_dpsgd.gossip.transports.messages import QUIET, GlooMessages, Job, MPIMessages, completion
+from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
@@ -111,3 +112,10 @@ class ProgressEngine:
             time.sleep(seconds)
         elif self._wake.wait(seconds):
             self._wake.clear()
+
+
+def describe_route(window: Window, engine: ProgressEngine | None) -> str:
+    """Return how weights travel in an exchange that has this shared memory and this engine."""
+    if engine is None:
+        return "shared memory"
+    return f"shared memory and {engine.messages.name}" if len(window.ranks) > 1 else engine.messages.name

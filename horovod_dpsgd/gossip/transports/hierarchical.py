@@ -18,7 +18,7 @@ from torch import Tensor
 from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, Block
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
 from horovod_dpsgd.gossip.transports import one_sided
-from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.engine import ProgressEngine, describe_route
 from horovod_dpsgd.gossip.transports.messages import IDLE, Job
 from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.learners import Learners
@@ -57,6 +57,7 @@ class NodeExchange(Exchange):
             puts = one_sided.connect(learners, self.window.areas[MEAN], count=1)
             self._inbox = puts.inboxes[0] if puts else torch.zeros_like(self.window.areas[MEAN])
             self._engine = ProgressEngine(learners, puts)
+        self.route = describe_route(self.window, self._engine)
         self._waits_for = [learners.rank]  # the learners that a stall message names
 
     def restart(self, step: int) -> None:

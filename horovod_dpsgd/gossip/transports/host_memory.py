@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.transports import one_sided
-from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.engine import ProgressEngine, describe_route
 from horovod_dpsgd.gossip.transports.partners import PartnerExchange
 from horovod_dpsgd.gossip.transports.staging import staging
 from horovod_dpsgd.gossip.transports.window import Window
@@ -52,6 +52,7 @@ class HostMemoryExchange(PartnerExchange):
             count, is_pinned = self._most_partners_away(), parameters.device.type == "cuda"
             puts = None if count is None else one_sided.connect(learners, self.window.areas[0], count, is_pinned)
             self._engine, self._inboxes = ProgressEngine(learners, puts), puts.inboxes if puts else []
+        self.route = describe_route(self.window, self._engine)
         self._staging = staging(parameters.device)
         if learners.size > 1:
             self.window.touch()

@@ -20,6 +20,7 @@ from horovod_dpsgd.topology import TOPOLOGIES
 class NcclExchange(PartnerExchange):
     """Needs a GPU for each learner. Holds one buffer for this learner's weights, and one for each partner's."""
 
+    route = "NCCL"
     _engine: ProgressEngine
 
     def _allocate(self) -> None:
