@@ -337,6 +337,9 @@ def test_a_message_between_nodes_that_are_pretended(mpirun) -> None:
     found = printed_findings(done.stdout)
     assert found["AD-PSGD window"][0] == "ok"
     assert found["message"][0] == "ok"
+    assert found["exchange"] == ("ok", "by one-sided MPI: 6 steps equal eq. 2")
+    level, detail = found["other transport"]
+    assert level == "ok" and detail.startswith("with DPSGD_TRANSPORT=messages, by MPI messages: 6 steps equal eq. 2; ")
 
 
 @pytest.mark.mpi
@@ -428,6 +431,7 @@ def test_two_hosts_and_the_flags_given_for_them(loaded_python) -> None:
         assert done.returncode == 0, done.stdout + done.stderr
         assert found["learners"][1] == "4 on 2 hosts (host1:2,host2:2), 2 nodes"
         assert found["exchange"][0] == found["window"][0] == found["AD-PSGD window"][0] == "ok"
+        assert "one-sided MPI" in found["exchange"][1] and found["other transport"][0] == "ok"
         assert found["message"][0] == "ok", "over TCP it needs the progress engine"
         recommended = next(line for line in done.stdout.splitlines() if line.startswith("  mpirun "))
         words = [*recommended.removesuffix(" TRAIN.py").split(), *DOCTOR, *UNCOMPRESSED, "--seconds", "1"]

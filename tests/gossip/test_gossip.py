@@ -72,5 +72,6 @@ def test_exchanges_of_nodes_are_never_torn_or_stale(no_torn_reads, nodes):
 
 
 @pytest.mark.parametrize(("exchanges", "numel"), [(1200, 1031), (60, 1_000_000)])
-def test_exchanges_by_messages_are_never_torn_or_stale(no_torn_reads, exchanges, numel):
+def test_exchanges_by_messages_are_never_torn_or_stale(no_torn_reads, monkeypatch, exchanges, numel):
+    monkeypatch.setenv("DPSGD_TRANSPORT", "messages")  # tests/two_hosts has the one-sided transport
     no_torn_reads(3, exchanges, "random-ring", numel, "--nodes", "012")

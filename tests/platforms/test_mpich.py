@@ -7,7 +7,7 @@ import subprocess
 import time
 
 import pytest
-from conftest import HUNG, MPICH, PROGRAMS, REPOSITORY, environment, mpi_library, python_with_pytorch, run
+from conftest import HUNG, MPICH, PROGRAMS, REPOSITORY, environment, mpi_library, python_with_pytorch, run, slow
 
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 
@@ -90,9 +90,18 @@ def test_sigterm_to_mpirun_saves_and_ends(tmp_path):
 
 
 @pytest.mark.skipif(why_not() is not None, reason=why_not() or "")
-def test_dpsgd_matches_equation_2_between_two_hosts():
+@pytest.mark.parametrize(
+    ("program", "verdict", "times"),
+    [
+        (["dpsgd_matches_reference.py"], "equal", 8),
+        (["no_torn_reads.py", "60", "random-ring", "500003"], "one-sided MPI, none torn or stale", 1),
+        slow(["transports_agree.py"], "the transports agree", 1),
+    ],
+    ids=["equation 2", "no torn reads", "transports agree"],
+)
+def test_dpsgd_between_two_hosts(program, verdict, times):
     launch = [str(MPICH / "bin/mpirun"), "-np", "4", "-ppn", "2", "-hosts", "host1,host2"]
-    learner = [python_with_pytorch("TESTS_MPICH"), str(PROGRAMS / "dpsgd_matches_reference.py")]
+    learner = [python_with_pytorch("TESTS_MPICH"), str(PROGRAMS / program[0]), *program[1:]]
     done = run_on_host1([*launch, *learner], timeout=HUNG, env=ENVIRONMENT)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
-    assert done.stdout.count("equal") == 8
+    assert done.stdout.count(verdict) == times

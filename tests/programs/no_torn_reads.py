@@ -66,4 +66,4 @@ for step in range(steps):
     read.fill_(constant(learners.rank, step + 1))
 exchange.close()
 if learners.rank == 0:
-    print(f"{steps * learners.size} exchanges, none torn or stale")
+    print(f"{steps * learners.size} exchanges by {exchange.route}, none torn or stale")

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=
 TRAIN = str(REPOSITORY / "benchmarks/cv/train.py")
 
 
-@pytest.mark.parametrize("options", [["dpsgd", "--topology", "hierarchical"], ["adpsgd"], ["ssgd"]])
+@pytest.mark.parametrize("options", [["dpsgd"], ["adpsgd"], ["ssgd"]])
 def test_every_algorithm_trains_on_both_hosts(loaded_python, tmp_path, soak, options):
     n, launcher = 4, ["mpirun", "-np", "4", *mpirun_hosts(), loaded_python]
     if options == ["ssgd"]:  # as users type it. horovodrun takes seconds to probe the network, and then becomes mpirun
@@ -29,6 +29,10 @@ def test_every_algorithm_trains_on_both_hosts(loaded_python, tmp_path, soak, opt
     ended = json.loads((tmp_path / "result.json").read_text())
     assert ended["hosts"] == ["host1"] * (n // 2) + ["host2"] * (n // 2)
     assert (ended["steps"], ended["diverged"]) == (30, False)
+    if options == ["dpsgd"]:
+        output = done.stdout + done.stderr
+        assert "4 learners on 2 node(s), topology complete by shared memory and one-sided MPI, 30 steps" in output
+        assert not re.search("UCX|MPI_ERR|osc_", output), output
 
 
 def test_dpsgd_between_hosts_matches_equation_2(loaded_python):
@@ -47,10 +51,30 @@ def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
     assert done.stderr.count('With ranks_per_learner="host"') == 1
 
 
-def test_exchanges_between_hosts_are_never_torn_or_stale(loaded_python, soak):
-    program = [str(PROGRAMS / "no_torn_reads.py"), str(20_000 if soak else 2000), "random-ring", "1031"]
+def test_one_sided_results_equal_those_of_messages(loaded_python):
+    program = str(PROGRAMS / "transports_agree.py")
+    done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), loaded_python, program], timeout=HUNG)
+    assert "the transports agree" in done.stdout, done.stdout[-3000:] + done.stderr[-3000:]
+
+
+@pytest.mark.skipif("HYDRA" in mpi_library(), reason=f"{mpi_library()}: the option is Open MPI's")
+def test_a_job_whose_window_is_refused_sends_messages(loaded_python):
+    launch = ["mpirun", "-np", "2", *mpirun_hosts(1), "--mca", "osc", "sm"]  # only windows in shared memory
+    program = [str(PROGRAMS / "no_torn_reads.py"), "40", "matching", "1031"]
+    done = run_on_host1([*launch, loaded_python, *program], timeout=HUNG)
+    assert done.returncode == 0 and "by MPI messages, none torn or stale" in done.stdout, done.stderr[-3000:]
+    assert done.stderr.count("weights are sent as messages, because MPI refuses a window") == 1
+
+
+@pytest.mark.parametrize(
+    ("topology", "exchanges", "numel"),
+    [("random-ring", 2000, 1031), ("matching", 80, 500_003), ("complete", 80, 500_003)],
+)
+def test_exchanges_between_hosts_are_never_torn_or_stale(loaded_python, soak, topology, exchanges, numel):
+    program = [str(PROGRAMS / "no_torn_reads.py"), str(exchanges * (10 if soak else 1)), topology, str(numel)]
     done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), loaded_python, *program], timeout=3600)
-    assert "none torn or stale" in done.stdout, f"{mpi_library()}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
+    output = f"{mpi_library()}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
+    assert "one-sided MPI, none torn or stale" in done.stdout, output
 
 
 def test_a_learner_that_stops_on_another_host_is_named(loaded_python):
