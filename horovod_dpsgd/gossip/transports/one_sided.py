@@ -77,6 +77,7 @@ class OneSidedMessages(MPIMessages):
         jobs += [self._send(weights, rank, tag) for rank, weights in outgoing.items()]
         while jobs := [job for job in jobs if next(job, None) is not None]:
             yield MOVING
+            self.progress()  # polling the window is no call that lets MPI write to it
 
     def _receive(self, inbox: Tensor, rank: int, step: int) -> Job:
         self._lines[rank, COUNTER] = 0  # a restarted exchange repeats steps
