@@ -124,5 +124,6 @@ EXCHANGES = (
 )
 ROUNDS = (
     "Median (range) of the rounds. The ratio is taken within a round: to the all-reduce for `mnist`, the default "
-    "recipe, and to messages for `resnet18`. `sent` is per host and step. `memory` is the exchange's, per learner."
+    "recipe, and to messages for `resnet18`. `sent` is per host and step. `memory` is the exchange's, per learner; its "
+    "maximum includes the buffers that MPI allocates in the first round."
 )

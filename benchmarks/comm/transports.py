@@ -56,7 +56,8 @@ def main() -> None:
 def _compare(model: str, stopwatch: measure.Stopwatch, output: Output) -> None:
     learners, (graph, calls) = stopwatch.learners, MODELS[model]
     workload = models.make(model, GLOBAL_BATCH[model] // learners.size, IMAGE_SIZE, seed=learners.rank)
-    steps = AlgorithmSteps(workload, "dpsgd", learners, graph, Mixing())
+    with choosing(MESSAGES):  # the buffers that MPI keeps for Put are to count in the first round
+        steps = AlgorithmSteps(workload, "dpsgd", learners, graph, Mixing())
     algorithm = steps.algorithm
     assert isinstance(algorithm, DPSGD)
     steps()  # allocates the gradients and the momentum
@@ -71,6 +72,8 @@ def _compare(model: str, stopwatch: measure.Stopwatch, output: Output) -> None:
         create = gossip.AllReduceExchange if way == ALL_REDUCE else gossip.create
         with choosing(way):
             algorithm.exchange = create(learners, algorithm.part, algorithm.topology, ahead=True)
+        if way not in algorithm.exchange.route:
+            refuse(learners, f"{way} is not possible here: the weights travel by {algorithm.exchange.route}")
         seconds = stopwatch.once(steps, calls, lead=1)
         algorithm.exchange.settle()
         memory[way].append(learners.mean_of(_memory_in_use() - memory_before))
@@ -81,7 +84,7 @@ def _compare(model: str, stopwatch: measure.Stopwatch, output: Output) -> None:
     times = stopwatch.in_rounds({way: partial(one_round, way) for way in ways}, time.perf_counter())
     for way in ways:
         seconds = times[way].slowest
-        ratios = seconds / times[ways[-1] if ALL_REDUCE in ways else MESSAGES].slowest
+        ratios = seconds / times[ALL_REDUCE if ALL_REDUCE in ways else MESSAGES].slowest
         rounds = {"seconds": seconds.tolist(), "ratios": ratios.tolist(), "sent": sent[way], "memory": memory[way]}
         output.row(model=model, learners=learners.size, transport=way, turns=len(seconds), **rounds)
 

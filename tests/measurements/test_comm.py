@@ -19,6 +19,7 @@ from benchmarks import speed
 from benchmarks.comm import exchange, measurements, methods, report, step_overhead
 from benchmarks.comm import run as run_all
 from benchmarks.timing import loops, measure, output, shared_options
+from benchmarks.two_hosts import netns
 from benchmarks.two_hosts.netns import why_not
 from horovod_dpsgd import gossip
 from horovod_dpsgd.job import connecting
@@ -322,8 +323,21 @@ def test_run_measures_time_and_bytes_between_the_hosts_it_is_given(tmp_path):
     assert "## 2 learners, hosts host1:1,host2:1\n" in (folder / "results" / "exchange.md").read_text()
 
 
+@pytest.mark.mpi
+@two_hosts
+def test_transports_are_compared_in_one_run_and_send_the_model_once(tmp_path):
+    file, model_bytes = tmp_path / "transports.jsonl", models.parameter_bytes("mnist")
+    script = [python_with_pytorch(), str(COMM / "transports.py"), "--models", "mnist", "--turns", "1"]
+    done = run([*netns.mpirun(2, "-"), *script, "--output", str(file)], HUNG, 0)
+    rows = lines(file)
+    assert [row["transport"] for row in rows] == ["messages", "one-sided", "all-reduce"]
+    assert all(0.95 < row["sent"][0] / model_bytes < 1.1 for row in rows), rows
+    assert rows[1]["ratios"] == pytest.approx([rows[1]["seconds"][0] / rows[2]["seconds"][0]], rel=1e-3)
+    assert done.stdout.count("| mnist ") == 3
+
+
 def test_real_hosts_are_for_what_is_measured_between_hosts_and_have_no_limit():
-    here = [job for job in measurements.all_jobs() if job.link == measurements.FAST_LINK]
+    here = [job for job in measurements.all_jobs() if (job.link, job.learners) == (measurements.FAST_LINK, 2)]
     there = measurements.jobs_between("node1:1,node2:1")
     assert [job.script for job in there] == [job.script for job in here]
     for job in there:

@@ -18,12 +18,11 @@ from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.gossip.transports import one_sided, shared_memory
 from horovod_dpsgd.gossip.transports.messages import MPIMessages
-from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters
 
-mpi.LARGEST = 1000  # bytes, so that weights travel in several parts
+one_sided.PIECE_BYTES = 500  # so that weights travel in more pieces than may be in flight
 CASES = [
     ("matching", Mixing()),
     ("exponential", Mixing("bfloat16")),

@@ -57,6 +57,14 @@ def test_one_sided_results_equal_those_of_messages(loaded_python):
     assert "the transports agree" in done.stdout, done.stdout[-3000:] + done.stderr[-3000:]
 
 
+def test_a_one_sided_exchange_holds_only_its_message_and_its_inbox(loaded_python):
+    """Open MPI would keep a third copy of weights that are put all at once."""
+    program = str(REPOSITORY / "tests/two_hosts/exchange_memory.py")
+    done = run_on_host1(["mpirun", "-np", "2", *mpirun_hosts(1), loaded_python, program], timeout=HUNG)
+    copies = [float(number) for number in re.findall(r"one-sided MPI takes ([\d.]+) copies", done.stdout)]
+    assert len(copies) == 2 and all(1.9 < number < 2.5 for number in copies), done.stdout + done.stderr[-3000:]
+
+
 @pytest.mark.skipif("HYDRA" in mpi_library(), reason=f"{mpi_library()}: the option is Open MPI's")
 def test_a_job_whose_window_is_refused_sends_messages(loaded_python):
     launch = ["mpirun", "-np", "2", *mpirun_hosts(1), "--mca", "osc", "sm"]  # only windows in shared memory

@@ -19,6 +19,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -26,8 +27,11 @@ from torch import Tensor
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.gossip.transports.messages import MOVING, Job, MPIMessages, completion
-from horovod_dpsgd.job.groups.mpi import all_done, parts
+from horovod_dpsgd.job.groups.mpi import all_done
 from horovod_dpsgd.job.learners import Learners
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +43,9 @@ TESTED_LIBRARIES = re.compile(r"Open MPI v5\.|MPICH Version:\s*4\.")
 # The window begins with a cache line of int64 for each learner, which only that learner puts into. The inboxes follow
 LINE_BYTES = 64
 COUNTER, INVITATION = slice(0, 1), slice(1, 7)
+# Over TCP, Open MPI copies all that is put into buffers of its own, and keeps them: one Put would cost a copy of the
+# model. Linux's TCP has at most 4 MB in flight anyway
+PIECE_BYTES, PIECES_IN_FLIGHT = 2**19, 8
 
 
 class OneSidedMessages(MPIMessages):
@@ -94,12 +101,15 @@ class OneSidedMessages(MPIMessages):
         if nbytes != weights.nbytes:
             raise RuntimeError(f"learner {rank} expects {nbytes} bytes of weights, not {weights.nbytes}")
         self._lock(rank)
-        requests = []
-        for part in parts(weights.view(torch.uint8)):
-            requests.append(self._window.Rput(part, rank, offset))
-            offset += part.nbytes
+        data = weights.view(torch.uint8).numpy()
+        requests: list[MPI.Request] = []
+        for start in range(0, nbytes, PIECE_BYTES):
+            if len(requests) == PIECES_IN_FLIGHT:
+                yield from completion(requests.pop(0).Test)
+            requests.append(self._window.Rput(data[start : start + PIECE_BYTES], rank, offset + start))
         yield from completion(all_done(requests))
-        self._window.Flush(rank)  # the counter must not overtake the weights
+        # The counter must not overtake the weights. Flush spins, but after the requests for one round trip at most
+        self._window.Flush(rank)
         self._signal(rank, COUNTER, [step + 1])
 
     def _take_invitation(self, rank: int, step: int) -> tuple[int, int] | None:
@@ -144,6 +154,7 @@ class OneSidedMessages(MPIMessages):
         for rank in self._locked:
             self._window.Unlock(rank)
         self._window.Free()
+        del self._memory, self._lines, self.inboxes  # a closed exchange may live on
         super().close()
 
 
