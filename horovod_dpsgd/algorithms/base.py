@@ -99,10 +99,12 @@ class Algorithm(ABC):
     topology_name: its name in results and saved states.
     exposed_seconds: exposed communication of the last step: the time that computation did not hide.
     asynchronous: whether learners take steps at their own pace, so that some take more than others.
+    averages_on_node: whether the learners of a node average first, and together send one model.
     """
 
     name: str
     asynchronous = False
+    averages_on_node = False
     topology: Topology | None = None
     topology_name: str | None = None
     exposed_seconds = 0.0

@@ -46,6 +46,7 @@ class DPSGD(Decentralized):
         replica: Replica | None = None,
     ) -> None:
         super().__init__(optimizer, model, learners, settings, replica)
+        self.averages_on_node = isinstance(self.exchange, gossip.NodeExchange)
         self.moments = MixedMoments(optimizer, self._exchange_of) if settings.mix_moments else None
         self.outer = OuterUpdate(settings.outer, self.parameters) if settings.outer else None
 

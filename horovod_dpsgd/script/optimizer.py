@@ -154,7 +154,8 @@ class DecentralizedOptimizer(Wrapper):
             settings = Settings.of(graph, mixing, ahead=False, rescale_updates=rescale_updates)
             self.participant = _join_exchange(replica, job, settings, kind, model)
         self.algorithm = self.participant.algorithm
-        if ranks_per_learner is None and self.algorithm.topology and not refused(ranks_per_learner="host"):
+        sends_whole_model = self.algorithm.topology and not self.algorithm.averages_on_node
+        if ranks_per_learner is None and sends_whole_model and not refused(ranks_per_learner="host"):
             subgroups.suggest(job.fixed_group)
         make_run = (AsynchronousRun if asynchronous else elastic_run.ElasticRun) if is_elastic else Run
         self._run: Run = make_run(self.participant, job)

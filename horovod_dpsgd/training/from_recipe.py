@@ -47,11 +47,12 @@ def make_algorithm(recipe: Recipe, samples: int, model: torch.nn.Module, learner
     ranks = members(recipe, learners.node_of)
     settings = make_settings(recipe, samples, len(ranks), learners.node_of)
     arguments = make_optimizer(recipe, model), model, learners, settings
-    if recipe.ranks_per_learner is None and recipe.may_have_several_ranks:
-        subgroups.suggest(learners, "--set ranks_per_learner=host")
     if len(ranks[0]) > 1:
         return DPSGD(*arguments, Replicated(*arguments[:3], ranks))
-    return algorithms.find(recipe.algo)(*arguments)
+    algorithm = algorithms.find(recipe.algo)(*arguments)
+    if recipe.ranks_per_learner is None and recipe.may_have_several_ranks and not algorithm.averages_on_node:
+        subgroups.suggest(learners, "--set ranks_per_learner=host")
+    return algorithm
 
 
 def make_settings(recipe: Recipe, samples: int, size: int, node_of: Sequence[int]) -> Settings:
