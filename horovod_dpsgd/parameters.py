@@ -19,8 +19,8 @@ MIN_SCRATCH = 2**20  # elements: more launches would save no memory to speak of
 RUNNING_STATISTICS = ("running_mean", "running_var")  # names of buffers
 
 # torch.equal compares one number at a time, which takes longer than the mixing of the same weights
-_memcmp = ctypes.CDLL(None).memcmp
-_memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
+memcmp = ctypes.CDLL(None).memcmp
+memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
 
 
 class FlatParameters:
@@ -125,7 +125,7 @@ def _equal(p: Tensor, flat: Tensor, strides: tuple[int, ...], offset: int) -> bo
         p = p.detach().to(flat)
     is_plain = type(p) in (Tensor, nn.Parameter) and p.is_cpu
     if is_plain and p.stride() == strides and offset + p.numel() <= flat.numel():
-        return bool(_memcmp(p.data_ptr(), flat.data_ptr() + offset * flat.itemsize, p.nbytes) == 0)
+        return bool(memcmp(p.data_ptr(), flat.data_ptr() + offset * flat.itemsize, p.nbytes) == 0)
     return torch.equal(p.detach(), flat.as_strided(p.shape, strides, flat.storage_offset() + offset))
 
 

@@ -25,6 +25,7 @@ from torch import Tensor
 from horovod_dpsgd.gossip.blocks import Block, Blocks
 from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.on_gpu import SAMPLE, GPUMixer
+from horovod_dpsgd.gossip.rounding import Rounding
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine
 from horovod_dpsgd.gossip.transports.staging import Staging
 from horovod_dpsgd.job.groups import Done
@@ -73,7 +74,7 @@ class Exchange(ABC):
         self.codec = compressed if isinstance(compressed, Codec) else CopyCodec(parameters, compressed)
         self.ahead = ahead and not delay
         self.delay = delay
-        self._blocks = Blocks(parameters)
+        self._blocks, self._rounding = Blocks(parameters), Rounding(parameters)
         self._on_device: Tensor | None = None  # the message on the GPU, if it is published in host memory
         self._staging = Staging(parameters.device)
         self._allocate()
@@ -217,6 +218,12 @@ class Exchange(ABC):
             self._mix_published(block, published)
             for weights, old, own in zip(block.weights, before, published, strict=True):
                 torch.where(own.isinf(), old, weights + (old - own), out=weights)
+
+    def _rounded_mean(self, mean: Tensor, member: int, members: int, start: int = 0) -> Tensor:
+        """Turn a part of a group's mean into this learner's mixed weights, in place. See `Rounding.round_mean_`."""
+        if (strength := self.topology.strength(self.step)) != 1:
+            mean.mul_(strength).add_(self._own[start : start + len(mean)], alpha=1 - strength)
+        return self._rounding.round_mean_(mean, member, members, self._number(self.step), start)
 
     def settle(self) -> None:
         """Complete what `publish` started, without using it. Collective."""

@@ -1,6 +1,7 @@
 """Mixing without training, by every exchange: the mixing matrices multiply the weights, and their mean stays."""
 
 import ctypes
+import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -20,6 +21,7 @@ from horovod_dpsgd.parameters import FlatParameters
 ctypes.CDLL(None).mallopt(-6, 128)  # M_PERTURB: memory that nobody has written holds huge numbers
 mpi.LARGEST = 100  # bytes, so that weights travel in several messages
 BFLOAT16 = 2.0**-8  # the largest relative error of rounding to bfloat16
+NARROW = [(torch.bfloat16, torch.bfloat16), (torch.float16, torch.float16), (torch.bfloat16, torch.float32)]
 
 
 class LateCopies(Staging):
@@ -123,6 +125,36 @@ def check_masks_in_pairs(learners: Learners) -> None:
     assert torch.equal(*results)
 
 
+def check_16_bit_sums(learners: Learners) -> None:
+    """Learners that differ in the last places keep their sum, and come together. A mask and a power of two stay."""
+    makers = {name: gossip.create for name in problems.topologies(ALL)}
+    makers["complete, summed"] = gossip.AllReduceExchange
+    makers["complete, rounded"] = partial(gossip.create, compressed=True)
+    for (name, make), dtypes in itertools.product(makers.items(), NARROW):
+        if "rounded" in name and set(dtypes) != {torch.bfloat16}:
+            continue
+        problems.seed(learners.rank)
+        units = [2.0**-7 if dtype.itemsize > 2 else torch.finfo(dtype).eps for dtype in dtypes]
+        values = (1.5 + unit * torch.randint(12, (200,), device=problems.DEVICE) for unit in units)
+        weights = torch.nn.ParameterList(each.to(dtype) for each, dtype in zip(values, dtypes, strict=True))
+        weights[0].data[:2] = torch.tensor([-torch.inf, 1.0])
+        before = torch.stack(learners.gather(problems.flat(weights).double()))
+        graph = topology.create(name.split(",")[0], learners.size, seed=1, node_of=learners.node_of)
+        exchange = make(learners, FlatParameters(weights), graph)
+        for _ in range(8):
+            exchange.mix()
+        exchange.close()
+        after = torch.stack(learners.gather(problems.flat(weights).double()))
+        assert torch.equal(after[:, :2], before[:, :2]), (name, dtypes)
+        errors = (after - before)[:, 2:].sum(0) / max(units)
+        if name == "hierarchical" and len(set(map(learners.node_of.count, learners.node_of))) > 1:
+            assert errors.std() < 2, (name, dtypes, errors)  # unequal nodes take unequal means, and round at random
+        else:
+            assert errors.abs().max() < 1e-3, (name, dtypes, errors)
+        spreads = [(t[:, 2:] - t[:, 2:].mean(0)).norm() for t in (before, after)]
+        assert spreads[1] <= 0.4 * spreads[0], (name, dtypes, spreads)
+
+
 def check(learners: Learners) -> None:
     for kind, (make, tolerance, names) in EXCHANGES.items():
         if kind in ("copied late", "without memory") and problems.DEVICE != "cpu":
@@ -151,6 +183,7 @@ def check(learners: Learners) -> None:
             exchange.close()
             torch.testing.assert_close(problems.flat(net), expected, rtol=0, atol=tolerance)
     check_a_mask(learners)
+    check_16_bit_sums(learners)
     check_masks_in_pairs(learners)
     check_the_compressed_mean(learners)
     if learners.rank == 0:

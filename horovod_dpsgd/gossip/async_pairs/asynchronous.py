@@ -24,6 +24,7 @@ from torch import Tensor
 from horovod_dpsgd.gossip.async_pairs.pair_coding import PairCoding
 from horovod_dpsgd.gossip.async_pairs.pair_protocol import NOTHING, Header, PairProtocol, Sent, can_average
 from horovod_dpsgd.gossip.exchange import looks_finite, mix_into
+from horovod_dpsgd.gossip.rounding import Rounding
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine, describe_route
 from horovod_dpsgd.gossip.transports.messages import IDLE, MOVING, Job, MPIMessages, completion
 from horovod_dpsgd.gossip.transports.window import Window
@@ -48,7 +49,7 @@ class PairAveraging(PairProtocol[int]):
 
     def __init__(self, learners: Learners, parameters: FlatParameters, ahead: bool, coding: PairCoding) -> None:
         super().__init__(parameters, coding)
-        self.learners = learners
+        self.learners, self._rounding = learners, Rounding(parameters)
         self.window = Window(learners, lambda _: [parameters.numel], parameters.dtype)
         self.shared = self.window.areas[0].zero_()  # copies skip the padding
         self._last: Tensor | None = None if ahead else parameters.zeros()  # w_j at the end of the last step
@@ -111,7 +112,13 @@ class PairAveraging(PairProtocol[int]):
     def _average_with(self, partner: int) -> None:
         """Set x_j and the partner's weights to their mean, unless one of the two may go back to good weights."""
         partner_weights = self.window.area(partner, 0)
-        if can_average(self.shared, partner_weights):
+        if not can_average(self.shared, partner_weights):
+            return
+        if self._rounding.is_needed:
+            change = self._rounding.change(self.shared, partner_weights, 0.5, is_first=True)
+            self.shared.add_(change)
+            partner_weights.sub_(change)
+        else:
             mix_into([self.shared], [[self.shared], [partner_weights]], [0.5, 0.5])
             partner_weights.copy_(self.shared)
 

@@ -16,8 +16,9 @@ from torch import Tensor
 from horovod_dpsgd.gossip.async_pairs.pair_protocol import Sent, can_average
 from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, Blocks
 from horovod_dpsgd.gossip.codecs.chunks import Chunks
-from horovod_dpsgd.gossip.codecs.codec import Codec
+from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
+from horovod_dpsgd.gossip.rounding import comes_first
 from horovod_dpsgd.parameters import FlatParameters, scratch_elements
 
 
@@ -171,7 +172,7 @@ class PendingWeights:
                         if restarts == self._restarts:
                             codec.correct(number, self._weights, own, [(other, share)])
                 elif can_average(own, other):
-                    self._correct_whole(own, other, share, restarts)
+                    self._correct_whole(cast(CopyCodec, codec), own, other, share, restarts)
 
         return Sent(on_host.view(torch.uint8), correct)
 
@@ -200,12 +201,12 @@ class PendingWeights:
             own[block.start : block.stop] = part
         return own
 
-    def _correct_whole(self, own: Tensor, other: Tensor, share: float, restarts: int) -> None:
+    def _correct_whole(self, codec: CopyCodec, own: Tensor, other: Tensor, share: float, restarts: int) -> None:
         """Give the result of `CopyCodec.correct`. A step waits for one block at most, and takes the rest next time."""
-        device, dtype, size = self._parameters.device, self._parameters.dtype, self._layout.size
+        device, size, is_first = self._parameters.device, self._layout.size, comes_first(own, other)
         for start in range(0, len(own), size):
-            mine, theirs = (message[start : start + size].to(device).to(dtype) for message in (own, other))
-            difference = (theirs - mine).nan_to_num_(0, 0, 0)
+            mine, theirs = (message[start : start + size].to(device) for message in (own, other))
+            change = codec.change(mine, theirs, share, is_first, start)
             with self._lock:
                 if restarts == self._restarts:
-                    self._corrections.whole()[start : start + size].add_(difference, alpha=share)
+                    self._corrections.whole()[start : start + size].add_(change)

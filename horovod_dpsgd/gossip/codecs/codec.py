@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.gossip.rounding import Rounding, comes_first
 from horovod_dpsgd.parameters import FlatParameters
 
 HEADER_BYTES = 64  # that a transport may add to a message: the learning rate, and padding to a whole cache line
@@ -78,13 +79,19 @@ class CopyCodec(Codec):
     def __init__(self, parameters: FlatParameters, is_rounded: bool = False) -> None:
         self._parameters, self.numel = parameters, parameters.numel
         self.dtype = torch.bfloat16 if is_rounded else parameters.dtype
+        self._rounding = Rounding(parameters)
 
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
         return self._parameters.gather(weights, out)
 
     @torch.no_grad()
     def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
-        """Weights that are not finite in one of the two messages stay as they are."""
         for message, share in others:
-            difference = (message.to(self._parameters.dtype) - own).nan_to_num_(0, 0, 0)
-            torch._foreach_add_(weights, self._parameters.views(difference), alpha=share)
+            change = self.change(own, message, share, comes_first(own, message))
+            torch._foreach_add_(weights, self._parameters.views(change))
+
+    def change(self, own: Tensor, other: Tensor, share: float, is_first: bool, start: int = 0) -> Tensor:
+        """Return the correction for a part of two messages. It is 0 where one is not finite. See `Rounding.change`."""
+        if self._rounding.is_needed:
+            return self._rounding.change(own, other, share, is_first, start)
+        return (other.to(self._parameters.dtype) - own).nan_to_num_(0, 0, 0).mul_(share)

@@ -64,13 +64,21 @@ class AllReduceExchange(Exchange):
     def _arrived(self) -> list[tuple[Tensor, Tensor]]:
         return [(self._own, self._total)]
 
+    def _mix_copies(self) -> None:
+        if self._rounding.is_needed:
+            self._rounded_mean(self._total.div_(self.learners.size), self.learners.rank, self.learners.size)
+        super()._mix_copies()
+
     def _terms(self) -> list[tuple[Tensor, float]]:
+        if self._rounding.is_needed:
+            return [(self._total, 1.0), (self._own, 0.0)]
         strength = self.topology.strength(self.step)
         return [(self._total.div_(self.learners.size), strength), (self._own, 1 - strength)]
 
     def _mix_published(self, block: Block, published: list[Tensor]) -> None:
         strength, total = self.topology.strength(self.step), as_types_of(block.weights, block.of(self._total))
-        mix_into(block.weights, [total, published], [strength / self.learners.size, 1 - strength])
+        shares = [1.0, 0.0] if self._rounding.is_needed else [strength / self.learners.size, 1 - strength]
+        mix_into(block.weights, [total, published], shares)
 
 
 class CompressedAllReduceExchange(AllReduceExchange):

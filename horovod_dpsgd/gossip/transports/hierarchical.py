@@ -22,6 +22,7 @@ from horovod_dpsgd.gossip.transports.engine import ProgressEngine, describe_rout
 from horovod_dpsgd.gossip.transports.messages import IDLE, Job
 from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.tensors import difference
 from horovod_dpsgd.topology import Hierarchical
 
 PUBLISHED, MIXED = 0, 1  # the counters: the number of steps with published weights, and with a mixed segment
@@ -50,12 +51,16 @@ class NodeExchange(Exchange):
         self._locals = learners.local_ranks
         self._segments = [segment(learners, rank, parameters.numel) for rank in range(learners.size)]
         self.start, self.stop = self._segments[learners.rank]
-        sizes = [(parameters.numel, stop - start) for start, stop in self._segments]
+        # A mean of 16-bit weights is kept in float32, and each learner rounds it for itself
+        self._mean_dtype = torch.promote_types(parameters.dtype, torch.float32)
+        width = self._mean_dtype.itemsize // parameters.dtype.itemsize
+        sizes = [(parameters.numel, width * (stop - start)) for start, stop in self._segments]
         self.window = Window(learners, sizes.__getitem__, parameters.dtype)
         self.window.touch()
         if learners.nodes > 1:
-            puts = one_sided.connect(learners, self.window.areas[MEAN], count=1)
-            self._inbox = puts.inboxes[0] if puts else torch.zeros_like(self.window.areas[MEAN])
+            message = self.window.areas[WEIGHTS][self.start : self.stop]
+            puts = one_sided.connect(learners, message, count=1)
+            self._inbox = puts.inboxes[0] if puts else torch.zeros_like(message)
             self._engine = ProgressEngine(learners, puts)
         self.route = describe_route(self.window, self._engine)
         self._waits_for = [learners.rank]  # the learners that a stall message names
@@ -94,8 +99,11 @@ class NodeExchange(Exchange):
             has_mixed = partial(self.window.has_reached, k, MIXED, self.step + 1)
             self.learners.wait_for(has_mixed, partial(self._nothing_from, [k]))
 
+    def _mean_of(self, rank: int) -> Tensor:
+        return self.window.area(rank, MEAN).view(self._mean_dtype)
+
     def _arrived(self) -> list[tuple[Tensor, Tensor]]:
-        return [(self._own[slice(*self._segments[k])], self.window.area(k, MEAN)) for k in self._locals]
+        return [(self._own[slice(*self._segments[k])], self._mean_of(k)) for k in self._locals]
 
     def _mix_published(self, block: Block, published: list[Tensor]) -> None:
         parts = []
@@ -103,9 +111,17 @@ class NodeExchange(Exchange):
             start, stop = self._segments[k]
             low, high = max(block.start, start), min(block.stop, stop)
             if low < high:
-                parts.append(self.window.area(k, MEAN)[low - start : high - start])
-        strength, mean = self.topology.strength(self.step), as_types_of(block.weights, block.split(torch.cat(parts)))
-        mix_into(block.weights, [mean, published], [strength, 1 - strength])
+                parts.append(self._mean_of(k)[low - start : high - start])
+        strength, mean = self.topology.strength(self.step), torch.cat(parts)
+        if self._rounding.is_needed:
+            strength, mean = 1.0, self._rounded_mean(mean, *self._place_among_members(), block.start)
+        mix_into(block.weights, [as_types_of(block.weights, block.split(mean)), published], [strength, 1 - strength])
+
+    def _place_among_members(self) -> tuple[int, int]:
+        """Return this learner's index among those of its node and its partner node, and their number."""
+        nodes = self._node, self._nodes.partner_node(self._number(self.step), self._node)
+        members = [rank for rank, node in enumerate(self.learners.node_of) if node in nodes]
+        return members.index(self.learners.rank), len(members)
 
     def _average(self, step: int, exchange: int) -> Job:
         """Do 1 and 2 of the module's docstring for this learner's segment.
@@ -117,9 +133,9 @@ class NodeExchange(Exchange):
             while not self.window.has_reached(k, PUBLISHED, step + 1):
                 yield IDLE
         share = slice(self.start, self.stop)
-        mean, weights = self.window.areas[MEAN], [self.window.area(k, WEIGHTS)[share] for k in self._locals]
+        mean, weights = self._mean_of(self.learners.rank), [self.window.area(k, WEIGHTS)[share] for k in self._locals]
         for part, *terms in zip(*(area.split(BLOCK_ELEMENTS) for area in (mean, *weights)), strict=True):
-            mix_into([part], [[term] for term in terms], [1 / len(terms)] * len(terms))
+            mix_into([part], [[term.to(part)] for term in terms], [1 / len(terms)] * len(terms))
         other = self._nodes.partner_node(exchange, self._node)
         if other is not None:
             yield from self._mix_with(other, step, mean)
@@ -129,10 +145,14 @@ class NodeExchange(Exchange):
         assert self._engine, "all learners are on this node"
         overlaps = self._overlaps_with(node)
         self._waits_for = list(overlaps)
-        outgoing, incoming = ({k: flat[part] for k, part in overlaps.items()} for flat in (mean, self._inbox))
+        sent = mean.to(self.parameters.dtype)
+        outgoing, incoming = ({k: flat[part] for k, part in overlaps.items()} for flat in (sent, self._inbox))
         yield from self._engine.messages.swap(outgoing, incoming, step)
         share = self._nodes.share_of(node, self._node)
-        mix_into([mean], [[mean], [self._inbox]], [1 - share, share])
+        if sent is mean:
+            mix_into([mean], [[mean], [self._inbox]], [1 - share, share])
+        else:  # each node keeps what its message has lost by rounding
+            mean.add_(difference(self._inbox.to(mean), sent), alpha=share)
 
     def _overlaps_with(self, node: int) -> dict[int, slice]:
         """Return the parts of this learner's segment by who has them on another node, which may have more learners."""

@@ -3,14 +3,16 @@
 import ctypes
 import platform
 from collections.abc import Iterable
+from functools import cached_property
 from typing import Protocol
 
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.blocks import Block
+from horovod_dpsgd.gossip.blocks import Block, Blocks
 from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
+from horovod_dpsgd.parameters import scratch_elements
 
 # C's name of the flag that the processor raises at inf - inf. NumPy's warnings come from it too. 0: not known
 FE_INVALID = {"x86_64": 1, "aarch64": 1}.get(platform.machine(), 0)
@@ -72,6 +74,28 @@ class PartnerExchange(Exchange):
         # Copies from host memory are freed after this step
         buffers, self._partner_weights = self._partner_weights | {self.learners.rank: self._own}, {}
         return [(buffers[k], self._row[k]) for k in sorted(buffers)]
+
+    def _mix_copies(self) -> None:
+        """With 16-bit weights, add a rounded change for each partner, which that one subtracts."""
+        if not self._rounding.is_needed:
+            return super()._mix_copies()
+        others, rank, blocks = self._partner_weights, self.learners.rank, self._blocks
+        is_in_place = bool(self._gpu) and len(others) == 1 and self.codec.dtype == self.parameters.dtype
+        if self._gpu:
+            blocks, self._partner_weights = self._gpu_blocks[is_in_place], {}  # as in `_terms`
+            if not self.ahead:
+                self._gpu.leave_out_non_finite(self._own, list(others.values()))
+        for block in blocks.now():
+            for k in sorted(others):
+                own, other = (flat[block.start : block.stop] for flat in (self._own, others[k]))
+                change = self._rounding.change(own, other, self._row[k], rank < k, block.start, is_in_place)
+                torch._foreach_add_(block.weights, as_types_of(block.weights, block.split(change)))
+
+    @cached_property
+    def _gpu_blocks(self) -> dict[bool, Blocks]:
+        """By whether changes are computed in place. One block takes the fewest kernels, and small ones less memory."""
+        whole, small = self.parameters.numel, scratch_elements(self.parameters.nbytes // 3, self.parameters.dtype)
+        return {True: Blocks(self.parameters, whole), False: Blocks(self.parameters, small)}
 
     def _mix_published(self, block: Block, published: list[Tensor]) -> None:
         terms = {k: as_types_of(published, block.of(weights)) for k, weights in self._partner_weights.items()}
