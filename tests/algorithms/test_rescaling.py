@@ -668,3 +668,61 @@ def test_the_hint_is_logged_once_and_only_where_it_helps(caplog, monkeypatch):
         for kind, n in ((optim.SGD, N), (optim.Adam, 1), (optim.AdamW, N), (optim.RMSprop, N)):
             Rescaler(kind(model.parameters(), lr=0.1), model, lambda n=n: n, is_enabled=False).suggest()
     assert [record.getMessage().split()[0] for record in caplog.records] == ["AdamW"]
+
+
+def test_amsgrad_keeps_the_factor_of_its_largest_gradients():
+    def give(model, step):
+        give_gradients(model, step, [1.0], signal=30.0 if step < 20 else 0.0)
+
+    factors = []
+    for amsgrad in (True, False):
+        model = weights(count=1)
+        optimizer = optim.Adam(model.parameters(), betas=(0.9, 0.95), amsgrad=amsgrad)
+        factors += train(model, optimizer, range(700), give=give).factors
+    assert factors[0] == 1 and factors[1] > 1.5
+
+
+def test_a_few_rows_that_are_trained_alone_get_their_factor_also_after_resuming():
+    model, rows = nn.ParameterList([torch.zeros(20_000, 16)]), [3, 19_998, 19_999]
+
+    def give(model, step):
+        model[0].grad = torch.zeros_like(model[0])
+        model[0].grad[rows] = 0.01 + torch.randn(3, 16, generator=torch.Generator().manual_seed(step))
+
+    optimizer = optim.Adam(model.parameters(), fused=True)
+    rescaler = train(model, optimizer, range(26), give=give)
+    assert rescaler.factors == [1]
+    resumed = Rescaler(optimizer, model, lambda: N)
+    resumed.load_state_dict(rescaler.state_dict())
+    assert train(model, optimizer, range(26, 60), resumed, give).factors[0] > 3
+
+
+@pytest.mark.parametrize("earlier", [(), (10, 90)], ids=["new", "rare until then"])
+def test_sparse_rows_that_become_popular_step_like_those_that_always_were(earlier):
+    def steps_of_row(used_in):
+        model = weights(count=1)
+
+        def give(model, step):
+            model[0].grad = (torch.ones(64, 48) * (torch.arange(64) < 1 + (step in used_in))[:, None]).to_sparse(1)
+
+        optimizer = optim.SparseAdam(list(model))
+        rescaler = train(model, optimizer, range(203), Rescaler(optimizer, model, lambda: 4), give)
+        rescaled, plain = model[0][1].detach().clone(), copy.deepcopy(optimizer)
+        train(model, optimizer, range(203, 208), rescaler, give)
+        reference = plain.param_groups[0]["params"]
+        train(reference, plain, range(203, 208), Rescaler(plain, model, lambda: 4, is_enabled=False), give)
+        return model[0][1].dist(rescaled) / reference[0][1].dist(rescaled)
+
+    assert steps_of_row({*earlier, *range(200, 208)}) < (1.8 if earlier else 1.05)
+
+
+@pytest.mark.skipif(not hasattr(optim, "Adafactor"), reason="PyTorch 2.5 has added it")
+@pytest.mark.parametrize(("count", "warnings"), [(100, 0), (10_000, 1)])
+def test_adafactor_gets_one_warning_when_its_own_limit_defeats_the_factor(count, warnings, caplog):
+    model = weights()
+    optimizer = optim.Adafactor(model.parameters())
+    rescaler = train(model, optimizer, range(6))
+    for state in optimizer.state.values():
+        state["step"].fill_(count)
+    train(model, optimizer, range(6, 30), rescaler)
+    assert sum("cannot give Adafactor" in line for line in caplog.messages) == warnings

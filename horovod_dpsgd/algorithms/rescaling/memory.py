@@ -24,6 +24,7 @@ from torch import Tensor
 from horovod_dpsgd.algorithms.rescaling.groups import Group, LongerMemory
 from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.pytorch.dtensor import local, sum_over_shards
+from horovod_dpsgd.pytorch.tensors import version
 
 # n would give DDP's number of samples. Twice that makes up for the first steps, in which no `profiles` are averaged
 MEMORY_PER_LEARNER = 2
@@ -193,4 +194,4 @@ def _sums(moments: dict[int, Moment]) -> Readback:
 
 
 def _version(moment: Moment) -> tuple[int, int]:
-    return id(moment.values), moment.values._version
+    return id(moment.values), version(moment.values)

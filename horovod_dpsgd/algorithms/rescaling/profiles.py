@@ -81,7 +81,7 @@ class Profiles:
         positions, moments, axes = zip(*_axes(measurement.moments), strict=True)
         sizes = [moment.parameter.shape[axis] for moment, axis in zip(moments, axes, strict=True)]
         means, repeats = measurement.values.result(), torch.tensor(sizes, device="cpu")
-        levels = torch.stack([part.mean() for part in means.split(sizes)])
+        levels = torch.stack([part.mean() for part in means.split(sizes)]).nan_to_num(math.nan, math.nan)
         own = target = means / levels.repeat_interleave(repeats)  # NaN where a moment is missing, zero or infinite
         codes = self._received.pop(measurement.share, b"")
         if has_partner := len(codes) == len(own):

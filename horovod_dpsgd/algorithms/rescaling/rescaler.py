@@ -227,18 +227,16 @@ class Rescaler:
 
     def _check_adafactor(self) -> None:
         """PyTorch's Adafactor steps by min(lr, 1 / sqrt(step)), which no factor of the learning rate gets past."""
-        if not (self._traits.may_warn and "Adafactor" in self._traits.names):
-            return
-        states = self._optimizer.state
-        for (p, group, _, _), name, factor in zip(self._held(), self._traits.names, self.factors, strict=True):
-            step = float(states.get(p, {}).get("step", 0)) if name == "Adafactor" and factor > 1 else 0
-            if self._traits.may_warn and step and factor * group["lr"] * step**0.5 > ADAFACTOR_SHORTFALL:
+        limited = [m for m in members_of(self._optimizer) if isinstance(m, getattr(torch.optim, "Adafactor", ()))]
+        states = {p: state for member in limited for p, state in member.state.items()}
+        for (p, group, _, _), factor in zip(self._held(), self.factors, strict=True) if states else ():
+            step = float(states.get(p, {}).get("step", 0))
+            if self._traits.may_warn and min(factor, factor * group["lr"] * step**0.5) > ADAFACTOR_SHORTFALL:
                 self._traits.may_warn = False
                 log.warning(
                     "From about step %d on, rescale_updates cannot give Adafactor the step size that it has under DDP, "
                     "because torch.optim.Adafactor limits its learning rate to 1 / sqrt(step). Training becomes up to "
-                    "%.1f times slower. AdamW, and the Adafactor of transformers with relative_step=False, have no "
-                    "such limit",
+                    "%.1f times slower. AdamW has no such limit",
                     step, factor,
                 )  # fmt: skip
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import copy
+from unittest.mock import patch
 
 import problems
 import torch
 from ordinary.common import learners, mixed, train
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd.algorithms.rescaling import profiles, second_moment
 
 
 def rescaled(model: torch.nn.Module, **options) -> dpsgd.DecentralizedOptimizer:
@@ -85,3 +87,22 @@ def check_noise_that_learners_share_is_not_made_up_for() -> None:
             runs.append(problems.flat(model))
             optimizer.close()
         assert torch.equal(*runs)
+
+
+def check_a_run_resumes_exactly_while_profiles_travel() -> None:
+    runs = []
+    for stop in (None, 25, 28):  # a message is in flight, and one waits for its use
+        model = problems.model()
+        with patch.object(profiles, "FIRST_STEP", 20), patch.object(second_moment, "FIRST_STEP", 20):
+            optimizer = rescaled(model, topology="ring")
+            for step in range(37):
+                if step == stop:
+                    state = optimizer.state_dict()
+                    optimizer.close()
+                    optimizer = rescaled(model, topology="ring")
+                    optimizer.load_state_dict(state)
+                train(model, optimizer, step)
+        assert optimizer.state_dict()["decentralized"]["rescaling"]["second_moment"]["profiles"]["received"]
+        runs.append(problems.flat(model))
+        optimizer.close()
+    assert torch.equal(runs[0], runs[1]) and torch.equal(runs[0], runs[2])
