@@ -51,8 +51,8 @@ def main() -> None:
         manifest = _manifest(args.runs[0] / "checkpoints", args.step)
         weights = checkpoint.mean_model(manifest)  # tied tensors are stored separately, under each of their names
         left_out = checkpoint.read(manifest, 0)["algorithm"].get("left_out", {})
-        file, count = _write(weights, left_out, args.output, args.runs[0])
-    print(f"{file}: the mean of {manifest.learners} learners after step {manifest.step}, {count} numbers")
+        origin = f"the mean of {manifest.learners} learners after step {manifest.step}"
+        _write(weights, left_out, args.output, args.runs[0], origin)
 
 
 def _files_of_script(folders: list[Path], step: int | None) -> list[Path]:
@@ -81,19 +81,22 @@ def _export_script(files: list[Path], output: Path, run: Path | None) -> None:
     if not (output.suffix or run):
         raise UserError(f"{output}: a script's checkpoint is exported to a .safetensors or .pt file")
     state = local_files.decentralized_part(local_files.load_mean(files))
-    file, _ = _write((frozen_base.saved(run) if run else {}) | state["model"], state.get("left_out", {}), output, run)
-    print(f"{file}: the model after step {state['step']}, from {', '.join(map(str, files))}")
+    origin = f"the model after step {state['step']}, from {', '.join(map(str, files))}"
+    _write((frozen_base.saved(run) if run else {}) | state["model"], state.get("left_out", {}), output, run, origin)
 
 
-def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, run: Path | None) -> tuple[Path, int]:
-    """Write a state dict or a run's model folder. Returns the file with the weights, and their number."""
-    if run and (output.is_dir() or not output.suffix[1:2].isalpha()):  # adapter-v1.5 is a folder, but not model.h5
+def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, run: Path | None, origin: str) -> None:
+    """Write a state dict or a run's model folder. Print the weights' origin, and the code that loads them."""
+    single_file = not output.is_dir() and output.suffix[1:2].isalpha()  # adapter-v1.5 is a folder, but not model.h5
+    if run and not single_file:
         output, keys = model_folder.copy(run, output)
         weights = {name: weights[key] for name, key in keys.items()}
     elif left_out.keys() - weights.keys():
         print("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
     save(weights, output)
-    return output, sum(tensor.numel() for tensor in weights.values())
+    print(f"{output}: {origin}, {sum(tensor.numel() for tensor in weights.values())} numbers")
+    if run and (code := model_folder.add_usage(run, output, single_file)):
+        print(f"\n# To use the model in Python:\n{code}", end="")
 
 
 def save(weights: dict[str, Tensor], path: Path) -> None:

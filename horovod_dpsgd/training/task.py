@@ -114,11 +114,25 @@ class Task(ABC):
         return {}
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
-        """Write the files that `from_pretrained` needs for `model`, except its weights, to `folder`.
+        """Write all files that are needed to use `model`, except its weights, to `folder`.
 
-        Return a mapping from each exported weight's name to its key in the state dict. The default writes nothing.
+        Return a mapping from the name of each weight in an exported folder to its key in the state dict. The default
+        writes nothing, and such a model can only be exported to a single file.
         """
         return {}
+
+    def loading_code(self, model: nn.Module, single_file: bool) -> str:
+        """Return the Python code that `export` prints: it loads the exported `model` and prepares its inputs.
+
+        The code may use two variables: `folder`, the path of the files of `save_config` as a string, and `state_dict`,
+        the exported weights. It is empty if the model cannot be loaded from that kind of export.
+
+        Args:
+            model: The model that was passed to `save_config`.
+            single_file: If true, `state_dict` is the model's whole state dict. Otherwise it has the names that
+                `save_config` returned, and `folder` holds it too.
+        """
+        return ""
 
 
 def to_device(batch: Batch, device: str) -> Batch:

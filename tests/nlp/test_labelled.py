@@ -270,7 +270,7 @@ def test_the_exported_folder_gives_the_logits_of_the_trained_model(task, tmp_pat
     model = made.make_model().eval()
     for weight in filter(lambda weight: weight.requires_grad, model.parameters()):
         torch.nn.init.normal_(weight)
-    assert "Only LoRA runs and" in error_line(UserError, model_folder.copy, tmp_path, target)
+    assert "which a folder needs" in error_line(UserError, model_folder.copy, tmp_path, target)
     model_folder.prepare(tmp_path, made, model)
     file, keys = model_folder.copy(tmp_path, target)
     export.save({name: model.state_dict()[key] for name, key in keys.items()}, file)
