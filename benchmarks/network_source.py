@@ -1,0 +1,25 @@
+"""Put the source of this project's own networks into an export, so that it loads where the project is not installed."""
+
+import importlib
+import inspect
+import re
+from pathlib import Path
+
+from horovod_dpsgd.system.files import write_whole
+
+PACKAGE = "exported_network"
+OWN_IMPORT = re.compile(r"^from ((?:benchmarks|horovod_dpsgd)[\w.]*\.(\w+)) import", re.MULTILINE)
+
+
+def write(module: str, folder: Path) -> None:
+    """Copy a module, and those of this project from which it imports names, to the package `folder`/`PACKAGE`."""
+    source = inspect.getsource(importlib.import_module(module))
+    write_whole(folder / PACKAGE / f"{module.rpartition('.')[2]}.py", OWN_IMPORT.sub(r"from .\2 import", source))
+    for imported, _ in OWN_IMPORT.findall(source):
+        write(imported, folder)
+
+
+def import_code(module: str, *names: str) -> str:
+    """Return the lines of `Task.loading_code` that import these names from the copy of a module."""
+    copy = f"{PACKAGE}.{module.rpartition('.')[2]}"
+    return f"import sys\nsys.path.insert(0, folder)\nfrom {copy} import {', '.join(names)}"
