@@ -14,6 +14,7 @@ OWN_IMPORT = re.compile(r"^from ((?:benchmarks|horovod_dpsgd)[\w.]*\.(\w+)) impo
 def write(module: str, folder: Path) -> None:
     """Copy a module, and those of this project from which it imports names, to the package `folder`/`PACKAGE`."""
     source = inspect.getsource(importlib.import_module(module))
+    (folder / PACKAGE).mkdir(parents=True, exist_ok=True)
     write_whole(folder / PACKAGE / f"{module.rpartition('.')[2]}.py", OWN_IMPORT.sub(r"from .\2 import", source))
     for imported, _ in OWN_IMPORT.findall(source):
         write(imported, folder)
