@@ -6,7 +6,7 @@ Learners exchange only what is trained. peft is imported only for such models.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -41,16 +41,31 @@ def layers(model: nn.Module) -> list[str]:
     ]
 
 
-def adapted(model: Any, rank: int, head: Sequence[str] = ()) -> nn.Module:
+def never_called(model: nn.Module, forward: Callable[[], object]) -> list[str]:
+    """Return those of the `layers` that `forward` does not call, so that their adapters would have no effect.
+
+    Swin's attention, for one, passes the weights of its layers to a function.
+    """
+    called: set[nn.Module] = set()
+    modules = {name: model.get_submodule(name) for name in layers(model)}
+    hooks = [module.register_forward_pre_hook(lambda module, _: called.add(module)) for module in modules.values()]
+    forward()
+    for hook in hooks:
+        hook.remove()
+    return [name for name, module in modules.items() if module not in called]
+
+
+def adapted(model: Any, rank: int, head: Sequence[str] = (), without: Collection[str] = ()) -> nn.Module:
     """Return a PeftModel with an adapter at each of the `layers` but the last, or for rank 0 the model itself.
 
-    head: the names of new modules, which are trained in full. Raises UserError if peft is not installed.
+    head: the names of new modules, which are trained in full. without: layers that get no adapter. Raises UserError if
+    peft is not installed.
     """
     if not rank:
         return model
     peft = require("peft", "model_options.lora_rank")
-    new = {module for name in head for module in model.get_submodule(name).modules()}
-    targets = [name for name in layers(model)[:-1] if model.get_submodule(name) not in new]
+    skipped = {module for name in (*head, *without) for module in model.get_submodule(name).modules()}
+    targets = [name for name in layers(model)[:-1] if model.get_submodule(name) not in skipped]
     config = peft.LoraConfig(
         r=rank,
         lora_alpha=2 * rank,
@@ -59,6 +74,12 @@ def adapted(model: Any, rank: int, head: Sequence[str] = ()) -> nn.Module:
         fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),
     )
     return peft.get_peft_model(model, config)
+
+
+def adapted_as_saved(model: nn.Module, folder: Path) -> nn.Module:
+    """Return a PeftModel with new adapters at the layers that the adapter_config.json in `folder` names."""
+    peft = require("peft", "model_options.lora_rank")
+    return peft.get_peft_model(model, replace(peft.LoraConfig.from_pretrained(str(folder)), inference_mode=False))
 
 
 def save_config(model: Any, folder: Path, task_type: str | None = None, new: Collection[str] = ()) -> dict[str, str]:

@@ -24,3 +24,8 @@ def import_code(module: str, *names: str) -> str:
     """Return the lines of `Task.loading_code` that import these names from the copy of a module."""
     copy = f"{PACKAGE}.{module.rpartition('.')[2]}"
     return f"import sys\nsys.path.insert(0, folder)\nfrom {copy} import {', '.join(names)}"
+
+
+def call_code(function: str, /, *arguments: object, **keywords: object) -> str:
+    """Return the code of a call with these values."""
+    return f"{function}({', '.join([*map(repr, arguments), *(f'{key}={value!r}' for key, value in keywords.items())])})"

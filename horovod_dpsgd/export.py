@@ -1,15 +1,15 @@
-"""Write the averaged model of a run, w_a, as a plain state dict, or as a folder for `from_pretrained`.
+"""Write the averaged model of a run, w_a, as a folder or a state dict, and print the code that loads it.
 
-    python -m horovod_dpsgd.export RUN_DIR model.safetensors      # or model.pt
-    python -m horovod_dpsgd.export RUN_DIR FOLDER --step 2000
+    python -m horovod_dpsgd.export RUN_DIR FOLDER
+    python -m horovod_dpsgd.export RUN_DIR model.safetensors --step 2000    # or model.pt
+    python -m horovod_dpsgd.export RUN_DIR/checkpoints/step-00002000 FOLDER
     python -m horovod_dpsgd.export DISK_1 DISK_2 model.pt         # folders of checkpointing(), Trainer or accelerate
 
-A FOLDER gets the adapter of a LoRA run, for peft, or otherwise the whole model, for transformers.
+A FOLDER gets the adapter of a LoRA run, or otherwise the whole model, with all that its library needs to load it. For
+a single file such as model.pt, these other files go to model-files/.
 
 Weights and floating buffers (BatchNorm's running statistics) are the means over the learners of the newest intact
 checkpoint, or of that of a step. Integer buffers are learner 0's.
-
-    model.load_state_dict(safetensors.torch.load_file("model.safetensors"))
 """
 
 import io
@@ -24,14 +24,11 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.script.checkpoints import local_files
-from horovod_dpsgd.system.checkpoint_files import damage, peek
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
-from horovod_dpsgd.training import checkpoint, frozen_base, model_folder, run_folder
+from horovod_dpsgd.training import checkpoint, model_folder, run_folder, script_checkpoint
 from horovod_dpsgd.training.checkpoint import Manifest
-
-SCRIPT_FILES = ("checkpoint-*.pt", "learner[-_]*.pt", "checkpoint-*/learner[-_]*.pt")
+from horovod_dpsgd.training.script_checkpoint import ScriptCheckpoint
 
 
 def main() -> None:
@@ -41,48 +38,39 @@ def main() -> None:
     p.add_argument("--step", type=int, help="the checkpoint to export (default: the newest)")
     args = p.parse_args()
     with exit_on_user_error(p.prog):
-        is_of_command = checkpoint.folders(args.runs[0] / "checkpoints")  # any other file there is the user's
-        is_elastic = (args.runs[0] / run_folder.JOB).exists()
-        folders = [run / "checkpoints" for run in args.runs] if is_elastic else args.runs
-        if not is_of_command and (files := _files_of_script(folders, args.step)):
-            return _export_script(files, args.output, args.runs[0] if is_elastic else None)
+        run = _run_around(args.runs[0])
+        is_elastic = (run / run_folder.JOB).exists()
+        if not checkpoint.folders(run / "checkpoints") and not _has_manifest(args.runs[0]):
+            places = [path / "checkpoints" if (path / run_folder.JOB).exists() else path for path in args.runs]
+            if saved := script_checkpoint.find(places, args.step, run if is_elastic else None):
+                return _export_script(saved, args.output)
         if len(args.runs) > 1:
             raise UserError(f"none of {', '.join(map(str, args.runs))} holds a script's checkpoint")
-        manifest = _manifest(args.runs[0] / "checkpoints", args.step)
+        manifest = _manifest(args.runs[0] if _has_manifest(args.runs[0]) else run / "checkpoints", args.step)
         weights = checkpoint.mean_model(manifest)  # tied tensors are stored separately, under each of their names
         left_out = checkpoint.read(manifest, 0)["algorithm"].get("left_out", {})
         origin = f"the mean of {manifest.learners} learners after step {manifest.step}"
-        _write(weights, left_out, args.output, args.runs[0], origin)
+        _write(weights, left_out, args.output, run, origin)
 
 
-def _files_of_script(folders: list[Path], step: int | None) -> list[Path]:
-    """Return the files of a script's newest checkpoint, or of that of a step: one mean, or one for each learner."""
-    if missing := [folder for folder in folders if not folder.is_dir()]:
-        raise UserError(f"{missing[0]} holds no checkpoint: it is not a folder")
-    ages = {}
-    for path in (path for folder in folders for pattern in SCRIPT_FILES for path in folder.glob(pattern)):
-        if problem := damage(path):
-            print(f"{path} is skipped, because it is damaged ({problem})", file=sys.stderr)
-        else:
-            ages[path] = local_files.decentralized_part(peek(path))["step"], path.name.startswith("checkpoint")
-    if not ages:
-        return []
-    ages = {path: age for path, age in ages.items() if step is None or age[0] <= step}
-    newest = max(ages, key=ages.__getitem__, default=None)
-    if newest is None or step not in (None, ages[newest][0]):
-        raise UserError(f"there is no checkpoint of step {step}")
-    if newest.name.startswith("learner_"):  # of a framework in a fixed group, where rank 0 writes the framework's file
-        return [*newest.parent.glob("optimizer.*"), *newest.parent.glob("learner_*.pt")]
-    return [newest] if ages[newest][1] else local_files.saved_with(newest, local_files.newest_by_learner(ages).values())
+def _run_around(path: Path) -> Path:
+    """Return the run folder if `path` is its checkpoints/ or one of the checkpoints there, and otherwise `path`."""
+    for folder in (path.resolve(), path.resolve().parent):
+        if folder.name == "checkpoints" and ((folder.parent / run_folder.JOB).exists() or checkpoint.folders(folder)):
+            return folder.parent
+    return path
 
 
-def _export_script(files: list[Path], output: Path, run: Path | None) -> None:
-    """run: the folder of a training command that has written these files in an elastic job."""
-    if not (output.suffix or run):
+def _has_manifest(folder: Path) -> bool:
+    """Return whether the folder is one checkpoint of a training command in a fixed group."""
+    return (folder / checkpoint.MANIFEST).exists() and (folder / checkpoint.file_name(0)).exists()
+
+
+def _export_script(saved: ScriptCheckpoint, output: Path) -> None:
+    if not (output.suffix or saved.run):
         raise UserError(f"{output}: a script's checkpoint is exported to a .safetensors or .pt file")
-    state = local_files.decentralized_part(local_files.load_mean(files))
-    origin = f"the model after step {state['step']}, from {', '.join(map(str, files))}"
-    _write((frozen_base.saved(run) if run else {}) | state["model"], state.get("left_out", {}), output, run, origin)
+    origin = f"the model after step {saved.step}, from {', '.join(map(str, saved.files))}"
+    _write(*saved.mean_model(), output, saved.run, origin)
 
 
 def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, run: Path | None, origin: str) -> None:
@@ -90,6 +78,8 @@ def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, r
     single_file = not output.is_dir() and output.suffix[1:2].isalpha()  # adapter-v1.5 is a folder, but not model.h5
     if run and not single_file:
         output, keys = model_folder.copy(run, output)
+        if missing := set(keys.values()) - weights.keys():
+            raise UserError(f"the checkpoint lacks {min(missing)}: resume the run for a step, which saves it")
         weights = {name: weights[key] for name, key in keys.items()}
     elif left_out.keys() - weights.keys():
         print("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
@@ -117,14 +107,16 @@ def save(weights: dict[str, Tensor], path: Path) -> None:
 
 
 def _manifest(folder: Path, step: int | None) -> Manifest:
-    if step is None:
+    """folder: one checkpoint, or the folder of all."""
+    is_one = _has_manifest(folder)
+    if step is None and not is_one:
         newest = checkpoint.newest(folder, lambda line: print(line, file=sys.stderr))
         if newest is None:
             raise UserError(f"{folder} holds no checkpoint")
         return newest
     try:
-        manifest = Manifest.read(checkpoint.folder_of(folder, step))
-        problem = manifest.damage()
+        manifest = Manifest.read(folder if is_one or step is None else checkpoint.folder_of(folder, step))
+        problem = manifest.damage() if step in (None, manifest.step) else f"it is not of step {step}"
     except ValueError as error:
         raise UserError(str(error)) from error
     if problem:

@@ -32,7 +32,7 @@ from benchmarks.asr.alignment import Aligner
 from benchmarks.asr.commands import WHOLE
 from benchmarks.asr.corpora import Spoken
 from benchmarks.asr.features import MELS
-from benchmarks.asr.prepared import Manifest
+from benchmarks.asr.prepared import SENONES, Manifest
 from benchmarks.asr.writing import PartWriter, PreparedWriter, UnusableUtterance, Utterance, check_free
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import atomic_file, write_whole
@@ -205,7 +205,7 @@ def prepare(
     say(f"normalizing the features and writing them to {output}")
     writer = PreparedWriter(output, STREAMS, frame_type)
     senones, silence = _write({"train": writer.train, "heldout": writer.heldout}, files, settings.keep_silence)
-    np.save(output / "senones.npy", senones)  # the senone of each state in the aligner's model
+    np.save(output / SENONES, senones)
     made_by = {
         **{key: str(value) if isinstance(value, Path) else value for key, value in asdict(settings).items()},
         **{name: version(name) for name in ("pocketsphinx", "soundfile", "torchaudio")},

@@ -4,13 +4,14 @@ A part is a folder with these files (names can be chosen, and may be paths to ot
 
     utt2spk             UTTERANCE SPEAKER
     feats.scp ...       any number of feature streams, [T, D] for each utterance
-    cmvn.scp ...        per speaker (or utterance), Kaldi's CMVN statistics: sums, and sums of squares
+    cmvn.scp ...        per speaker (or utterance), Kaldi's CMVN statistics; or a file with one matrix for all
     ivectors.scp        per utterance or speaker: one vector; or per utterance a matrix, a row for every 10 frames
     pdf.ark             per utterance T pdf-ids: ali-to-pdf final.mdl ark:"gunzip -c ali.*.gz|" ark:pdf.ark
 """
 
 from __future__ import annotations
 
+import glob
 import gzip
 import hashlib
 import io
@@ -20,7 +21,7 @@ import re
 import struct
 import zlib
 from collections import UserDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
@@ -149,7 +150,9 @@ class KaldiPart:
             raise RecipeError(f"--ivectors {ivectors}: FILE or FILE:PERIOD is expected, in frames")
         self.tables = [Table(folder / stream.file) for stream in streams]
         self.speakers = {name: one_form(speaker) for name, speaker in read_table(folder / "utt2spk").items() if speaker}
-        self.statistics = [Table(folder / stream.cmvn) if stream.cmvn else None for stream in streams]
+        self.statistics = [
+            _statistics(folder / stream.cmvn, self.speakers.values()) if stream.cmvn else None for stream in streams
+        ]
         self.ivector_table = Table(folder / file) if ivectors else None
         self.ivector_period = int(period or IVECTOR_PERIOD)
 
@@ -199,7 +202,10 @@ class KaldiPart:
         return Utterance(name, self.speakers[name], frames, states, inputs.digest())
 
     def _alignments(self) -> Iterator[tuple[str, np.ndarray]]:
-        paths = sorted(self.folder.glob(self.alignments)) if "*" in self.alignments else [self.folder / self.alignments]
+        names = [self.alignments]
+        if "*" in self.alignments:  # Path.glob takes no absolute pattern
+            names = glob.glob(self.alignments, root_dir=self.folder, recursive=True)
+        paths = sorted(self.folder / name for name in names)
         if not paths:
             raise DataError(f"{self.folder} holds no {self.alignments}")
         if TRANSITIONS.fullmatch(paths[0].name):
@@ -226,13 +232,15 @@ class KaldiPart:
             if len(frames) != length:
                 raise UnusableUtterance(f"another number of frames in {stream.name} than in the alignment")
             its = None if statistics is None else self._by_speaker(statistics, name, f"no statistics for {stream.name}")
+            if its is not None and its.shape != (2, frames.shape[-1] + 1):
+                raise UnusableUtterance(f"statistics of another dimension than {stream.name}")
             streams[stream.name] = stream.processed(frames, its)
         if self.ivector_table is not None:
             vectors = self._by_speaker(self.ivector_table, name, "no i-vector")
             streams["ivector"] = self._to_frames(vectors, length)
         return streams
 
-    def _by_speaker(self, table: Table, name: str, otherwise: str) -> np.ndarray:
+    def _by_speaker(self, table: Mapping[str, np.ndarray], name: str, otherwise: str) -> np.ndarray:
         for key in (name, self.speakers[name]):
             if key in table:
                 return table[key]
@@ -245,6 +253,17 @@ class KaldiPart:
         if len(vectors) != -(-length // self.ivector_period):
             raise UnusableUtterance("a number of i-vectors that does not match the frames and the period")
         return vectors.repeat(self.ivector_period, 0)[:length]
+
+
+def _statistics(path: Path, speakers: Iterable[str]) -> Mapping[str, np.ndarray]:
+    """Return the CMVN statistics of an scp file, or of a file with one matrix for all speakers, binary or text."""
+    try:
+        with path.open("rb") as file:
+            if file.peek().lstrip().startswith((b"\0B", b"[")):
+                return dict.fromkeys(speakers, _array(file))
+    except UNREADABLE as error:
+        raise _unreadable(path, error) from error
+    return Table(path)
 
 
 def _archive(path: Path) -> Iterator[tuple[str, np.ndarray]]:

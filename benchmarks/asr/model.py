@@ -1,19 +1,6 @@
 """The paper's acoustic model (Section 4.2), which predicts the tied state of each frame of speech."""
 
-from pydantic import Field
 from torch import Tensor, nn
-
-from benchmarks.options import Options
-
-
-class Dimensions(Options):
-    """A recipe's model_options: the arguments of `AcousticModel`."""
-
-    input: int = Field(ge=1)
-    states: int = Field(ge=2)
-    layers: int = Field(6, ge=1)
-    cells: int = Field(1024, ge=2, multiple_of=2)
-    bottleneck: int | None = Field(256, ge=1)
 
 
 class AcousticModel(nn.Module):

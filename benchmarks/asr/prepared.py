@@ -29,6 +29,7 @@ from horovod_dpsgd.errors import DataError
 
 FORMAT = 1
 MANIFEST = "manifest.json"
+SENONES = "senones.npy"  # of prepared audio: the senone of each state in the aligner's model
 PARTS = ("train", "heldout")
 FRAME_TYPES = ("float32", "float16")
 

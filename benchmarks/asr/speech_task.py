@@ -1,6 +1,7 @@
 """Classification of speech frames by tied state, with the paper's acoustic model and prepared speech."""
 
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 import numpy as np
 import torch
@@ -8,8 +9,9 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from benchmarks.asr import exporting
 from benchmarks.asr.levels import levels
-from benchmarks.asr.model import AcousticModel, Dimensions
+from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.prepared import Prepared, SubSequences
 from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import DataError, RecipeError
@@ -32,6 +34,16 @@ class DataOptions(Options):
     heldout: int | None = Field(None, gt=0)
 
 
+class Dimensions(Options):
+    """A recipe's model_options: the arguments of `AcousticModel`."""
+
+    input: int = Field(ge=1)
+    states: int = Field(ge=2)
+    layers: int = Field(6, ge=1)
+    cells: int = Field(1024, ge=2, multiple_of=2)
+    bottleneck: int | None = Field(256, ge=1)
+
+
 class SpeechTask(Task):
     """Classify each frame of speech by its tied state.
 
@@ -52,6 +64,7 @@ class SpeechTask(Task):
         self.heldout: SubSequences | RandomSpeech
         self.silence: Tensor | None = None  # whether each state is silence, bool [K]
         self.levels: dict[str, float] = {}
+        self.prepared: Prepared | None = None
         if recipe.synthetic:
             self._use_synthetic()
         else:
@@ -72,7 +85,7 @@ class SpeechTask(Task):
                 f"task {self.recipe.task} needs --data-dir DIR, made by benchmarks/asr/prepare.py (or --synthetic)"
             )
         folder = self.recipe.data_dir / self.recipe.task  # if the folder holds several data sets
-        prepared = Prepared(folder if folder.is_dir() else self.recipe.data_dir)
+        self.prepared = prepared = Prepared(folder if folder.is_dir() else self.recipe.data_dir)
         manifest = prepared.manifest
         hours, expected = manifest.parts["train"].hours, HOURS.get(self.recipe.task, 0)
         if hours < expected / 2:  # so that results on other speech are not reported under its name
@@ -113,6 +126,13 @@ class SpeechTask(Task):
 
     def make_model(self) -> nn.Module:
         return AcousticModel(**dict(self.dimensions))
+
+    def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
+        exporting.save_files(self.prepared, folder)
+        return {key: key for key in model.state_dict()}
+
+    def loading_code(self, model: nn.Module, single_file: bool) -> str:
+        return exporting.loading_code(dict(self.dimensions), self.options.unroll, self.prepared)
 
     # ---- data ----
 

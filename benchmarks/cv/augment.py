@@ -19,6 +19,10 @@ class CropAndFlip:
     padding: int
     flips: bool
 
+    def __str__(self) -> str:
+        shifts = [f"random shifts of up to {self.padding} pixels"] if self.padding else []
+        return " and ".join(shifts + (["random horizontal flips"] if self.flips else []))
+
     def __call__(self, images: Tensor, seed: int) -> Tensor:
         """Return augmented copies of images [B, C, H, W] of any dtype. They depend on the images and `seed` alone."""
         generator = torch.Generator().manual_seed(seed)

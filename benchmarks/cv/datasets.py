@@ -42,13 +42,14 @@ class DataSetFiles(NamedTuple):
     """A data set on this machine.
 
     title: its name for the result; train, heldout: the files of the two parts; remarks: lines to show the user before
-    training.
+    training; classes: their names, if they are known and the parts are no `ClassFolders`.
     """
 
     title: str
     train: Source | ClassFolders
     heldout: Source | ClassFolders
     remarks: tuple[str, ...] = ()
+    classes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -75,6 +76,7 @@ class DataSet:
 # ---- CIFAR-10 ----
 
 CIFAR_IMAGES = 50_000  # to train on
+CIFAR_CLASSES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
 CIFAR_HELP = (
     "get cifar-10-python.tar.gz from https://www.cs.toronto.edu/~kriz/cifar.html and unpack it there, so that "
     "DIR/cifar-10-batches-py/data_batch_1 exists; or put image files there as DIR/train/CLASS/*.png and "
@@ -113,7 +115,7 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
         train, heldout = (
             Source(fingerprint(folder / name for name in md5), partial(_read_cifar, folder, md5)) for md5 in parts
         )
-        return DataSetFiles("CIFAR-10", train, heldout)
+        return DataSetFiles("CIFAR-10", train, heldout, classes=CIFAR_CLASSES)
     root = next((root for root in roots if (root / "train").is_dir()), None)
     if root is None:
         raise DataError(f"--data-dir {data_dir} does not hold CIFAR-10: {CIFAR_HELP}")
@@ -126,7 +128,8 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     jpeg = images.path(0).suffix.lower() in (".jpg", ".jpeg")
     title = "CIFAR-10 (JPEG re-encoded)" if jpeg else "CIFAR-10 (image files)"
     remarks = tuple(class_folders.remarks(images, others))
-    return DataSetFiles(title, to_decode(images, 32, cut=False), to_decode(others, 32, cut=False), remarks)
+    train, heldout = (to_decode(part, 32, cut=False) for part in (images, others))
+    return DataSetFiles(title, train, heldout, remarks, images.classes)
 
 
 # ---- MNIST, Fashion-MNIST, and others in files of the same names ----
@@ -137,6 +140,9 @@ FASHION_HELP = (
     "torchvision.datasets.FashionMNIST(DIR, download=True) does both"
 )
 IDX_HELP = "DIR/train-images-idx3-ubyte and so on, or DIR/raw/..., are expected, each raw or .gz"
+FASHION_CLASSES = (
+    "T-shirt/top", "Trouser", "Pullover", "Dress", "Coat", "Sandal", "Shirt", "Sneaker", "Bag", "Ankle boot"
+)  # fmt: skip
 FASHION_LABELS = {  # the first of each part: no checksums of the uncompressed files are published
     "train": [9, 0, 0, 3, 0, 2, 7, 2, 5, 5, 0, 9, 5, 5, 7, 9, 1, 0, 6, 4],
     "t10k": [9, 2, 1, 1, 6, 1, 4, 6, 5, 7, 4, 5, 7, 3, 4, 1, 2, 4, 8, 0],
@@ -155,7 +161,7 @@ def find_fashion_mnist(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
                 f"{labels} is not of Fashion-MNIST, but of another data set with files of these names, as KMNIST "
                 "has them: use --set task=idx"
             )
-    return _idx_data_set("Fashion-MNIST", parts)
+    return _idx_data_set("Fashion-MNIST", parts)._replace(classes=FASHION_CLASSES)
 
 
 def find_idx(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:

@@ -15,10 +15,10 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from benchmarks import lora
 from benchmarks.cv import in_memory, models
 from benchmarks.cv.class_folders import ClassFolders
 from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles, to_decode
+from benchmarks.cv.exporting import ImageExport, Preprocessing
 from benchmarks.cv.images import BatchRequest, Images, first_of_each_class
 from benchmarks.cv.in_memory import InMemoryImages, RandomImages, Source
 from benchmarks.cv.pixels import USUAL, Range, Ranges
@@ -27,6 +27,7 @@ from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.job.seeds import seed_for
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
+from horovod_dpsgd.training.model_folder import ADAPTER_CONFIG
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +44,7 @@ class DataOptions(Options):
     """A recipe's data_options.
 
     augment: random crops and flips.
-    subset: train on the first N samples, the same number from each class.
+    subset: train on at most N samples: the first of each class, equally many as far as possible.
     heldout_subset: the same for evaluation.
     workers: processes that decode images ahead of time, for images read from disk.
     image_size: pixels per side. Any size for tasks imagenet and folder; for others a divisor of the original size, to
@@ -100,6 +101,9 @@ class ImageTask(Task):
 
     train: Images
     heldout: Images
+    shorter_side: int | None = None  # these two as in `Preprocessing`
+    deep_ranges = ""
+    saved_adapter: Path | None = None
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe, self.options = recipe, DataOptions.of(recipe)
@@ -118,12 +122,17 @@ class ImageTask(Task):
         if clashing := fixed.keys() & recipe.model_options.keys():
             raise RecipeError(f"model_options: {', '.join(sorted(clashing))} cannot be set there")
         self.model_arguments: dict[str, Any] = {**fixed, **recipe.model_options}
-        models.check(**self.model_arguments)  # fail early, while a bad option is still a one-line error
+        frozen = models.check(**self.model_arguments)  # fail early, while a bad option is still a one-line error
+        if may_fetch:
+            self._log_what_is_trained(frozen)
         self.pretrained = pretrained = recipe.model_options.get("pretrained", False)
         self.network = models.called(recipe.model, self.size, pretrained)
         statistics = models.statistics(recipe.model, self.channels) if pretrained else (data_set.mean, data_set.std)
         self.mean, self.std = (torch.tensor(values).mul(255)[:, None, None] for values in statistics)
-        self.chosen, self.evaluated = self._subset(self.train, "subset"), self._subset(self.heldout, "heldout_subset")
+        preprocessing = Preprocessing(self.size, self.stored_size, *statistics, self.shorter_side, self.deep_ranges)
+        self.export = ImageExport(self.model_arguments, preprocessing, self.class_names)
+        self.chosen = _subset(self.train, self.options.subset)
+        self.evaluated = _subset(self.heldout, self.options.heldout_subset)
         self.samples = len(self.chosen)
         if self.samples < len(self.train):
             self.data += f", {self.samples:,} of {len(self.train):,} training images"
@@ -132,6 +141,13 @@ class ImageTask(Task):
             self.data += f", {self.heldout_samples:,} of {len(self.heldout):,} held-out images"
         if self.size != self.stored_size:
             self.data += f", {'shrunk' if self.size < self.stored_size else 'enlarged'} to {self.size} x {self.size}"
+
+    def _log_what_is_trained(self, frozen: list[str]) -> None:
+        if self.options.augment:
+            log.info("augmentation: %s (--set data_options.augment=false turns it off)", self.train.augmentation)
+        if frozen:
+            reason = "the model uses their weights directly, so adapters would have no effect"
+            log.warning("LoRA leaves %d layers frozen, such as %s: %s", len(frozen), frozen[0], reason)
 
     def _use_synthetic(self, data_set: DataSet) -> None:
         self.classes, self.data = data_set.classes, f"synthetic {data_set.title}"
@@ -144,7 +160,7 @@ class ImageTask(Task):
     def _use_files(self, parts: DataSetFiles, data_set: DataSet) -> list[str]:
         """Open both parts. Return lines for the user about files that are left out and about assumed pixel ranges."""
         self.data = parts.title
-        self.class_names = parts.train.classes if isinstance(parts.train, ClassFolders) else ()
+        self.class_names = parts.train.classes if isinstance(parts.train, ClassFolders) else parts.classes
         self.classes = len(self.class_names) or data_set.classes
         remarks = [*parts.remarks]
         self.train, self.heldout = (
@@ -163,25 +179,18 @@ class ImageTask(Task):
                 part = replace(part, ranges=Ranges(both, both))
             elif part.ranges != USUAL:
                 remarks.append(f"{part.ranges}; data_options.pixel_range: [BLACK, WHITE] sets others")
+            self.deep_ranges = "" if part.ranges == USUAL else repr(part.ranges)
             if not self.options.in_memory:
-                from benchmarks.cv.on_disk import OnDiskImages  # here because it imports torchvision: two seconds
+                from benchmarks.cv.on_disk import OnDiskImages, shorter_side  # imports torchvision: two seconds
 
+                self.shorter_side = shorter_side(self.size)
                 # Asynchronous learners share a batch counter, so a slow one holds back the batches it prefetches
                 ahead = 1 if ALGORITHMS[self.recipe.algo].asynchronous else 2
                 return OnDiskImages(part, self.size, self.options.workers, ahead, pin=self.recipe.device == "cuda")
-            part = to_decode(part, self.size, cut=True)
+            part, self.shorter_side = to_decode(part, self.size, cut=True), self.size
         decoded = in_memory.load(part, f"{self.recipe.task}-{name}")
         remarks += (f"{line}: it is left out" for line in decoded.left_out)
         return InMemoryImages(decoded, data_set.augmentation)
-
-    def _subset(self, images: Images, option: str) -> np.ndarray:
-        wanted, available = getattr(self.options, option), len(images)
-        if wanted is None or wanted == available:
-            return np.arange(available)
-        try:
-            return first_of_each_class(images.labels, self.classes, wanted)
-        except ValueError as error:
-            raise RecipeError(f"data_options.{option}: {error}") from error
 
     def continues(self, data: dict[str, float]) -> bool:
         """Return whether a run on `data` may be resumed. A few images may have been added, or removed as damaged."""
@@ -192,10 +201,18 @@ class ImageTask(Task):
     # ---- model ----
 
     def make_model(self) -> nn.Module:
-        return models.make(**self.model_arguments)
+        return models.build(models.specify(**self.model_arguments), self.saved_adapter)
+
+    def load_config(self, folder: Path) -> None:
+        """Keep the adapters of a resumed run: earlier versions chose other layers for some models."""
+        if (folder / ADAPTER_CONFIG).exists():
+            self.saved_adapter = folder
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
-        return lora.save_config(model, folder) if self.recipe.model_options.get("lora_rank") else {}
+        return self.export.save_config(model, folder)
+
+    def loading_code(self, model: nn.Module, single_file: bool) -> str:
+        return self.export.loading_code(model, single_file)
 
     # ---- data ----
 
@@ -244,3 +261,7 @@ class ImageTask(Task):
         elif self.size > self.stored_size:
             pixels = F.interpolate(pixels, self.size, mode="bilinear")
         return pixels.sub_(self.mean).div_(self.std)
+
+
+def _subset(images: Images, samples: int | None) -> np.ndarray:
+    return np.arange(len(images)) if samples is None else first_of_each_class(images.labels, samples)

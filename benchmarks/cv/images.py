@@ -20,9 +20,10 @@ class BatchRequest(NamedTuple):
 
 
 class Images(ABC):
-    """N labelled images. labels: int64 [N], the classes 0 to K-1."""
+    """N labelled images. labels: int64 [N], the classes 0 to K-1. augmentation: its `str` describes it to the user."""
 
     labels: np.ndarray
+    augmentation: object
 
     @abstractmethod
     def batches(self, requests: Iterable[BatchRequest]) -> Iterator[tuple[Tensor, Tensor]]:
@@ -36,16 +37,12 @@ class Images(ABC):
         return len(self.labels)
 
 
-def first_of_each_class(labels: np.ndarray, classes: int, samples: int) -> np.ndarray:
-    """Return the numbers of the first `samples` / `classes` samples of each class, in ascending order.
+def first_of_each_class(labels: np.ndarray, samples: int) -> np.ndarray:
+    """Return the numbers of `samples` samples, equally many from the start of each class, in ascending order.
 
-    If the division leaves a remainder, the first classes have one sample more. Raises ValueError if a class has too
-    few.
+    If the division leaves a remainder, the first classes have one sample more. If a class has too few, the others make
+    up for it, as far as they can.
     """
-    wanted = np.full(classes, samples // classes)
-    wanted[: samples % classes] += 1
-    available = np.bincount(labels, minlength=classes)
-    if (available < wanted).any():
-        short = int(np.argmax(available < wanted))
-        raise ValueError(f"{samples} samples need {wanted[short]} of class {short}, which has {available[short]}")
-    return np.sort(np.concatenate([np.flatnonzero(labels == k)[: wanted[k]] for k in range(classes)]))
+    by_class = np.argsort(labels, kind="stable")
+    place_in_class = np.arange(len(labels)) - np.searchsorted(labels[by_class], labels[by_class])
+    return np.sort(by_class[np.argsort(place_in_class, kind="stable")[:samples]])

@@ -42,6 +42,8 @@ class Source(NamedTuple):
 class InMemoryImages(Images):
     """Decoded images, usually mapped from the cache."""
 
+    augmentation: CropAndFlip
+
     def __init__(self, decoded: Decoded, augmentation: CropAndFlip) -> None:
         self.pixels, self.labels = decoded.pixels, decoded.labels
         self.augmentation = augmentation

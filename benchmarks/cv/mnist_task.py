@@ -2,12 +2,14 @@
 
 import functools
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.cv import mnist, models
+from benchmarks.cv.exporting import ImageExport, Preprocessing
 from benchmarks.cv.models import mlp
 from benchmarks.options import of_function, parse
 from horovod_dpsgd.errors import RecipeError
@@ -33,6 +35,9 @@ class MnistTask(Task):
             raise RecipeError(f"task mnist has no data_options: remove {', '.join(recipe.data_options)}")
         self.options = dict(parse(ModelOptions, "model_options", recipe.model_options))
         self.standardize = self.options.pop("standardize")
+        self.model_arguments = {"name": "mlp", "classes": self.classes, "image_size": 28, "channels": 1, **self.options}
+        mean, std = (MEAN, STD) if self.standardize else (0.0, 1.0)
+        self.export = ImageExport(self.model_arguments, Preprocessing(28, 28, (mean,), (std,)))
         if recipe.synthetic:
             self.data = "synthetic digits"
             self.train, self.heldout = _random_digits(60_000), _random_digits(10_000)
@@ -43,7 +48,13 @@ class MnistTask(Task):
         self.samples, self.heldout_samples = len(self.train.labels), len(self.heldout.labels)
 
     def make_model(self) -> nn.Module:
-        return models.make("mlp", self.classes, image_size=28, channels=1, **self.options)
+        return models.make(**self.model_arguments)
+
+    def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
+        return self.export.save_config(model, folder)
+
+    def loading_code(self, model: nn.Module, single_file: bool) -> str:
+        return self.export.loading_code(model, single_file)
 
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
         for chosen in indices:

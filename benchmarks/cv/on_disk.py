@@ -37,13 +37,17 @@ class DecodedBatch(NamedTuple):
     damaged: tuple[str, ...] = ()
 
 
+def shorter_side(size: int) -> int:
+    """Return to what a held-out image is resized before its center is cropped: ImageNet's usual 256 for size 224."""
+    return round(size * 256 / 224)
+
+
 class Decoder(Dataset):
     """Decodes batches: `decoder[request]`, in the learner or in a worker process."""
 
     def __init__(self, folders: ClassFolders, size: int) -> None:
         self.folders = folders
-        # Resize the shorter side to 256/224 of `size` and crop the center: at size 224 the usual view of ImageNet
-        self.for_evaluation = v2.Compose([v2.Resize(round(size * 256 / 224)), v2.CenterCrop(size), v2.PILToTensor()])
+        self.for_evaluation = v2.Compose([v2.Resize(shorter_side(size)), v2.CenterCrop(size), v2.PILToTensor()])
         # Crop a random 8 to 100 % of the area, resize it to `size`, and flip half of the images
         self.for_training = v2.Compose([v2.RandomResizedCrop(size), v2.RandomHorizontalFlip(), v2.PILToTensor()])
 
@@ -92,6 +96,8 @@ class OnDiskImages(Images):
     With 0 workers the learner decodes them itself, when they are needed. ahead: batches that each worker prefetches.
     pin: put batches into pinned memory, from which copies to a GPU overlap computation.
     """
+
+    augmentation = "random crops of 8 to 100 % of the area and random horizontal flips"
 
     def __init__(self, folders: ClassFolders, size: int, workers: int, ahead: int = 2, pin: bool = False) -> None:
         self.labels = folders.labels

@@ -2,13 +2,25 @@
 
 Needs no PyTorch, so that --help and mistakes are answered at once."""
 
+import argparse
 from pathlib import Path
+from typing import Any
 
 from horovod_dpsgd.algorithms import ALGORITHMS, taking
 from horovod_dpsgd.terminal.command_line import RaisingParser
 from horovod_dpsgd.topology import TOPOLOGIES
 
 OPTIMIZERS = ("sgd", "adam", "adamw", "lamb")
+
+
+class _Setting(argparse.Action):
+    """Appends a KEY=VALUE, and drops an earlier option for that key. So the options that remain came later, and win."""
+
+    def __call__(self, parser: Any, namespace: argparse.Namespace, setting: Any, option_string: Any = None) -> None:
+        settings, key = [*namespace.set, setting], setting.partition("=")[0].strip()
+        if hasattr(namespace, key):
+            setattr(namespace, key, None)
+        namespace.set = settings
 
 
 def parser(description: str, default_recipe: str) -> RaisingParser:
@@ -29,7 +41,7 @@ def parser(description: str, default_recipe: str) -> RaisingParser:
     p.add_argument("--seed", type=int)
     p.add_argument(
         "--set",
-        action="append",
+        action=_Setting,
         default=[],
         metavar="KEY=VALUE",
         help="any other recipe key, such as momentum=0.9 (the keys are in any run's config.yaml)",

@@ -22,6 +22,7 @@ from horovod_dpsgd.training.measured import StepRecord
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.run_log import SilentRunLog, git_revision
 from horovod_dpsgd.training.task import Batch, Part, Sampler, Task, split, to_device
+from horovod_dpsgd.training.task_checks import check_batch_norm
 
 
 class BaseTrainer(ABC):
@@ -40,6 +41,7 @@ class BaseTrainer(ABC):
         self.schedule = make_schedule(recipe, task.samples)
         seed_everything(recipe.seed)
         self.model = learners.fixed_group.all_or_none(task.make_model, "making the model").to(recipe.device)
+        check_batch_norm(self.model, task, recipe, learners.size)
         # The same weights, and called as the model is
         self._network = cast(torch.nn.Module, torch.compile(self.model)) if recipe.compile else self.model
         self.divergence = DivergenceWatch(task.chance_loss, recipe.warmup_steps(task.samples), self.total_steps)

@@ -99,11 +99,14 @@ def _train_elastically(args: argparse.Namespace, recipe: Recipe, make: TaskFacto
     # All learners must choose the same name, at any time
     folder = args.output or Path("runs", f"{recipe.task}-{recipe.algo}-{zlib.crc32((job + recipe.text()).encode()):x}")
     try:
-        recipe.check_learners(learners.size)
+        recipe.check_learners(learners.size, resumed=bool(args.resume) and os.path.exists(folder / CONFIG))
         ranks.by_first(partial(_claim_for_job, folder, bool(args.resume), job))
         # Any learner may have to download or cache the data, so those of a host take turns
         with run_folder.writing(folder, f"data-{ranks.group.host}") if ranks.rank == 0 else nullcontext():
             task = make_task(recipe, make, ranks)
+        if any(folder.glob("checkpoints/*.pt")):
+            with run_folder.writing(folder):
+                run_folder.resume_task(folder, task)
         trainer = ElasticTrainer(recipe, task, learners, folder)
     except UserError as error:
         refuse(ranks, error)
@@ -142,6 +145,8 @@ def _prepare(
             "--resume-average starts them from the mean"
         )
     task = make_task(recipe, tasks[recipe.task], learners)
+    if manifest:
+        learners.all_or_none(partial(run_folder.resume_task, folder, task), "resuming")
     check_consistency(learners, recipe)  # now with the modules that the task has imported
     ended_after = partial(_ended_after, folder, recipe.total_steps(task.samples), manifest, recipe.checkpoint_at_end)
     steps = learners.by_first(ended_after) if args.resume else None
@@ -149,10 +154,9 @@ def _prepare(
         if manifest and manifest.data and task.continues(manifest.data):  # runs of earlier versions lack these files
             learners.patient().by_first(partial(model_folder.prepare, folder, task))
         if learners.rank == 0:
-            print(
-                f"{folder}: the run has already ended, after {steps} steps "
-                "(--max-steps or --epochs trains longer, unless it has diverged)"
-            )
+            longer = "--max-steps or --epochs trains longer, unless it has diverged"
+            advice = "its schedule cannot be extended" if recipe.has_fixed_length else longer
+            print(f"{folder}: the run has already ended, after {steps} steps ({advice})")
         return None
     if manifest:
         _check_length_and_data(manifest, recipe, task)
@@ -216,8 +220,8 @@ def recipe_of(argv: Sequence[str], recipe_folder: Path) -> Recipe:
 def _recipe(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool = False) -> Recipe:
     """Return the recipe of a command line; a resumed run has the one in its folder by default."""
     options = ("recipe", "output", "resume", "resume_average", "set")
-    overrides = {name: value for name, value in vars(args).items() if value is not None and name not in options}
-    overrides |= recipe_file.parse_settings(args.set)
+    overrides = recipe_file.parse_settings(args.set)
+    overrides |= {name: value for name, value in vars(args).items() if value is not None and name not in options}
     if args.resume_average and not args.resume:
         raise RecipeError("--resume-average needs --resume")
     if args.resume and args.output is None:
@@ -237,7 +241,7 @@ def _recipe(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhe
 
 def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool) -> tuple[Path, Path]:
     """Make the run folder if needed, and lock it. Return it, and a new file in it for `_check_shared`."""
-    recipe.check_learners(size)
+    recipe.check_learners(size, resumed=resume and os.path.exists(f"{output}/{CONFIG}"))
     folder = output or Path("runs") / f"{recipe.task}-{recipe.algo}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
     marker = folder / f".seen-by-all-{secrets.token_hex(8)}"
     try:
@@ -279,8 +283,10 @@ def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:
     fetched = prepare(lambda: make(recipe, True) if learners.local_rank == 0 else None)
     task = prepare(lambda: make(recipe, False) if fetched is None else fetched)
     assert isinstance(task, Task)
-    everyone = learners.gather((task.samples, task.data))
+    everyone = learners.gather((task.samples, task.data, zlib.crc32(ascii(task.class_names).encode())))
     for rank, other in enumerate(everyone):
+        if other[:2] == everyone[0][:2] and other != everyone[0]:
+            raise DataError(f"learner {rank} on {learners.hosts[rank]} has other class names than learner 0")
         if other != everyone[0]:
             raise DataError(f"learner 0 has {everyone[0][1]}, learner {rank} on {learners.hosts[rank]} has {other[1]}")
     recipe.total_steps(task.samples)

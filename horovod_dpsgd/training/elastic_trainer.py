@@ -28,6 +28,7 @@ from horovod_dpsgd.training.recipe import FREE, Recipe, shaping
 from horovod_dpsgd.training.result import outcome_of
 from horovod_dpsgd.training.run_log import INTERRUPTED, RunLog, SilentRunLog
 from horovod_dpsgd.training.task import Batch, Part, Task
+from horovod_dpsgd.training.task_checks import check_classes
 
 
 class _Stop(Exception):
@@ -194,21 +195,31 @@ class ElasticTrainer(BaseTrainer):
     # For `register_state`
 
     def state_dict(self) -> dict[str, Any]:
-        # A long log would not fit into the header of a message, so it travels as a tensor
-        metrics = torch.frombuffer(bytearray(zlib.compress(json.dumps(self._metrics).encode())), dtype=torch.uint8)
-        return self._run_state() | {"metrics": metrics, "recipe": self._shaping_keys(), "data": self.task.known_by()}
+        lists = {"metrics": _packed(self._metrics), "classes": _packed(self.task.class_names)}
+        return self._run_state() | lists | {"recipe": self._shaping_keys(), "data": self.task.known_by()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Raises UserError if the checkpoint or the running job has another recipe or other data than this learner."""
         for key, value in self._shaping_keys().items():
             if state["recipe"].get(key, value) != value:
                 raise RecipeError(f"the run has {key} {state['recipe'][key]!r}, but this host has {value!r}")
+        if "classes" in state:  # earlier versions did not save them
+            check_classes(_unpacked(state["classes"]), self.task)
         if not self.task.continues(state["data"]):
             raise DataError(f"the run has other data than this host: {state['data']}, and not {self.task.known_by()}")
         self._load_run_state(state)
-        self._metrics = json.loads(zlib.decompress(state["metrics"].numpy().tobytes()))
+        self._metrics = _unpacked(state["metrics"])
         self.measured.take()  # those losses are of the weights that were just replaced
         self._close_log()
 
     def _shaping_keys(self) -> dict[str, Any]:
-        return shaping(self.recipe.model_dump(mode="json"), FREE | {"device", "amp", "compile", "accumulate"})
+        return shaping(self.recipe.model_dump(mode="json"), FREE | {"device", "amp", "compile"})
+
+
+def _packed(values: object) -> torch.Tensor:
+    """Return JSON as a tensor, because a long list would not fit into the header of a message."""
+    return torch.frombuffer(bytearray(zlib.compress(json.dumps(values).encode())), dtype=torch.uint8)
+
+
+def _unpacked(packed: torch.Tensor) -> Any:
+    return json.loads(zlib.decompress(packed.numpy().tobytes()))

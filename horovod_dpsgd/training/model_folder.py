@@ -25,15 +25,16 @@ ADAPTER_CONFIG = "adapter_config.json"
 
 
 def prepare(run: Path, task: Task, model: nn.Module | None = None) -> None:
-    """Write RUN/export, unless it exists or the model has no such form. Raises UserError if it cannot be written."""
+    """Write RUN/export, unless it is up to date. Raises UserError if it cannot be written."""
     folder = run / FOLDER
-    if (folder / LOADING).exists():
+    if (folder / LOADING).exists() and saved_classes(run) == list(task.class_names):
         return
     model = task.make_model() if model is None else model
     try:
+        folder.mkdir(exist_ok=True)
+        if task.class_names:
+            write_json(folder / CLASSES, list(task.class_names))
         if tensors := task.save_config(model, folder):
-            if task.class_names:
-                write_json(folder / CLASSES, list(task.class_names))
             write_json(folder / TENSORS, tensors)
             code = {"folder": task.loading_code(model, False), "file": task.loading_code(model, True)}
             write_json(folder / LOADING, code)
@@ -41,11 +42,16 @@ def prepare(run: Path, task: Task, model: nn.Module | None = None) -> None:
         raise UserError(f"cannot write {folder}: {error}") from error
 
 
+def saved_classes(run: Path) -> list[str]:
+    """Return the names of the classes that the run was trained on, if it has stored them."""
+    return list(_read(run / FOLDER / CLASSES)) if (run / FOLDER / CLASSES).exists() else []
+
+
 def base_weights(run: Path, model: nn.Module) -> list[str]:
     """Return the state dict's keys that the base model of a LoRA run supplies. Other runs have none."""
     if not (run / FOLDER / ADAPTER_CONFIG).exists():
         return []
-    adapter = set(json.loads((run / FOLDER / TENSORS).read_text()).values())
+    adapter = set(_read(run / FOLDER / TENSORS).values())
     frozen = [key for key, weight in model.named_parameters(remove_duplicate=False) if not weight.requires_grad]
     # peft keeps a frozen copy of a new head, whose random weights are not in the base model's files.
     return [key for key in frozen if key not in adapter and ".original_module." not in key]

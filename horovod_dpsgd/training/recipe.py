@@ -27,7 +27,8 @@ WATCHING = {
     "diagnostics", "diagnostics_every", "diagnostics_samples", "diagnostics_hessian", "save_frozen",
     "local_checkpoints",
 }  # fmt: skip
-FREE = LENGTHS | WATCHING | {"data_dir", "stall_timeout", "slow_learner", "jitter"}  # may change on resuming
+# May change on resuming
+FREE = LENGTHS | WATCHING | {"data_dir", "accumulate", "stall_timeout", "slow_learner", "jitter"}
 ELSEWHERE = "elsewhere"  # the validation context of a recipe for another machine
 
 
@@ -219,15 +220,16 @@ class Recipe(BaseModel):
             key = "power_sgd_rank" if self.power_sgd_rank else "compression"
             raise RecipeError(f"{key} is an option of PyTorch's SSGD: start the learners with torchrun")
 
-    def check_learners(self, size: int) -> None:
-        """Raise RecipeError if the recipe cannot be run by `size` learners."""
+    def check_learners(self, size: int, resumed: bool = False) -> None:
+        """Raise RecipeError if the recipe cannot be run by `size` learners. resumed: its batch size cannot change."""
         if self.batch_size % size:
             unit = size * self.accumulate
             below, above = self.batch_size // unit * unit, -(-self.batch_size // unit) * unit
-            raise RecipeError(
-                f"batch_size {self.batch_size} (global) is not divisible by {size} learners: use --batch-size "
-                + (f"{below} or {above}" if below else f"{above}")
-            )
+            advice = f"use --batch-size {below} or {above}" if below else f"use --batch-size {above}"
+            if resumed:
+                fewer = max(ranks for ranks in range(1, size) if self.batch_size % ranks == 0)
+                advice = f"a resumed run keeps it, so start {fewer}"
+            raise RecipeError(f"batch_size {self.batch_size} (global) is not divisible by {size} learners: {advice}")
         if self.diagnostics_samples is not None and self.diagnostics_samples < 2 * max(intervals.GROUPS, size):
             raise RecipeError(
                 f"diagnostics_samples {self.diagnostics_samples} is too small for a confidence interval: "
@@ -243,6 +245,11 @@ class Recipe(BaseModel):
     def samples_at_once(self, size: int) -> int:
         """Return how many samples a learner computes gradients of at once: as many as fit into memory."""
         return max(1, self.batch_size // size // self.accumulate)
+
+    @property
+    def has_fixed_length(self) -> bool:
+        """Whether a schedule spans the whole run, so that a longer run would have differed from the start."""
+        return self.decay == "cosine" or self.mixing_strength_end is not None
 
     @property
     def slow_rank_and_factor(self) -> tuple[int, float]:
@@ -277,13 +284,8 @@ NUMBERS = {
 
 
 def check_resumable(before: Recipe, now: Recipe) -> None:
-    """Raise RecipeError if two recipes differ in a key that shapes the result of a resumed run.
-
-    With a cosine, or a changing mixing_strength, the length counts too: a longer run would have differed from the
-    start.
-    """
-    length_matters = before.decay == "cosine" or before.mixing_strength_end is not None
-    free = FREE - LENGTHS if length_matters else FREE
+    """Raise RecipeError if two recipes differ in a key that shapes the result of a resumed run."""
+    free = FREE - LENGTHS if before.has_fixed_length else FREE
     old, new = (shaping(recipe.model_dump(), free) for recipe in (before, now))
     changed = [key for key, value in old.items() if new[key] != value]
     if changed:

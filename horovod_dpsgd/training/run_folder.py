@@ -17,6 +17,7 @@ from horovod_dpsgd.training import checkpoint, frozen_base, model_folder
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.run_log import CONFIG, INTERRUPTED, METRICS, RESULT, whole_lines
 from horovod_dpsgd.training.task import Task
+from horovod_dpsgd.training.task_checks import check_classes
 
 JOB = ".job"  # holds the name of the last elastic job that has used the folder
 
@@ -67,6 +68,12 @@ def read_result(folder: Path) -> dict[str, Any]:
         return dict(json.loads((folder / RESULT).read_text()))
     except (OSError, ValueError):
         return {}
+
+
+def resume_task(folder: Path, task: Task) -> None:
+    """Let a task continue the run in `folder`. Raises DataError if its classes have changed."""
+    check_classes(model_folder.saved_classes(folder) or read_result(folder).get("classes") or (), task)
+    task.load_config(folder / model_folder.FOLDER)
 
 
 def final_metrics(folder: Path, step: int) -> list[dict[str, float]]:

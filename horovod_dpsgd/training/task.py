@@ -121,6 +121,9 @@ class Task(ABC):
         """
         return {}
 
+    def load_config(self, folder: Path) -> None:  # noqa: B027 (optional)
+        """Read what `save_config` wrote to `folder`, if anything. Called before `make_model` when a run is resumed."""
+
     def loading_code(self, model: nn.Module, single_file: bool) -> str:
         """Return the Python code that `export` prints: it loads the exported `model` and prepares its inputs.
 

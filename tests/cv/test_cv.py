@@ -659,10 +659,17 @@ def test_a_heldout_subset_is_all_that_is_evaluated(folder):
 
 def test_first_of_each_class():
     labels = np.array([1, 0, 1, 1, 0, 2, 2, 0])
-    assert first_of_each_class(labels, 3, 3).tolist() == [0, 1, 5]
-    assert first_of_each_class(labels, 3, 5).tolist() == [0, 1, 2, 4, 5]
-    with pytest.raises(ValueError, match="9 samples need 3 of class 2, which has 2"):
-        first_of_each_class(labels, 3, 9)
+    assert first_of_each_class(labels, 3).tolist() == [0, 1, 5]
+    assert first_of_each_class(labels, 5).tolist() == [0, 1, 2, 4, 5]
+    assert first_of_each_class(labels, 9).tolist() == list(range(8))
+    assert first_of_each_class(np.array([0, 0, 0, 0, 2]), 4).tolist() == [0, 1, 2, 4]  # class 0 makes up for the others
+
+
+@pytest.mark.parametrize("options", [{}, {"in_memory": True}, {"augment": False}])
+def test_a_run_says_that_it_mirrors_images(folder, caplog, options):
+    with caplog.at_level("INFO"):
+        task("folder", folder, image_size=16, **options)
+    assert ("horizontal flips (--set data_options.augment=false" in caplog.text) == options.get("augment", True)
 
 
 # ---- one copy for all learners of a node ----

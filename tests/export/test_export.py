@@ -10,9 +10,9 @@ import pytest
 import yaml
 from conftest import HUNG, REPOSITORY, environment, run, slow
 
-from export import language
+from export import language, speech, vision
 
-ROWS = [*language.ROWS]
+ROWS = [*vision.ROWS, *language.ROWS, *speech.ROWS]
 HEADING = "# To use the model in Python:"
 
 

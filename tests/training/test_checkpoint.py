@@ -181,6 +181,16 @@ def saved_by_learners(folder: Path, states: list[dict]) -> Manifest:
     return Manifest.read(folder)
 
 
+@pytest.mark.parametrize(("place", "step"), [("checkpoints", 2), ("checkpoints/step-00000001", 1)])
+def test_export_takes_a_folder_inside_of_a_run(tmp_path, monkeypatch, place, step):
+    for saved in (1, 2):
+        model = {"w": torch.tensor(float(saved))}
+        checkpoint.save(tmp_path / "checkpoints", saved, {"algorithm": {"model": model}}, OneLearner())
+    monkeypatch.setattr(sys, "argv", ["export", str(tmp_path / place), str(tmp_path / "model.pt")])
+    export.main()
+    assert torch.load(tmp_path / "model.pt") == {"w": step}
+
+
 def test_export_ignores_a_file_of_the_user_that_is_named_like_a_checkpoint(tmp_path, monkeypatch):
     (folder := checkpoint.folder_of(tmp_path / "checkpoints", 9)).mkdir(parents=True)
     saved_by_learners(folder, [{"algorithm": {"model": {"w": torch.ones(1)}}}])

@@ -7,6 +7,7 @@ import pytest
 import torch
 from conftest import HUNG, PROGRAMS, REPOSITORY, environment, error_line, run
 
+from benchmarks.paper.landscape.solutions import open_runs
 from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.report import runs
@@ -32,7 +33,7 @@ def exported(python, folder):
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_without_faults_the_model_is_that_of_a_fixed_group(elastic, torchrun, loaded_python, tmp_path, ranks):
+def test_without_faults_the_model_is_that_of_a_fixed_group(elastic, torchrun, loaded_python, learners, tmp_path, ranks):
     keys = ("accumulate=2", "clip_norm=0.3", "momentum=0.5", f"ranks_per_learner={ranks}")
     words = [TRAIN, *SHORT, "--warmup=5", *(f"--set={key}" for key in keys), "--output"]
     torchrun(2 * ranks, *words, tmp_path / "fixed")
@@ -43,6 +44,9 @@ def test_without_faults_the_model_is_that_of_a_fixed_group(elastic, torchrun, lo
     assert [(line["step"], *line) for line in ours.metrics] == [(line["step"], *line) for line in fixed.metrics]
     assert ours.curve("heldout_loss")[1] == pytest.approx(fixed.curve("heldout_loss")[1], rel=1e-5)
     torch.testing.assert_close(exported(loaded_python, ours.folder), exported(loaded_python, fixed.folder))
+    landscape = open_runs([fixed.folder, ours.folder], 100, None, None, learners)
+    torch.testing.assert_close(*(landscape.state(run.newest) for run in landscape.runs))
+    assert [run.learners for run in landscape.runs] == [2 * ranks] * 2
 
 
 def test_the_survivors_evaluate_a_dead_learners_shard_and_continue_its_log(elastic, tmp_path):

@@ -2,19 +2,23 @@
 
 import json
 import sys
+from functools import partial
 
 import pytest
 import torch
+import torchvision
 from conftest import REPOSITORY, error_line
 from safetensors.torch import load_file, save_file
 from support.hub import weights_or_skip
 
 from benchmarks import lora
 from benchmarks.cv import models
+from benchmarks.cv.image_task import ImageTask
+from benchmarks.cv.models import imagenet
 from benchmarks.nlp import models as language_models
 from horovod_dpsgd import export
 from horovod_dpsgd.errors import DataError, RecipeError, UserError
-from horovod_dpsgd.training import checkpoint, frozen_base
+from horovod_dpsgd.training import Recipe, checkpoint, frozen_base
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
@@ -79,6 +83,23 @@ def test_an_image_model_trains_adapters_and_its_new_head(tmp_path):
     loaded = peft.PeftModel.from_pretrained(models.make(name, classes=3, pretrained=True), tmp_path)
     images = torch.randn(2, 3, 32, 32)
     torch.testing.assert_close(loaded.eval()(images), model.eval()(images))
+
+
+def test_layers_that_are_never_called_get_adapters_only_in_a_run_that_has_them(tmp_path, monkeypatch, caplog):
+    swin = partial(torchvision.models.SwinTransformer, [4, 4], 8, [2], [1], [2, 2], 4, 0, 0, 0, num_classes=10)
+    monkeypatch.setattr(imagenet, "make", lambda _spec: swin())
+    options = {"model": "swin_t", "model_options": {"pretrained": True, "lora_rank": 2}}
+    task = ImageTask(Recipe(task="cifar10", synthetic=True, lr=1, max_steps=1, batch_size=2, **options))
+    assert "LoRA leaves 4 layers frozen, such as features.1.0.attn.qkv" in caplog.text
+    model = task.make_model()
+    model(torch.randn(2, 3, 32, 32)).sum().backward()
+    assert all(p.grad is not None for p in model.parameters() if p.requires_grad)
+
+    earlier = lora.adapted(swin(), 2, head=["head"])
+    lora.save_config(earlier, tmp_path)
+    task.load_config(tmp_path)
+    before, resumed = ({n: p.requires_grad for n, p in m.named_parameters()} for m in (earlier, task.make_model()))
+    assert resumed == before and len(resumed) > len(list(model.parameters()))
 
 
 def test_what_lora_needs_is_named(monkeypatch):

@@ -147,6 +147,12 @@ def test_batches_that_learners_can_share_are_named(folder, size, accumulate, siz
     assert error_line(recipe.check_learners, size).endswith(f"use --batch-size {sizes}")
 
 
+def test_a_resumed_run_keeps_its_batch_but_may_accumulate(folder):
+    recipe = load(folder, BASE)
+    assert error_line(recipe.check_learners, 7, resumed=True).endswith("so start 5")
+    check_resumable(recipe, load(folder, BASE | {"accumulate": 2}))
+
+
 def test_parts_that_a_learner_s_batch_cannot_be_cut_into_are_refused(folder):
     recipe = load(folder, BASE | {"accumulate": 5})
     recipe.check_learners(4)

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -10,7 +11,7 @@ from pydantic import Field, PositiveInt
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from benchmarks import lora
+from benchmarks import lora, network_source
 from benchmarks.cv.models import (
     alexnet,
     densenet,
@@ -28,10 +29,11 @@ from benchmarks.cv.models import (
     vgg,
 )
 from benchmarks.cv.models.layers import Shape
+from benchmarks.cv.models.spec import Spec
+from benchmarks.network_source import call_code
 from benchmarks.options import of_function, parse
 from horovod_dpsgd.errors import RecipeError
-
-__all__ = ["MODELS", "NAMES", "called", "check", "make", "statistics"]
+from horovod_dpsgd.terminal.installed import require
 
 # This project's models: for small images, of any width. Each function takes a Shape, and options as keywords.
 MODELS: dict[str, Callable[..., nn.Module]] = {
@@ -81,48 +83,104 @@ def make(
     Raises RecipeError, in one line, for an unknown name, an unknown or invalid option, and for a width or number of
     channels that a model of torchvision cannot have.
     """
+    return build(specify(name, classes, width, image_size, channels, **options))
+
+
+def specify(
+    name: str, classes: int = 10, width: float = 1.0, image_size: int = 32, channels: int = 3, **options: Any
+) -> Spec:
+    """Return the arguments of `make`, sorted. Raises RecipeError if one that all models take is invalid."""
     shape = Shape(classes, width, image_size, channels)
     for_all = {key: options.pop(key) for key in lora.Tuning.model_fields if key in options}
     common = parse(CommonOptions, "model_options", shape._asdict() | for_all)
-    model = _without_adapters(name, shape, common.pretrained, options)
-    return lora.adapted(model, common.lora_rank, head=lora.layers(model)[-1:])
+    return Spec(name, shape, options, common.pretrained, common.lora_rank)
 
 
-def _without_adapters(name: str, shape: Shape, pretrained: bool, options: dict[str, Any]) -> nn.Module:
+def build(spec: Spec, saved_adapter: Path | None = None) -> nn.Module:
+    """Do the work of `make`. saved_adapter: a folder whose adapter_config.json decides which layers are trained."""
+    model = _without_adapters(spec)
+    if not spec.lora_rank:
+        return model
+    if saved_adapter:
+        return lora.adapted_as_saved(model, saved_adapter)
+    unused = lora.never_called(model, partial(_try_forward, model, spec))
+    return lora.adapted(model, spec.lora_rank, _head(model), without=unused)
+
+
+def _head(model: nn.Module) -> list[str]:
+    """Return the names of a model's output layers. Distilled models of timm have two."""
+    return from_timm.classifiers(model) or lora.layers(model)[-1:]
+
+
+def _without_adapters(spec: Spec) -> nn.Module:
+    name = spec.name
     if name.startswith(from_timm.PREFIX):
-        return from_timm.make(name, shape, options, pretrained)
-    if pretrained and not imagenet.is_known(name):
+        return from_timm.make(spec)
+    if spec.pretrained and not imagenet.is_known(name):
         raise RecipeError(f"model {name} has no pretrained weights: choose a classifier of torchvision's, or timm/NAME")
-    build = None if pretrained else _own_model(name, shape.image_size)
-    if build is None:
-        if name not in imagenet.PAPER and not imagenet.is_known(name):
-            known = ", ".join([*NAMES, "timm/NAME"])
-            raise RecipeError(f"unknown model {name!r}: choose one of {known}, or a classifier of torchvision's")
-        return imagenet.make(name, shape, options, pretrained)
-    return build(shape, **dict(parse(of_function(build), "model_options", options)))
+    if builder := own_builder(spec):
+        return builder(spec.shape, **dict(parse(of_function(builder), "model_options", spec.options)))
+    if name not in imagenet.PAPER and not imagenet.is_known(name):
+        known = ", ".join([*NAMES, "timm/NAME"])
+        raise RecipeError(f"unknown model {name!r}: choose one of {known}, or a classifier of torchvision's")
+    return imagenet.make(spec)
 
 
 def check(
     name: str, classes: int = 10, width: float = 1.0, image_size: int = 32, channels: int = 3, **options: Any
-) -> None:
-    """Raise RecipeError if `make` would, or if images of this size are too small for the model.
+) -> list[str]:
+    """Raise RecipeError if `make` would, or if images of this size are too small. Return the layers that LoRA skips.
 
     The random number generator is left as it was. Pretrained weights are downloaded if they are not in the cache.
     """
-    real = options.get("pretrained") or name.startswith(from_timm.PREFIX)  # some of timm's read tensors' values
+    spec = specify(name, classes, width, image_size, channels, **options)
+    real = spec.pretrained or name.startswith(from_timm.PREFIX)  # some of timm's read tensors' values
     with torch.no_grad(), torch.random.fork_rng(devices=[]) if real else _without_weights():
-        model = make(name, classes, width, image_size, channels, **options).eval()
-        if not real and _own_model(name, image_size):
-            return  # it takes any size, and a first forward on the meta device takes seconds
-        try:
-            model(torch.zeros(1, channels, image_size, image_size))
-        except (RuntimeError, ValueError, AssertionError) as error:
-            raise RecipeError(f"model {name} cannot take images of {image_size} x {image_size}: {error}") from error
+        model = _without_adapters(spec)
+        if own_builder(spec):
+            return []  # it takes any size, and a first forward on the meta device takes seconds
+        skipped = lora.never_called(model, partial(_try_forward, model, spec))
+    if not spec.lora_rank:
+        return []
+    require("peft", "model_options.lora_rank")
+    return skipped + [name for name, module in model.named_modules() if isinstance(module, nn.MultiheadAttention)]
+
+
+@torch.no_grad()
+def _try_forward(model: nn.Module, spec: Spec) -> None:
+    size = spec.shape.image_size
+    try:
+        model.eval()(torch.zeros(1, spec.shape.channels, size, size))
+    except (RuntimeError, ValueError, AssertionError) as error:
+        raise RecipeError(f"model {spec.name} cannot take images of {size} x {size}: {error}") from error
+    model.train()
+
+
+def loading_code(spec: Spec, model: Any, single_file: bool) -> str:
+    """Return the part of `Task.loading_code` that defines `model`."""
+    is_timm = spec.name.startswith(from_timm.PREFIX)
+    if spec.lora_rank:
+        base = from_timm.base_code(spec) if is_timm else imagenet.base_code(spec, model.get_base_model())
+        if not single_file:
+            return f"{base}\nimport peft\nmodel = peft.PeftModel.from_pretrained(model, folder)"
+        adapting = "import peft\nmodel = peft.get_peft_model(model, peft.LoraConfig.from_pretrained(folder))"
+        return f"{base}\n{adapting}\nmodel.load_state_dict(model.state_dict() | state_dict)"
+    if is_timm and not single_file:
+        return 'import timm\nmodel = timm.create_model(f"local-dir:{folder}", pretrained=True)'
+    if is_timm:
+        code = 'import timm\nmodel = timm.create_model(f"local-dir:{folder}")'
+    elif builder := own_builder(spec):
+        function, first = (builder.func, builder.args) if isinstance(builder, partial) else (builder, ())
+        code = network_source.import_code(function.__module__, "Shape", function.__name__)
+        code += f"\nmodel = {call_code(function.__name__, *first, spec.shape, **spec.options)}"
+    else:
+        code = imagenet.code(spec, model)
+    return f"{code}\nmodel.load_state_dict(state_dict)"
 
 
 def called(name: str, image_size: int, pretrained: bool = False) -> str:
     """Return a model's name with its source, as two sources may use the same name."""
-    owner, _, name_there = name.rpartition("/")
+    owner, _, name_there = name.partition("/") if "/" in name else ("", "", name)
     owner = owner or ("this project" if not pretrained and _own_model(name, image_size) else "torchvision")
     return f"{owner}'s {'pretrained ' if pretrained else ''}{name_there}"
 
@@ -130,11 +188,17 @@ def called(name: str, image_size: int, pretrained: bool = False) -> str:
 def statistics(name: str, channels: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Return the mean and the standard deviation of each channel that a model's pretrained weights expect."""
     mean, std = (from_timm if name.startswith(from_timm.PREFIX) else imagenet).statistics(name)
-    return (mean, std) if len(mean) == channels else ((sum(mean) / len(mean),), (sum(std) / len(std),))
+    if len(mean) == channels:
+        return mean, std
+    return (sum(mean) / len(mean),) * channels, (sum(std) / len(std),) * channels
+
+
+def own_builder(spec: Spec) -> Callable[..., nn.Module] | None:
+    """Return the function that builds the model if it is this project's, and None if it is a library's."""
+    return None if spec.pretrained else _own_model(spec.name, spec.shape.image_size)
 
 
 def _own_model(name: str, image_size: int) -> Callable[..., nn.Module] | None:
-    """Return the function that builds this project's model of that name; None if the name means torchvision's."""
     return None if name in MODELS and image_size > SMALL and imagenet.is_known(name) else MODELS.get(name)
 
 

@@ -5,12 +5,14 @@ The paper has six: AlexNet in its one-column form (Krizhevsky 2014, arXiv 1404.5
 4 channels (Xie et al. 2016, arXiv 1611.05431); DenseNet-161 (Huang et al. 2016, arXiv 1608.06993).
 """
 
+import re
 from pickle import UnpicklingError
 from typing import Any
 
 from torch import hub, nn
 
-from benchmarks.cv.models.layers import Shape
+from benchmarks.cv.models.spec import Spec
+from benchmarks.network_source import call_code
 from horovod_dpsgd.errors import RecipeError
 
 # Names in recipes, and torchvision's
@@ -35,26 +37,54 @@ def is_known(name: str) -> bool:
     return _builder(name) in _torchvision_models().list_models(_torchvision_models())
 
 
-def make(name: str, shape: Shape, options: dict[str, Any], pretrained: bool) -> nn.Module:
+def make(spec: Spec) -> nn.Module:
     """Return a model of torchvision. Raises RecipeError for an unsupported width, channels or options."""
+    name, shape, options = spec.name, spec.shape, spec.options
     if shape.width != 1:
         raise RecipeError(f"model {name} is torchvision's and has a fixed width: leave width at 1, not {shape.width}")
     if shape.channels != 3:
         raise RecipeError(f"model {name} is torchvision's and takes images of 3 channels, not {shape.channels}")
     builder = _builder(name)
-    fixed = {"weights": None, "num_classes": shape.classes} | FIXED.get(builder, {})
-    if builder.startswith("vit_"):
-        fixed["image_size"] = shape.image_size
     try:
-        if pretrained:
+        if spec.pretrained:
             return _with_head(_torchvision_models().get_model(builder, weights="DEFAULT", **options), shape.classes)
-        return _torchvision_models().get_model(builder, **fixed, **options)
+        return _torchvision_models().get_model(builder, weights=None, **_fixed_arguments(spec), **options)
     except (OSError, EOFError, UnpicklingError) as error:
         advice = f"put {_weights(name).url} into {hub.get_dir()}/checkpoints"
         raise RecipeError(f"the weights of model {name} cannot be loaded ({error}): {advice}") from error
     except (TypeError, ValueError, RuntimeError, AssertionError) as error:
         wanted = f"model {name} for images of size {shape.image_size} with model_options {options}"
         raise RecipeError(f"torchvision cannot make {wanted}: {error}") from error
+
+
+def code(spec: Spec, model: nn.Module) -> str:
+    """Return code that defines `model` as a network that computes what this one does, given its state dict."""
+    arguments = spec.options | _fixed_arguments(spec)
+    if hasattr(model, "transform_input"):  # pretrained weights turn it on
+        arguments["transform_input"] = model.transform_input
+    return _get_model_code(spec, arguments)
+
+
+def base_code(spec: Spec, model: nn.Module) -> str:
+    """Return code that defines `model` as `make` does with pretrained weights. model: that model, with adapters."""
+    lines = [_get_model_code(spec, {"weights": _weights(spec.name).name} | spec.options)]
+    if hasattr(model, "AuxLogits"):
+        lines.append("model.aux_logits, model.AuxLogits = False, None")
+    for path, head in model.named_modules():
+        if path.endswith(".original_module") and spec.shape.classes != CLASSES:  # where peft keeps the new head
+            attribute = re.sub(r"\.(\d+)", r"[\1]", path.removesuffix(".original_module"))
+            lines += ["import torch", f"model.{attribute} = torch.nn.{head!r}"]
+    return "\n".join(lines)
+
+
+def _get_model_code(spec: Spec, arguments: dict[str, Any]) -> str:
+    return f"import torchvision\nmodel = {call_code('torchvision.models.get_model', _builder(spec.name), **arguments)}"
+
+
+def _fixed_arguments(spec: Spec) -> dict[str, Any]:
+    builder = _builder(spec.name)
+    size = {"image_size": spec.shape.image_size} if builder.startswith("vit_") else {}
+    return {"num_classes": spec.shape.classes, **FIXED.get(builder, {}), **size}
 
 
 def statistics(name: str) -> tuple[tuple[float, ...], tuple[float, ...]]:

@@ -73,8 +73,8 @@ class Picture(ABC):
 
     def place(self, run: Run, manifest: Manifest | None = None) -> Point:
         """Return the keys that identify a checkpoint of a run; default: the newest."""
-        manifest = manifest or run.newest
-        return {"run": run.name, "step": manifest.step, "checkpoint": identity(manifest)}
+        saved = manifest or run.newest
+        return {"run": run.name, "step": saved.step, "checkpoint": identity(saved)}
 
     def at(self, point: Point) -> Tensor:
         """Return the newest solution of the point's run, and load its BatchNorm statistics into the model."""

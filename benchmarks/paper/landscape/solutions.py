@@ -15,13 +15,17 @@ from benchmarks.paper.landscape.objective import Objective
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job.hardware import use_device
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.training import Batch, Recipe, Task, checkpoint, recipe_file
+from horovod_dpsgd.system.files import sha256
+from horovod_dpsgd.training import Batch, Recipe, Task, checkpoint, recipe_file, run_folder, script_checkpoint
 from horovod_dpsgd.training.checkpoint import Manifest
 from horovod_dpsgd.training.cli import make_task
 from horovod_dpsgd.training.run_log import CONFIG
+from horovod_dpsgd.training.script_checkpoint import ScriptCheckpoint
 from horovod_dpsgd.training.task import to_device
 
 LANDSCAPE = ("task", "model", "model_options", "data_options", "synthetic")  # recipe keys that determine the landscape
+
+Checkpoint = Manifest | ScriptCheckpoint  # of a fixed group, or of an elastic job
 
 
 @dataclass(frozen=True)
@@ -31,7 +35,14 @@ class Run:
     name: str
     folder: Path
     recipe: Recipe
-    newest: Manifest
+    newest: Checkpoint
+
+    @property
+    def learners(self) -> int:
+        """The number of learners. An elastic run records it at its end, and counts as one learner until then."""
+        if isinstance(self.newest, Manifest):
+            return self.newest.learners
+        return int(run_folder.read_result(self.folder).get("learners", 1))
 
     @property
     def label(self) -> str:
@@ -40,7 +51,9 @@ class Run:
         return f"{self.recipe.algo}{topology}: {self.name}"
 
     def checkpoints(self) -> list[Manifest]:
-        """Return all intact checkpoints, in the order of steps."""
+        """Return all intact checkpoints, in the order of steps. Raises UserError for an elastic run."""
+        if isinstance(self.newest, ScriptCheckpoint):
+            raise UserError(f"{self.folder} is an elastic run, which does not keep the spread of its learners' weights")
         manifests = []
         for folder in reversed(checkpoint.folders(self.folder / "checkpoints")):
             with suppress(ValueError):
@@ -63,25 +76,25 @@ class Landscape:
         self.model = task.make_model().to(device).eval()
         batches = list(self._sample(samples, at_once))
         self.objective = Objective(self.model, partial(task.loss, self.model), batches)
-        self._cached: dict[Path, dict[str, Tensor]] = {}
+        self._cached: tuple[Checkpoint | None, dict[str, Tensor]] = None, {}  # only the last: models may be large
 
     def run(self, name: str) -> Run:
         return next(run for run in self.runs if run.name == name)
 
-    def enter(self, manifest: Manifest) -> Tensor:
+    def enter(self, saved: Checkpoint) -> Tensor:
         """Load a checkpoint's mean weights w_a and BatchNorm statistics into the model, and return w_a, [numel]."""
-        if manifest.folder not in self._cached:
-            self._cached = {manifest.folder: checkpoint.mean_model(manifest)}  # only the last: models may be large
-        self._load(self._cached[manifest.folder])
+        if saved != self._cached[0]:
+            self._cached = saved, checkpoint.mean_model(saved) if isinstance(saved, Manifest) else saved.mean_model()[0]
+        self._load(self._cached[1])
         return self.objective.weights()
 
     def _load(self, weights: dict[str, Tensor]) -> None:
         frozen = {name: p for name, p in self.model.named_parameters(remove_duplicate=False) if not p.requires_grad}
         self.model.load_state_dict(frozen | weights)  # a LoRA run's checkpoints may lack its base
 
-    def state(self, manifest: Manifest) -> list[Tensor]:
+    def state(self, saved: Checkpoint) -> list[Tensor]:
         """Return the weights, followed by the BatchNorm statistics."""
-        return [self.enter(manifest), *(b.clone() for b in self.objective.buffers)]
+        return [self.enter(saved), *(b.clone() for b in self.objective.buffers)]
 
     def spread(self, manifest: Manifest) -> float:
         """Return the standard deviation of a weight between the learners of a checkpoint: sigma of Theorem 1."""
@@ -125,20 +138,27 @@ def open_runs(
     overrides = {key: value for key, value in (("data_dir", data_dir), ("device", device)) if value is not None}
     recipe = recipe_file.load(str(runs[0].folder / CONFIG), runs[0].folder, overrides)
     use_device(learners, recipe.device)
-    at_once = batch_size or min(run.recipe.samples_at_once(run.newest.learners) for run in runs)
-    return Landscape(runs, make_task(recipe, tasks.find(recipe.task), learners), recipe.device, samples, at_once)
+    at_once = batch_size or min(run.recipe.samples_at_once(run.learners) for run in runs)
+    task = make_task(recipe, tasks.find(recipe.task), learners)
+    run_folder.resume_task(runs[0].folder, task)
+    return Landscape(runs, task, recipe.device, samples, at_once)
 
 
 def _open(folder: Path, learners: Learners) -> Run:
     if not (folder / CONFIG).exists():
         raise UserError(f"{folder} holds no run: {CONFIG} is missing")
     recipe = recipe_file.load(str(folder / CONFIG), folder, {"device": "cpu"})
-    manifest = checkpoint.newest(folder / "checkpoints", lambda line: print(line, flush=True), learners)
-    if manifest is None:
+    newest: Checkpoint | None
+    if (folder / run_folder.JOB).exists():
+        newest = learners.patient().by_first(partial(script_checkpoint.find, [folder / "checkpoints"], None, folder))
+    else:
+        newest = checkpoint.newest(folder / "checkpoints", lambda line: print(line, flush=True), learners)
+    if newest is None:
         raise UserError(f"{folder} holds no checkpoint")
-    return Run(folder.resolve().name, folder, recipe, manifest)
+    return Run(folder.resolve().name, folder, recipe, newest)
 
 
-def identity(manifest: Manifest) -> str:
+def identity(saved: Checkpoint) -> str:
     """Return a short hash of the contents of a checkpoint."""
-    return hashlib.sha256(repr(sorted(manifest.files.items())).encode()).hexdigest()[:12]
+    contents = sorted(saved.files.items()) if isinstance(saved, Manifest) else sorted(map(sha256, saved.files))
+    return hashlib.sha256(repr(contents).encode()).hexdigest()[:12]

@@ -70,7 +70,7 @@ class Eigenvalues(OfEachRun):
 
 def _stable_rates(run: Run, curvature: float) -> list[str]:
     """Return the rates up to which SSGD, and DPSGD with the run's topology, are stable at this curvature."""
-    recipe, learners = run.recipe, run.newest.learners
+    recipe, learners = run.recipe, run.learners
     if recipe.optimizer != "sgd" or not curvature > 0:
         return ["-", "-"]
     graph = topology.create(recipe.topology, learners, recipe.seed, [0] * learners)

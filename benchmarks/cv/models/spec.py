@@ -1,0 +1,15 @@
+"""The description of an image model, from which it is built or exported."""
+
+from typing import Any, NamedTuple
+
+from benchmarks.cv.models.layers import Shape
+
+
+class Spec(NamedTuple):
+    """The arguments of `models.make`. options: those that go to the model's own function."""
+
+    name: str
+    shape: Shape
+    options: dict[str, Any]
+    pretrained: bool
+    lora_rank: int

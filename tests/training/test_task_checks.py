@@ -1,0 +1,43 @@
+"""A resumed run keeps its classes, and BatchNorm gets more than one value."""
+
+from types import SimpleNamespace
+
+import pytest
+from conftest import HUNG, REPOSITORY, error_line, run
+from export.vision import write_images
+
+from benchmarks.cv.image_task import ImageTask
+from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.training import Recipe, model_folder
+from horovod_dpsgd.training.task_checks import check_batch_norm, check_classes
+
+
+@pytest.mark.parametrize("now", ["bac", "bcz", "ab", "abcd"])
+def test_other_classes_are_refused(now):
+    assert "other classes" in error_line(DataError, check_classes, "abc", SimpleNamespace(class_names=now))
+
+
+def test_a_renamed_class_must_keep_its_output(loaded_python, tmp_path):
+    data = write_images(tmp_path)
+    train = [loaded_python, f"{REPOSITORY}/benchmarks/cv/train.py", f"--output={tmp_path}/run"]
+    keys = ["task=folder", "model=mlp", "data_options={image_size: 8}", f"data_dir={data}", "batch_size=4"]
+    run([*train, "--max-steps=1", *(f"--set={key}" for key in keys)], HUNG, 0)
+
+    def resume_after_renaming(old, new, status):
+        for part in data.iterdir():
+            (part / old).rename(part / new)
+        return run([*train, "--resume", "--max-steps=2"], HUNG, status)
+
+    assert "output 0 was 'heron' and is now 'otter'" in resume_after_renaming("heron", "stork", 2).stderr
+    resume_after_renaming("stork", "egret", 0)
+    assert model_folder.saved_classes(tmp_path / "run") == ["egret", "otter", "wren"]
+
+
+def test_batch_norm_refuses_one_sample_only_where_it_is_one_value():
+    recipe = Recipe(task="cifar10", synthetic=True, model="torchvision/resnet18", lr=1, max_steps=1, batch_size=2)
+    task = ImageTask(recipe)
+    assert "--batch-size 4" in error_line(RecipeError, check_batch_norm, task.make_model(), task, recipe, 2)
+    model = task.make_model()
+    task.size = 64  # the last layers then get 2 x 2 values
+    check_batch_norm(model, task, recipe, 2)
+    assert model.training and model.bn1.num_batches_tracked == 0
