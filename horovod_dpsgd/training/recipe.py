@@ -29,6 +29,7 @@ WATCHING = {
 }  # fmt: skip
 # May change on resuming
 FREE = LENGTHS | WATCHING | {"data_dir", "accumulate", "stall_timeout", "slow_learner", "jitter"}
+FREE_OPTIONS = {"data_options": "workers", "model_options": "activation_checkpointing"}
 ELSEWHERE = "elsewhere"  # the validation context of a recipe for another machine
 
 
@@ -50,6 +51,7 @@ class Recipe(BaseModel):
     model: str
     model_options: dict[str, Any] = {}
     data_options: dict[str, Any] = {}
+    data_version: Literal[1, 2] = 2  # how tasks prepare their data; a run keeps the version that it began with
     data_dir: Path | None = None
     synthetic: bool = False  # random data of the task's shapes, to measure speed
 
@@ -294,9 +296,12 @@ def check_resumable(before: Recipe, now: Recipe) -> None:
 
 
 def shaping(keys: Mapping[str, Any], free: Collection[str]) -> dict[str, Any]:
-    """Return the keys that shape a run's result: all but `free`, and the number of data workers."""
-    data_options = {key: value for key, value in keys["data_options"].items() if key != "workers"}
-    return {key: value for key, value in keys.items() if key not in free} | {"data_options": data_options}
+    """Return the keys that shape a run's result: all but `free` and `FREE_OPTIONS`."""
+    groups = {
+        group: {key: value for key, value in keys[group].items() if key != option}
+        for group, option in FREE_OPTIONS.items()
+    }
+    return {key: value for key, value in keys.items() if key not in free} | groups
 
 
 def _is_json(value: Any) -> bool:

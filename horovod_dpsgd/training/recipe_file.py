@@ -14,7 +14,9 @@ from horovod_dpsgd.training.recipe import ELSEWHERE, LENGTHS, TEXT_KEYS, Recipe
 
 RATES = {"lr", "lr_scale"}
 WARMUPS = {"warmup", "warmup_epochs"}
-TUNING = ("pretrained", "lora_rank")  # the model_options that apply to any model
+# The model_options that apply to any model of a task
+TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype")
+STORED_KEYS = {"jitter", "stall_timeout", "diagnostics_hessian"}  # a run stores all keys, even these rare ones
 
 
 def load(
@@ -53,6 +55,10 @@ def load(
         del keys["lr"]
     if resumed and path == folder / f"{name_or_file}.yaml":
         _drop_new_keys(keys, resumed)
+    if resumed:
+        keys.setdefault("data_version", resumed.data_version)
+    elif path.name == "config.yaml" and keys.keys() >= STORED_KEYS:
+        keys.setdefault("data_version", 1)  # the run is older than this key
     if "model" in overrides and overrides["model"] != keys.get("model"):
         _drop_own_model(keys, overrides)
     for alternatives in (LENGTHS, WARMUPS, RATES):

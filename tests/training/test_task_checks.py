@@ -20,7 +20,7 @@ def test_other_classes_are_refused(now):
 def test_a_renamed_class_must_keep_its_output(loaded_python, tmp_path):
     data = write_images(tmp_path)
     train = [loaded_python, f"{REPOSITORY}/benchmarks/cv/train.py", f"--output={tmp_path}/run"]
-    keys = ["task=folder", "model=mlp", "data_options={image_size: 8}", f"data_dir={data}", "batch_size=4"]
+    keys = ["task=folder", "model=vgg11-plain", "data_options={image_size: 8}", f"data_dir={data}", "batch_size=4"]
     run([*train, "--max-steps=1", *(f"--set={key}" for key in keys)], HUNG, 0)
 
     def resume_after_renaming(old, new, status):
