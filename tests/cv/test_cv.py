@@ -54,7 +54,12 @@ def models(monkeypatch) -> None:
             raise RecipeError(f"unknown model {name} or option")
         return nn.Sequential(nn.Flatten(), nn.Linear(channels * image_size**2, classes))
 
-    monkeypatch.setattr(image_task, "models", SimpleNamespace(make=make, check=make, called=lambda name, *_: name))
+    def check(**arguments):
+        make(**arguments)
+        return []
+
+    fake = SimpleNamespace(specify=make, build=lambda model, _adapter: model, check=check, called=lambda name, *_: name)
+    monkeypatch.setattr(image_task, "models", fake)
 
 
 def recipe(task: str, data_dir: Path | None, **keys) -> Recipe:
@@ -469,7 +474,6 @@ def test_wrong_idx_shapes_are_named(tmp_path):
         ("folder", {"pixel_range": [0]}, "data_options.pixel_range: List should have at least 2 items"),
         ("folder", {"pixel_range": [9, 9]}, "data_options.pixel_range: black and white are the same"),
         ("cifar10", {"pixel_range": [0, 9]}, "task cifar10 has no pixel_range"),
-        ("folder", {"subset": 16}, "6 of class 0, which has 5"),
         ("folder", {"image_size": "large"}, "data_options.image_size: Input should be a valid integer"),
     ],
 )

@@ -150,7 +150,7 @@ def test_batches_that_learners_can_share_are_named(folder, size, accumulate, siz
 def test_a_resumed_run_keeps_its_batch_but_may_accumulate(folder):
     recipe = load(folder, BASE)
     assert error_line(recipe.check_learners, 7, resumed=True).endswith("so start 5")
-    check_resumable(recipe, load(folder, BASE | {"accumulate": 2}))
+    recipes.check_resumable(recipe, load(folder, BASE | {"accumulate": 2}))
 
 
 def test_parts_that_a_learner_s_batch_cannot_be_cut_into_are_refused(folder):

@@ -89,7 +89,7 @@ def make(
 def specify(
     name: str, classes: int = 10, width: float = 1.0, image_size: int = 32, channels: int = 3, **options: Any
 ) -> Spec:
-    """Return the arguments of `make`, sorted. Raises RecipeError if one that all models take is invalid."""
+    """Return the arguments of `make` as a Spec. Raises RecipeError if one that all models take is invalid."""
     shape = Shape(classes, width, image_size, channels)
     for_all = {key: options.pop(key) for key in lora.Tuning.model_fields if key in options}
     common = parse(CommonOptions, "model_options", shape._asdict() | for_all)
