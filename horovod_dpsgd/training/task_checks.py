@@ -29,7 +29,7 @@ def check_classes(trained: Sequence[str], task: Task) -> None:
 @torch.no_grad()
 def check_batch_norm(model: nn.Module, task: Task, recipe: Recipe, ranks: int) -> None:
     """Raise RecipeError if a BatchNorm layer would get a single value per channel, which has no variance."""
-    layers = {module: name for name, module in model.named_modules() if isinstance(module, _BatchNorm)}
+    layers: dict[nn.Module, str] = {part: name for name, part in model.named_modules() if isinstance(part, _BatchNorm)}
     if recipe.samples_at_once(ranks) > 1 or not layers:
         return
 
