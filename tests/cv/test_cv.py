@@ -54,7 +54,12 @@ def models(monkeypatch) -> None:
             raise RecipeError(f"unknown model {name} or option")
         return nn.Sequential(nn.Flatten(), nn.Linear(channels * image_size**2, classes))
 
-    monkeypatch.setattr(image_task, "models", SimpleNamespace(make=make, check=make, called=lambda name, *_: name))
+    def check(**arguments):
+        make(**arguments)
+        return []
+
+    fake = SimpleNamespace(specify=make, build=lambda model, _adapter: model, check=check, called=lambda name, *_: name)
+    monkeypatch.setattr(image_task, "models", fake)
 
 
 def recipe(task: str, data_dir: Path | None, **keys) -> Recipe:
@@ -469,7 +474,6 @@ def test_wrong_idx_shapes_are_named(tmp_path):
         ("folder", {"pixel_range": [0]}, "data_options.pixel_range: List should have at least 2 items"),
         ("folder", {"pixel_range": [9, 9]}, "data_options.pixel_range: black and white are the same"),
         ("cifar10", {"pixel_range": [0, 9]}, "task cifar10 has no pixel_range"),
-        ("folder", {"subset": 16}, "6 of class 0, which has 5"),
         ("folder", {"image_size": "large"}, "data_options.image_size: Input should be a valid integer"),
     ],
 )
@@ -659,10 +663,17 @@ def test_a_heldout_subset_is_all_that_is_evaluated(folder):
 
 def test_first_of_each_class():
     labels = np.array([1, 0, 1, 1, 0, 2, 2, 0])
-    assert first_of_each_class(labels, 3, 3).tolist() == [0, 1, 5]
-    assert first_of_each_class(labels, 3, 5).tolist() == [0, 1, 2, 4, 5]
-    with pytest.raises(ValueError, match="9 samples need 3 of class 2, which has 2"):
-        first_of_each_class(labels, 3, 9)
+    assert first_of_each_class(labels, 3).tolist() == [0, 1, 5]
+    assert first_of_each_class(labels, 5).tolist() == [0, 1, 2, 4, 5]
+    assert first_of_each_class(labels, 9).tolist() == list(range(8))
+    assert first_of_each_class(np.array([0, 0, 0, 0, 2]), 4).tolist() == [0, 1, 2, 4]  # class 0 makes up for the others
+
+
+@pytest.mark.parametrize("options", [{}, {"in_memory": True}, {"augment": False}])
+def test_a_run_says_that_it_mirrors_images(folder, caplog, options):
+    with caplog.at_level("INFO"):
+        task("folder", folder, image_size=16, **options)
+    assert ("horizontal flips (--set data_options.augment=false" in caplog.text) == options.get("augment", True)
 
 
 # ---- one copy for all learners of a node ----
