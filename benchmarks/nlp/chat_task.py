@@ -2,20 +2,24 @@
 
 import math
 import zlib
+from collections.abc import Callable
 from itertools import groupby
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 
 from benchmarks.cache import key_of
 from benchmarks.nlp import models, unigram
 from benchmarks.nlp.language_task import HELD_OUT, LanguageTask
 from benchmarks.nlp.token_files import Tokens
-from benchmarks.nlp.tokenizing import ANSWER, FIRST, TOKEN, for_transformers
+from benchmarks.nlp.tokenizing import ANSWER, FIRST, TOKEN
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Batch
+
+LOGITS_AT_ONCE = 256  # tokens whose logits exist at the same time in training
 
 
 class ChatTask(LanguageTask):
@@ -67,10 +71,9 @@ class ChatTask(LanguageTask):
 
     def marked(self, sample: np.ndarray) -> str:
         """Return the text of a sample, with the trained tokens in double brackets."""
-        assert self.tokenizing
-        tokenizer, text = for_transformers(self.tokenizing), ""
+        text = ""
         for is_answer, numbers in groupby(sample.tolist(), lambda number: number & ANSWER):
-            piece = tokenizer.decode([number & TOKEN for number in numbers])
+            piece = self._tokenizer.decode([number & TOKEN for number in numbers])
             text += f"[[{piece}]]" if is_answer else piece
         return text
 
@@ -83,13 +86,24 @@ class ChatTask(LanguageTask):
         is_answer = numbers & ANSWER > 0
         return numbers & TOKEN, is_answer, is_answer.sum(1).float().mean().repeat(len(samples))
 
-    def _predictions(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
+    def _features(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Callable[[Tensor], Tensor], Tensor]:
+        """Return `models.logits_at` the positions that predict an answer, and the target tokens [N]."""
         tokens, is_answer, _ = batch
         last = int(is_answer.nonzero()[:, 1].max())
-        predicted = is_answer[:, 1 : last + 1]
-        return models.logits(model, tokens[:, :last])[predicted].float(), tokens[is_answer]
+        return *models.logits_at(model, tokens[:, :last], is_answer[:, 1 : last + 1]), tokens[is_answer]
+
+    def _predictions(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
+        features, to_logits, targets = self._features(model, batch)
+        return to_logits(features).float(), targets
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        features, to_logits, targets = self._features(model, batch)
+
+        def summed_loss(features: Tensor, targets: Tensor) -> Tensor:
+            return F.cross_entropy(to_logits(features).float(), targets, reduction="sum")
+
+        chunks = zip(features.split(LOGITS_AT_ONCE), targets.split(LOGITS_AT_ONCE), strict=True)
+        losses = [checkpoint(summed_loss, *chunk, use_reentrant=False) for chunk in chunks]
         # A mean over each micro-batch would make the tokens' weights depend on `accumulate`.
         *_, mean_lengths = batch
-        return F.cross_entropy(*self._predictions(model, batch), reduction="sum") / mean_lengths.sum()
+        return torch.stack(losses).sum() / mean_lengths.sum()

@@ -4,8 +4,11 @@ Few templates declare either. So a conversation is rendered again with marks in 
 """
 
 import json
+import re
+from collections.abc import Sequence
 from copy import deepcopy
 from datetime import datetime
+from itertools import accumulate
 from os.path import commonprefix
 from typing import Any
 
@@ -67,17 +70,62 @@ class Conversation:
             omitted.add("tools")
         return omitted
 
-    def span(self, index: int, special_tokens: tuple[str, ...]) -> tuple[int, int]:
-        """Return the range of the text that the model generates for an answer, including the end of its turn."""
-        *earlier, previous, answer = self.messages[: index + 1]
-        # Only the text after the previous message is compared, because many templates rewrite earlier turns.
-        prompt = [*earlier, previous | {"content": previous["content"] + MARK}]
-        rest = self._after_mark(prompt + self.messages[index:])
+    def spans(self, indices: Sequence[int], special_tokens: tuple[str, ...]) -> list[tuple[int, int]]:
+        """Return the ranges of the text that the model generates for these answers, with the ends of their turns.
+
+        The time is linear in the conversation's length, because each answer is rendered after a short history. Only
+        a template for which that makes a difference, such as one that numbers the turns, gets the whole history.
+        """
+        if not indices:
+            return []
+        offsets, last = self._offsets(indices), indices[-1]
+        short, whole = self._short_history(last), self.messages[: last + 1]
+        is_local = len(short) == len(whole) or self._last_turn(short) == self._last_turn(whole)
+        spans = []
+        for index in indices:
+            history = self._short_history(index) if is_local and index in offsets else self.messages[: index + 1]
+            if index in offsets:
+                rest = self.text[offsets[index] :]
+            else:
+                rest = self._after_mark(_marked(self.messages, {index - 1: MARK}))
+            start, end = self._span_in(rest, history, special_tokens)
+            if end <= start or not self.text.endswith(rest):
+                advice = "--set task=text trains on all"
+                raise ValueError(f"message {index + 1} is not found in the template's text: {advice}")
+            offset = len(self.text) - len(rest)
+            spans.append((offset + start, offset + end))
+        return spans
+
+    def _offsets(self, indices: Sequence[int]) -> dict[int, int]:
+        """Return where the content before each of these messages ends in the text, if one rendering can show that."""
+        marked = self._render(_marked(self.messages, {index - 1: f"{MARK}{index}X" for index in indices}))
+        pieces = re.split(rf"{MARK}(\d+)X", marked)
+        texts, found = pieces[::2], map(int, pieces[1::2])
+        return dict(zip(found, accumulate(map(len, texts)), strict=False)) if "".join(texts) == self.text else {}
+
+    def _short_history(self, index: int) -> list[Message]:
+        """Return the system message, the last question, the last call of tools, and the answer at `index`."""
+        messages = self.messages
+        question = next((k for k in range(index - 1, 0, -1) if messages[k]["role"] == "user"), 0)
+        call = next((k for k in range(index - 1, question, -1) if messages[k]["role"] == "assistant"), question)
+        system = [0] if messages[0]["role"] in ("system", "developer") else []
+        return [messages[k] for k in sorted({*system, question, *range(call, index + 1)})]
+
+    def _last_turn(self, history: list[Message]) -> tuple[str, str]:
+        """Return the text that follows the last but one message: up to the start of the answer, and up to its end.
+
+        Only this text is compared with the whole conversation's, because many templates rewrite earlier turns.
+        """
+        *prompt, answer = _marked(history, {len(history) - 2: MARK})
         if "add_generation_prompt" in self.template:
             header = self._after_mark(prompt, add_generation_prompt=True)
         else:
             header = self._after_mark([*prompt, {"role": "assistant", "content": ANSWER_MARK}]).split(ANSWER_MARK)[0]
-        turn = self._after_mark([*prompt, answer])
+        return header, self._after_mark([*prompt, answer])
+
+    def _span_in(self, rest: str, history: list[Message], special_tokens: tuple[str, ...]) -> tuple[int, int]:
+        """Return the range of the history's last answer in `rest`, the text after the message before that answer."""
+        header, turn = self._last_turn(history)
         is_closed = turn.rstrip().endswith(special_tokens)
         turn = turn.rstrip() if is_closed else turn  # generation stops at the closing token
         start, end = len(commonprefix([header, rest])), len(turn)  # noqa: RUF071 (these are not paths)
@@ -86,7 +134,14 @@ class Conversation:
             stops = [token for token in special_tokens if closing.startswith(token) or turn.endswith(token)]
             stops = stops if is_closed else list(special_tokens)
             end = min((rest.index(stop, start) + len(stop) for stop in stops if stop in rest[start:]), default=0)
-        if end <= start or not self.text.endswith(rest):
-            raise ValueError(f"message {index + 1} is not found in the template's text: --set task=text trains on all")
-        offset = len(self.text) - len(rest)
-        return offset + start, offset + end
+        return start, end
+
+
+def _marked(messages: list[Message], marks: dict[int, str]) -> list[Message]:
+    """Add marks to the contents at these indices. They precede trailing white space, which a template may trim."""
+    marked = list(messages)
+    for index, mark in marks.items():
+        content = messages[index]["content"]
+        end = len(content.rstrip())
+        marked[index] = messages[index] | {"content": content[:end] + mark + content[end:]}
+    return marked

@@ -131,7 +131,7 @@ class Dialogues(Text):
         return self._with_answers(Conversation(self.tokenizer, chat, variables), len(chat) - last if last else 0)
 
     def _with_answers(self, conversation: Conversation, first: int) -> Part:
-        omitted, answers = conversation.omitted(), []
+        omitted, trained = conversation.omitted(), []
         warnings = {f"the model's chat template leaves out {name}" for name in omitted}
         for index, message in enumerate(conversation.messages[first:], first):
             if message["role"] != "assistant":
@@ -147,7 +147,8 @@ class Dialogues(Text):
             elif index == 0:
                 warnings.add("an answer without a message before it is not trained on")
             elif weight and not omitted & ESSENTIAL:
-                answers.append(conversation.span(index, self._special_tokens))
+                trained.append(index)
+        answers = conversation.spans(trained, self._special_tokens)
         if any(not conversation.text.endswith(self._special_tokens, *span) for span in answers):
             warnings.add("the chat template ends an answer without a special token, so the model may not learn to stop")
         return Part(_paragraphs(conversation.text), ends=False, answers=answers, warnings=sorted(warnings))

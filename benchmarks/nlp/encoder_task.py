@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks import lora
+from benchmarks.nlp import exporting
 from benchmarks.nlp.labels import MISSING
 from benchmarks.nlp.models import hugging_face
 from benchmarks.options import Options, parse
@@ -57,6 +58,7 @@ class EncoderTask(Task):
         if recipe.synthetic or recipe.data_dir is None or not recipe.model.startswith(hugging_face.PREFIX):
             raise RecipeError("task passages needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
         self.encoder = recipe.model.removeprefix(hugging_face.PREFIX)
+        self.by_lines = recipe.data_version == 1  # whether running text is tokenized line by line
         self.evaluates_in_training = recipe.eval_every > 0
         self.read(recipe.data_dir, may_fetch)
         self.classes = len(self.class_names)
@@ -77,7 +79,11 @@ class EncoderTask(Task):
         return lora.adapted(model, self.lora_rank, head)
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
-        return hugging_face.save_config(model, self.tokenizer, folder, self.class_names)
+        return exporting.save_config(model, self.tokenizer, folder, self.class_names)
+
+    def loading_code(self, model: nn.Module, single_file: bool) -> str:
+        code = exporting.loading_code(model, self.tokenizer, single_file, self.class_names)
+        return code and f"{code}# model(**tokenizer(text.strip(), truncation=True, return_tensors='pt')).logits\n"
 
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
         return (self.batch("train", chosen) for chosen in indices)

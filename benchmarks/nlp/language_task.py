@@ -2,8 +2,9 @@
 
 import math
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -11,9 +12,10 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from benchmarks.nlp import corpora, dialogues, layouts, models, token_files, unigram
+from benchmarks.nlp import corpora, dialogues, exporting, layouts, models, token_files, unigram
 from benchmarks.nlp.models import hugging_face
-from benchmarks.nlp.texts import Text
+from benchmarks.nlp.models.transformer import Transformer
+from benchmarks.nlp.texts import Text, WholeText
 from benchmarks.nlp.token_files import Tokens
 from benchmarks.nlp.tokenizing import ExistingTokenizer, TokenizerSource, TrainedTokenizer, for_transformers
 from benchmarks.options import Options, parse
@@ -72,14 +74,19 @@ class LanguageTask(Task):
     answers_only = False
     records: dialogues.Dialogues | None = None  # the training text, if it consists of conversations
     tokenizing: TokenizerSource | None = None  # None for synthetic text
+    tokenizer_file: Path | None = None  # the copy in the cache, beside the tokens
+    largest_token: int | None = None  # that occurs in the text
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe = recipe
         self.options = parse(DataOptions, "data_options", recipe.data_options)
         self.order, self.pretrained = self.options.order, bool(recipe.model_options.get("pretrained"))
         self.say = say if may_fetch else lambda _line: None
+        self.by_lines = recipe.data_version == 1  # whether a text is tokenized line by line
         self._read(may_fetch)
-        self.maker = models.find(recipe.model, self.classes, self.options.block_size, recipe.model_options, may_fetch)
+        # Some tokenizers have a few more tokens than their pretrained models, for images or padding
+        needed = self.largest_token + 1 if self.pretrained and self.largest_token else self.classes
+        self.maker = models.find(recipe.model, needed, self.options.block_size, recipe.model_options, may_fetch)
 
     def _read(self, may_fetch: bool) -> None:
         recipe, heldout_part = self.recipe, f"the {self.options.heldout} part"
@@ -112,10 +119,10 @@ class LanguageTask(Task):
         recipe, options, existing = self.recipe, self.options, self._existing_tokenizer(may_fetch)
         texts = corpora.find(recipe.task, recipe.data_dir, options.heldout, may_fetch, options.columns(), existing)
         self.records = texts.train if isinstance(texts.train, dialogues.Dialogues) else None
-        self.tokenizing = tokenizing = existing or TrainedTokenizer(texts.train, options.vocabulary or 0)
+        self.tokenizing = tokenizing = existing or self._trained_tokenizer(texts.train, may_fetch)
 
         def tokens(text: Text, part: str) -> Tokens:
-            loaded = token_files.load(text, tokenizing, f"{recipe.task}-{part}", verify=may_fetch)
+            loaded = token_files.load(self._as_tokenized(text), tokenizing, f"{recipe.task}-{part}", verify=may_fetch)
             self.say(f"{part}: read {layouts.listed(text.paths)} ({loaded.lines:,} {text.unit})")
             for warning in loaded.warnings:
                 self.say(f"warning: {warning}")
@@ -125,12 +132,22 @@ class LanguageTask(Task):
         heldout = tokens(texts.heldout, options.heldout) if texts.heldout else None
         if heldout and train.tokenizer != heldout.tokenizer:
             raise DataError(f"the cached tokens of {texts.title} are from two tokenizers: remove them from the cache")
+        self.tokenizer_file = train.tokenizer_file
+        self.largest_token = max(int(part.counts.nonzero()[0].max(initial=0)) for part in (train, heldout) if part)
         least = corpora.CORPORA[recipe.task].words
         if train.words + train.lines < least:
             raise DataError(f"{texts.train.paths[0]} is not {texts.title}: {train.words:,} words; use task text")
         if may_fetch and not self.answers_only:
             say(f"the {texts.train.unit} are joined and cut into blocks; the loss covers all tokens, prompts included")
         return train, heldout, f"{texts.title} ({tokenizing.description})"
+
+    def _as_tokenized(self, text: Text) -> Text:
+        return text if self.by_lines or self.records else WholeText(text.paths, text.reader, columns=text.columns)
+
+    def _trained_tokenizer(self, text: Text, may_fetch: bool) -> TrainedTokenizer:
+        place = self.recipe.model.removeprefix(hugging_face.PREFIX)
+        model_type = hugging_face.model_type(place, may_fetch) if place != self.recipe.model else None
+        return TrainedTokenizer(self._as_tokenized(text), self.options.vocabulary or 0, model_type, self.by_lines)
 
     def _existing_tokenizer(self, may_fetch: bool) -> ExistingTokenizer | None:
         """Return the tokenizer that the options name, or None if one is to be trained."""
@@ -144,7 +161,8 @@ class LanguageTask(Task):
             return None
         if not options.vocabulary and (options.tokenizer or model.startswith(hugging_face.PREFIX)):
             place = options.tokenizer or model.removeprefix(hugging_face.PREFIX)
-            return ExistingTokenizer(place, may_fetch, self.answers_only)
+            adds_line_ends = not (self.pretrained or self.answers_only or self.by_lines)
+            return ExistingTokenizer(place, may_fetch, self.answers_only, adds_line_ends, self.by_lines)
         raise RecipeError("data_options: set either vocabulary (trains a tokenizer) or tokenizer (an existing one)")
 
     def _synthetic(self) -> tuple[Tokens, Tokens, str]:
@@ -184,9 +202,24 @@ class LanguageTask(Task):
         return self.maker()
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
-        if self.recipe.model == "transformer":
-            return {}
-        return hugging_face.save_config(model, self.tokenizing and for_transformers(self.tokenizing), folder)
+        if isinstance(model, Transformer):
+            return exporting.save_transformer(model, self.tokenizer_file, folder)
+        if self._tokenizer is not None and not self.pretrained:
+            exporting.set_special_tokens(model, self._tokenizer)
+        return exporting.save_config(model, self._tokenizer, folder)
+
+    def loading_code(self, model: nn.Module, single_file: bool) -> str:
+        if isinstance(model, Transformer):
+            code = exporting.transformer_code(model, has_tokenizer=self.tokenizing is not None)
+        else:
+            code = exporting.loading_code(model, self._tokenizer, single_file)
+        if code and self.by_lines and self.tokenizing and not self.records:
+            code += "# Tokenize each line of a text separately, as this run did (data_version 1)\n"
+        return code
+
+    @cached_property
+    def _tokenizer(self) -> Any:
+        return self.tokenizing and for_transformers(self.tokenizing)
 
     # ---- data ----
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from benchmarks.nlp import layouts, token_files
 from benchmarks.nlp.encoder_task import EncoderTask
 from benchmarks.nlp.models import hugging_face
-from benchmarks.nlp.texts import Text
+from benchmarks.nlp.texts import Text, WholeText
 from benchmarks.nlp.tokenizing import ExistingTokenizer
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import say
@@ -48,9 +48,12 @@ class PassageTask(EncoderTask):
     def _passages(self, files: list[Path], most: int | None, may_fetch: bool) -> Batch:
         ends = self.tokenizer.cls_token_id, self.tokenizer.sep_token_id
         size, texts = self.options.block_size - len(ends), []
-        source = ExistingTokenizer(self.encoder, may_fetch)
+        source = ExistingTokenizer(self.encoder, may_fetch, by_lines=self.by_lines)
         for file in files:
-            tokens = token_files.load(Text((file,)), source, file.stem, may_fetch).numbers
+            text = Text((file,)) if self.by_lines else WholeText((file,))
+            tokens = token_files.load(text, source, file.stem, may_fetch).numbers
+            if not self.by_lines:
+                tokens = tokens[1:-1]  # each passage gets its own [CLS] and [SEP]
             if len(tokens) < size:
                 raise DataError(f"{file}: {len(tokens)} tokens are not enough for a passage of {size}")
             texts.append(tokens[: len(tokens) // size * size].reshape(-1, size))

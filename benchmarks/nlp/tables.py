@@ -168,6 +168,8 @@ def _has_stray_quote(row: list[str]) -> bool:
 def json_rows(path: Path, columns: Sequence[str]) -> Rows:
     """Read JSON Lines, or a JSON array of objects."""
     for place, record in _objects(path):
+        if isinstance(record, list) and all(isinstance(item, dict) for item in record):
+            record = {"messages": record}  # a conversation without an object around it
         names = list(record) if isinstance(record, dict) else []
         yield place, _values(record, _found(columns, names, f"{path}, {place}: the object"))
 
@@ -175,7 +177,9 @@ def json_rows(path: Path, columns: Sequence[str]) -> Rows:
 def _objects(path: Path) -> Iterator[tuple[str, Any]]:
     """Yield the value in each line, or each value of the array that the whole file is, with its place."""
     first, *second = list(islice(filter(None, map(str.strip, text_files.lines(path))), 2)) or [""]
-    if first.startswith("[") or first.endswith(("{", "[", ",")) or (first and not second and ".json" in path.suffixes):
+    has_array_per_line = second and first.endswith("]") and second[0].startswith("[")
+    is_one_array = first.startswith("[") and not has_array_per_line
+    if is_one_array or first.endswith(("{", "[", ",")) or (first and not second and ".json" in path.suffixes):
         whole = _parsed(text_files.read(path), path)
         if isinstance(whole, dict) and any(isinstance(value, dict | list) for value in whole.values()):
             raise DataError(f"{path} is a single object, with the keys {', '.join(whole)[:200]}: {RECORDS}")
@@ -206,7 +210,8 @@ def fasttext_rows(path: Path, columns: Sequence[str]) -> Rows:
 def by_content(path: Path, columns: Sequence[str]) -> Rows:
     """Read a file whose name does not tell its format, such as train.txt."""
     first = next(filter(str.strip, text_files.lines(path)), "")
-    reader = fasttext_rows if FASTTEXT_LABEL.search(first) else json_rows if first.startswith('{"') else csv_rows
+    is_json = first.startswith(('{"', '[{"'))
+    reader = fasttext_rows if FASTTEXT_LABEL.search(first) else json_rows if is_json else csv_rows
     return reader(path, columns)
 
 

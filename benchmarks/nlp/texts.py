@@ -1,10 +1,10 @@
-"""Read a text line by line, from text files or from a column of tables."""
+"""Read a text as a whole or line by line, from text files or from a column of tables."""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import islice
+from itertools import chain, islice, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,14 +15,17 @@ from horovod_dpsgd.terminal.progress import bar
 
 MAX_CHARACTERS = 2**16  # characters in a part of a line; longer lines are cut
 BEFORE_A_WORD = re.compile(r".*\S(?= \S)", re.DOTALL)
+UP_TO_LAST_SPACE = re.compile(r".*\s", re.DOTALL)
+CONTEXT = 2**10  # characters on each side of a cut that may affect the tokens at the cut; far more than a word has
 
 
 class Part(NamedTuple):
-    """A line, or a part of a line longer than `MAX_CHARACTERS`, which is cut between words if possible.
+    """A line, a record or a stretch of a `WholeText`. Lines longer than `MAX_CHARACTERS` are cut into several parts.
 
     begins, ends: whether this is the first or the last part of the line.
     answers: for a conversation, the ranges of characters that are trained.
     warnings: what is not used as the record at `place` means it.
+    context: for a stretch of a `WholeText`, the text before and after it.
     """
 
     text: str
@@ -31,6 +34,15 @@ class Part(NamedTuple):
     answers: Sequence[tuple[int, int]] = ()
     warnings: Sequence[str] = ()
     place: str = ""
+    context: tuple[str, str] | None = None
+
+    @property
+    def lines(self) -> int:
+        """The number of lines or records that this part adds to the text."""
+        if self.context is None:
+            return int(self.begins)
+        is_last = not self.context[1]
+        return self.text.count("\n") + (is_last and not self.text.endswith("\n"))
 
     @property
     def characters(self) -> int:
@@ -57,8 +69,10 @@ class Text:
     def parts(self) -> Iterator[Part]:
         """Yield all lines, without padding (see `_bare`), and long ones in parts."""
         for path in self.paths:
-            pieces = _column(path, self.reader(path, self.columns)) if self.reader else text_files.pieces(path)
-            yield from _parts(pieces)
+            yield from _parts(self._pieces(path))
+
+    def _pieces(self, path: Path) -> Iterator[str]:
+        return _column(path, self.reader(path, self.columns)) if self.reader else text_files.pieces(path)
 
     @cached_property
     def characters(self) -> int:
@@ -70,6 +84,35 @@ class Text:
         """Return a fingerprint that changes when the text does. Its repr is hashed."""
         files = fingerprint(self.paths)  # alone, it finds the texts that earlier versions have prepared
         return files if tuple(self.columns) == ("text",) else (files, self.columns)
+
+
+class WholeText(Text):
+    """A text that is tokenized as one string, with all its white space. Each file and each row begins on a new line."""
+
+    def parts(self) -> Iterator[Part]:
+        """Yield stretches of up to `MAX_CHARACTERS`, each with its context."""
+        before = ""
+        for stretch, following in pairwise(chain(self._stretches(), [""])):
+            yield Part(stretch, ends=False, context=(before, following[:CONTEXT]))
+            before = stretch[-CONTEXT:]
+
+    def _stretches(self) -> Iterator[str]:
+        rest = ""
+        for path in self.paths:
+            if rest and not rest.endswith("\n"):
+                rest += "\n"
+            for piece in self._pieces(path):
+                rest += piece
+                while len(rest) > MAX_CHARACTERS:
+                    match = UP_TO_LAST_SPACE.match(rest, MAX_CHARACTERS // 2, MAX_CHARACTERS)
+                    end = match.end() if match else MAX_CHARACTERS
+                    yield rest[:end]
+                    rest = rest[end:]
+        if rest:
+            yield rest
+
+    def state(self) -> object:
+        return "whole", super().state()
 
 
 def _column(path: Path, rows: tables.Rows) -> Iterator[str]:

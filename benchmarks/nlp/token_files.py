@@ -20,7 +20,7 @@ from numpy.typing import ArrayLike
 
 from benchmarks.cache import cache_folder, key_of, load_or_create
 from benchmarks.nlp.texts import Part, Text
-from benchmarks.nlp.tokenizing import TOKEN, ChatEncoder, Encoder, TokenizerSource
+from benchmarks.nlp.tokenizing import FILE, TOKEN, ChatEncoder, Encoder, TokenizerSource
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import sha256, sync, write_whole
 from horovod_dpsgd.terminal.progress import bar, say
@@ -34,7 +34,7 @@ SAVE_SECONDS = 5.0  # between two saves of the progress: the work that an interr
 @dataclass(frozen=True)
 class Tokens:
     """numbers: the tokens [N], mapped read-only; counts: how often each token of the vocabulary occurs; words: number
-    of words, separated by white space; lines: number of lines; tokenizer: its digest."""
+    of words, separated by white space; lines: number of lines; tokenizer: its digest; tokenizer_file: a copy of it."""
 
     numbers: np.ndarray
     counts: np.ndarray
@@ -42,6 +42,7 @@ class Tokens:
     lines: int
     tokenizer: str
     warnings: tuple[str, ...] = ()
+    tokenizer_file: Path | None = None
 
     @property
     def vocabulary(self) -> int:
@@ -87,13 +88,16 @@ def _map(folder: Path, verify: bool) -> Tokens | None:
         checksum = manifest["sha256"]  # only complete tokens have one
         if path.stat().st_size != manifest["tokens"] * dtype.itemsize or (verify and sha256(path) != checksum):
             return None
+        if not (folder / FILE).is_file():  # an export needs it
+            return None
         numbers = np.memmap(path, dtype, mode="r") if manifest["tokens"] else np.empty(0, dtype)
         counts = np.array(manifest["counts"], np.int64)
         warnings = tuple(
             f"{warning} ({count:,} of {manifest['lines']:,} records, first in {place})"
             for warning, (count, place) in manifest.get("warnings", {}).items()
         )
-        return Tokens(numbers, counts, manifest["words"], manifest["lines"], manifest["tokenizer"], warnings)
+        words, lines, digest = manifest["words"], manifest["lines"], manifest["tokenizer"]
+        return Tokens(numbers, counts, words, lines, digest, warnings, folder / FILE)
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
@@ -127,7 +131,7 @@ def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
             done.counts = np.add(done.counts, np.bincount(numbers & TOKEN, minlength=encoder.vocabulary))
             done.tokens += len(numbers)
             done.words += sum(len(part.text.split()) for part in parts)
-            done.lines += sum(part.begins for part in parts)
+            done.lines += sum(part.lines for part in parts)
             done.parts += len(parts)
             for part in parts:
                 for warning in part.warnings:
@@ -145,7 +149,7 @@ def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
     with bar(f"computing checksums of {name}", unit=""):
         inputs = [{"path": str(p.resolve()), "bytes": p.stat().st_size, "sha256": sha256(p)} for p in text.paths]
         manifest = {"format": FORMAT, "sha256": sha256(path), "inputs": inputs, **vars(done)}
-    write_whole(folder / "tokenizer.json", encoder.tokenizer.to_str())
+    write_whole(folder / FILE, encoder.tokenizer.to_str())
     write_whole(folder / MANIFEST, json.dumps(manifest, default=np.ndarray.tolist))
 
 

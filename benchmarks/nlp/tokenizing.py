@@ -1,4 +1,4 @@
-"""Tokenize lines of text by the `tokenizers` library, with an existing tokenizer or one trained on the text.
+"""Tokenize text by the `tokenizers` library, with an existing tokenizer or one trained on the text.
 
 The library is imported only when there is text to tokenize. Learners that find the tokens in the cache do not need it.
 """
@@ -6,9 +6,12 @@ The library is imported only when there is text to tokenize. Learners that find 
 from __future__ import annotations
 
 import hashlib
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import cached_property
+from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,15 +32,16 @@ if TYPE_CHECKING:
 FORMAT = 2  # increase it when training on the same text gives another tokenizer
 FILE = "tokenizer.json"
 UNKNOWN = "<unk>"  # stands for rare words in WikiText
+END_OF_TEXT = "<|endoftext|>"
 NEWLINE = "Ċ"  # "\n" in byte-level tokenizers
-LINE_ENDS = ("[SEP]", "</s>", "<|endoftext|>")  # used as line ends with tokenizers that drop or do not know "\n"
+LINE_ENDS = ("[SEP]", "</s>", END_OF_TEXT)  # used as line ends with tokenizers that drop or do not know "\n"
 UNKNOWN_LETTER = "\ue000"  # a private-use code point, which no vocabulary has
 FIRST, ANSWER = 2**31, 2**30  # bits that mark the first token of a conversation, and the tokens of its answers
 TOKEN = ANSWER - 1  # the bits of the token itself
 
 
 class Encoder:
-    """Encodes lines by a tokenizer of the `tokenizers` library. Each line ends with a token for "\\n" or a substitute.
+    """Encodes the parts of a text by a tokenizer of the `tokenizers` library.
 
     vocabulary: tokens are numbered below it (some tokenizers leave numbers unused); digest: the SHA-256 of the
     tokenizer.
@@ -51,12 +55,30 @@ class Encoder:
         self.digest = hashlib.sha256(tokenizer.to_str().encode()).hexdigest()
         unknown = getattr(tokenizer.model, "unk_token", None)
         self._unknown = unknown if unknown and tokenizer.token_to_id(UNKNOWN) is None else UNKNOWN
-        self._end = self._line_end()
         # Some tokenizers put a space before every text, even if it begins with one
         self._adds_space = self._ids("a b") != self._ids("a") + self._ids(" b")
 
     def encode_parts(self, parts: Sequence[Part]) -> np.ndarray:
-        """Return the concatenated tokens of lines of which long ones are cut. The cuts do not change the tokens."""
+        """Return the concatenated tokens of consecutive parts of a text."""
+        return self._encode_stretches(parts) if parts and parts[0].context else self._encode_separately(parts)
+
+    def _encode_stretches(self, parts: Sequence[Part]) -> np.ndarray:
+        """Return the tokens that these stretches have in the whole text.
+
+        Each stretch is tokenized with its context, and keeps the tokens that start in it. So a token may span a cut,
+        and what a tokenizer adds to every text, such as a space or <s>, is kept only at the ends of the whole text.
+        """
+        contexts = [part.context or ("", "") for part in parts]
+        texts = [before + part.text + after for part, (before, after) in zip(parts, contexts, strict=True)]
+        numbers: list[int] = []
+        for part, (before, after), encoding in zip(parts, contexts, self.tokenizer.encode_batch(texts), strict=True):
+            starts = list(accumulate((start for start, _ in encoding.offsets), max))  # an appended </s> has offset 0
+            end = bisect_left(starts, len(before) + len(part.text)) if after else len(starts)
+            numbers += encoding.ids[bisect_left(starts, len(before)) : end]
+        return np.array(numbers, np.int64)
+
+    def _encode_separately(self, parts: Sequence[Part]) -> np.ndarray:
+        """Tokenize each record or line by itself, and append the token for "\\n" or a substitute."""
         texts = [part.text if part.begins or not self._adds_space else part.text.removeprefix(" ") for part in parts]
         texts = [text.replace(UNKNOWN, self._unknown) for text in texts]
         numbers: list[int] = []
@@ -64,12 +86,13 @@ class Encoder:
         for part, encoding in zip(parts, encodings, strict=True):
             numbers += encoding.ids
             if part.ends:
-                numbers += self._end
+                numbers += self._line_end
         return np.array(numbers, np.int64)
 
     def _ids(self, text: str) -> list[int]:
         return list(self.tokenizer.encode(text, add_special_tokens=False).ids)
 
+    @cached_property
     def _line_end(self) -> list[int]:
         if (newline := self.tokenizer.token_to_id(NEWLINE)) is not None:
             return [newline]
@@ -94,21 +117,28 @@ class ChatEncoder(Encoder):
         for part, encoding, numbers in zip(parts, encodings, conversations, strict=True):
             starts, ends = np.reshape(encoding.offsets, (-1, 2)).T
             for start, end in part.answers:
-                numbers[(ends > start) & (starts < end)] |= ANSWER
+                numbers[ends.searchsorted(start, "right") : starts.searchsorted(end)] |= ANSWER
             numbers[:1] = numbers[:1] & TOKEN | FIRST  # the first token cannot be predicted
         return np.concatenate(conversations)
 
 
 @dataclass(frozen=True)
 class TrainedTokenizer:
-    """Byte-level BPE with `vocabulary` tokens, trained on `text` once and then kept in the cache."""
+    """Byte-level BPE with `vocabulary` tokens, trained on `text` once and then kept in the cache.
+
+    model_type: that of a model of transformers, which may prescribe how words are split.
+    by_lines: see `TokenizerSource`.
+    """
 
     text: Text
     vocabulary: int
+    model_type: str | None = None
+    by_lines: bool = False
     description = "byte-level BPE trained on it"
 
     def state(self) -> object:
-        return "bpe", FORMAT, self.vocabulary, self.text.state()
+        state = "bpe", FORMAT, self.vocabulary, self.text.state()
+        return state if self.by_lines else (*state, self.model_type)
 
     def encoder(self) -> Encoder:
         folder = cache_folder("tokenizers") / f"bpe-{self.vocabulary}-{key_of(self.state())}"
@@ -120,11 +150,16 @@ class TrainedTokenizer:
 
     def _train(self, library: Any, path: Path) -> tokenizers.Tokenizer:
         tokenizer = library.Tokenizer(library.models.BPE())
-        tokenizer.pre_tokenizer = library.pre_tokenizers.ByteLevel(add_prefix_space=True)  # a line begins with a word
+        tokenizer.pre_tokenizer = library.pre_tokenizers.ByteLevel(add_prefix_space=self.by_lines)
         tokenizer.decoder = library.decoders.ByteLevel()
+        if self.model_type and not self.by_lines:
+            # For some models, such as Qwen2, AutoTokenizer keeps only the vocabulary and applies its own rules
+            rules = hugging_face.reloaded_tokenizer(_wrapped(tokenizer), self.model_type).backend_tokenizer
+            tokenizer.normalizer, tokenizer.pre_tokenizer = rules.normalizer, rules.pre_tokenizer
+        unknown = library.AddedToken(UNKNOWN, lstrip=self.by_lines, special=True)  # lstrip: with the space before it
         trainer = library.trainers.BpeTrainer(
             vocab_size=self.vocabulary,
-            special_tokens=[library.AddedToken(UNKNOWN, lstrip=True, special=True)],  # lstrip: with the space before it
+            special_tokens=[unknown] if self.by_lines else [unknown, END_OF_TEXT],
             initial_alphabet=library.pre_tokenizers.ByteLevel.alphabet(),
             show_progress=False,
         )
@@ -144,12 +179,23 @@ class TrainedTokenizer:
 
 @dataclass(frozen=True)
 class ExistingTokenizer:
-    """An existing tokenizer. place: a tokenizer.json, a folder that holds one or any tokenizer that transformers reads,
-    or a name on the hub; may_fetch: whether this learner may download it; marks_answers: see `ChatEncoder`."""
+    """An existing tokenizer.
+
+    place: a tokenizer.json, a folder that holds one or any tokenizer that transformers reads, or a name on the hub.
+    may_fetch: whether this learner may download it. marks_answers: see `ChatEncoder`. adds_line_ends: whether
+    `_add_line_ends` may change it, which suits only new weights. by_lines: see `TokenizerSource`.
+    """
 
     place: str
     may_fetch: bool
     marks_answers: bool = False
+    adds_line_ends: bool = False
+    by_lines: bool = False
+
+    @property
+    def is_of_transformers(self) -> bool:
+        """Whether it comes with settings for transformers, which may override those in tokenizer.json."""
+        return not Path(self.place).exists() or any(Path(self.place).glob("*config.json"))
 
     @property
     def description(self) -> str:
@@ -158,31 +204,63 @@ class ExistingTokenizer:
     def state(self) -> object:
         path = Path(self.place)
         files = sorted(path.glob("*")) if path.is_dir() else [path] if path.is_file() else []
-        return "given", FORMAT, fingerprint(files) or self.place
+        state = "given", FORMAT, fingerprint(files) or self.place
+        return state if self.by_lines or self.marks_answers else (*state, self.adds_line_ends)
 
     def encoder(self) -> Encoder:
-        if self.marks_answers:
-            return ChatEncoder(for_transformers(ExistingTokenizer(self.place, self.may_fetch)).backend_tokenizer)
         path = Path(self.place)
         file = path / FILE if path.is_dir() else path
-        if file.is_file():
-            return Encoder(_read(file))
-        return Encoder(hugging_face.tokenizer_of(self.place, self.may_fetch).backend_tokenizer)  # such as vocab.txt
+        ignores_settings = self.by_lines and not self.marks_answers
+        if file.is_file() and (ignores_settings or not self.is_of_transformers):
+            tokenizer = _read(file)
+        else:
+            tokenizer = hugging_face.tokenizer_of(self.place, self.may_fetch).backend_tokenizer
+        if self.adds_line_ends:
+            _add_line_ends(tokenizer)
+        return ChatEncoder(tokenizer) if self.marks_answers else Encoder(tokenizer)
 
 
 # The choice of a tokenizer, before it is loaded or trained. `description` is for results, and the repr of `state()`
-# is hashed for the cache. `encoder()` raises DataError if a file is missing or damaged.
+# is hashed for the cache. `encoder()` raises DataError if a file is missing or damaged. `by_lines` selects the
+# tokenizer and the cache of a run with data_version 1, which tokenizes each line separately.
 TokenizerSource = TrainedTokenizer | ExistingTokenizer
 
 
 def for_transformers(tokenizing: TokenizerSource) -> Any:
     """Return the tokenizer as transformers has it: with its special tokens and chat template, if it came with them."""
-    if isinstance(tokenizing, ExistingTokenizer):
-        path = Path(tokenizing.place)
-        if not path.exists() or any(path.glob("*config.json")):
-            return hugging_face.tokenizer_of(tokenizing.place, tokenizing.may_fetch)
+    if not (isinstance(tokenizing, ExistingTokenizer) and tokenizing.is_of_transformers):
+        return _wrapped(tokenizing.encoder().tokenizer)
+    loaded = hugging_face.tokenizer_of(tokenizing.place, tokenizing.may_fetch)
+    if tokenizing.adds_line_ends and _add_line_ends(loaded.backend_tokenizer):  # its own class would undo that
+        return _wrapped(loaded.backend_tokenizer, chat_template=loaded.chat_template, **loaded.special_tokens_map)
+    return loaded
+
+
+def _wrapped(tokenizer: tokenizers.Tokenizer, **settings: Any) -> Any:
     library = require("transformers", "exporting a tokenizer or reading conversations")
-    return library.PreTrainedTokenizerFast(tokenizer_object=tokenizing.encoder().tokenizer)
+    inputs = ["input_ids", "attention_mask"]  # transformers 4 would add token_type_ids, which `generate` refuses
+    return library.PreTrainedTokenizerFast(tokenizer_object=tokenizer, model_input_names=inputs, **settings)
+
+
+def _add_line_ends(tokenizer: tokenizers.Tokenizer) -> bool:
+    """Make a tokenizer that loses line ends, as BERT's does, read them as one of `LINE_ENDS`. Return whether it did.
+
+    It then also reads WikiText's <unk> as its own unknown token. Both follow the paper's tutorial.
+    """
+    joined, *without_line_end = (tokenizer.encode(f"a{between}a").ids for between in ("\n", " ", UNKNOWN_LETTER))
+    line_end = next((name for name in LINE_ENDS if tokenizer.token_to_id(name) is not None), None)
+    if joined not in without_line_end or line_end is None:
+        return False
+    library, substitutes = _library(), {"\n": line_end}
+    if (unknown := getattr(tokenizer.model, "unk_token", None)) and tokenizer.token_to_id(UNKNOWN) is None:
+        substitutes[UNKNOWN] = unknown
+    steps = [library.normalizers.Replace(*pair) for pair in substitutes.items()]
+    if tokenizer.normalizer is not None:
+        steps.append(tokenizer.normalizer)
+    tokenizer.normalizer = library.normalizers.Sequence(steps)
+    tokenizer.add_special_tokens([library.AddedToken(name, normalized=True) for name in substitutes.values()])
+    tokenizer.post_processor = None  # it would end every prompt with a line end
+    return True
 
 
 def _read(path: Path) -> tokenizers.Tokenizer:

@@ -5,7 +5,10 @@ import torch
 from conftest import HUNG, REPOSITORY, error_line, run
 from support.sample_text import recipe
 
+from benchmarks.nlp import chat_task as chat_module
+from benchmarks.nlp import models
 from benchmarks.nlp.chat_task import ChatTask
+from benchmarks.nlp.chat_template import Conversation
 from benchmarks.nlp.messages import exchange
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.training.task import split
@@ -15,6 +18,10 @@ pytestmark = pytest.mark.usefixtures("cache")
 TURNS = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}</s> {% endfor %}"
 TEMPLATE = TURNS + "{{ 'a:' if add_generation_prompt }}"
 THINKS_LAST = TEMPLATE.replace(":{{", ":{{ 'hm ' if loop.last and m.role == 'assistant' }}{{")
+NUMBERED = (
+    "{% for m in messages %}{{ loop.index }}:{{ m.content }}</s>{% endfor %}"
+    "{{ (messages | length + 1) ~ ':' if add_generation_prompt }}"
+)
 FIRST, SECOND = exchange("a", "a"), exchange("b", "c")
 BOTH, LAST = "u:a</s> a:[[a</s>]] u:b</s> a:[[c</s>]] ", "u:a</s> a:a</s> u:b</s> a:[[c</s>]] "
 CALL = {"role": "assistant", "tool_calls": [{"function": {"name": "a", "arguments": {}}}]}
@@ -33,6 +40,8 @@ def chat_task(folder, records, template=TEMPLATE, **options):
         (TEMPLATE, {"text": "not read", "messages": FIRST + SECOND}, BOTH),
         (TURNS, {"messages": FIRST + SECOND}, BOTH),
         (THINKS_LAST, {"messages": FIRST + SECOND}, BOTH.replace("[[c", "[[hm c")),
+        (NUMBERED, {"messages": FIRST + SECOND}, "1:a</s>2:[[a</s>]]3:b</s>4:[[c</s>]]"),
+        (TEMPLATE.replace("content", "content | trim"), {"messages": exchange("a\n", "a ") + SECOND}, BOTH),
         (TEMPLATE, {"instruction": "b", "output": "c", "history": [["a", "a"]]}, BOTH),
         (TEMPLATE, {"messages": [FIRST[0], FIRST[1] | {"weight": 0}, *SECOND]}, LAST),
         (TEMPLATE, {"prompt": [*FIRST, SECOND[0]], "completion": SECOND[1:]}, LAST),
@@ -42,6 +51,17 @@ def chat_task(folder, records, template=TEMPLATE, **options):
 def test_the_answers_are_trained_on_and_shown(tmp_path, capsys, template, record, expected):
     chat_task(tmp_path, [record] * 2, template)
     assert repr(expected) in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("between", ["user", "tool"])
+def test_preparing_a_chat_takes_time_linear_in_its_length(tmp_path, monkeypatch, between):
+    tokenizer, render, rendered = save_tokenizer(tmp_path, TEMPLATE), Conversation._render, []
+    monkeypatch.setattr(Conversation, "_render", lambda *a, **k: rendered.append(len(a[1])) or render(*a, **k))
+    chat = FIRST + [{"role": between, "content": "b "}, SECOND[1]] * 100
+    conversation = Conversation(tokenizer, chat, {"tools": None})
+    spans = conversation.spans(range(1, len(chat), 2), ("</s>",))
+    assert [conversation.text[slice(*span)] for span in spans] == ["a</s>"] + ["c</s>"] * 100
+    assert sum(rendered) < 10 * len(chat)
 
 
 def test_named_columns_are_read_and_cuts_are_counted(tmp_path, capsys):
@@ -93,12 +113,34 @@ def test_the_loss_is_that_of_transformers(tmp_path, accumulate):
     torch.testing.assert_close(sum(made.loss(model, part) for part in split(batch, accumulate)) / accumulate, expected)
 
 
+@pytest.mark.parametrize(
+    ("model_type", "options", "most_logits"),
+    [("llama", {}, 8), ("gemma2", {"final_logit_softcapping": 0.1}, 8), ("granite", {"logits_scaling": 0.1}, None)],
+)
+def test_saving_memory_leaves_the_gradients_as_they_are(tmp_path, monkeypatch, model_type, options, most_logits):
+    monkeypatch.setattr(chat_module, "LOGITS_AT_ONCE", 8)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_key_value_heads": 2}
+    transformers.AutoConfig.for_model(model_type, num_hidden_layers=1, **sizes, **options).save_pretrained(tmp_path / "m")
+    made, model = chat_task(tmp_path, COUNTING), models.find(f"hf:{tmp_path}/m", 258, 64, {})()
+    saving = models.find(f"hf:{tmp_path}/m", 258, 64, {"activation_checkpointing": True})()
+    saving.load_state_dict(model.state_dict())
+    logits, passes = [], []
+    saving.lm_head.register_forward_hook(lambda _layer, _inputs, output: logits.append(output.shape[:-1].numel()))
+    saving.model.layers[0].mlp.register_forward_pre_hook(lambda *_: passes.append(1))
+    tokens, is_answer, _ = batch = next(made.train_batches([torch.tensor([0, 1, 9, 17])]))
+    model(tokens, labels=tokens.where(is_answer, -100)).loss.backward()
+    made.loss(saving, batch).backward()
+    torch.testing.assert_close(*([weight.grad for weight in each.parameters()] for each in (saving, model)))
+    assert len(passes) == 2 and most_logits in (None, max(logits))
+
+
 @pytest.mark.mpi
-def test_the_recipe_resumes_exactly_without_saving_the_base(mpirun, tmp_path):
+def test_the_recipe_resumes_exactly_without_saving_the_base(mpirun, tmp_path, soak):
     pytest.importorskip("peft")
     save_tokenizer(tmp_path, TEMPLATE)
     small_model().save_pretrained(tmp_path / "tokenizer")
     command = [REPOSITORY / "benchmarks/nlp/train.py", "--recipe=fine-tune-chat", "--set=checkpoint_every=4"]
+    command += ["--set=model_options.base_dtype=bfloat16"] * soak
     command += [f"--set=model=hf:{tmp_path}/tokenizer", "--data-dir", write(tmp_path / "a.jsonl", COUNTING)]
     mpirun(1, *command, f"--output={tmp_path}/run")
     whole = (last := tmp_path / "run/checkpoints/step-00000006").rename(tmp_path / "whole")

@@ -105,6 +105,12 @@ def test_records_become_this_text(tmp_path, template, record, expected):
     assert tokenizer.decode(tokens(write(tmp_path / "a.jsonl", [record]))) == expected
 
 
+@pytest.mark.parametrize("suffix", ["jsonl", "json"])
+def test_a_conversation_may_be_a_bare_list_of_messages(tmp_path, suffix):
+    expected = save_tokenizer(tmp_path).apply_chat_template(CHAT, return_dict=True)["input_ids"]
+    assert tokens(write(tmp_path / f"a.{suffix}", [CHAT] * 2)) == expected * 2
+
+
 def test_cached_tokens_depend_on_the_column_and_the_template(tmp_path, monkeypatch):
     monkeypatch.setattr(ExistingTokenizer, "state", lambda _: "a name on the hub, whose files may change")
     tokenizer, path = save_tokenizer(tmp_path), write(tmp_path / "a.jsonl", [{"a": "x", "b": "y", "chat": CHAT[1:]}])

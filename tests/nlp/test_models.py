@@ -223,6 +223,23 @@ def test_a_model_that_is_stored_in_bfloat16_trains_in_float32(llama, tmp_path, p
     assert weights.grad.dtype == torch.float32 and weights.grad.any()
 
 
+def test_only_a_frozen_base_may_be_bfloat16(llama):
+    pytest.importorskip("peft")
+    name, options = f"hf:{llama[0]}", {"pretrained": True, "base_dtype": "bfloat16"}
+    model = models.find(name, 50, 12, options | {"lora_rank": 2})()
+    assert {(p.requires_grad, p.dtype) for p in model.parameters()} == {(True, torch.float32), (False, torch.bfloat16)}
+    assert "base_dtype is for frozen weights" in error_line(name, **options)
+
+
+@pytest.mark.parametrize("layers", [1, 3])
+def test_settings_for_each_layer_follow_the_number_of_layers(library, tmp_path, layers):
+    kinds = ["sliding_attention", "full_attention", "sliding_attention"]
+    library.Gemma2Config(num_hidden_layers=2, layer_types=kinds[:2]).save_pretrained(tmp_path)
+    config = hugging_face.named_config(str(tmp_path), 50, 12, {"num_hidden_layers": layers}, False, False)
+    assert config.layer_types == kinds[:layers]
+    assert "cannot make this gemma2 model" in error_line(f"hf:{tmp_path}", num_hidden_layers=layers, layer_types=kinds[:2])
+
+
 @pytest.mark.parametrize("recipe", ["novels-cpu", "wikitext103"])
 def test_the_recipes_take_every_model(library, llama, recipe):
     """Other models have other options than the recipe's own model."""

@@ -13,17 +13,18 @@ import pytest
 import torch
 import yaml
 from conftest import error_line
-from support.sample_text import PARTS, encoder_of, lines, lines_in, recipe, task, tokens_of
+from support.sample_text import PARTS, encoder_of, lines, recipe, task, tokens_in, tokens_of
 from torch import nn
 
 import benchmarks.nlp
 from benchmarks.nlp import corpora, encoder_task, language_task, prepare, texts, token_files, unigram
 from benchmarks.nlp.language_task import DataOptions, LanguageTask
 from benchmarks.nlp.tasks import TASKS
-from benchmarks.nlp.texts import Text
+from benchmarks.nlp.texts import Text, WholeText
 from benchmarks.nlp.tokenizing import Encoder, TrainedTokenizer
 from benchmarks.options import parse
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.training.cli import recipe_of
 from horovod_dpsgd.training.from_recipe import make_schedule
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.recipe_file import load
@@ -165,6 +166,50 @@ def test_tokenizing_goes_on_where_it_was_interrupted(text, between, monkeypatch)
     assert sum(calls) == len(list(source.parts())) + calls[19], "only the last piece is encoded twice"
 
 
+def test_a_run_of_version_0_5_resumes_on_the_tokens_in_its_cache(text, tmp_path, monkeypatch):
+    source = Text((text / "train.txt",))
+    earlier = TrainedTokenizer(source, 300, by_lines=True)
+    assert earlier.state() == ("bpe", 2, 300, source.state()), "the key by which that version cached them"
+    tokens = token_files.load(source, earlier, "text-train").numbers
+    token_files.load(Text((text / "valid.txt",)), earlier, "text-valid")
+    assert earlier.encoder().tokenizer.decode(tokens.tolist()).startswith(" ")
+    keys = yaml.safe_load(recipe("text", text).text())
+    del keys["data_version"]
+    for name in ("config.yaml", "own.yaml"):
+        (tmp_path / name).write_text(yaml.safe_dump(keys))
+    monkeypatch.setattr(TrainedTokenizer, "encoder", None)
+    for options in ([], [f"--recipe={tmp_path}/own.yaml"]):
+        resumed = LanguageTask(recipe_of([*options, f"--output={tmp_path}", "--resume"], RECIPES))
+        np.testing.assert_array_equal(resumed.train.ravel(), tokens[: resumed.train.size])
+
+
+def test_only_tokens_that_occur_must_be_known_to_a_pretrained_model(text, tmp_path):
+    library = pytest.importorskip("transformers")
+    tokenizer = library.PreTrainedTokenizerFast(tokenizer_object=encoder_of(text).tokenizer)
+    config = library.GPT2Config(vocab_size=len(tokenizer), n_positions=16, n_embd=8, n_layer=1, n_head=2)
+    tokenizer.add_tokens(["<image>"])
+    for part in (tokenizer, library.GPT2LMHeadModel(config)):
+        part.save_pretrained(tmp_path / "base")
+    options = {"model_options": {"pretrained": True}, "data_options": {"vocabulary": None}}
+    chosen = recipe("text", text, model=f"hf:{tmp_path}/base", **options)
+    LanguageTask(chosen)
+    (text / "valid.txt").write_text("a ship <image>\n" * 20)
+    assert f"but the text has {len(tokenizer)}" in error_line(RecipeError, LanguageTask, chosen)
+
+
+@pytest.mark.parametrize("own_tokenizer", [False, True])
+def test_a_model_with_new_weights_is_exported_with_its_end_tokens(text, tmp_path, own_tokenizer):
+    library, base = pytest.importorskip("transformers"), tmp_path / "base"
+    library.GPT2Config(n_positions=16, n_embd=8, n_layer=1, n_head=2, eos_token_id=7).save_pretrained(base)
+    library.PreTrainedTokenizerFast(tokenizer_object=encoder_of(text).tokenizer).save_pretrained(base)
+    options = {"vocabulary": None} if own_tokenizer else {}
+    made = LanguageTask(recipe("text", text, model=f"hf:{base}", model_options={}, data_options=options))
+    made.save_config(made.make_model(), tmp_path / "export")
+    (end,) = library.AutoTokenizer.from_pretrained(tmp_path / "export").encode("<|endoftext|>")
+    ends = library.GenerationConfig.from_pretrained(tmp_path / "export").eos_token_id
+    assert ends == ([end, 7] if own_tokenizer else end)
+
+
 def test_a_cache_that_cannot_be_written_is_named(text, cache):
     cache.write_text("a file")
     assert "set XDG_CACHE_HOME" in error_line(DataError, task, "text", text)
@@ -175,7 +220,7 @@ def test_a_cache_that_cannot_be_written_is_named(text, cache):
 
 def test_blocks_are_the_text_cut_up(text):
     made = task("text", text)
-    numbers = tokens_of(encoder_of(text), lines("train"))
+    numbers = tokens_in(text, "train")
     assert made.samples == len(numbers) // 16
     ((tokens,),) = made.train_batches([torch.tensor([3, 0])])
     assert tokens.dtype == torch.int64
@@ -194,7 +239,7 @@ def test_learners_together_train_on_every_block_once(text, order):
 
 def test_in_sequential_order_a_learner_reads_the_text_on(text):
     made = task("text", text, order="sequential")
-    numbers = tokens_of(encoder_of(text), lines("train"))
+    numbers = tokens_in(text, "train")
     steps = made.samples // 8
     for learner in range(4):  # each has two places in a batch of eight
         sampler = Sampler(made.samples, 8, 4, 1, made.order)
@@ -245,7 +290,7 @@ class UnigramModel(nn.Module):
 def task_and_counts(text, monkeypatch):
     monkeypatch.setattr(language_task.models, "logits", lambda model, tokens: model(tokens))
     made = task("text", text)
-    source = Text((text / "train.txt",))
+    source = WholeText((text / "train.txt",))
     return made, token_files.load(source, TrainedTokenizer(source, 300), "text-train").counts
 
 
@@ -280,7 +325,7 @@ def test_loss_is_the_cross_entropy_of_the_next_token(task_and_counts):
 def test_perplexity_of_words_counts_line_ends(text):
     made = task("text", text)
     figures = made.heldout_figures(2.0)
-    tokens = len(tokens_of(encoder_of(text), lines("valid")))
+    tokens = len(tokens_in(text, "valid"))
     words = sum(len(line.split()) + 1 for line in lines("valid"))
     assert figures["perplexity"] == pytest.approx(math.exp(2))
     assert figures["word_perplexity"] == pytest.approx(math.exp(2 * tokens / words))
@@ -331,7 +376,7 @@ def test_prepare_tokenizes_beforehand(text, monkeypatch, capsys):
     prepare.main()
     printed = capsys.readouterr()
     assert "unigram entropy" in printed.out
-    length = sum(len(line) + 1 for line in lines_in(Text((text / "train.txt",))))
+    length = len((text / "train.txt").read_text(encoding="utf-8"))
     assert f"training a tokenizer on {length:,} characters" in printed.err
     assert f"tokenizing novels-train, {length:,} characters" in printed.err
     monkeypatch.setattr(TrainedTokenizer, "encoder", None)

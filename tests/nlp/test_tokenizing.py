@@ -11,7 +11,7 @@ from conftest import error_line
 from support.sample_text import encoder_of, lines, lines_in, task, tokens_of
 
 from benchmarks.nlp import texts, tokenizing
-from benchmarks.nlp.texts import Text
+from benchmarks.nlp.texts import Text, WholeText
 from benchmarks.nlp.tokenizing import Encoder, ExistingTokenizer, TrainedTokenizer
 from horovod_dpsgd.errors import DataError
 
@@ -28,7 +28,7 @@ def test_bpe_trained_here_gives_the_text_back(text):
 
 
 def test_unknown_words_of_wikitext_are_one_token(text):
-    encoder = encoder_of(text)
+    encoder = TrainedTokenizer(Text((text / "train.txt",)), 300, by_lines=True).encoder()
     unknown = encoder.tokenizer.token_to_id("<unk>")
     numbers = tokens_of(encoder, ["the <unk> sailing"]).tolist()
     assert numbers.count(unknown) == 1
@@ -131,6 +131,30 @@ def test_a_long_line_has_the_same_tokens_in_parts(tmp_path, style, monkeypatch):
     assert len(parts) > 8 and max(len(part.text) for part in parts) <= 10
     assert encoder.encode_parts(parts).tolist() == tokens_of(encoder, content).tolist()
     assert lines_in(Text((tmp_path / "train.txt",))) == content
+
+
+@pytest.mark.parametrize("style", TOKENIZERS)
+@pytest.mark.parametrize("longest", [16, 23, 1000])
+def test_a_whole_text_has_the_tokens_of_one_string(tmp_path, style, longest, monkeypatch):
+    monkeypatch.setattr(texts, "MAX_CHARACTERS", longest)
+    monkeypatch.setattr(texts, "CONTEXT", 8)
+    encoder = letters(style)
+    encoder.tokenizer.add_tokens(["\n\n", " \n"])
+    ends = [("<s>", 20), ("</s>", 21)]
+    encoder.tokenizer.post_processor = tokenizers.processors.TemplateProcessing("<s> $A </s>", special_tokens=ends)
+    contents = [" ab cd \nab\n\n  cd\n" * 9 + "abcd" * 20, "", "cd ab\n\n\nab  "]
+    paths = tuple(tmp_path / f"{number}.txt" for number in range(3))
+    for path, content in zip(paths, contents, strict=True):
+        path.write_text(content)
+    whole, parts = f"{contents[0]}\n{contents[2]}", list(WholeText(paths).parts())
+    assert [n for part in parts for n in encoder.encode_parts([part])] == encoder.tokenizer.encode(whole).ids
+    assert sum(part.lines for part in parts) == len(whole.splitlines())
+
+
+@pytest.mark.parametrize(("adds_line_ends", "expected"), [(True, [2, 0, 1, 1, 6, 1]), (False, [2, 0, 0, 0, 6])])
+def test_line_ends_that_a_tokenizer_would_lose_can_be_added(tmp_path, adds_line_ends, expected):
+    source = ExistingTokenizer(str(word_pieces(tmp_path)), may_fetch=False, adds_line_ends=adds_line_ends)
+    assert source.encoder().tokenizer.encode("the <unk> \n\nship\n").ids == expected
 
 
 def test_work_without_a_progress_bar_is_spoken_of(text, monkeypatch):

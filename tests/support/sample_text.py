@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.nlp.language_task import LanguageTask
-from benchmarks.nlp.texts import Part, Text
+from benchmarks.nlp.texts import Part, Text, WholeText
 from benchmarks.nlp.tokenizing import Encoder, TrainedTokenizer
 from horovod_dpsgd.training.recipe import Recipe
 
@@ -44,7 +44,12 @@ def task(name: str, data_dir: Path | None, **data_options) -> LanguageTask:
 
 
 def encoder_of(text: Path) -> Encoder:
-    return TrainedTokenizer(Text((text / "train.txt",)), 300).encoder()
+    return TrainedTokenizer(WholeText((text / "train.txt",)), 300).encoder()
+
+
+def tokens_in(text: Path, part: str) -> np.ndarray:
+    """The tokens that the trained tokenizer gives a part of the text as one string."""
+    return np.array(encoder_of(text).tokenizer.encode((text / f"{part}.txt").read_text(encoding="utf-8")).ids)
 
 
 def lines_in(text: Text) -> list[str]:

@@ -9,26 +9,43 @@ All have the option layer_norm_init: whether the gains of LayerNorms start at 1 
 weights ("normal", N(0, 0.02)). The tutorial has random gains, and this may be why it needs a warm-up.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal
 
+import torch
+from pydantic import model_validator
 from torch import Tensor, nn
 
 from benchmarks import lora
-from benchmarks.nlp.models import hugging_face
+from benchmarks.nlp.models import hugging_face, output_layer
 from benchmarks.nlp.models.transformer import Shape, Transformer
 from benchmarks.options import parse
 from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.terminal.progress import say
 
 GAIN_STD = 0.02
 Maker = Callable[[], nn.Module]  # returns a new model, whose weights depend on PyTorch's current random state
 
 
 class CommonOptions(lora.Tuning):
-    """Options of all models, except that `pretrained` and `lora_rank` are for hf: models only."""
+    """Options of all models, except that `pretrained` and `lora_rank` are for hf: models only.
+
+    base_dtype: the type of the weights that LoRA freezes. Trained weights are always float32.
+    activation_checkpointing: recompute activations in the backward pass, to save memory.
+    """
 
     layer_norm_init: Literal["normal", "ones"] | None = None  # None: the model's default
+    base_dtype: Literal["float32", "bfloat16"] = "float32"
+    activation_checkpointing: bool = False
+
+    @model_validator(mode="after")
+    def _trains_in_float32(self) -> CommonOptions:
+        if self.base_dtype != "float32" and not self.lora_rank:
+            raise ValueError("base_dtype is for frozen weights: set lora_rank, or use --amp to compute in bfloat16")
+        return self
 
 
 def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], may_fetch: bool = True) -> Maker:
@@ -48,7 +65,8 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
         )
     if name == "transformer":
         shape = parse(Shape, "model_options", others)
-        return partial(_make, partial(Transformer, vocabulary, positions, shape), common.layer_norm_init or "normal")
+        common = common.model_copy(update={"layer_norm_init": common.layer_norm_init or "normal"})
+        return partial(_make, partial(Transformer, vocabulary, positions, shape), common)
     place = name.removeprefix(hugging_face.PREFIX)
     if name == "gpt2":
         config = hugging_face.gpt2_config(vocabulary, positions, others)
@@ -56,18 +74,25 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
         config = hugging_face.named_config(place, vocabulary, positions, others, common.pretrained, may_fetch)
     else:
         raise RecipeError(f"unknown model {name!r}: choose transformer, gpt2, or {hugging_face.PREFIX}NAME_OR_FOLDER")
-    maker = partial(hugging_face.make, config, place if common.pretrained else None)
-    return partial(_make, maker, common.layer_norm_init, common.lora_rank)
+    maker = partial(hugging_face.make, config, place if common.pretrained else None, getattr(torch, common.base_dtype))
+    return partial(_make, maker, common)
 
 
-def _make(maker: Maker, layer_norm_init: str | None, lora_rank: int = 0) -> nn.Module:
-    model = maker()
+def _make(maker: Maker, options: CommonOptions) -> nn.Module:
+    model: Any = maker()
     for gain in layer_norm_gains(model):
-        if layer_norm_init == "normal":
+        if options.layer_norm_init == "normal":
             nn.init.normal_(gain, std=GAIN_STD)
-        elif layer_norm_init == "ones":
+        elif options.layer_norm_init == "ones":
             nn.init.ones_(gain)
-    return lora.adapted(model, lora_rank)
+    if not isinstance(model, Transformer):
+        output_layer.probe(model)
+    if options.activation_checkpointing:
+        if getattr(model, "supports_gradient_checkpointing", False):
+            hugging_face.checkpoint_activations(model)
+        else:
+            say(f"warning: {type(model).__name__} has no activation checkpointing, so all activations are kept")
+    return lora.adapted(model, options.lora_rank)
 
 
 def layer_norm_gains(model: nn.Module) -> list[Tensor]:
@@ -79,6 +104,21 @@ def layer_norm_gains(model: nn.Module) -> list[Tensor]:
 
 def logits(model: nn.Module, tokens: Tensor) -> Tensor:
     """Return logits [B, T, vocabulary] for tokens [B, T]. The model may be compiled, and in DistributedDataParallel."""
-    inner = getattr(model, "module", model)
-    ours = isinstance(getattr(inner, "_orig_mod", inner), Transformer)
+    ours = isinstance(_unwrapped(model), Transformer)
     return model(tokens) if ours else model(input_ids=tokens, use_cache=False).logits
+
+
+def logits_at(model: nn.Module, tokens: Tensor, chosen: Tensor) -> tuple[Tensor, Callable[[Tensor], Tensor]]:
+    """Return features [N, -] of the positions in the mask `chosen` [B, T], and a function that makes logits of them.
+
+    The features are hidden states if the model allows it, so that only a few logits need to exist at a time.
+    """
+    inner = _unwrapped(model)
+    if not output_layer.is_separable(inner):
+        return logits(model, tokens)[chosen], nn.Identity()
+    return output_layer.hidden_states(model, tokens)[chosen], partial(output_layer.logits, inner)
+
+
+def _unwrapped(model: nn.Module) -> nn.Module:
+    inner = getattr(model, "module", model)
+    return getattr(inner, "_orig_mod", inner)

@@ -5,15 +5,14 @@ transformers is imported only for these models, because it takes seconds in ever
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from copy import deepcopy
+from itertools import cycle, islice
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 
-from benchmarks import lora
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.installed import require
 
@@ -48,30 +47,50 @@ def named_config(
     model cannot be read, or if the options, the vocabulary or the number of positions do not fit it.
     """
     config = _read("AutoConfig", name, may_fetch)
-    config.dtype = torch.float32  # many are stored in bfloat16, and new weights would have that type
-    if pretrained and may_fetch:
-        _pretrained("AutoModelForCausalLM", name, may_fetch, config=config)  # puts it into the cache for the others
+    if pretrained and may_fetch:  # puts it into the cache for the others. In its stored type it takes least memory
+        _pretrained("AutoModelForCausalLM", name, may_fetch, dtype="auto")
     if not pretrained:
-        config = _fitted(config, vocabulary, options)
+        config = _fitted(_language_part(config), vocabulary, options)
     elif options:
         raise RecipeError(f"model_options: {', '.join(options)} cannot be set for pretrained weights")
-    elif config.vocab_size < vocabulary:
+    elif (known := config.get_text_config().vocab_size) < vocabulary:
         raise RecipeError(
-            f"model {PREFIX}{name} knows {config.vocab_size} tokens, but the text has {vocabulary}: "
+            f"model {PREFIX}{name} knows {known} tokens, but the text has {vocabulary}: "
             "set data_options.tokenizer to the model's own"
         )
     _check_positions(config, PREFIX + name, positions)
     return config
 
 
-def make(config: PretrainedConfig, pretrained_name: str | None = None) -> nn.Module:
+def model_type(name: str, may_fetch: bool) -> str:
+    """Return the type that a model on the hub or in a folder has with new weights."""
+    return _language_part(_read("AutoConfig", name, may_fetch)).model_type
+
+
+def end_tokens(name: str) -> list[int]:
+    """Return the tokens at which a model stops generating, according to its files."""
+    try:
+        ends = _read("GenerationConfig", name, may_fetch=True).eos_token_id
+    except RecipeError:  # that file is optional
+        ends = getattr(_read("AutoConfig", name, may_fetch=False).get_text_config(), "eos_token_id", None)
+    return ends if isinstance(ends, list) else [] if ends is None else [ends]
+
+
+def _language_part(config: PretrainedConfig) -> PretrainedConfig:
+    """Return the configuration of the language model in a model that also reads images, or else `config` itself."""
+    text = config.get_text_config()
+    return text if type(text) in _transformers().MODEL_FOR_CAUSAL_LM_MAPPING else config
+
+
+def make(config: PretrainedConfig, pretrained_name: str | None = None, dtype: torch.dtype = torch.float32) -> nn.Module:
     """Return a model with new weights, or with those of `pretrained_name`. Raises RecipeError if it is not causal."""
     try:
         if pretrained_name is None:
-            model = _transformers().AutoModelForCausalLM.from_config(config)
+            model = _transformers().AutoModelForCausalLM.from_config(config, dtype=dtype)
         else:
-            model = _pretrained("AutoModelForCausalLM", pretrained_name, may_fetch=False, config=config)
-        model = model.float()  # learners store and average float32 weights; --amp computes in bfloat16
+            model = _pretrained("AutoModelForCausalLM", pretrained_name, may_fetch=False, config=config, dtype=dtype)
+        if dtype == torch.float32:
+            model = model.float()  # some models create tensors of another type, but learners average only one
         causal = is_causal(model)
     except LIBRARY_ERRORS as error:
         raise RecipeError(f"transformers cannot make this {config.model_type} model: {error}") from error
@@ -91,6 +110,20 @@ def tokenizer_of(name: str, may_fetch: bool) -> Any:
         advice = "save one there with save_pretrained. A language model can also train one: data_options.vocabulary"
         raise DataError(f"the tokenizer of {name} cannot be read ({error}): {advice}") from error
     return tokenizer
+
+
+def reloaded_tokenizer(tokenizer: Any, model_type: str) -> Any:
+    """Return what AutoTokenizer makes of a tokenizer that was saved beside a model of this type."""
+    library = _transformers()
+    with TemporaryDirectory() as folder:
+        tokenizer.save_pretrained(folder)
+        return library.AutoTokenizer.from_pretrained(folder, config=library.AutoConfig.for_model(model_type))
+
+
+def checkpoint_activations(model: Any) -> None:
+    """Make the model recompute the activations of each layer in the backward pass."""
+    name = "activation" if hasattr(model, "activation_checkpointing_enable") else "gradient"  # its older name
+    getattr(model, f"{name}_checkpointing_enable")({"use_reentrant": False})
 
 
 def encoder_tokenizer(name: str, option: str, length: int | None, may_fetch: bool) -> Any:
@@ -122,25 +155,6 @@ def classifier(name: str, classes: int, may_fetch: bool) -> Any:
         library.logging.set_verbosity(verbosity)
 
 
-def save_config(model: Any, tokenizer: Any, folder: Path, class_names: Sequence[str] = ()) -> dict[str, str]:
-    """Implement `Task.save_config` for a classifier or a language model, with or without adapters."""
-    if tokenizer is not None:
-        tokenizer.save_pretrained(folder)
-    if hasattr(model, "peft_config"):  # no config.json: with one, transformers would load it as a full model
-        return lora.save_config(model, folder, "SEQ_CLS" if class_names else "CAUSAL_LM", model.new_weights)
-    config = deepcopy(model.config)
-    config.architectures = [type(model).__name__]
-    if class_names:
-        config.id2label = dict(enumerate(class_names))
-        config.label2id = {name: index for index, name in enumerate(class_names)}
-        config.problem_type = "single_label_classification"
-    config.save_pretrained(folder)
-    if model.can_generate():
-        model.generation_config.to_json_file(folder / "generation_config.json")
-    tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
-    return {key: key for key in model.state_dict() if key not in tied}
-
-
 @torch.no_grad()
 def is_causal(model: nn.Module) -> bool:
     """Return whether logits do not depend on later tokens. (AutoModelForCausalLM also builds a BERT.)"""
@@ -149,25 +163,33 @@ def is_causal(model: nn.Module) -> bool:
     tokens = torch.tensor([[1, 2, 3, 4], [1, 2, 3, 0]])
     one, other = model(input_ids=tokens).logits[:, :3]
     model.train(training)
-    return torch.allclose(one, other, atol=1e-5)
+    rounding = 8 * torch.finfo(one.dtype).eps * float(one.abs().max())  # experts compute the rows in different batches
+    return torch.allclose(one, other, atol=max(1e-5, rounding))
 
 
 def _fitted(config: PretrainedConfig, vocabulary: int, options: dict[str, Any]) -> PretrainedConfig:
-    """Set these keys and the vocabulary, and remove special tokens, whose numbers may exceed the vocabulary."""
-    for key, value in options.items():
+    """Set these keys and the vocabulary. Special tokens may exceed it, so an export takes them from the tokenizer."""
+    for key in options:
         if not hasattr(config, key):
             raise RecipeError(f"model_options: a {config.model_type} model's configuration has no {key!r}")
         if key == "vocab_size":
             raise RecipeError("model_options: vocab_size cannot be set: it is the tokenizer's")
-        setattr(config, key, value)
-    config.vocab_size = vocabulary
-    for name in NAMED_TOKENS:
-        setattr(config, name, None)
+    layers = getattr(config, "num_hidden_layers", None)
+    lists = {key: value for key, value in vars(config).items() if isinstance(value, list) and key not in options}
+    try:
+        for key, value in (options | {"vocab_size": vocabulary} | dict.fromkeys(NAMED_TOKENS)).items():
+            setattr(config, key, value)
+        for key, value in lists.items():
+            if "layer" in key and len(value) == layers:  # such as layer_types, with an entry for each layer
+                setattr(config, key, list(islice(cycle(value), config.num_hidden_layers)))
+        type(config).from_dict(config.to_dict())  # makes the checks that saving and loading would make later
+    except Exception as error:  # those checks have their own exception classes
+        raise RecipeError(f"transformers cannot make this {config.model_type} model: {error}") from error
     return config
 
 
 def _check_positions(config: PretrainedConfig, name: str, positions: int, option: str = "block_size") -> None:
-    longest = getattr(config, "max_position_embeddings", None)
+    longest = getattr(config.get_text_config(), "max_position_embeddings", None)
     if longest is not None and longest < positions:
         raise RecipeError(f"model {name} has {longest} positions: data_options.{option} must not be larger")
 

@@ -45,6 +45,7 @@ class Transformer(nn.Module):
         super().__init__()
         if shape.width % shape.heads:
             raise RecipeError(f"model_options: width {shape.width} is not a multiple of {shape.heads} heads")
+        self.shape = shape
         self.tokens = nn.Embedding(vocabulary, shape.width)
         self.positions = nn.Embedding(positions, shape.width)
         self.dropout = nn.Dropout(shape.dropout)

@@ -5,6 +5,7 @@ model: hf:HuggingFaceTB/SmolLM2-135M-Instruct
 model_options:
   pretrained: true
   lora_rank: 8              # peft's default
+  activation_checkpointing: true  # TRL's default
 data_options:
   block_size: 1024          # TRL's default
 

@@ -1,0 +1,112 @@
+"""The files that an exported language model or text classifier needs, and the code that loads it.
+
+These implement `Task.save_config` and `Task.loading_code`.
+"""
+
+import shutil
+from collections.abc import Sequence
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+from benchmarks import lora, network_source
+from benchmarks.nlp.models import hugging_face, transformer
+from benchmarks.nlp.models.transformer import Transformer
+from benchmarks.nlp.tokenizing import END_OF_TEXT, FILE
+from horovod_dpsgd.system.files import write_json
+
+SAMPLE = "It's 2048 o'clock,  Zoe\u0308!\n\n\tThe end.\n"  # tokenizers with different rules split it differently
+
+
+def save_config(model: Any, tokenizer: Any, folder: Path, class_names: Sequence[str] = ()) -> dict[str, str]:
+    """Write the files of a classifier or a language model of transformers, with or without adapters."""
+    if tokenizer is not None:
+        tokenizer.save_pretrained(folder)
+    if hasattr(model, "peft_config"):  # no config.json: with one, transformers would load it as a full model
+        return lora.save_config(model, folder, "SEQ_CLS" if class_names else "CAUSAL_LM", model.new_weights)
+    config = deepcopy(model.config)
+    config.architectures = [type(model).__name__]
+    if class_names:
+        config.id2label = dict(enumerate(class_names))
+        config.label2id = {name: index for index, name in enumerate(class_names)}
+        config.problem_type = "single_label_classification"
+    config.save_pretrained(folder)
+    if model.can_generate():
+        model.generation_config.to_json_file(folder / "generation_config.json")
+    tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
+    return {key: key for key in model.state_dict() if key not in tied}
+
+
+def set_special_tokens(model: Any, tokenizer: Any) -> None:
+    """Give a model with new weights the special tokens of its tokenizer, so that `generate` stops at the end token."""
+    if tokenizer.eos_token is None:  # a tokenizer.json alone does not say which it is
+        tokenizer.eos_token = next((name for name in (END_OF_TEXT, "</s>") if name in tokenizer.get_vocab()), None)
+    for name in hugging_face.NAMED_TOKENS:
+        setattr(model.config, name, getattr(tokenizer, name))
+        setattr(model.generation_config, name, getattr(tokenizer, name))
+    if tokenizer.name_or_path and tokenizer.name_or_path == model.name_or_path:
+        # The numbers in the model's own files apply to its own tokenizer. Chat models list the end of a turn there
+        ends = {tokenizer.eos_token_id, *hugging_face.end_tokens(model.name_or_path)} - {None}
+        if ends != {tokenizer.eos_token_id}:
+            model.generation_config.eos_token_id = sorted(ends)
+
+
+def save_transformer(model: Transformer, tokenizer_file: Path | None, folder: Path) -> dict[str, str]:
+    """Write the source of our own model and its tokenizer. This needs neither transformers nor tokenizers."""
+    network_source.write(transformer.__name__, folder)
+    if tokenizer_file:
+        shutil.copyfile(tokenizer_file, folder / FILE)
+        write_json(folder / "tokenizer_config.json", {"tokenizer_class": "PreTrainedTokenizerFast"})
+    return {key: key for key in model.state_dict()}
+
+
+def loading_code(model: Any, tokenizer: Any, single_file: bool, class_names: Sequence[str] = ()) -> str:
+    """Return the code that defines `model` and `tokenizer` for a model of transformers. `tokenizer` may be None."""
+    kind = "AutoModelForSequenceClassification" if class_names else "AutoModelForCausalLM"
+    if hasattr(model, "peft_config"):
+        return "" if single_file else _adapter_code(model, kind, class_names) + _tokenizer_code(tokenizer)
+    if single_file:
+        code = (
+            f"from transformers import AutoConfig, {kind}\n"
+            f"model = {kind}.from_config(AutoConfig.from_pretrained(folder)).eval()\n"
+            "model.load_state_dict(state_dict)\n"
+        )
+    else:
+        code = f"from transformers import {kind}\nmodel = {kind}.from_pretrained(folder)\n"
+    return code + _tokenizer_code(tokenizer, model.config.model_type)
+
+
+def _adapter_code(model: Any, kind: str, class_names: Sequence[str]) -> str:
+    # By default the base would have the type that it is stored in, which need not be the one it had in training
+    dtype = str(model.get_input_embeddings().weight.dtype).removeprefix("torch.")
+    code, options = f"from peft import PeftConfig, PeftModel\nfrom transformers import {kind}\n", f"dtype={dtype!r}"
+    if class_names:
+        code = f"import json\n{code}classes = json.load(open(f'{{folder}}/classes.json', encoding='utf-8'))\n"
+        options += ", id2label=dict(enumerate(classes)), ignore_mismatched_sizes=True"
+    return code + (
+        "base = PeftConfig.from_pretrained(folder).base_model_name_or_path\n"
+        f"model = {kind}.from_pretrained(base, {options})\n"
+        "model = PeftModel.from_pretrained(model, folder)\n"
+    )
+
+
+def _tokenizer_code(tokenizer: Any, model_type: str | None = None) -> str:
+    """model_type: that in the folder's config.json, by which AutoTokenizer may choose other rules than were saved."""
+    if tokenizer is None:
+        return ""
+    kind, remark = "AutoTokenizer", ""
+    if model_type and hugging_face.reloaded_tokenizer(tokenizer, model_type).encode(SAMPLE) != tokenizer.encode(SAMPLE):
+        kind, remark = "PreTrainedTokenizerFast", f"# Not AutoTokenizer: it would split text by {model_type}'s rules\n"
+    return f"{remark}from transformers import {kind}\ntokenizer = {kind}.from_pretrained(folder)\n"
+
+
+def transformer_code(model: Transformer, has_tokenizer: bool) -> str:
+    """Return the code that defines `model` and `tokenizer` for our own model."""
+    sizes = f"{model.tokens.num_embeddings}, {model.positions.num_embeddings}, {model.shape!r}"
+    code = (
+        f"{network_source.import_code(transformer.__name__, 'Shape', 'Transformer')}\n"
+        f"model = Transformer({sizes}).eval()\n"
+        "model.load_state_dict(state_dict)  # model(tokens) returns the logits of each next token\n"
+    )
+    tokenizer = "from transformers import AutoTokenizer\ntokenizer = AutoTokenizer.from_pretrained(folder)\n"
+    return code + tokenizer if has_tokenizer else code
