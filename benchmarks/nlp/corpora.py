@@ -10,7 +10,7 @@ Layouts of the training part: wiki.train.tokens or wiki.train.raw; train.txt or 
 train*.jsonl or train.csv with texts or dialogues; any of these, .arrow (as `datasets` saves it) and .json below a
 folder train; with a prefix, as ptb.train.txt; or a single file. The other parts have valid (or validation, val, dev)
 and test in place of train; without them the end of the text is held out. All files may also be in a folder data, or
-where the Hugging Face hub's download or cache puts them. A line is a paragraph or a sentence, and its end is a token.
+where the Hugging Face hub's download or cache puts them.
 """
 
 from dataclasses import dataclass

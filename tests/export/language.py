@@ -41,7 +41,8 @@ def save_tokenizer(folder, kind):
         (folder / "vocab.txt").write_text("\n".join(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *WORDS]))
         return transformers.BertTokenizerFast.from_pretrained(folder, do_lower_case=False).save_pretrained(folder)
     inner = tokenizers.ByteLevelBPETokenizer()
-    inner.train_from_iterator(["\n\n\n".join(sentences(50, 0))], 280, special_tokens=["<s>", "</s>"], show_progress=False)
+    sample = "\n\n\n".join(sentences(50, 0))
+    inner.train_from_iterator([sample], 280, special_tokens=["<s>", "</s>"], show_progress=False)
     inner.post_processor = tokenizers.processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", 0)])
     tokenizer = transformers.PreTrainedTokenizerFast(
         tokenizer_object=tokenizers.Tokenizer.from_str(inner.to_str()), bos_token="<s>", eos_token="</s>"
@@ -173,8 +174,8 @@ REAL = TRAINING | {"lr": 5e-4, "batch_size": 2, "max_steps": 3}
 SMOLLM, MINILM = "HuggingFaceTB/SmolLM2-135M-Instruct", "sentence-transformers/all-MiniLM-L6-v2"
 
 ROWS = [
-    text_row("transformer", partial(text, model="transformer", **OWN_SIZES), outputs=BOTH),
-    text_row("transformer-bert-tokenizer", partial(text, model="transformer", tokenizer="bert", **OWN_SIZES), slow=True),
+    text_row("own-transformer", partial(text, model="transformer", **OWN_SIZES), outputs=BOTH),
+    text_row("own-bert-tokenizer", partial(text, model="transformer", tokenizer="bert", **OWN_SIZES), slow=True),
     text_row("gpt2", partial(text, model="gpt2", **GPT2_SIZES), outputs=BOTH, slow=True),
     text_row("gpt2-bert-tokenizer", partial(text, model="gpt2", tokenizer="bert", **GPT2_SIZES)),
     text_row("qwen2-more-layers", partial(text, model="qwen2", num_hidden_layers=2), outputs=BOTH),
@@ -187,7 +188,7 @@ ROWS = [
     Row("chat-gemma3", "nlp", partial(chats, model="gemma3"), chat_loss, slow=True),
     Row("chat-qwen3.5-lora", "nlp", partial(chats, model="qwen3_5", **LORA), chat_loss, slow=True),
     Row("chat-qwen3.5", "nlp", partial(chats, model="qwen3_5"), chat_loss, slow=True),
-    Row("chat-bfloat16", "nlp", partial(chats, model="llama", base_dtype="bfloat16", **LORA), chat_loss, tolerance=1e-3),
+    Row("chat-bf16", "nlp", partial(chats, model="llama", base_dtype="bfloat16", **LORA), chat_loss, tolerance=1e-3),
     Row("chat-smollm2", "nlp", partial(chats, model=SMOLLM, training=REAL, **LORA), chat_loss, slow=True),
     Row("classifier", "nlp", labelled, labelled_loss, outputs=BOTH, slow=True),
     Row("classifier-lora", "nlp", partial(labelled, **LORA), labelled_loss),

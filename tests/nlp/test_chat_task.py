@@ -120,7 +120,8 @@ def test_the_loss_is_that_of_transformers(tmp_path, accumulate):
 def test_saving_memory_leaves_the_gradients_as_they_are(tmp_path, monkeypatch, model_type, options, most_logits):
     monkeypatch.setattr(chat_module, "LOGITS_AT_ONCE", 8)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_key_value_heads": 2}
-    transformers.AutoConfig.for_model(model_type, num_hidden_layers=1, **sizes, **options).save_pretrained(tmp_path / "m")
+    config = transformers.AutoConfig.for_model(model_type, num_hidden_layers=1, **sizes, **options)
+    config.save_pretrained(tmp_path / "m")
     made, model = chat_task(tmp_path, COUNTING), models.find(f"hf:{tmp_path}/m", 258, 64, {})()
     saving = models.find(f"hf:{tmp_path}/m", 258, 64, {"activation_checkpointing": True})()
     saving.load_state_dict(model.state_dict())

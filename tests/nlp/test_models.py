@@ -237,7 +237,8 @@ def test_settings_for_each_layer_follow_the_number_of_layers(library, tmp_path, 
     library.Gemma2Config(num_hidden_layers=2, layer_types=kinds[:2]).save_pretrained(tmp_path)
     config = hugging_face.named_config(str(tmp_path), 50, 12, {"num_hidden_layers": layers}, False, False)
     assert config.layer_types == kinds[:layers]
-    assert "cannot make this gemma2 model" in error_line(f"hf:{tmp_path}", num_hidden_layers=layers, layer_types=kinds[:2])
+    refusal = error_line(f"hf:{tmp_path}", num_hidden_layers=layers, layer_types=kinds[:2])
+    assert "cannot make this gemma2 model" in refusal
 
 
 @pytest.mark.parametrize("recipe", ["novels-cpu", "wikitext103"])

@@ -1,4 +1,4 @@
-"""Trains with TRL's SFTTrainer what the recipe fine-tune-chat trains. Arguments: MODEL DATA_DIR OUTPUT BATCH STEPS DTYPE."""
+"""The job of the recipe fine-tune-chat, by TRL's SFTTrainer. Arguments: MODEL DATA_DIR OUTPUT BATCH STEPS DTYPE."""
 
 import json
 import sys
