@@ -9,6 +9,7 @@ import sys
 import pytest
 import torch
 from conftest import REPOSITORY
+from export.language import save_base
 from torch import nn
 
 from benchmarks.nlp import models
@@ -221,6 +222,13 @@ def test_a_model_that_is_stored_in_bfloat16_trains_in_float32(llama, tmp_path, p
     loss = models.logits(model, torch.randint(0, 50, (2, 9))).logsumexp(-1).sum()
     loss.backward()
     assert weights.grad.dtype == torch.float32 and weights.grad.any()
+
+
+@pytest.mark.parametrize("rank", [0, 2])
+def test_of_a_model_that_also_reads_images_only_the_language_model_is_trained(tmp_path, rank):
+    model = models.find(save_base(tmp_path, "gemma3"), 50, 12, {"pretrained": True, "lora_rank": rank})()
+    models.logits(model, torch.randint(0, 50, (2, 9))).sum().backward()
+    assert all((p.grad is not None) == p.requires_grad for p in model.parameters())
 
 
 def test_only_a_frozen_base_may_be_bfloat16(llama):

@@ -92,7 +92,8 @@ def _make(maker: Maker, options: CommonOptions) -> nn.Module:
             hugging_face.checkpoint_activations(model)
         else:
             say(f"warning: {type(model).__name__} has no activation checkpointing, so all activations are kept")
-    return lora.adapted(model, options.lora_rank)
+    frozen = [name for name in lora.layers(model) if not model.get_submodule(name).weight.requires_grad]
+    return lora.adapted(model, options.lora_rank, without=frozen)
 
 
 def layer_norm_gains(model: nn.Module) -> list[Tensor]:

@@ -91,6 +91,10 @@ def make(config: PretrainedConfig, pretrained_name: str | None = None, dtype: to
             model = _pretrained("AutoModelForCausalLM", pretrained_name, may_fetch=False, config=config, dtype=dtype)
         if dtype == torch.float32:
             model = model.float()  # some models create tensors of another type, but learners average only one
+        if model.config.get_text_config() is not model.config:  # the parts for images would get no gradients
+            model.requires_grad_(False)
+            for part in (model.get_decoder(), model.get_output_embeddings()):
+                part.requires_grad_(True)
         causal = is_causal(model)
     except LIBRARY_ERRORS as error:
         raise RecipeError(f"transformers cannot make this {config.model_type} model: {error}") from error
