@@ -96,7 +96,7 @@ def find(
     for text in filter(None, (train, kept)) if may_fetch else ():
         for line in text.remarks:
             say(line)
-        if code := layouts.encoded_as(text):
+        if not isinstance(text, dialogues.Dialogues) and (code := layouts.encoded_as(text)):
             say(f"warning: {text.paths[0]} holds {code}, which are tokenized as text: if they encode a text, give that")
     return CorpusFiles(corpus.title or layouts.title(folder, data_dir), train, kept)
 

@@ -72,6 +72,13 @@ class Dialogues(Text):
         return FORMAT, super().state(), self.template, named_tokens, self.answers_only
 
     @cached_property
+    def characters(self) -> int:
+        """The number of characters, counted without the slow search for the answers."""
+        if self.answers_only and self.template:
+            return replace(self, answers_only=False).characters
+        return super().characters
+
+    @cached_property
     def _special_tokens(self) -> tuple[str, ...]:
         added = [token.content for token in self.tokenizer.added_tokens_decoder.values() if token.special]
         return (*self.tokenizer.all_special_tokens, *added)
