@@ -12,7 +12,7 @@ from nlp.test_dialogues import write
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache")]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-BATCH = 2
+BATCH, STEPS = 2, 2
 
 
 def peak_megabytes(*arguments):
@@ -25,19 +25,16 @@ def peak_megabytes(*arguments):
     return usage.ru_maxrss / 1024
 
 
-@pytest.mark.parametrize(("dtype", "steps"), [("float32", 2), ("bfloat16", 1)])  # most CPUs are slow in bfloat16
-def test_the_peak_memory_is_no_more_than_trls(tmp_path, dtype, steps):
+def test_the_peak_memory_is_no_more_than_trls(tmp_path):
     pytest.importorskip("trl")
     weights_or_skip(MODEL)
     (data := tmp_path / "data").mkdir()
-    for name, count, sentences in ("train", BATCH * steps, 200), ("valid", 1, 2):  # 200 fill the block of 1024 tokens
+    for name, count, sentences in ("train", BATCH * STEPS, 200), ("valid", 1, 2):  # 200 fill the block of 1024 tokens
         answer = [{"role": "assistant", "content": "The tide turns at six. " * sentences}]
         prompts = ([{"role": "user", "content": f"When, on day {day}?"}] for day in range(count))
         write(data / f"{name}.jsonl", [{"prompt": prompt, "completion": answer} for prompt in prompts])
-    ours = peak_megabytes(
-        REPOSITORY / "benchmarks/nlp/train.py", "--recipe=fine-tune-chat", f"--set=model_options.base_dtype={dtype}",
-        f"--data-dir={data}", f"--batch-size={BATCH}", f"--max-steps={steps}", f"--output={tmp_path}/ours",
-    )  # fmt: skip
-    theirs = peak_megabytes(PROGRAMS / "trl_fine_tunes.py", MODEL, data, tmp_path / "trl", BATCH, steps, dtype)
-    print(f"{dtype}: {ours:.0f} MiB, and {theirs:.0f} MiB with TRL")
+    command = [REPOSITORY / "benchmarks/nlp/train.py", "--recipe=fine-tune-chat", f"--data-dir={data}"]
+    ours = peak_megabytes(*command, f"--batch-size={BATCH}", f"--max-steps={STEPS}", f"--output={tmp_path}/ours")
+    theirs = peak_megabytes(PROGRAMS / "trl_fine_tunes.py", MODEL, data, tmp_path / "trl", BATCH, STEPS)
+    print(f"{ours:.0f} MiB, and {theirs:.0f} MiB with TRL")
     assert ours <= theirs

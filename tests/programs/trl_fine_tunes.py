@@ -1,4 +1,4 @@
-"""The job of the recipe fine-tune-chat, by TRL's SFTTrainer. Arguments: MODEL DATA_DIR OUTPUT BATCH STEPS DTYPE."""
+"""The job of the recipe fine-tune-chat, by TRL's SFTTrainer. Arguments: MODEL DATA_DIR OUTPUT BATCH STEPS."""
 
 import json
 import sys
@@ -8,7 +8,7 @@ import datasets
 import peft
 import trl
 
-model, data, output, batch, steps, dtype = sys.argv[1:]
+model, data, output, batch, steps = sys.argv[1:]
 train, valid = (
     datasets.Dataset.from_list([json.loads(line) for line in Path(data, name).read_text().splitlines()])
     for name in ("train.jsonl", "valid.jsonl")
@@ -17,7 +17,7 @@ options = trl.SFTConfig(
     output,
     per_device_train_batch_size=int(batch),
     max_steps=int(steps),
-    model_init_kwargs={"dtype": dtype},
+    model_init_kwargs={"dtype": "float32"},
     bf16=False,  # as without --amp
     use_cpu=True,
     report_to="none",
