@@ -72,6 +72,13 @@ class Dialogues(Text):
         return FORMAT, super().state(), self.template, named_tokens, self.answers_only
 
     @cached_property
+    def characters(self) -> int:
+        """The number of characters, counted without the slow search for the answers."""
+        if self.answers_only and self.template:
+            return replace(self, answers_only=False).characters
+        return super().characters
+
+    @cached_property
     def _special_tokens(self) -> tuple[str, ...]:
         added = [token.content for token in self.tokenizer.added_tokens_decoder.values() if token.special]
         return (*self.tokenizer.all_special_tokens, *added)
@@ -131,7 +138,7 @@ class Dialogues(Text):
         return self._with_answers(Conversation(self.tokenizer, chat, variables), len(chat) - last if last else 0)
 
     def _with_answers(self, conversation: Conversation, first: int) -> Part:
-        omitted, answers = conversation.omitted(), []
+        omitted, trained = conversation.omitted(), []
         warnings = {f"the model's chat template leaves out {name}" for name in omitted}
         for index, message in enumerate(conversation.messages[first:], first):
             if message["role"] != "assistant":
@@ -147,7 +154,8 @@ class Dialogues(Text):
             elif index == 0:
                 warnings.add("an answer without a message before it is not trained on")
             elif weight and not omitted & ESSENTIAL:
-                answers.append(conversation.span(index, self._special_tokens))
+                trained.append(index)
+        answers = conversation.spans(trained, self._special_tokens)
         if any(not conversation.text.endswith(self._special_tokens, *span) for span in answers):
             warnings.add("the chat template ends an answer without a special token, so the model may not learn to stop")
         return Part(_paragraphs(conversation.text), ends=False, answers=answers, warnings=sorted(warnings))
