@@ -46,6 +46,7 @@ def language_task(text: Path, width: int) -> LanguageTask:
     """Return the task of the recipe novels-cpu for any text."""
     keys = {"task": "text", "device": "cpu", "data_dir": text, "data_options": {"heldout_blocks": 1024}}
     keys["model_options"] = {"width": width, "hidden": 4 * width}
+    keys["data_version"] = 1  # the tokens of the published runs, so that new losses can be compared with theirs
     return LanguageTask(recipe_file.load("novels-cpu", Path(__file__).parents[1] / "nlp/recipes", keys))
 
 
