@@ -13,7 +13,7 @@ from horovod_dpsgd.parameters import FlatParameters, memcmp, scratch_elements
 
 EXPONENT_BITS = 0x7F800000  # of a float32
 GOLDEN_RATIO = (5**0.5 - 1) / 2
-MARGIN = 1 / 256  # in units of the last place: more than the error of a mean in float32
+MARGIN = 1 / 16  # keeps thresholds away from the values that a mean can have, which float32 only approximates
 
 
 class Rounding:
@@ -54,7 +54,8 @@ class Rounding:
         The members round up from evenly spaced thresholds, which keeps their sum (Hermite's identity). The thresholds
         move in each step, so that rounding is unbiased also if the members' values differ.
         """
-        offset = min(max((member / members + step * GOLDEN_RATIO) % 1, MARGIN), 1 - MARGIN)
+        shift, phase = divmod(members * step * GOLDEN_RATIO, 1)
+        offset = ((member + shift) % members + min(max(phase, MARGIN), 1 - MARGIN)) / members
         for part, dtype in self._parts(mean, start):
             info = torch.finfo(dtype)
             unit = (part.float().view(torch.int32) & EXPONENT_BITS).view(torch.float32)

@@ -41,7 +41,7 @@ def is_due(topology: Topology, step: int) -> bool:
 def are_profiles_due(topology: Topology, step: int) -> bool:
     """Return the same for profiles."""
     is_first_exchange = topology.exchange(step) is not None and (step - FIRST) % WINDOW < topology.local_steps
-    return is_first_exchange and step >= profiles.FIRST_STEP - WINDOW
+    return is_first_exchange and profiles.have_begun(step)
 
 
 def _since_sketch(step: int) -> int:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.rescaling.memory import Moment
+from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
 from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.pytorch.dtensor import count_ranks, is_sharded, local, part_of, sum_over_shards
 
@@ -38,6 +39,11 @@ class Means(NamedTuple):
     share: int
     moments: dict[int, Moment]
     values: Readback
+
+
+def have_begun(step: int) -> bool:
+    """Return whether profiles are measured and sent at this step of the job. A partner averages them a WINDOW later."""
+    return step >= FIRST_STEP - WINDOW
 
 
 class Profiles:

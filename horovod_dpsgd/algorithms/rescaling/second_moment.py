@@ -7,7 +7,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.rescaling.groups import LongerMemory
 from horovod_dpsgd.algorithms.rescaling.memory import Moment, MomentMemory, Sums
-from horovod_dpsgd.algorithms.rescaling.profiles import FIRST_STEP, Means, Profiles
+from horovod_dpsgd.algorithms.rescaling.profiles import Means, Profiles, have_begun
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.dtensor import sum_over_shards
@@ -44,7 +44,7 @@ class SecondMoment:
         if self._remembering:
             has_surged = self._memory.has_surged(sum_over_shards(squares, parameters_of(self._optimizer)))
             self._sums = self._memory.measure(self._remembering) if has_surged or is_due else None
-        if moments and is_due and step >= FIRST_STEP - WINDOW:
+        if moments and is_due and have_begun(step):
             self._means = self.profiles.measure(moments, step // WINDOW)
 
     def adjust(self, n: float) -> dict[int, LongerMemory]:

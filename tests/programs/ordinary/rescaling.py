@@ -10,7 +10,7 @@ import torch
 from ordinary.common import learners, mixed, train
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.algorithms.rescaling import profiles, second_moment
+from horovod_dpsgd.algorithms.rescaling import profiles
 
 
 def rescaled(model: torch.nn.Module, **options) -> dpsgd.DecentralizedOptimizer:
@@ -93,7 +93,7 @@ def check_a_run_resumes_exactly_while_profiles_travel() -> None:
     runs = []
     for stop in (None, 25, 28):  # a message is in flight, and one waits for its use
         model = problems.model()
-        with patch.object(profiles, "FIRST_STEP", 20), patch.object(second_moment, "FIRST_STEP", 20):
+        with patch.object(profiles, "FIRST_STEP", 20):
             optimizer = rescaled(model, topology="ring")
             for step in range(37):
                 if step == stop:
