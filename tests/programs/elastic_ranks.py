@@ -15,8 +15,10 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd.algorithms.rescaling import profiles
 
 SAMPLES, BATCH = 48, 3
+profiles.FIRST_STEP = 10  # so that these short jobs average profiles
 
 
 def problem():

@@ -6,6 +6,7 @@ import tempfile
 from contextlib import nullcontext
 from importlib.util import find_spec
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -213,10 +214,11 @@ def observed_share():
     optimizer.close()
 
 
+@mock.patch("horovod_dpsgd.algorithms.rescaling.profiles.FIRST_STEP", 10)
 def rescaled():
-    """On a ring each learner draws the partner with which it compares its gradients."""
-    model = Network()
-    optimizer = wrap(model, lambda m: torch.optim.Adam(m.parameters(), 0.01), rescale_updates=True, topology="ring")
+    """On a ring each learner draws the partner with which it compares its gradients, and averages its profiles."""
+    model, adam = Network(), lambda m: torch.optim.Adam(m.parameters(), 0.01, betas=(0.9, 0.7))
+    optimizer = wrap(model, adam, rescale_updates=True, topology="ring")
     train(model, optimizer, range(17 - 4 * (RANK == 1)))
     optimizer.join()
     train(model, optimizer, range(17, 27))

@@ -7,6 +7,7 @@ import io
 import os
 
 import pytest
+import second_moments
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -146,6 +147,7 @@ factors = dpsgd.init().gather(optimizer.algorithm.rescaler.factors)
 assert all(own == factors[replica * shards] for own in factors[replica * shards : (replica + 1) * shards])
 assert max(rates) == 0.01 * max(factors[rank]) and 1 < max(map(max, factors)) < REPLICAS**0.5 + 1e-9
 optimizer.close()
+second_moments.check(sharded(mesh["shard"]))
 
 # Compressed exchanges bring the replicas together at their mean
 model = sharded(mesh["shard"])
@@ -191,6 +193,7 @@ assert torch.equal(optimizer.state[net[0].weight]["exp_avg"].full_tensor(), firs
 optimizer.zero_grad()
 optimizer.step()
 torch.testing.assert_close(net[0].weight.full_tensor(), mean)
+second_moments.check(net)  # it has shards of columns, and a bias that all ranks hold
 
 with pytest.raises(ValueError, match=r"mesh=mesh\[\"replicate\"\]"):
     dpsgd.DecentralizedOptimizer(inner, model)

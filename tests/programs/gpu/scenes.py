@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from programs import second_moments
 from simulated_gpu import count
 from torch import nn
 
@@ -90,6 +91,7 @@ def ddp() -> None:
         ("complete", torch.float32, "none", 1e-5),
         ("matching", torch.bfloat16, "none", 0.03),
         ("ring", torch.bfloat16, "none", 0.03),
+        ("complete", torch.bfloat16, "none", 0.03),
         ("ring", torch.float32, "bfloat16", 0.02),
     ]:
         model, peers = Product().to("cuda", dtype), count("peers")
@@ -101,6 +103,11 @@ def ddp() -> None:
         assert name != "ring" or count("peers") == peers + 2, "only the neighbours are connected"
         optimizer.close()
     dist.destroy_process_group()
+
+
+def moments() -> None:
+    model = nn.ParameterList(torch.zeros(shape) for shape in [(9, 4), (9,), (3, 4, 2), ()]).cuda()
+    second_moments.check(model, fused=True)
 
 
 def sharded() -> None:
