@@ -87,7 +87,7 @@ def transports(measured: Measured) -> str:
 def transports_table(rows: Sequence[Row]) -> str:
     def cell(rounds: list[float], unit: float) -> str:
         median, lowest, highest = (pick(rounds) / unit for pick in (statistics.median, min, max))
-        return f"{median:.3g} ({lowest:.3g} - {highest:.3g})"
+        return f"{median:.4g} ({lowest:.4g} - {highest:.4g})"
 
     units = {"seconds": 1e-3, "ratios": 1, "sent": 1e6, "memory": 1e6}
     lines = [[row["model"], row["transport"], *(cell(row[key], unit) for key, unit in units.items())] for row in rows]

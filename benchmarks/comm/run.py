@@ -1,6 +1,6 @@
 """Measure what communication adds to a training step and what one exchange of weights takes, and write tables.
 
-    python benchmarks/comm/run.py                      # everything not yet measured: at most 20 minutes
+    python benchmarks/comm/run.py                      # everything not yet measured: at most 25 minutes
     python benchmarks/comm/run.py --only 'exchange-*' --again
     python benchmarks/comm/run.py --hosts node1:1,node2:1        # between two real hosts
 

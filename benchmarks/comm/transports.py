@@ -37,7 +37,7 @@ IMAGE_SIZE = 96
 
 
 def main() -> None:
-    parser = shared_options.parser(__doc__, rounds=99)
+    parser = shared_options.parser(__doc__, rounds=25)
     parser.add_argument("--models", type=shared_options.names(MODELS), default=",".join(MODELS), help="default: both")
     args = parser.parse_args()
     learners = connect()

@@ -85,13 +85,14 @@ class OneSidedMessages(MPIMessages):
         while jobs := [job for job in jobs if next(job, None) is not None]:
             yield MOVING
             self.progress()  # polling the window is no call that lets MPI write to it
+            self._window.Sync()
 
     def _receive(self, inbox: Tensor, rank: int, step: int) -> Job:
         self._lines[rank, COUNTER] = 0  # a restarted exchange repeats steps
-        self._window.Sync()
+        self._window.Sync()  # orders this learner's own reads and writes with those of MPI
         words = [step, inbox.data_ptr() - self._memory.data_ptr(), inbox.nbytes]
         self._signal(rank, INVITATION, [*words, *(~word for word in words)])
-        yield from completion(lambda: self._read(rank, COUNTER) == [step + 1])
+        yield from completion(lambda: self._lines[rank, COUNTER].item() == step + 1)
         self._window.Sync()
 
     def _send(self, weights: Tensor, rank: int, step: int) -> Job:
@@ -118,7 +119,7 @@ class OneSidedMessages(MPIMessages):
         A Put may become visible byte by byte. Each word is therefore followed by its complement, and they replace
         zeros: a word that matches its complement is complete.
         """
-        its_step, offset, nbytes, *complements = self._read(rank, INVITATION)
+        its_step, offset, nbytes, *complements = self._lines[rank, INVITATION].tolist()
         if its_step != step or complements != [~step, ~offset, ~nbytes]:
             return None
         self._lines[rank, INVITATION] = 0
@@ -133,11 +134,6 @@ class OneSidedMessages(MPIMessages):
         self._lock(rank)
         self._signals[rank, place] = words  # the partner has answered the last ones, so MPI has sent them
         self._window.Put(self._signals[rank, place], rank, self.world.rank * LINE_BYTES + 8 * place.start)
-
-    def _read(self, rank: int, place: slice) -> list[int]:
-        self._window.Sync()
-        words: list[int] = self._lines[rank, place].tolist()
-        return words
 
     def _lock(self, rank: int) -> None:
         """Begin the access epoch for a learner, which lasts until `close`. It excludes nobody.
