@@ -84,8 +84,8 @@ def compare(args: argparse.Namespace) -> str:
     first = Run("ddp", 1, batch, steps, seed=0, lr=0.004, beta_2=0.99)
     runs = {"ddp": tuned(first, results)}
     for method in (method for method in args.methods if method != "ddp"):
-        outer = {"outer_lr": 0.7, "outer_momentum": 0.5} if method == "diloco" else {}
-        runs[method] = tuned(replace(runs["ddp"], method=method, learners=args.learners, **outer), results)
+        run = replace(runs["ddp"], method=method, learners=args.learners)
+        runs[method] = tuned(replace(run, outer_lr=0.7, outer_momentum=0.5) if method == "diloco" else run, results)
     losses: dict[str, list[float]] = {method: [] for method in runs}
     shares: dict[str, list[float]] = {method: [] for method in runs}
     for seed in range(args.seeds):

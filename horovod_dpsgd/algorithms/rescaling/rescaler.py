@@ -61,10 +61,10 @@ class Rescaler:
         exchanged_bytes: float = 4,
     ) -> None:
         self._optimizer, self._model, self._learners, self._is_enabled = optimizer, model, learners, is_enabled
+        self.updates, self._are_factors_stale = 0, False
         self._step, self._is_asynchronous = step or (lambda: self.updates), is_asynchronous
         self._traits = OptimizerTraits(optimizer, is_enabled, may_warn)
         self._signal, self._rows = SignalShare(), RareRows()
-        self.updates, self._are_factors_stale = 0, False
         self.factors: list[float] = []
         self._frequencies: list[float] = []  # the part of each factor that makes up for steps without a gradient
         self._peaks = torch.zeros(2, 0, dtype=torch.float64, device="cpu")  # see `_mean_squares`

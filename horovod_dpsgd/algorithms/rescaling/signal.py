@@ -177,9 +177,8 @@ class SignalShare:
     def state_dict(self) -> dict[str, Any]:
         lists = {key: [step[i] for step in self._pending] for i, key in enumerate(("pending", "present", "places"))}
         tensors = {"last": self._last, "momentum": self._momentum, "sums": self._sums, "shared": self._shared}
-        tensors |= {"misses": self._misses}
-        lists |= {"trained_rows": [[i, rows] for i, rows in self._trained_rows.items()]}
-        return lists | tensors | {"recent": self._recent, "uses": self._uses, "sketch": self.sketch}
+        rows = {"misses": self._misses, "trained_rows": [[i, rows] for i, rows in self._trained_rows.items()]}
+        return lists | tensors | rows | {"recent": self._recent, "uses": self._uses, "sketch": self.sketch}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`. What earlier versions did not save starts at zero."""
