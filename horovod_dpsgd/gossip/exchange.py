@@ -219,11 +219,11 @@ class Exchange(ABC):
             for weights, old, own in zip(block.weights, before, published, strict=True):
                 torch.where(own.isinf(), old, weights + (old - own), out=weights)
 
-    def _rounded_mean(self, mean: Tensor, member: int, members: int, start: int = 0) -> Tensor:
+    def _rounded_mean(self, mean: Tensor, threshold: float, start: int = 0) -> Tensor:
         """Turn a part of a group's mean into this learner's mixed weights, in place. See `Rounding.round_mean_`."""
         if (strength := self.topology.strength(self.step)) != 1:
             mean.mul_(strength).add_(self._own[start : start + len(mean)], alpha=1 - strength)
-        return self._rounding.round_mean_(mean, member, members, self._number(self.step), start)
+        return self._rounding.round_mean_(mean, threshold, start)
 
     def settle(self) -> None:
         """Complete what `publish` started, without using it. Collective."""

@@ -48,20 +48,14 @@ class Rounding:
         minuend, subtrahend = (mixed, first) if is_first else (first, mixed)
         return torch.sub(minuend, subtrahend, out=mixed).nan_to_num_(0, 0, 0)
 
-    def round_mean_(self, mean: Tensor, member: int, members: int, step: int, start: int = 0) -> Tensor:
-        """Round, in place, a mean of at least 32 bits that all `members` take. member: which of them this learner is.
-
-        The members round up from evenly spaced thresholds, which keeps their sum (Hermite's identity). The thresholds
-        move in each step, so that rounding is unbiased also if the members' values differ.
-        """
-        shift, phase = divmod(members * step * GOLDEN_RATIO, 1)
-        offset = ((member + shift) % members + min(max(phase, MARGIN), 1 - MARGIN)) / members
+    def round_mean_(self, mean: Tensor, threshold: float, start: int = 0) -> Tensor:
+        """Round a mean of at least 32 bits in place. threshold: see `group_threshold`."""
         for part, dtype in self._parts(mean, start):
             info = torch.finfo(dtype)
             unit = (part.float().view(torch.int32) & EXPONENT_BITS).view(torch.float32)
             # The lower limit keeps units of bfloat16 from being denormal, which a processor may take for zero
             unit.clamp_(max(info.tiny, 2.0**-100), 2.0**127).mul_(info.eps)
-            part.div_(unit).add_(offset).floor_().mul_(unit)
+            part.div_(unit).add_(1 - threshold).floor_().mul_(unit)
         return mean
 
     def _parts(self, values: Tensor, start: int) -> list[tuple[Tensor, torch.dtype]]:
@@ -72,6 +66,16 @@ class Rounding:
             if dtype != values.dtype and first < start + len(values) and start < stop
             for part in values[max(0, first - start) : stop - start].split(self._scratch)
         ]
+
+
+def group_threshold(member: int, members: int, exchange: int) -> float:
+    """Return from which fraction of the last place one of the `members` that take the same mean rounds it up.
+
+    Evenly spaced thresholds keep the members' sum (Hermite's identity). They move in each exchange, so that rounding is
+    unbiased also if the members' values differ.
+    """
+    phase = min(max(exchange * GOLDEN_RATIO % 1, MARGIN), 1 - MARGIN)
+    return ((member + exchange) % members + phase) / members
 
 
 def comes_first(own: Tensor, other: Tensor) -> bool:

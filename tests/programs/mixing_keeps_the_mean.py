@@ -147,10 +147,10 @@ def check_16_bit_sums(learners: Learners) -> None:
         after = torch.stack(learners.gather(problems.flat(weights).double()))
         assert torch.equal(after[:, :2], before[:, :2]), (name, dtypes)
         errors = (after - before)[:, 2:].sum(0) / max(units)
-        if name == "hierarchical" and len(set(map(learners.node_of.count, learners.node_of))) > 1:
-            assert errors.std() < 2, (name, dtypes, errors)  # unequal nodes take unequal means, and round at random
+        if "rounded" in name:  # that exchange rounds each learner's distance from the mean
+            assert errors.abs().mean() < 0.2, errors.abs().mean()
         else:
-            assert errors.abs().max() < 1e-3, (name, dtypes, errors)
+            assert errors.abs().max() < 1e-3, (name, dtypes, errors.abs().max())
         spreads = [(t[:, 2:] - t[:, 2:].mean(0)).norm() for t in (before, after)]
         assert spreads[1] <= 0.4 * spreads[0], (name, dtypes, spreads)
 

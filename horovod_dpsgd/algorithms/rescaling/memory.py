@@ -45,6 +45,13 @@ class Moment(NamedTuple):
     def values(self) -> Tensor:
         return self.state["exp_avg_sq"]
 
+    def for_sums(self) -> Tensor:
+        """Return this rank's values in a fixed order, so that the ranks of a learner get bitwise equal sums.
+
+        One of them may have loaded its state in another memory format.
+        """
+        return local(self.values).contiguous()
+
 
 @dataclass
 class Window:
@@ -187,7 +194,7 @@ def _rounded_memory(memory: float, longest: float) -> float:
 
 
 def _sums(moments: dict[int, Moment]) -> Readback:
-    tensors = [local(moment.values) for moment in moments.values()]
+    tensors = [moment.for_sums() for moment in moments.values()]
     # On a CPU `norm` loses the small terms of a large tensor. On a GPU it takes few kernels for all tensors
     sums = [t.sum() for t in tensors] if tensors[0].is_cpu else torch._foreach_norm(tensors, 1)
     return Readback(sum_over_shards(torch.stack(sums), [moment.parameter for moment in moments.values()]))

@@ -126,7 +126,7 @@ def _means(moment: Moment, axis: int) -> Tensor:
     p = moment.parameter
     if not moment.state:
         return torch.zeros(p.shape[axis], dtype=torch.float32, device=p.device)
-    values, others = local(moment.values), [other for other in range(p.dim()) if other != axis]
+    values, others = moment.for_sums(), [other for other in range(p.dim()) if other != axis]
     if not is_sharded(p):
         return values.mean(others, dtype=torch.float32) if others else values.float()
     means = torch.zeros(p.shape[axis], dtype=torch.float32, device=p.device)

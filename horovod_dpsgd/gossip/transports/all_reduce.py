@@ -10,6 +10,7 @@ from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import Block
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
+from horovod_dpsgd.gossip.rounding import group_threshold
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine
 from horovod_dpsgd.gossip.transports.messages import Job, completion
 from horovod_dpsgd.job.groups import Done
@@ -66,7 +67,8 @@ class AllReduceExchange(Exchange):
 
     def _mix_copies(self) -> None:
         if self._rounding.is_needed:
-            self._rounded_mean(self._total.div_(self.learners.size), self.learners.rank, self.learners.size)
+            threshold = group_threshold(self.learners.rank, self.learners.size, self._number(self.step))
+            self._rounded_mean(self._total.div_(self.learners.size), threshold)
         super()._mix_copies()
 
     def _terms(self) -> list[tuple[Tensor, float]]:

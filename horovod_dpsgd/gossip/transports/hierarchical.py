@@ -17,6 +17,7 @@ from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, Block
 from horovod_dpsgd.gossip.exchange import Exchange, as_types_of, mix_into
+from horovod_dpsgd.gossip.rounding import group_threshold
 from horovod_dpsgd.gossip.transports import one_sided
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine, describe_route
 from horovod_dpsgd.gossip.transports.messages import IDLE, Job
@@ -114,14 +115,15 @@ class NodeExchange(Exchange):
                 parts.append(self._mean_of(k)[low - start : high - start])
         strength, mean = self.topology.strength(self.step), torch.cat(parts)
         if self._rounding.is_needed:
-            strength, mean = 1.0, self._rounded_mean(mean, *self._place_among_members(), block.start)
+            strength, mean = 1.0, self._rounded_mean(mean, self._threshold(), block.start)
         mix_into(block.weights, [as_types_of(block.weights, block.split(mean)), published], [strength, 1 - strength])
 
-    def _place_among_members(self) -> tuple[int, int]:
-        """Return this learner's index among those of its node and its partner node, and their number."""
-        nodes = self._node, self._nodes.partner_node(self._number(self.step), self._node)
-        members = [rank for rank, node in enumerate(self.learners.node_of) if node in nodes]
-        return members.index(self.learners.rank), len(members)
+    def _threshold(self) -> float:
+        """Partner nodes use opposite thresholds, so that one loses by rounding what the other gains."""
+        exchange = self._number(self.step)
+        threshold = group_threshold(self._locals.index(self.learners.rank), len(self._locals), exchange)
+        other = self._nodes.partner_node(exchange, self._node)
+        return 1 - threshold if other is not None and other < self._node else threshold
 
     def _average(self, step: int, exchange: int) -> Job:
         """Do 1 and 2 of the module's docstring for this learner's segment.
