@@ -227,6 +227,11 @@ def _signs(device: torch.device) -> Tensor:
     return (2 * bits - 1).float().to(device, non_blocking=True)
 
 
+@lru_cache
+def _zeros(dtype: torch.dtype, device: torch.device) -> Tensor:
+    return torch.zeros(SAMPLES, dtype=dtype, device=device)
+
+
 def _vector(values: Sequence[Any], device: torch.device) -> Tensor:
     return torch.tensor(values, device="cpu").to(device, non_blocking=True)  # the host need not wait for a GPU
 
@@ -237,7 +242,7 @@ def _sample(tensors: Sequence[Tensor | None], like: Tensor) -> Tensor:
     The samples are strided views, so that a single concatenation gathers them, and not a kernel for each tensor.
     """
     pieces = [None if t is None else _elements(t).to(like.device) for t in tensors]
-    zeros = next((piece for piece in pieces if piece is not None), like).new_zeros(SAMPLES)
+    zeros = _zeros(next((piece for piece in pieces if piece is not None), like).dtype, like.device)
     padded = []
     for piece in pieces:
         if piece is None:
