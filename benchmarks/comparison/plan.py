@@ -71,7 +71,7 @@ GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
     "diloco": ADAMW | OUTER,
 }
 TUNING_SEED = 100
-# As `python -m benchmarks.comparison tune` prints them. Fewer steps fit on the slow link, which changes the best values
+# The best of results/comparison/tuning.jsonl. Fewer steps fit on the slow link, which changes the best values
 TUNED: dict[tuple[str, str], dict[str, float]] = {
     ("fast-network", "dpsgd"): {"beta_2": 0.95, "lr": 0.012, "warmup": 0.2},
     ("fast-network", "ddp"): {"beta_2": 0.95, "lr": 0.012, "warmup": 0.2},
@@ -79,7 +79,7 @@ TUNED: dict[tuple[str, str], dict[str, float]] = {
     ("fast-network", "diloco"): {
         "beta_2": 0.95, "lr": 0.012, "warmup": 0.2, "fragment_every": 5, "outer_lr": 0.7, "outer_momentum": 0.8,
     },
-    ("slow-link", "dpsgd"): {"beta_2": 0.95, "lr": 0.012, "warmup": 0.2},
+    ("slow-link", "dpsgd"): {"beta_2": 0.95, "lr": 0.006, "warmup": 0.2},
     ("slow-link", "ddp"): {"beta_2": 0.95, "lr": 0.012, "warmup": 0.2},
     ("slow-link", "powersgd"): {"beta_2": 0.95, "lr": 0.012, "warmup": 0.4, "rank": 8},
     ("slow-link", "diloco"): {

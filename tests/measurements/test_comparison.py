@@ -93,14 +93,24 @@ def test_all_methods_meet_the_same_deaths_which_spare_the_rendezvous_and_the_str
         assert run.shares() == [1, 1, 1, 1 if method == "dpsgd" else 0.5]
 
 
-def test_the_settings_are_the_best_of_the_published_tuning(monkeypatch):
-    def published(trials, path, *_):
-        assert not missing(trials, read(path), "novels")
-        return read(path)
+def test_the_settings_are_the_best_of_the_published_tuning():
+    results = read(PUBLISHED / "tuning.jsonl")
+    for (link, method), settings in plan.TUNED.items():
+        tried = [result for result in results if result["method"] == method and result["situation"].startswith(link)]
+        best = min(tried, key=lambda result: result["losses"][-1])
+        assert {"beta_2": 0.95} | best["settings"] == settings, (link, method)
 
-    monkeypatch.setattr(command, "measure_all", published)
-    chosen = command.tune(Namespace(methods=plan.METHODS, output=PUBLISHED, data_dir=None, jobs=1))
-    assert chosen.splitlines() == [f"{method}: {settings}" for method, settings in plan.TUNED.items()]
+
+def test_tuning_begins_with_the_stored_settings_and_keeps_the_best_of_each_stage(monkeypatch):
+    def measured(trials, *_):
+        losses = [[abs(run.settings["beta_2"] - 0.99) + abs(run.settings["outer_lr"] - 0.4)] for run in trials]
+        return [vars(run) | {"losses": loss} for run, loss in zip(trials, losses, strict=True)]
+
+    monkeypatch.setattr(command, "measure_all", measured)
+    keys = ["beta_2", "rank", "outer_lr"]
+    args = Namespace(methods=["diloco"], settings=keys, output=PUBLISHED, data_dir=None, jobs=1)
+    tuned = {cell: plan.TUNED[cell] | {"beta_2": 0.99, "outer_lr": 0.4} for cell in plan.TUNED if "diloco" in cell}
+    assert command.tune(args).splitlines() == [f"{cell}: {settings}" for cell, settings in tuned.items()]
 
 
 def test_the_readme_shows_the_published_medians(tmp_path):

@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -102,18 +103,16 @@ class Profiles:
         return has_partner
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the messages as text, which every format of checkpoints can hold."""
         return {
             "shares": self._shares,
-            "share": self.outgoing.share,
-            "codes": self.outgoing.codes.hex(),
-            "received": [[share, codes.hex()] for share, codes in self._received.items()],
+            "outgoing": [self.outgoing.share, _as_tensor(self.outgoing.codes)],
+            "received": [[share, _as_tensor(codes)] for share, codes in self._received.items()],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._shares = state.get("shares", 0)
-        self.outgoing = Message(state.get("share", 0), bytes.fromhex(state.get("codes", "")))
-        self._received = {share: bytes.fromhex(codes) for share, codes in state.get("received", ())}
+        share, codes = state.get("outgoing", (0, _as_tensor(b"")))
+        self._shares, self.outgoing = state.get("shares", 0), Message(share, codes.numpy().tobytes())
+        self._received = {share: codes.numpy().tobytes() for share, codes in state.get("received", ())}
 
 
 def _axes(moments: dict[int, Moment]) -> Iterator[tuple[int, Moment, int]]:
@@ -160,11 +159,15 @@ def _apply(changes: list[tuple[Moment, int, Tensor]]) -> None:
         torch._foreach_add_(all_values, all_terms)
 
 
+def _as_tensor(data: bytes) -> Tensor:
+    return torch.tensor(np.frombuffer(data, np.uint8), device="cpu")
+
+
 def _encoded(profile: Tensor) -> bytes:
     codes = (CODES_PER_OCTAVE * profile.log2() + CODE_OF_MEAN).round().clamp(0, UNKNOWN - 1)
-    return bytes(codes.nan_to_num(UNKNOWN).to(torch.uint8).numpy().data)
+    return codes.nan_to_num(UNKNOWN).to(torch.uint8).numpy().tobytes()
 
 
 def _decoded(data: bytes) -> Tensor:
-    codes = torch.frombuffer(bytearray(data), dtype=torch.uint8).float()
+    codes = _as_tensor(data).float()
     return torch.exp2((codes - CODE_OF_MEAN) / CODES_PER_OCTAVE).where(codes > 0, 0).where(codes < UNKNOWN, math.nan)

@@ -10,7 +10,7 @@ from horovod_dpsgd.algorithms.rescaling.memory import Moment, MomentMemory, Sums
 from horovod_dpsgd.algorithms.rescaling.profiles import Means, Profiles, have_begun
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
 from horovod_dpsgd.pytorch import ddp
-from horovod_dpsgd.pytorch.dtensor import sum_over_shards
+from horovod_dpsgd.pytorch.dtensor import count_ranks, sum_over_shards
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 
 WITH_MEMORY = ("Adam", "AdamW", "NAdam")
@@ -42,7 +42,9 @@ class SecondMoment:
         self._remembering = {i: moment for i, moment in moments.items() if _can_remember(moment, names[i])}
         self._memory.forget_changed(self._remembering)
         if self._remembering:
-            has_surged = self._memory.has_surged(sum_over_shards(squares, parameters_of(self._optimizer)))
+            # All ranks must decide alike, so the squares of unsharded parameters are summed over them too
+            widest = max(parameters_of(self._optimizer), key=count_ranks)
+            has_surged = self._memory.has_surged(sum_over_shards(squares, [widest], [len(names)]))
             self._sums = self._memory.measure(self._remembering) if has_surged or is_due else None
         if moments and is_due and have_begun(step):
             self._means = self.profiles.measure(moments, step // WINDOW)

@@ -1,0 +1,64 @@
+"""The simulated methods, the tuning and the measure of `benchmarks.step_quality`."""
+
+import math
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from benchmarks.step_quality import __main__ as command
+from benchmarks.step_quality.llama import Llama
+from benchmarks.step_quality.training import OuterOptimizer, Run, train
+
+RUN = Run("ddp", learners=1, batch=8, steps=16, seed=0, lr=0.016, beta_2=0.95)
+VOCABULARY = 20
+
+
+def counting_task():
+    """Each token is its predecessor plus one."""
+    tokens = (torch.arange(256)[:, None] + torch.arange(5)) % VOCABULARY
+    return SimpleNamespace(
+        classes=VOCABULARY,
+        samples=len(tokens),
+        train_batches=lambda batches: ((tokens[indices],) for indices in batches),
+        shard_batches=lambda *_: [(tokens[:VOCABULARY],)],
+    )
+
+
+@pytest.mark.parametrize("method", command.NAMES)
+def test_every_method_learns(method):
+    run = replace(RUN, method=method, learners=1 if method == "ddp" else 2, outer_lr=0.7, outer_momentum=0.5)
+    assert train(run, counting_task()) < math.log(VOCABULARY) / 2
+
+
+def test_stacked_learners_have_their_own_weights_and_see_no_later_tokens():
+    llama = Llama(VOCABULARY)
+    weights = torch.stack([llama.initial(seed) for seed in range(2)])
+    tokens = torch.randint(VOCABULARY, (2, 3, 6), generator=torch.Generator().manual_seed(0))
+    alone = [llama.loss(own[None], batch[None]) for own, batch in zip(weights, tokens, strict=True)]
+    torch.testing.assert_close(llama.loss(weights, tokens), sum(alone) / 2)
+    # What the last prediction adds to the sum of the losses must be a probability distribution over the last token
+    prefix, endings = tokens[:1, :1, :4], torch.arange(VOCABULARY).view(-1, 1, 1, 1)
+    sums = torch.stack([4 * llama.loss(5 * weights[:1], torch.cat([prefix, ending], 2)) for ending in endings])
+    assert (3 * llama.loss(5 * weights[:1], prefix) - sums).exp().sum().item() == pytest.approx(1, abs=1e-3)
+
+
+@pytest.mark.parametrize(("learners", "period"), [(4, 24), (16, 30)])
+def test_diloco_sends_the_bytes_of_compression_64(learners, period):
+    run = replace(RUN, learners=learners, outer_lr=0.7, outer_momentum=0.5)
+    assert OuterOptimizer(torch.zeros(learners, 3), run).period == period
+
+
+def test_tuning_walks_to_the_best_settings_on_shorter_runs_with_another_seed():
+    def loss(run):
+        assert (run.seed, run.steps) == (command.TUNING_SEED, 100)
+        return abs(math.log(run.lr / 0.002)) + abs(run.beta_2 - 0.999)
+
+    run = replace(RUN, steps=300)
+    assert command.tuned(run, SimpleNamespace(loss=loss)) == replace(run, lr=0.002, beta_2=0.999)
+
+
+def test_a_steps_worth_is_the_share_of_the_steps_in_which_ddp_reaches_the_loss():
+    of_ddp = [4 - 0.3 * math.log(share) for share in command.DDP_LENGTHS]
+    assert [round(command.worth(4 - 0.3 * math.log(share), of_ddp)) for share in (0.6, 1.1)] == [60, 110]
