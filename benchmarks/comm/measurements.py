@@ -94,5 +94,5 @@ def _exchange(name: str, learners: int, sizes: str, link: str | None = None) -> 
 def _transports(learners: int, link: str) -> Job:
     """With two learners on a host, the default recipe takes the hierarchical exchange."""
     name = f"transports-n{learners}-{'unlimited' if link == NO_LIMIT else link}"
-    options = ("--budget", "35") if learners == 2 else ("--models", "mnist", "--budget", "20")
+    options = ("--budget", "30") if learners == 2 else ("--models", "mnist", "--budget", "25")
     return Job(name, TRANSPORTS, learners, options, ("--models", "mnist", "--turns", "1"), link)

@@ -87,7 +87,7 @@ def transports(measured: Measured) -> str:
 def transports_table(rows: Sequence[Row]) -> str:
     def cell(rounds: list[float], unit: float) -> str:
         median, lowest, highest = (pick(rounds) / unit for pick in (statistics.median, min, max))
-        return f"{median:.4g} ({lowest:.4g} - {highest:.4g})"
+        return f"{median:.4g} ({lowest:.4g} - {highest:.4g})" if len(rounds) > 1 else f"{median:.4g}"
 
     units = {"seconds": 1e-3, "ratios": 1, "sent": 1e6, "memory": 1e6}
     lines = [[row["model"], row["transport"], *(cell(row[key], unit) for key, unit in units.items())] for row in rows]
@@ -124,6 +124,6 @@ EXCHANGES = (
 )
 ROUNDS = (
     "Median (range) of the rounds. The ratio is taken within a round: to the all-reduce for `mnist`, the default "
-    "recipe, and to messages for `resnet18`. `sent` is per host and step. `memory` is the exchange's, per learner; its "
-    "maximum includes the buffers that MPI allocates in the first round."
+    "recipe, and to messages for `resnet18`. `sent` is per host and step. `memory` is the exchange's, per learner, "
+    "with the buffers that MPI allocates for it."
 )

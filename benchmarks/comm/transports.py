@@ -3,8 +3,8 @@
     python -m benchmarks.two_hosts --rate 1gbit \\
         mpirun -np 2 -H host1:1,host2:1 python benchmarks/comm/transports.py
 
-The transports alternate in rounds. Each round creates its own exchange, so that no other progress engine runs beside
-it. `mnist` is the model, batch and topology of the default recipe; it is also timed with the all-reduce that `complete`
+The transports alternate in short rounds, so that changes in the machine's speed affect them alike.
+`mnist` is the model, batch and topology of the default recipe; it is also timed with the all-reduce that `complete`
 uses elsewhere. `resnet18` has random partners. Bytes are counted on the network interfaces of learner 0's host.
 """
 
@@ -31,13 +31,13 @@ from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.mixing import Mixing
 
 ALL_REDUCE = "all-reduce"
-MODELS = {models.MNIST: ("complete", 20), "resnet18": ("matching", 2)}  # the topology, and the timed steps of a round
+MODELS = {models.MNIST: ("complete", 6), "resnet18": ("matching", 1)}  # the topology, and the timed steps of a round
 GLOBAL_BATCH = {models.MNIST: 2000, "resnet18": 32}
 IMAGE_SIZE = 96
 
 
 def main() -> None:
-    parser = shared_options.parser(__doc__, rounds=25)
+    parser = shared_options.parser(__doc__, rounds=200)
     parser.add_argument("--models", type=shared_options.names(MODELS), default=",".join(MODELS), help="default: both")
     args = parser.parse_args()
     learners = connect()
@@ -56,33 +56,38 @@ def main() -> None:
 def _compare(model: str, stopwatch: measure.Stopwatch, output: Output) -> None:
     learners, (graph, calls) = stopwatch.learners, MODELS[model]
     workload = models.make(model, GLOBAL_BATCH[model] // learners.size, IMAGE_SIZE, seed=learners.rank)
-    with choosing(MESSAGES):  # the buffers that MPI keeps for Put are to count in the first round
+    with choosing(MESSAGES):  # the buffers that MPI keeps for Put are to count as its memory
         steps = AlgorithmSteps(workload, "dpsgd", learners, graph, Mixing())
     algorithm = steps.algorithm
     assert isinstance(algorithm, DPSGD)
     steps()  # allocates the gradients and the momentum
     algorithm.exchange.close()
     ways = [MESSAGES, ONE_SIDED, *[ALL_REDUCE] * (graph == "complete")]
+    exchanges: dict[str, gossip.Exchange] = {}
     sent: dict[str, list[float]] = {way: [] for way in ways}
-    memory: dict[str, list[float]] = {way: [] for way in ways}
+    memory: dict[str, list[float]] = {}
 
     def one_round(way: str) -> float:
-        del algorithm.exchange
-        memory_before, sent_before = _memory_in_use(), measure.bytes_sent()
-        create = gossip.AllReduceExchange if way == ALL_REDUCE else gossip.create
-        with choosing(way):
-            algorithm.exchange = create(learners, algorithm.part, algorithm.topology, ahead=True)
-        if way not in algorithm.exchange.route:
-            refuse(learners, f"{way} is not possible here: the weights travel by {algorithm.exchange.route}")
+        algorithm.exchange, sent_before = exchanges[way], measure.bytes_sent()
+        algorithm.exchange.restart(0)
         seconds = stopwatch.once(steps, calls, lead=1)
         algorithm.exchange.settle()
-        memory[way].append(learners.mean_of(_memory_in_use() - memory_before))
         sent[way].append((measure.bytes_sent() - sent_before) / (algorithm.exchange.step + 1))
-        algorithm.exchange.close()
         return seconds
 
+    del algorithm.exchange
+    for way in ways:
+        memory_before = _memory_in_use()
+        with choosing(way):
+            create = gossip.AllReduceExchange if way == ALL_REDUCE else gossip.create
+            exchanges[way] = create(learners, algorithm.part, algorithm.topology, ahead=True)
+        if way not in exchanges[way].route:
+            refuse(learners, f"{way} is not possible here: the weights travel by {exchanges[way].route}")
+        one_round(way)  # MPI allocates its buffers at the first transfer
+        memory[way] = [learners.mean_of(_memory_in_use() - memory_before)]
     times = stopwatch.in_rounds({way: partial(one_round, way) for way in ways}, time.perf_counter())
     for way in ways:
+        exchanges[way].close()
         seconds = times[way].slowest
         ratios = seconds / times[ALL_REDUCE if ALL_REDUCE in ways else MESSAGES].slowest
         rounds = {"seconds": seconds.tolist(), "ratios": ratios.tolist(), "sent": sent[way], "memory": memory[way]}

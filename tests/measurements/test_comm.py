@@ -79,7 +79,7 @@ WRONG = [
     (exchange, "--turns 0", "argument --turns: '0' is not a whole number of 1 or more"),
     (exchange, "--budget nan", "argument --budget: 'nan' is not a number of 0 or more"),
     (exchange, "--topology torus", "argument --topology: invalid choice: 'torus' (choose from "),
-    (step_overhead, "--model nonsense", "argument --model: unknown model 'nonsense': gpt-small, mlp, mlp-large, or"),
+    (step_overhead, "--model nonsense", "argument --model: unknown model 'nonsense': gpt-small, mlp, mlp-large, mnist"),
     (
         step_overhead,
         "--compare --algos dpsgd,foo",
