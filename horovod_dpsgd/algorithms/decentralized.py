@@ -139,10 +139,13 @@ class Decentralized(Adaptable):
             self.idle_updates = max(0, self.idle_updates - 1)
         self.replica.after_update(self.rescaler)
 
-    def exchange_sketches(self, step: int) -> None:
-        """Send and receive what `rescale_updates` needs from partners. Call it at the end of each step."""
+    def compare_gradients(self, own_step: int | None = None) -> None:
+        """Exchange with a partner what `rescale_updates` needs. Call it in each step, when `step` has advanced.
+
+        own_step: the step by which an asynchronous learner has chosen its partner.
+        """
         if self._sketches:
-            self._sketches.end(step)
+            self._sketches.end(self.step - 1 if own_step is None else own_step)
 
     def own_state(self) -> dict[str, Any]:
         return self.rescaler.state_dict()

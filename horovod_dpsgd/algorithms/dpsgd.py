@@ -82,7 +82,7 @@ class DPSGD(Decentralized):
         if self.outer and self.topology.exchange(self.step) is not None:
             self.outer.step()
         self.step += 1
-        self.exchange_sketches(self.step - 1)
+        self.compare_gradients()
         if self.exchange.ahead:
             self.exchange.publish()  # w_j(t+1)
 
