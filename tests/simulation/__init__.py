@@ -1,0 +1,17 @@
+"""Deterministic simulation of elastic jobs: the real launcher and library, on a virtual clock, under seeded faults.
+
+    python -m tests.simulation 0-4999            # check these seeds
+    python -m tests.simulation 17 --verbose      # replay one, with the messages of all its processes
+
+scheduler    threads that take turns in a seeded order, the clock, and locks
+sockets      TCP in memory, with latency, resets and partitions
+system       hosts and processes; gives the package these instead of the operating system's
+plan         what a seed stands for: the job's options, its script and its faults
+script       the user's script, which notes what it observes
+job          runs the launchers of a plan, restarts hosts, and injects the faults
+invariants   what must hold in every job (docs/guarantees.md)
+planted      a bug for each invariant, which shows that it can fail
+
+It does not cover TLS, ssh, full socket buffers, GPUs, frameworks, learners of several ranks, or a race between two
+statements that take no lock.
+"""

@@ -1,0 +1,127 @@
+"""What must hold in every job. Each function yields the violations of one guarantee of docs/guarantees.md."""
+
+import itertools
+from collections import defaultdict
+
+import torch
+
+from horovod_dpsgd.errors import MachineError
+
+from .scheduler import now
+from .script import ScriptError
+
+SETBACK = 8  # steps of training that a learner's weights may lose to a partner's
+REJOIN_SECONDS = 8.0  # in which a new learner has to take its first step in a running job
+SPLITS = {"partition", "reset", "suspension", "hang"}  # after these a learner may have trained apart, or not at all
+
+
+def job_ends(job):
+    """Once the faults stop the job ends, without an error of the library. It succeeds, unless its script cannot."""
+    if not job.has_ended:
+        yield f"it still runs, with the stages {[s.membership.network.status.stage for s in job.living() if s.membership]}"
+    for error in job.crashes:
+        is_place_taken = isinstance(error, MachineError) and "start this one again" in str(error)
+        if not (isinstance(error, ScriptError) or is_place_taken):
+            yield f"the library raises {error!r:.200}"
+    if job.has_ended and not job.has_succeeded and not job.plan.cannot_save:
+        yield f"it fails with the statuses {[host.statuses for host in job.hosts]}"
+
+
+def success_means_saved(job):
+    """When a launcher exits with status 0, the script has written the final model, and the library its checkpoint."""
+    if not job.has_succeeded:
+        return
+    blocks = [block for script in job.scripts for block in script.blocks if block.step >= job.plan.steps]
+    written = [block for block in blocks if block.written_at and block.written_at < job.succeeded_at]
+    if not written:
+        yield "the status is 0, but the final model was not written"
+    elif sum(written[-1].counts) < job.plan.steps / 2:
+        yield f"the final model has only {sum(written[-1].counts):.1f} steps of training"
+    if "empty host" not in job.struck and not any(step >= job.plan.steps for *_, step in job.checkpoints):
+        yield "the status is 0, but there is no final checkpoint"
+
+
+def one_writer(job):
+    """With a majority quorum, a mean has at most one writer. Without faults that holds for any quorum."""
+    if job.plan.quorum > 1 or not job.struck:
+        writers = defaultdict(list)
+        for block in (block for script in job.scripts for block in script.blocks if block.is_first):
+            writers[block.run, block.step].append(block.process.pid)
+        for (_, step), pids in writers.items():
+            if len(pids) > 1:
+                yield f"the processes {pids} write the model of step {step}"
+
+
+def equal_means(job):
+    """The members of a mean get equal values, and unlike calls never meet. Without faults every block has all."""
+    results = {}
+    for run, index, places, tensor in job.means:
+        if places and not torch.equal(results.setdefault((run, index, places), tensor), tensor):
+            yield f"the learners {places} get different values in the mean {index}"
+    for given, result in (metric for script in job.scripts for metric in script.metrics):
+        if abs(result - given) > 1e-9:
+            yield f"all learners pass {given} to mean_of(), which returns {result}"
+    if not (job.struck or job.plan.cannot_save):
+        if len({tuple(script.blocks[-1].counts) for script in job.scripts}) > 1:
+            yield "the learners evaluate different models, although nothing has failed"
+
+
+def batches_count_once(job):
+    """If no learner has died or missed it, an asynchronous job's final mean holds every batch exactly once."""
+    plan, scripts = job.plan, job.scripts
+    is_whole = len(scripts) == plan.places and all(script.process.returncode == 0 for script in scripts)
+    if not (plan.keywords["asynchronous"] and is_whole and job.struck <= {"reset", "partition", "SIGUSR1"}):
+        return
+    means = {tuple(script.blocks[-1].counts) for script in scripts}
+    batches = [len(script.steps) for script in sorted(scripts, key=lambda script: script.membership.place)]
+    held = [round(plan.places * count, 2) for count in min(means)]
+    if len(means) == 1 and held != batches:
+        yield f"the learners have trained on {batches} batches, and their mean holds {held}"
+
+
+def nothing_goes_back(job):
+    """No learner's step goes back, and neither does the newest checkpoint of a folder."""
+    for script in job.scripts:
+        for (_, before, _), (_, after, _) in itertools.pairwise(script.steps):
+            if after < before:
+                yield f"process {script.process.pid} goes from step {before} to {after}"
+    newest = {}
+    for folder, batches, *_ in job.checkpoints:
+        if batches and batches < newest.get(folder, 0):  # local files replace no mean
+            yield f"the newest checkpoint goes from {newest[folder]} batches to {batches}"
+        newest[folder] = max(batches, newest.get(folder, 0))
+
+
+def joining_sets_nothing_back(job):
+    """A learner that joins does not undo the training of the others."""
+    if not job.struck & SPLITS:
+        for script in job.scripts:
+            training = [steps for _, _, steps in script.steps]
+            for best, steps in zip(itertools.accumulate(training, max), training, strict=True):
+                if steps < best - SETBACK:
+                    yield f"process {script.process.pid} falls from {best:.0f} steps of training to {steps:.0f}"
+                    break
+
+
+def healthy_hosts_train(job):
+    """A new learner that the job can reach takes a step soon, unless the job has ended by then."""
+    for script in job.scripts:
+        since = max(script.started_at, job.faults_end_at)
+        until = script.steps[0][0] if script.steps else script.process.ended_at or now()
+        for other in job.scripts:
+            times = [time for time, *_ in other.steps if since <= time <= until]
+            if times and times[-1] - times[0] > REJOIN_SECONDS:
+                yield f"process {script.process.pid} is left out, while others train for {times[-1] - times[0]:.0f} s"
+                break
+
+
+INVARIANTS = (
+    job_ends,
+    success_means_saved,
+    one_writer,
+    equal_means,
+    batches_count_once,
+    nothing_goes_back,
+    joining_sets_nothing_back,
+    healthy_hosts_train,
+)

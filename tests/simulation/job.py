@@ -1,0 +1,243 @@
+"""Runs the launchers of a plan, starts hosts again as `elastic -H` or a scheduler would, and injects the faults."""
+
+import logging
+import shutil
+import signal
+import sys
+from collections import Counter
+from functools import partial
+
+from horovod_dpsgd.elastic import __main__ as launcher
+from horovod_dpsgd.elastic.agent import PREEMPTED
+from horovod_dpsgd.job.elastic import mean, records
+from horovod_dpsgd.job.elastic.membership import Membership
+from horovod_dpsgd.job.elastic.peer import Stage
+from horovod_dpsgd.job.elastic.swap import Round
+from horovod_dpsgd.script.checkpoints import folder
+
+from . import system
+from .plan import SILENCE
+from .scheduler import Thread, now, scheduler, sleep
+from .script import WRITE_SECONDS, Script, ScriptError
+from .sockets import Socket, network
+from .system import Process, current
+
+POLL_INTERVAL = 0.25  # seconds
+TIME_LIMIT = 120.0  # seconds after the last fault
+SLOWDOWN = 4  # of the steps while a learner is missing, or a short job would end before any could join it
+CANCEL_AFTER = 30.0  # seconds from a host's failure until the user stops the others, which may wait for it
+
+
+class Host:
+    """statuses: with which its launchers have ended. The last is final, unless the host is started again."""
+
+    def __init__(self, job, number):
+        self._job, self._number, self.address = job, number, f"127.0.0.{number + 1}"
+        self.disk = job.folder / ("shared" if job.plan.has_shared_disk else f"disk-{number}")
+        self.statuses, self.launcher = [], None
+        self.may_return = lambda: True
+
+    def supervise(self):
+        while not self.statuses or (self.statuses[-1] in PREEMPTED and not self._job.is_ending):
+            self.launcher = Process(self, self._launch, {"DPSGD_SECRET": "s" * 32, "OMP_NUM_THREADS": "1"})
+            while not self.launcher.ended.wait(POLL_INTERVAL):
+                self._instruct()
+            status = self.launcher.returncode
+            self.statuses.append(128 - status if status < 0 else status)
+            self.say(f"the launcher ends with status {self.statuses[-1]}")
+            self._job.note_exit(self.statuses[-1])
+            sleep(POLL_INTERVAL)
+            while not (self.may_return() or self._job.is_ending):
+                sleep(POLL_INTERVAL)
+
+    def _instruct(self):
+        if self._job.has_succeeded and network.isolated.get(self.address, 0) < now():
+            self.launcher.records.append(("agent", records.JOB_ENDED, "1"))
+        elif self._job.is_cancelled:
+            self.launcher.send_signal(signal.SIGTERM)
+
+    def _launch(self):
+        plan = self._job.plan
+        meet = ",".join(f"127.0.0.{number + 1}:29400" for number in plan.meet)
+        options = f"--learners={plan.hosts[self._number]} --places={plan.places} --min-learners={plan.places} "
+        options += f"--meet={meet} --listen={self.address} --quorum={plan.quorum} --silence={SILENCE} --no-encrypt"
+        sys.argv[1:] = [*options.split(), "--max-restarts=5", "--module", "train"]
+        return launcher.main()
+
+    def script(self):
+        self._job.scripts.append(script := Script(self._job, self.disk))
+        current().script = script
+        script.run()
+
+    def lose_power(self, seconds):
+        network.isolated[self.address] = back_at = now() + seconds
+        self.may_return = lambda: now() > back_at
+        self.launcher.kill()
+
+    def say(self, text):
+        self._job.say(f"{self.address} {text}")
+
+    def note_crash(self, error, trace):
+        self._job.note_crash(error, trace)
+
+
+class Job(logging.Handler):
+    """Runs a plan, and keeps what the invariants need.
+
+    scripts: of all learners, in the order of their start. means: for each, the learner's run, its index and its result.
+    checkpoints: after each write, its folder and the batches of the newest mean there.
+    struck: the kinds of the faults that have happened. faults_end_at: when the last of them was over.
+    """
+
+    def __init__(self, plan, scratch, is_verbose):
+        super().__init__()
+        self.plan, self.folder, self._is_verbose = plan, scratch, is_verbose
+        self.hosts = [Host(self, number) for number in range(len(plan.hosts))]
+        self.scripts, self.means, self.checkpoints, self.crashes = [], [], [], []
+        self.struck, self.faults_end_at = set(), now()
+        self.has_ended, self.succeeded_at, self._failed_at, self._reached = False, None, None, Counter()
+
+    def run(self):
+        system.enter(self)
+        logging.getLogger().addHandler(self)
+        network.latency, launcher.POLL_INTERVAL = self.plan.latency, POLL_INTERVAL
+        self._observe_library()
+        for supervisor in (supervisors := [Thread(host.supervise).start() for host in self.hosts]):
+            while supervisor.is_alive() and now() < self.faults_end_at + TIME_LIMIT:
+                supervisor.join(1)
+        self.has_ended = not any(supervisor.is_alive() for supervisor in supervisors)
+
+    # The state of the job
+
+    @property
+    def has_succeeded(self):
+        return self.succeeded_at is not None
+
+    @property
+    def is_cancelled(self):
+        return self._failed_at is not None and now() > self._failed_at + CANCEL_AFTER
+
+    @property
+    def is_ending(self):
+        return self.has_succeeded or self.is_cancelled
+
+    def note_exit(self, status):
+        if status == 0:
+            self.succeeded_at = self.succeeded_at or now()
+        elif status not in PREEMPTED:
+            self._failed_at = self._failed_at or now()
+
+    def living(self):
+        return [script for script in self.scripts if script.process.returncode is None]
+
+    def training(self):
+        joined = (script for script in self.living() if script.membership)
+        return [script for script in joined if script.membership.network.status.stage == Stage.TRAINING]
+
+    def step_seconds(self, place):
+        return self.plan.step_seconds[place] * (SLOWDOWN if len(self.training()) < self.plan.places else 1)
+
+    # Faults
+
+    def reach(self, point):
+        """Called by a learner. A fault that is aimed at this moment strikes."""
+        self._reached[point] += 1
+        for fault in self.plan.faults:
+            if (fault.point, fault.count) == (point, self._reached[point]):
+                strike = partial(self._strike, fault, current().script)
+                Thread(strike, process=self._own_process).start() if fault.delay else strike()
+
+    def note_fault_until(self, time):
+        self.faults_end_at = max(self.faults_end_at, time)
+
+    def _strike(self, fault, script):
+        if fault.delay:
+            sleep(fault.delay)
+        first = [each for each in self.training() if each.membership.network.status.is_first]
+        if not (victims := {"same": [script], "first": first, "any": self.living()}[fault.victim]):
+            return
+        victim = scheduler.random.choice(victims)
+        process, host, until = victim.process, victim.process.host, now() + fault.seconds
+        self.struck.add(fault.kind)
+        self.note_fault_until(until)
+        host.say(f"FAULT in process {process.pid}: {fault}")
+        match fault.kind:
+            case "kill":
+                process.kill()
+            case "exception" | "hang":
+                victim.fault = fault.seconds if fault.kind == "hang" else "exception"
+            case "suspension":
+                scheduler.call_at(until, partial(process.send_signal, signal.SIGCONT))
+                process.send_signal(signal.SIGSTOP)
+                sleep(0)
+            case "reset":
+                for socket in [each for each in process.sockets if isinstance(each, Socket)]:
+                    socket.reset()
+            case "partition":
+                network.isolated[host.address] = max(until, network.isolated.get(host.address, 0))
+            case "SIGTERM" | "SIGUSR1":
+                process.send_signal(signal.Signals[fault.kind])
+            case "preemption":
+                host.launcher.send_signal(signal.SIGTERM)
+            case _:
+                Thread(self._lose_host, [host, fault], process=self._own_process).start()
+                sleep(0)
+
+    def _lose_host(self, host, fault):
+        host.lose_power(fault.seconds)
+        if fault.kind == "empty host" and not self.plan.has_shared_disk:
+            shutil.rmtree(host.disk, ignore_errors=True)  # it may have none yet
+            self.checkpoints = [each for each in self.checkpoints if each[0].parent != host.disk]
+        elif fault.kind == "retired host":
+            has_power = host.may_return
+            host.may_return = lambda: has_power() and len(self.training()) < self.plan.quorum
+
+    # Observing the library
+
+    def _observe_library(self):
+        self._own_process = current()
+        system.replace(
+            [
+                (mean.mean, partial(self._mean, mean.mean)),
+                (folder.write_state, partial(self._write_checkpoint, folder.write_state)),
+            ]
+        )
+        mean.Round = lambda *arguments: self.reach("mean") or Round(*arguments)
+        fetch = Membership.fetch
+
+        def fetch_after_fault(membership, *arguments, **keywords):
+            if any(script.steps for script in self.scripts):
+                self.reach("join")
+            return fetch(membership, *arguments, **keywords)
+
+        Membership.fetch = fetch_after_fault
+
+    def _mean(self, real, network, *arguments, **keywords):
+        result = real(network, *arguments, **keywords)
+        index = tuple(network.status.sent[mean.MEAN])
+        self.means.append((network.status.history, index, tuple(result.places), result.tensor.clone()))
+        return result
+
+    def _write_checkpoint(self, real, path, state, **keywords):
+        self.reach("save")
+        sleep(WRITE_SECONDS)
+        real(path, state, **keywords)
+        counts = [int(folder.NAME.fullmatch(each.name)["count"]) for each in path.parent.glob("checkpoint-*.pt")]
+        self.checkpoints.append((path.parent, max(counts, default=0), path.name, state["step"]))
+        current().host.say(f"saves {path.name} at step {state['step']}")
+
+    # Messages
+
+    def emit(self, record):
+        if record.exc_info:
+            self.note_crash(record.exc_info[1], self.format(record))
+        elif self._is_verbose:
+            current().host.say(f"[{current().pid}] {self.format(record)}")
+
+    def say(self, text):
+        if self._is_verbose:
+            print(f"{system.elapsed():8.3f} {text}")
+
+    def note_crash(self, error, trace):
+        self.say(repr(error) if isinstance(error, ScriptError) else trace)
+        self.crashes.append(error)
