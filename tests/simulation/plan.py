@@ -70,9 +70,9 @@ class Plan:
     def of(cls, seed):
         draw = random.Random(seed)
         # The cost of a job grows with the square of its learners
-        (places,) = draw.choices(range(2, 9), [36, 40, 16, 4, 2, 1, 1])
+        (places,) = draw.choices(range(2, 9), [88, 80, 22, 5, 2, 1, 2])
         hosts = draw.choice([(places,), (1,) * places, (1,) * places, (places - places // 2, places // 2)])
-        is_asynchronous, steps = draw.random() < 0.6, draw.choices([8, 12, 48], [5, 4, 1])[0]
+        is_asynchronous, steps = draw.random() < 0.6, draw.choices([6, 12, 48], [10, 5, 1])[0]
         compression = draw.choice([4, "auto"] if is_asynchronous else [4]) if draw.random() < 0.25 else "none"
         plan = cls(
             hosts=hosts,

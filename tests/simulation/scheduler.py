@@ -1,16 +1,18 @@
 """Threads of which one runs at a time, on a virtual clock. The seed decides which runs next.
 
-They are real threads, so that the package's blocking code runs unchanged. A thread passes the turn on when it waits,
-and sometimes before it takes a lock. When all wait, the clock jumps to the next timer.
+Each is a greenlet with a stack of its own, so that the package's blocking code runs unchanged. A thread passes the turn
+on when it waits, and sometimes before it takes a lock. When all wait, the clock jumps to the next timer.
 """
 
-import _thread
 import asyncio
 import heapq
 import itertools
 import math
 import random
 from collections import deque
+
+import greenlet
+import torch
 
 START = 1000.0  # seconds on the clock when a job begins
 SWITCH_SECONDS = 1e-6  # so that no two threads read the same time
@@ -22,6 +24,7 @@ class Scheduler:
 
     def __init__(self):
         self.now, self.random, self.current = START, random.Random(), None
+        self.threads = []  # a greenlet that is dropped would run its `finally` blocks, unlike a thread that is killed
         self._runnable, self._timers, self._order = [], [], itertools.count()
 
     def call_at(self, when, callback):
@@ -39,14 +42,12 @@ class Scheduler:
         thread.is_waiting, thread.waits = True, (number := thread.waits + 1)
         if seconds is not None:
             self.call_at(self.now + seconds, lambda: thread.waits == number and self.wake(thread))
-        if self.pass_turn() is not thread:
-            thread.turn.acquire()
-
-    def pass_turn(self):
-        before, self.current = self.current, (thread := self._choose())
-        if thread is not before:
-            thread.turn.release()
-        return thread
+        self.current = self._choose()
+        if self.current is not thread:
+            loop, is_grad_enabled = asyncio._get_running_loop(), torch.is_grad_enabled()  # both are thread-local
+            self.current.greenlet.switch()
+            asyncio._set_running_loop(loop)
+            torch._C._set_grad_enabled(is_grad_enabled)
 
     def _choose(self):
         self.now += SWITCH_SECONDS
@@ -97,22 +98,22 @@ class Thread:
     def __init__(self, target=None, args=(), name=None, daemon=None, process=None):
         self._work, self.process = lambda: target(*args), process or scheduler.current.process
         self.is_waiting, self.waits, self._ended = True, 0, Event()
-        self.turn = _thread.allocate_lock()
-        self.turn.acquire()
+        self.greenlet = greenlet.greenlet(self._run)
+        scheduler.threads.append(self)
 
     def start(self):
-        self.ident = _thread.start_new_thread(self._run, ())
         scheduler.wake(self)
         return self
 
     def _run(self):
-        self.turn.acquire()
+        asyncio._set_running_loop(None)
+        torch._C._set_grad_enabled(True)
         try:
             self._work()
         except BaseException as error:
             self.process.report_crash(error)
         self._ended.set()
-        scheduler.pass_turn()
+        scheduler.wait()  # forever
 
     def is_alive(self):
         return not self._ended.is_set()

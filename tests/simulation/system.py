@@ -21,6 +21,8 @@ import traceback
 import uuid
 from types import SimpleNamespace
 
+import greenlet
+
 from horovod_dpsgd.elastic import end_watcher, learner
 from horovod_dpsgd.job.elastic import background, connection, learners, records
 from horovod_dpsgd.script.elastic import run
@@ -252,6 +254,7 @@ def enter(host):
     process = SimpleNamespace(host=host, returncode=None, is_suspended=False, report_crash=None, environ={})
     process.report_crash = functools.partial(Process.report_crash, process)
     scheduler.current = Thread(process=process)
+    scheduler.current.greenlet = greenlet.getcurrent()
 
 
 def elapsed():
