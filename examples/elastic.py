@@ -6,7 +6,9 @@ With 3000 epochs there is time to kill some learners, or to stop the job and res
 Delete the folder to start again. mpirun and torchrun start the same script in a fixed group.
 """
 
+import functools
 import sys
+from typing import TextIO
 
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
@@ -30,6 +32,13 @@ loader = DataLoader(data, batch_size=50, sampler=sampler)
 epochs = int(sys.argv[1]) if len(sys.argv) > 1 else 30
 folder = sys.argv[2] if len(sys.argv) > 2 else "runs/elastic"
 
+
+@functools.cache
+def log() -> TextIO:
+    """Open the log when it is first needed, since any learner may become the first. Treat wandb.init() alike."""
+    return open(f"{folder}/log.txt", "a", buffering=1)
+
+
 with optimizer.checkpointing(folder, every=500):  # 1: resumes, saves, and saves on SIGTERM
     if optimizer.is_first and optimizer.steps_taken:
         print(f"resuming after step {optimizer.steps_taken}: delete {folder} to start again", flush=True)
@@ -40,8 +49,10 @@ with optimizer.checkpointing(folder, every=500):  # 1: resumes, saves, and saves
             loss = torch.nn.functional.cross_entropy(model(inputs), targets)
             loss.backward()
             optimizer.step()
+            mean_loss = optimizer.latest_mean("loss", loss)  # it waits for nobody
         if optimizer.is_first and (epoch + 1) % 10 == 0:
-            print(f"epoch {epoch + 1} of {epochs}: loss {loss.item():.3f}", flush=True)
+            for output in (sys.stdout, log()):
+                print(f"epoch {epoch + 1} of {epochs}: loss {mean_loss:.3f}", file=output, flush=True)
 
 with optimizer.averaged():  # the learners' weights differ: judge their mean
     accuracy = (model(points).argmax(1) == label).float().mean()

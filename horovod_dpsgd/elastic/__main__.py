@@ -123,7 +123,7 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
             say(f"process {pid} ended {how}: {plan or 'it is not replaced'}")
             if not plan:
                 slots.remove(slot)
-                if status not in KILLED or not has_finished:
+                if status == BAD_INPUT or not has_finished:  # else the result is written, and it is not needed
                     failure = status if status > 0 else 128 - status
         are_too_few = 0 < len(slots) < needed and not is_done
         if are_too_few and not any(slot.learner.record.get(records.HAS_STATE) for slot in slots):

@@ -13,8 +13,7 @@ from contextlib import suppress
 from horovod_dpsgd.job.elastic import records
 from horovod_dpsgd.job.elastic.handshake import request
 from horovod_dpsgd.job.elastic.options import Address
-
-RETRY = 0.5  # seconds
+from horovod_dpsgd.job.elastic.timeouts import RETRY
 
 
 def start(record: records.Record, secret: str, silence: float) -> None:

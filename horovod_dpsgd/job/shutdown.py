@@ -30,7 +30,14 @@ def install_handlers(group: Group) -> None:
 
 
 def abort(reason: str) -> NoReturn:
-    """Print one line that names this learner, then end the whole job, on all hosts, with exit status 1."""
+    """Print one line that names this learner, then end the whole job, on all hosts, with exit status 1.
+
+    In an elastic job, which installs no handlers here, it ends only this learner.
+    """
+    if os.getpid() not in _groups:
+        print(f"horovod_dpsgd: this learner ends: {reason}", file=sys.stderr)
+        _flush_output()
+        os._exit(1)
     _end_job(_announce(reason))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -323,8 +324,26 @@ class DecentralizedOptimizer(Wrapper):
 
     @property
     def is_first(self) -> bool:
-        """Whether this learner should log and save: rank 0, or in an elastic job the one that has trained longest."""
+        """Whether this learner should log and save: rank 0, or in an elastic job the one that has trained longest.
+
+        In an elastic job another learner takes the role when this one dies, so read it each time that you need it.
+        """
+        if self._script_check:
+            self._script_check.note_role_read(sys._getframe(1))
         return self._run.is_first
+
+    def latest_mean(self, name: str, value: float | torch.Tensor) -> float:
+        """Return the mean of `value` and of the other learners' latest values of this name. It waits for nobody.
+
+        Use it for logging, and call it on all learners. Their values may be half a second and a step old, so the result
+        differs between learners. Of a learner with several ranks only the first rank counts on the first learner.
+
+        Args:
+            name: What the value is, such as `"loss"`.
+            value: A number, or a tensor with one element.
+        """
+        with self._inside("latest_mean()"):
+            return self._run.latest_means.mean(name, value.item() if isinstance(value, torch.Tensor) else float(value))
 
     def register_state(self, *things: Any) -> None:
         """Add objects to what `checkpointing` saves, and to what a new learner of an elastic job takes over.

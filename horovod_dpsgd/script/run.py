@@ -7,7 +7,7 @@ import math
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, partial
 from itertools import zip_longest
 from pathlib import Path
@@ -22,6 +22,7 @@ from horovod_dpsgd.job.signals import Asked, DeferredSignals, Rounds
 from horovod_dpsgd.pytorch import dtensor
 from horovod_dpsgd.script import mean, schedule_free
 from horovod_dpsgd.script.asynchronous_requests import Reservations
+from horovod_dpsgd.script.latest_means import LatestMeans
 from horovod_dpsgd.script.reader import Reader
 from horovod_dpsgd.script.state import registered
 from horovod_dpsgd.script.state.progress import progress_in
@@ -64,6 +65,8 @@ class Run:
         self._last_step = 0
         self._has_jumped = True  # whether the step was set, by a load or a join, instead of incremented
         self._created_at, self._saving_seconds = time.monotonic(), 0.0
+        self.latest_means = LatestMeans(self.replica.counterparts)
+        participant.observers.append(self.latest_means)
         participant.run = weakref.ref(self)
 
     @property
@@ -150,11 +153,22 @@ class Run:
         """Return whether this learner's own state is fit for a checkpoint. Collective among its ranks."""
         return True
 
+    def saving(self) -> AbstractContextManager[None]:
+        """Inside the block, means and reads of `is_first` are those of a checkpoint, and not the script's."""
+        return nullcontext()
+
+    def require_confirmation(self) -> None:
+        """Exit if the first learner was lost in the script's last `averaged()` block. Collective among its ranks."""
+
+    def note_unsaved(self) -> None:
+        """Called if this learner's part of the job had no writer for the final checkpoint."""
+
     @contextmanager
     def saving_mean(self) -> Iterator[None]:
         """The block saves the mean in the middle of training. If such blocks take long, the alternative is named."""
         start = time.monotonic()
-        yield
+        with self.saving():
+            yield
         self._saving_seconds += time.monotonic() - start
         share = self._saving_seconds / (time.monotonic() - self._created_at)
         has_choice = self.algorithm.topology and self.replica.counterparts.size > 1 and not self.local_checkpoints

@@ -182,3 +182,14 @@ def at_orderly_exit(handler: Callable[[], object]) -> None:
     atexit.register(run)
     if multiprocessing.parent_process() is not None:  # a forked one may end without atexit
         multiprocessing.util.Finalize(None, run, exitpriority=0)
+
+
+def at_failed_exit(handler: Callable[[BaseException], object]) -> None:
+    """Call `handler` with the uncaught exception by which this process ends, if it does."""
+    pid = os.getpid()
+
+    def run() -> None:
+        if os.getpid() == pid and (error := uncaught_exception()):
+            handler(error)
+
+    atexit.register(run)

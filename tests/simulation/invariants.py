@@ -18,7 +18,7 @@ SPLITS = {"partition", "reset", "suspension", "hang"}  # after these a learner m
 def job_ends(job):
     """Once the faults stop the job ends, without an error of the library. It succeeds, unless its script cannot."""
     if not job.has_ended:
-        yield f"it still runs, with the stages {[s.membership.network.status.stage for s in job.living() if s.membership]}"
+        yield f"it still runs, with the processes {[script.process.pid for script in job.living()]}"
     for error in job.crashes:
         is_place_taken = isinstance(error, MachineError) and "start this one again" in str(error)
         if not (isinstance(error, ScriptError) or is_place_taken):
@@ -61,9 +61,9 @@ def equal_means(job):
     for given, result in (metric for script in job.scripts for metric in script.metrics):
         if abs(result - given) > 1e-9:
             yield f"all learners pass {given} to mean_of(), which returns {result}"
-    if not (job.struck or job.plan.cannot_save):
-        if len({tuple(script.blocks[-1].counts) for script in job.scripts}) > 1:
-            yield "the learners evaluate different models, although nothing has failed"
+    final = {tuple(script.blocks[-1].counts) for script in job.scripts if script.blocks}
+    if len(final) > 1 and not (job.struck or job.plan.cannot_save):
+        yield "the learners evaluate different models, although nothing has failed"
 
 
 def batches_count_once(job):

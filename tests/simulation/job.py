@@ -9,6 +9,7 @@ from functools import partial
 
 from horovod_dpsgd.elastic import __main__ as launcher
 from horovod_dpsgd.elastic.agent import PREEMPTED
+from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import mean, records
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Stage
@@ -239,5 +240,5 @@ class Job(logging.Handler):
             print(f"{system.elapsed():8.3f} {text}")
 
     def note_crash(self, error, trace):
-        self.say(repr(error) if isinstance(error, ScriptError) else trace)
+        self.say(repr(error) if isinstance(error, ScriptError | MachineError) else trace)
         self.crashes.append(error)

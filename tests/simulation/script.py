@@ -113,7 +113,8 @@ class Script:
     def _meet_fault(self):
         fault, self.fault = self.fault, None
         if fault == "exception":
-            raise ScriptError("a passing error")
+            # The library ends the job if two writers raise the same error
+            raise type(f"PassingError{self.process.pid}", (ScriptError,), {})()
         if fault:
             self._job.note_fault_until(now() + fault)
             sleep(fault)

@@ -42,6 +42,7 @@ from horovod_dpsgd.job.elastic.mean import meet
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
+from horovod_dpsgd.job.elastic.timeouts import SHORTEST_ABSENCE
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Topology
 
@@ -55,7 +56,6 @@ FIELDS: dict[str, dict[str, type]] = {  # that each kind of message must have
     **{kind: {"number": int} for kind in (ANSWER, ACCEPTANCE, RECEIPT, REMINDER)},
 }
 NEWS = {"batches": list[int], "history": int, "step": int, "answered": int | None}  # in every message
-ABSENCE = 1.0  # seconds. A shorter one cannot be judged, since heartbeats report the job's step
 
 Process = tuple[int | None, int]  # a learner's place and start time, which outlast its links
 
@@ -208,7 +208,6 @@ class PairLinks(PairProtocol[Process]):
         self._neighbor: int | None = None  # the last partner over a fast link
         self._due_partner: int | None = None  # whom the background thread has yet to ask
         self._absent_since: tuple[float, int] | None = None  # the time and the job's step
-        self._lifecycle = membership.lifecycle
         self._answers = _unconfirmed.setdefault(self._network, {})
         self._network.handlers[PAIR] = self._enqueue
 
@@ -230,7 +229,8 @@ class PairLinks(PairProtocol[Process]):
         """Answer partners again, unless the job has gone so far without this learner that it would be set back."""
         if self._absent_since and self._is_published:
             (since, step), self._absent_since = self._absent_since, None
-            if (missed := self._job_step() - step) > self._lifecycle.slack and time.monotonic() > since + ABSENCE:
+            missed = self._job_step() - step
+            if missed > self._network.tolerances.absence and time.monotonic() > since + SHORTEST_ABSENCE:
                 self._network.announce(missed_steps=self._network.status.missed_steps + missed)
         self._is_paused = False
 

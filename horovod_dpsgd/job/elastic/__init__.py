@@ -1,5 +1,6 @@
 """Jobs whose learners come and go (docs/elastic.md). Each module builds on those before it:
 
+timeouts     the limits of the protocol, with their reasons
 options      a learner's options, from environment variables
 records      what the launcher and its learners tell each other
 background   the event loop, and the workers for large transfers
@@ -16,10 +17,12 @@ mesh         find the other learners, and admit them
 network      heartbeats, messages and waiting
 probes       whether links would carry a transfer in time
 swap         send a tensor to some learners, and get theirs unless they die
+writer       who is the first learner, and whether it has written the result
 mean         the mean over all training learners, even if some die meanwhile
 state        a state dict as a message
 health       detect weights that are not finite, or have exploded
-lifecycle    who writes the result; the quorum; the end of the job
+count        the step of an asynchronous job, from the batches of all learners
+lifecycle    the quorum, and the end of the job
 membership   take a place; start a job, or fetch the state of a running one
 mailbox      small messages of the runtime checks and of the rescaler
 ranks        the processes of a learner, of which one is the member of the job

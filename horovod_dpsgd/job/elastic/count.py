@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from itertools import zip_longest
 
+from horovod_dpsgd.job.elastic.mean import MeanIndex
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
 from horovod_dpsgd.job.elastic.swap import MEAN
@@ -99,14 +100,17 @@ class BatchCount:
         self.saved_for = network.status.saves
         return True
 
-    def mean_index(self, step: int) -> int:
-        """Return the index of the next means. Learners reach them at different steps, so they are numbered instead.
+    def mean_index(self, step: int) -> list[int]:
+        """Return the index before the next means. Learners reach them at different steps, so they are numbered instead.
 
-        A learner skips an index if it trains on although it has passed the step at which others wait.
+        A learner skips a number if it trains on although it has passed the step at which others wait.
         """
-        index, own = 0, self._network.status
+        own, indices = self._network.status, []
         for status in (own, *(peer.status for peer in self._network.training().values())):
-            last, calls, *_ = status.sent.get(MEAN, [0, 0])
+            last = MeanIndex(*status.sent.get(MEAN, [])[: len(MeanIndex._fields)])
             is_over = status is own or status.step < step
-            index = max(index, last + (calls > 0 and is_over))
-        return index
+            if last.calls:
+                indices.append(MeanIndex(stop=last.stop + is_over))
+            else:
+                indices.append(MeanIndex(stop=last.stop, batch=last.batch + (last.metrics > 0 and is_over)))
+        return list(max(indices))

@@ -29,11 +29,11 @@ from horovod_dpsgd.job.elastic import tls
 from horovod_dpsgd.job.elastic.connection import Connection, connect
 from horovod_dpsgd.job.elastic.malformed import Malformed, decoding, field
 from horovod_dpsgd.job.elastic.options import Address
+from horovod_dpsgd.job.elastic.timeouts import HANDSHAKE_TIMEOUT
 
 PROTOCOL = b"DPSGD/10"
 TOKEN = 32  # bytes of a nonce, and of an HMAC-SHA256
 MAX_FROM_CLIENT, MAX_FROM_LISTENER = 2**16, 2**22  # bytes of a signed message
-HANDSHAKE_TIMEOUT = 10.0  # seconds for all four round trips, which may queue behind other learners' weights
 
 
 class Refused(ConnectionError):

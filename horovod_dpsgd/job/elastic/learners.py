@@ -159,14 +159,16 @@ class ElasticLearners(Learners):
         sizes = [t.numel() for t in tensors]
         sizes = sizes if is_coded and coded_mean.is_worthwhile(sum(sizes), dtype) else []
         counts = status.is_healthy and not (is_of_model and status.missed_steps)
-        result = mean(membership.network, flatten, counts, sizes)
+        follows = None if is_of_model else membership.averaged_with
+        result = mean(membership.network, flatten, counts, sizes, follows)
         if not result.places:  # nobody is healthy, so there is nobody to protect
-            result = mean(membership.network, flatten, sizes=sizes)
+            result = mean(membership.network, flatten, True, sizes, follows)
         if self.leader.ranks.size > 1:  # all ranks wait here, unlike in the `is_first` that follows
             membership.lifecycle.wait_for_quorum()
-        membership.lifecycle.note_present(result.writers)
+        if result.members is not None:
+            membership.lifecycle.note_mean(result.members, is_of_model)
         if is_of_model:
-            membership.has_mean_of_others = status.place not in result.places
+            membership.averaged_with = result.places
         return result.tensor
 
     def _begin_collective(self, what: str, number: int = 0) -> NoReturn:
@@ -198,6 +200,7 @@ def _join() -> Membership:
     membership = Membership(Network(options))
     membership.lifecycle.watch_exit()
     processes.at_orderly_exit(membership.lifecycle.leave)
+    processes.at_failed_exit(membership.lifecycle.fail)
     return membership
 
 

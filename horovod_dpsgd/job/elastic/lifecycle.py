@@ -1,4 +1,7 @@
-"""Decide whether this learner writes results, whether it may keep training, and whether its exit ends the job.
+"""Decide whether this learner may keep training, and how its exit ends the job.
+
+The job succeeds when the first learner's script has ended, and all writing since the last step is confirmed (see
+`writer`). The other learners wait for that news. Without it they exit with status 1, and resume from the checkpoint.
 
 A script that ends with status 0 announces that it has finished. If others continue far beyond that step, either it has
 left early or they have missed an early stop. Nobody can tell which, so they fail rather than overwrite a result.
@@ -11,14 +14,17 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NoReturn
 
 from horovod_dpsgd.job.elastic import records
-from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
+from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.options import CUT_OFF
-from horovod_dpsgd.job.elastic.peer import Peer, Stage
+from horovod_dpsgd.job.elastic.peer import Outcome, Peer, Stage
+from horovod_dpsgd.job.elastic.probes import Probes
+from horovod_dpsgd.job.elastic.timeouts import HEARTBEAT
+from horovod_dpsgd.job.elastic.writer import Candidate, WriterRole
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
 from horovod_dpsgd.job.signals import DeferredSignals
 from horovod_dpsgd.job.waiting import StallError
@@ -27,6 +33,8 @@ from horovod_dpsgd.terminal.command_line import BAD_INPUT
 log = logging.getLogger(__name__)
 
 RESTART = 1  # an exit status after which the launcher starts a replacement
+LOST_WRITER = "the first learner was lost before it could save the result"
+JOB_FAILED = "the job has failed, since the first learner could not write the result"
 WATCHED = 4  # the number of learners on other hosts whose addresses the launcher gets
 
 
@@ -37,13 +45,12 @@ class LeftOver(SystemExit):
 class Lifecycle:
     """Decides whether this learner writes results, may keep training, and ends the job when it exits.
 
-    slack: the steps that a learner may take beyond another's end, as in a script that stops by the clock.
     signals: those that the script defers until its next checkpoint.
     """
 
     def __init__(self, network: Network) -> None:
         self._network, self._options = network, network.options
-        self.slack, self._record = 0, network.record
+        self.writer, self.probes, self._record = WriterRole(network), Probes(network), network.record
         self.signals: DeferredSignals | None = None
         self._known: dict[int, Peer] = {}  # by place, the last learner that has trained there with this one
         self._is_failing = self._is_aborted = self._has_state = False
@@ -65,13 +72,9 @@ class Lifecycle:
 
     # Who writes
 
-    def note_present(self, writers: Sequence[int] | None = None) -> None:
-        """After a step or a mean: decide who is first. writers: see `Mean`.
-
-        It is the learner that has trained longest, because a replacement lacks the script's variables, such as its best
-        loss. Learners that take a mean without that one choose among themselves only if they are the majority.
-        """
-        own, training = self._network.status, self._network.training()
+    def note_step(self) -> None:
+        """Call it after joining, and after every step."""
+        training = self._network.training()
         if any(self._known.get(place) is not peer for place, peer in training.items()):
             self._note_other_hosts(training)
         self._known |= training
@@ -79,11 +82,13 @@ class Lifecycle:
             self._has_state = True
             self._record.set(records.HAS_STATE)
         self._is_failing = False  # the script has caught its SystemExit
-        statuses = [own, *(peer.status for peer in training.values())]
-        is_chosen = min(statuses, key=lambda each: (not each.is_healthy, each.generation, each.place)) is own
-        if writers is not None:
-            is_chosen = own.place in writers[:1] and (is_chosen or 2 * len(writers) > len(statuses))
-        self._network.note(is_first=is_chosen and own.stage == Stage.TRAINING and not self._has_first_finished())
+        self.writer.note_step()
+        self.writer.decide(may_write=not self._has_first_finished())
+
+    def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
+        self._is_failing = False
+        self.writer.note_mean(members, is_of_weights)
+        self.writer.decide(may_write=not self._has_first_finished())
 
     def _note_other_hosts(self, training: dict[int, Peer]) -> None:
         """If the job could end on other hosts, record whom the launcher can ask, and the size of the job."""
@@ -103,27 +108,29 @@ class Lifecycle:
         return max(map(int, self._record.of_all(records.JOB_SIZE).values()), default=0)
 
     def is_first(self, may_wait: bool = True) -> bool:
-        """Return whether this learner may write now. It may have been suspended or cut off since `note_present`.
+        """Return whether this learner may write now. It may have been suspended or cut off since its last step.
 
-        may_wait: whether to wait for the quorum. If not, the learner gives up the role until its next step or mean.
+        may_wait: whether to wait for the quorum. If not, a learner without it is not first.
         """
-        if self._is_aborted:
-            return False
-        if self.better_history() or not (may_wait or self._has_quorum()):
-            self._network.note(is_first=False)  # so that the job cannot succeed without its result
-            return False
-        self.check()
-        network, own = self._network, self._network.status
-        is_behind = network.has_reunited and any(peer.status.step > own.step for peer in network.training().values())
-        return own.is_first and not is_behind
+        may_write = not (self._is_aborted or self.better_history()) and (may_wait or self._has_quorum())
+        if may_write:
+            self.check()
+        is_first = self.writer.decide(may_write and not self._has_first_finished())
+        self.writer.note_read(is_first)
+        return is_first
+
+    def require_confirmation(self) -> None:
+        """Exit if the first learner was lost in writing. Call it before a checkpoint that a resume would not repeat."""
+        if not self.writer.wait_for_confirmation():
+            self._abort(f"{LOST_WRITER}, so the steps since the last checkpoint are repeated", RESTART)
 
     def better_history(self) -> int:
         """Return the history whose state this learner has to take over, or 0 if it keeps its own."""
-        best = self._network.best_history(margin=self.slack * self._options.places)
+        best = self._network.best_history(margin=self._network.tolerances.history_lead * self._options.places)
         return 0 if best == self._network.status.history else best
 
     def _finished(self) -> list[Peer]:
-        return [peer for peer in self._known.values() if peer.status.stage >= Stage.ENDED]
+        return [peer for peer in self._known.values() if peer.status.stage >= Stage.FINISHED]
 
     def _has_first_finished(self) -> bool:
         return any(peer.status.is_first for peer in self._finished())
@@ -134,13 +141,14 @@ class Lifecycle:
         """Wait for the quorum. Exit if there is none, or if this learner is left over from a job that has ended."""
         network, step = self._network, self._network.status.step
         network.note_awake()
+        self.exit_if_job_failed()
         if network.was_suspended:
             network.was_suspended = False
             self._check_after_suspension()
         if not self._known and self.is_done():  # it has come after the others had left, but before they had exited
             self._abort("the job has ended without it", 0)
         for peer in self._finished():
-            if step > peer.status.step + self.slack and self._has_exited_with_zero(peer):
+            if step > peer.status.step + network.tolerances.overrun and self._has_exited_with_zero(peer):
                 self._abort(
                     f"learner {peer.status.place} ended with status 0 at step {peer.status.step}, but this one trains "
                     "on. A script that leaves early must exit with another status. For early stopping, give its "
@@ -160,6 +168,10 @@ class Lifecycle:
         """Call it while this learner cannot save: a deferred signal would wait for a checkpoint that may never come."""
         if number := self.signals and self.signals.ending():
             self._abort("it is told to end, and cannot save a checkpoint now", 128 + number)
+
+    def exit_if_job_failed(self) -> None:
+        if self._network.status.outcome == Outcome.FAILED:
+            self._abort(JOB_FAILED)
 
     def _count_linked(self) -> int:
         """Newcomers count too: they get their state in this learner's next step."""
@@ -185,8 +197,9 @@ class Lifecycle:
             self._abort(*(("the job has ended without it", 0) if self.is_done() else (reason, CUT_OFF)))
 
     def is_done(self) -> bool:
-        """Return whether the supervisor reports that the job has ended."""
-        has_succeeded = "0" in self._record.of_all(records.EXIT_STATUS).values()
+        """Return whether another learner or the supervisor reports that the job has ended."""
+        has_succeeded = self._network.status.outcome == Outcome.SUCCEEDED
+        has_succeeded |= "0" in self._record.of_all(records.EXIT_STATUS).values()
         has_succeeded |= bool(self._record.latest(records.JOB_ENDED))
         return has_succeeded or (self._options.done is not None and os.path.exists(self._options.done))
 
@@ -206,37 +219,86 @@ class Lifecycle:
     def _abort(self, reason: str, status: int = BAD_INPUT) -> NoReturn:
         """Exit without writing anything. After the default status the launcher starts no replacement."""
         self._is_aborted = True
-        log.error("learner %d stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
+        log.error("learner %s stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
         raise LeftOver(status)
 
     # The end
 
     def leave(self) -> None:
-        """At exit: announce the end to the others, and fail if a lost learner makes the result uncertain."""
-        network, own = self._network, self._network.status
+        """At exit: announce the end to the others, and fail unless the job's result is written."""
+        network = self._network
         was_stopped = self._record.get(records.EXIT_STATUS)  # by a signal to the launcher
         if self._is_failing or self._is_aborted or was_stopped:
             return  # to the others this is a death
-        if own.stage == Stage.TRAINING and (problem := self._finish()):
-            log.error("learner %d fails: %s", own.place, problem)
-            sys.stdout.flush()
-            os._exit(RESTART)  # an exit handler has no other way to change the status
-        self._record.set(records.FINISHED)
+        if network.status.stage >= Stage.JOINING and (problem := self._finish()):
+            self._exit(problem)
+        if self.is_done():
+            self._record.set(records.FINISHED)
         network.leave()
 
+    def fail(self, error: BaseException) -> None:
+        """At exit after an exception: if the previous writer has raised the same, no further one would succeed."""
+        if self.writer.note_error(error):
+            self._network.announce(outcome=Outcome.FAILED)
+            self._exit(f"the previous first learner has raised the same {type(error).__name__}, so the job fails")
+        elif self._network.status.is_first:
+            self._let_others_hear()
+
+    def _let_others_hear(self) -> None:
+        """An exit may lose the last messages, so wait for a round trip."""
+        self.probes.arrives(0, list(self._network.peers.copy().values()))
+
+    def _exit(self, problem: str) -> NoReturn:
+        log.error("learner %d fails: %s", self._network.status.place, problem)
+        self._let_others_hear()
+        sys.stdout.flush()
+        # An exit handler has no other way to change the status
+        os._exit(BAD_INPUT if self._network.status.outcome == Outcome.FAILED else RESTART)
+
     def _finish(self) -> str | None:
-        """Wait until the others have finished too, or are so far ahead that they will fail. Returns any problem."""
-        network, own = self._network, self._network.status
-        with network.changed:
-            training = network.training()
-            self._known |= training
+        """Wait for the job's outcome, or until others are so far ahead that they will fail. Returns any problem."""
+        network, own, training = self._network, self._network.status, self._network.training()
+        self._known |= training
+        if own.stage == Stage.TRAINING:
             network.announce(stage=Stage.FINISHED)
-            while network.training():
-                if any(peer.status.step > own.step + self.slack for peer in network.training().values()):
-                    return None
-                network.changed.wait()
-        if not (own.is_first or self._has_first_finished()):
-            return "the first learner was lost before it could save the result"
-        if any(peer.status.stage == Stage.TRAINING and peer.status.step > own.step for peer in training.values()):
-            return f"it has ended at step {own.step}, but another learner trained on until it was lost"
+
+        def is_overrun() -> bool:
+            last = own.step + network.tolerances.overrun
+            return own.stage == Stage.TRAINING and any(peer.status.step > last for peer in network.training().values())
+
+        self._wait_at_end(lambda: [] if is_overrun() else list(network.training().values()))
+        if is_overrun():
+            return None
+        if own.is_first and (problem := self._decide_outcome(training)):
+            return problem
+        self._wait_at_end(self._deciding)
+        if network.status.outcome == Outcome.FAILED:
+            return JOB_FAILED
+        return None if self.is_done() else LOST_WRITER
+
+    def _decide_outcome(self, training: dict[int, Peer]) -> str | None:
+        """training: the other learners when this one's script ended. Returns why the job has not succeeded."""
+        step = self._network.status.step
+        if any(peer.status.stage == Stage.TRAINING and peer.status.step > step for peer in training.values()):
+            return f"it has ended at step {step}, but another learner trained on until it was lost"
+        if not self.writer.wait_for_confirmation():
+            return LOST_WRITER
+        if self.writer.has_lost_earlier_block():  # a checkpoint may have followed, so a resume would not repeat it
+            self._network.announce(outcome=Outcome.FAILED)
+            return "the first learner was lost in the last averaged() block. Save the model after the last step, too"
+        self._network.announce(outcome=Outcome.SUCCEEDED)
         return None
+
+    def _deciding(self) -> list[Peer]:
+        """Return the learners that may still announce the outcome."""
+        own, peers = self._network.status, self._network.peers.values()
+        return [p for p in peers if p.status.is_first and p.status.history == own.history and not own.outcome]
+
+    def _wait_at_end(self, awaited: Callable[[], list[Peer]]) -> None:
+        """It has no time limit, since a script may upload its model. Learners that were just lost may return."""
+        network = self._network
+
+        def describe() -> str:
+            return f"learner {network.status.place} has finished, but not {', '.join(map(str, awaited())) or 'all'}"
+
+        network.wait_for(lambda: not (awaited() or network.may_reconnect()), describe, late=awaited)

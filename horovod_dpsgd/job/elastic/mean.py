@@ -11,6 +11,8 @@ The next check-in says who has finished. If one has not, all repeat the attempt 
 import itertools
 import json
 import logging
+import sys
+import traceback
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -23,6 +25,7 @@ from horovod_dpsgd.job.codes import BYTES_PER_WEIGHT
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.swap import MEAN, Round, Swap, advance
+from horovod_dpsgd.job.elastic.writer import Candidate
 
 log = logging.getLogger(__name__)
 
@@ -31,31 +34,61 @@ ATTEMPTS = 4
 SEGMENTS, MIN_SEGMENT = 8, 2**18  # elements
 
 
+class MeanIndex(NamedTuple):
+    """Orders the means of a job. Learners meet in those of equal index, and wait for any learner at a lower one.
+
+    stop: the step after which the means are taken, or in an asynchronous job a running number.
+    calls: counts the means there, from the first mean of the weights on.
+    batch, metrics: the same two for the means of numbers before it, such as a loss in every step. Asynchronous learners
+        take different numbers of those, so they must not shift the means of the weights.
+    """
+
+    stop: int = 0
+    calls: int = 0
+    batch: int = 0
+    metrics: int = 0
+
+    @classmethod
+    def next(cls, network: Network, is_of_weights: bool) -> "MeanIndex":
+        last = cls(*network.status.sent.get(MEAN, [])[: len(cls._fields)])
+        if is_of_weights or last.calls:
+            return cls(last.stop, last.calls + 1)
+        return last._replace(metrics=last.metrics + 1)
+
+
 class Mean(NamedTuple):
     """The result of `mean`.
 
     tensor: the mean [n] of the learners at `places`. If there are none, it is this learner's own tensor.
-    writers: the places of the learners that have this mean and may write it, in the order in which they have joined.
+    members: the learners that have this mean. None for a mean of numbers that follows no mean of the weights.
     """
 
     tensor: Tensor
     places: list[int]
-    writers: list[int]
+    members: list[Candidate] | None
 
 
 class _AttemptFailed(Exception):
     """A message is missing, or its sender has heard another check-in."""
 
 
-def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True, sizes: Sequence[int] = ()) -> Mean:
+def mean(
+    network: Network,
+    flatten: Callable[[], Tensor],
+    counts: bool = True,
+    sizes: Sequence[int] = (),
+    follows: Sequence[int] | None = None,
+) -> Mean:
     """Average with the learners that make the same call after the same step.
 
     flatten: returns a new floating-point tensor [n] in host memory, which is overwritten. Called for each attempt.
     counts: whether this learner's tensor is part of the mean. It receives the mean either way.
     sizes: of the tensors in it, if it is to travel as codes (see `coded_mean`).
+    follows: None for weights. For numbers, the `places` of the last mean of the weights: learners that have evaluated
+        different models do not average their metrics.
     """
-    step, calls, *_ = network.status.sent.get(MEAN, [-1, 0])
-    call = _Call(network, [step, calls + 1], flatten(), counts)
+    index = MeanIndex.next(network, is_of_weights=follows is None)
+    call = _Call(network, index, flatten(), counts, kind=str(follows) if index.calls else "metric")
     expected = set(network.training())
     is_finished = False
     for attempt in range(ATTEMPTS + 1):
@@ -64,11 +97,11 @@ def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True, s
         if attempt:
             call.tensor = flatten()
         is_finished = call.by_pieces(attempt, sizes) if attempt < ATTEMPTS else call.by_pairs(attempt)
-    advance(network, MEAN, [*call.index, ATTEMPTS + 1])
+    members = call.agreeing_members() if index.calls else None
+    advance(network, MEAN, [*index, ATTEMPTS + 2])
     if absent := sorted(expected - call.members.keys()):
         log.warning("learner %d, step %d: this mean is without learners %s", call.place, network.status.step, absent)
-    writers = [place for place, member in call.members.items() if member["counts"] or member["is_healthy"]]
-    return Mean(call.tensor, call.counted, sorted(writers, key=lambda place: call.members[place]["generation"]))
+    return Mean(call.tensor, call.counted, members)
 
 
 def traffic(nbytes: float, learners: int) -> float:
@@ -78,19 +111,30 @@ def traffic(nbytes: float, learners: int) -> float:
 
 def meet(network: Network) -> None:
     """Wait for the learners that would take part in a mean now. This counts as a mean, but only does the check-in."""
-    step, calls, *_ = network.status.sent.get(MEAN, [-1, 0])
-    _Call(network, [step, calls + 1], torch.empty(0, device="cpu"), counts=False).check_in(0, is_finished=False)
+    index, nothing = MeanIndex.next(network, is_of_weights=True), torch.empty(0, device="cpu")
+    _Call(network, index, nothing, counts=False, kind="meeting").check_in(0, is_finished=False)
+
+
+def _call_site() -> int:
+    """Return a checksum of the lines of the script that have led here. Installed code may differ between hosts."""
+    frames, installed = traceback.walk_stack(sys._getframe()), (sys.prefix, sys.base_prefix, "<frozen")
+    return hash(tuple(line for frame, line in frames if not frame.f_code.co_filename.startswith(installed)))
 
 
 class _Call:
     """One learner's part in one mean. members: what each learner has reported in the check-in, by place."""
 
-    def __init__(self, network: Network, index: list[int], tensor: Tensor, counts: bool) -> None:
+    def __init__(self, network: Network, index: MeanIndex, tensor: Tensor, counts: bool, kind: str) -> None:
         assert network.status.place is not None
         self._network, self.place, self.index, self.tensor = network, network.status.place, index, tensor
-        self._own = {"born": network.status.born, "tensor": [len(tensor), str(tensor.dtype)], "counts": counts}
-        self._own |= {"is_healthy": network.status.is_healthy, "is_saving": network.is_saving}
-        self._own["generation"] = network.status.generation
+        self._own = {
+            "born": network.status.born,
+            "candidate": list(Candidate.of(network.status)),
+            "tensor": [len(tensor), str(tensor.dtype)],
+            "counts": counts,
+            "kind": [kind, network.is_saving],
+            "site": 0 if index.calls else _call_site(),
+        }
         self.members: dict[int, Any] = {}
 
     @property
@@ -108,12 +152,33 @@ class _Call:
         if is_finished and all(answer["is_finished"] for answer in answers.values()):
             return True
         heard = {place: answer["member"] for place, answer in answers.items()} | {self.place: self._own}
-        # A learner that is late may still make up for a checkpoint while the others are in the script's own means
-        heard = {place: member for place, member in heard.items() if member["is_saving"] == self._own["is_saving"]}
+        heard = {place: member for place, member in heard.items() if self._is_same_call(member)}
         self.members = {place: heard[place] for place in sorted(heard) if heard[place]["tensor"] == self._own["tensor"]}
         for place in heard.keys() - self.members.keys():
             log.warning("learner %d averages a tensor of another size or dtype: all must make the same calls", place)
         return False
+
+    def _is_same_call(self, member: Any) -> bool:
+        """A late learner may still save a checkpoint while the others are in the script's own means.
+
+        At the same step a script makes the same calls, if perhaps in different branches. At different steps the same
+        index may stand for a loss on one learner, and for an accuracy on another.
+        """
+        is_same_step = Candidate(*member["candidate"]).step == self._network.status.step
+        return bool(member["kind"] == self._own["kind"] and (is_same_step or member["site"] == self._own["site"]))
+
+    def agreeing_members(self) -> list[Candidate]:
+        """Return the members. With a quorum they are only those that name the same writer, so that no two can write.
+
+        Learners that have lost links in the mean may have different members.
+        """
+        members = {place: Candidate(*member["candidate"]) for place, member in self.members.items()}
+        if self._network.options.quorum == 1:
+            return list(members.values())
+        vote = Message({"writer": min(members.values()).place})
+        votes = Round(self._network, MEAN, [*self.index, ATTEMPTS + 1, 0], dict.fromkeys(members, vote)).messages()
+        agreeing = [place for place, other in votes.items() if other.header["writer"] == vote.header["writer"]]
+        return [members[place] for place in {self.place, vote.header["writer"], *agreeing}]
 
     def by_pieces(self, attempt: int, sizes: Sequence[int]) -> bool:
         """Overwrite the tensor with the mean, and return whether that has succeeded."""

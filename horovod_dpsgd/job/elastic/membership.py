@@ -21,18 +21,16 @@ from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.lifecycle import LeftOver, Lifecycle
 from horovod_dpsgd.job.elastic.link import Message
-from horovod_dpsgd.job.elastic.network import HEARTBEAT, Network
+from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.options import CUT_OFF, Address, Options
 from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
-from horovod_dpsgd.job.elastic.probes import Probes
 from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.elastic.swap import MEAN, WEIGHTS, advance
+from horovod_dpsgd.job.elastic.timeouts import DISCOVERY_SECONDS, REUNION
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
 
 log = logging.getLogger(__name__)
 
-DISCOVERY_SECONDS = 3 * HEARTBEAT  # seconds in which a running job finds a rendezvous port that has just opened
-REUNION = 3  # times `silence`: how long a replacement without a checkpoint waits for the other learners of its job
 REQUEST, REPLY = ("request",), ("reply",)  # tags
 EARLY_NUMBERS = 1024  # in all means before the job begins. Every heartbeat carries them, for later learners
 
@@ -40,8 +38,8 @@ EARLY_NUMBERS = 1024  # in all means before the job begins. Every heartbeat carr
 class Membership:
     """This learner's part in a job. Where it waits to join, it exits with status 0 if the job has ended.
 
-    mean_index: returns the index of the means that follow a step (see `swap`).
-    has_mean_of_others: whether the last mean of the models was without this learner's weights.
+    mean_index: returns the index before the means that follow a step (see `MeanIndex`).
+    averaged_with: the places that counted in the last mean of the weights.
     Raises StallError if the others cannot be found, and MachineError if the place that was asked for is taken.
     """
 
@@ -49,9 +47,9 @@ class Membership:
         self.network = network
         self._started = time.monotonic()
         self.lifecycle, self.health, self.count = Lifecycle(network), Health(network), BatchCount(network)
-        self.probes, self._request_numbers = Probes(network), itertools.count()
-        self.has_mean_of_others = False
-        self.mean_index: Callable[[int], int] = lambda step: step
+        self.probes, self._request_numbers = self.lifecycle.probes, itertools.count()
+        self.averaged_with: list[int] = []
+        self.mean_index: Callable[[int], list[int]] = lambda step: [step]
         self.place = self._take_place()
         network.events.job = self.options.job
 
@@ -295,22 +293,22 @@ class Membership:
         """Take part in `step`, and no more in the means before it."""
         with self.network.changed:
             self.network.next_history = 0
-            advance(self.network, MEAN, [self.mean_index(step + 1), 0, 0])
+            advance(self.network, MEAN, self.mean_index(step + 1))
             if self.network.status.stage != Stage.TRAINING:
                 self._train_from(step)
             self.network.note(step=step)
 
     def _train_from(self, step: int) -> None:
         advance(self.network, WEIGHTS, [step - 1])
-        advance(self.network, MEAN, [self.mean_index(step), 0, 0])
+        advance(self.network, MEAN, self.mean_index(step))
         self.network.announce(stage=Stage.TRAINING, step=step, generation=self._generation())
         self.network.events.write("joined", self.network.status)
 
     def _generation(self) -> int:
         return self.network.status.generation or 1 + max((other.generation for other in self._others()), default=0)
 
-    def is_behind(self, slack: int) -> bool:
-        """Return whether this learner has just reconnected to others, and the job is more than `slack` steps ahead."""
+    def is_behind(self, lag: int) -> bool:
+        """Return whether this learner has just reconnected to others, and the job is more than `lag` steps ahead."""
         network = self.network
         with network.changed:
             if not network.has_reunited:
@@ -319,7 +317,7 @@ class Membership:
             # Joining learners count too. Otherwise the result would depend on which learner notices first
             related = [status for status in self._placed() if status.history == network.status.history]
             steps = sorted(status.step for status in related if status.stage >= Stage.JOINING)
-            return steps[len(steps) // 2] > network.status.step + slack
+            return steps[len(steps) // 2] > network.status.step + lag
 
     def donors(self) -> list[Peer]:
         """Return the learners to fetch a state from, the best first: healthy ones at the job's step."""
@@ -333,7 +331,8 @@ class Membership:
         best = parent if parent and parent in peers and parent.status.step == median.status.step else median
         # A straggler would answer late
         quick = [peer for peer in peers if peer is not best and 2 * peer.status.batch_speed > best.status.batch_speed]
-        return [best, *(peer for peer in quick if abs(peer.status.step - best.status.step) <= self.lifecycle.slack)]
+        spread = self.network.tolerances.donor_spread
+        return [best, *(peer for peer in quick if abs(peer.status.step - best.status.step) <= spread)]
 
     def would_arrive(self, nbytes: int, steps: int) -> bool:
         """Return whether fetching this many bytes would take at most so many steps of the job."""
@@ -406,8 +405,8 @@ class Membership:
         self.network.wait_for(is_over, lambda: f"the learner at {self.network.address}: {reason()}", timeout)
 
     def _exit_if_ended(self) -> None:
-        has_ended = self.network.has_seen_end or any(other.stage == Stage.FINISHED for other in self._others())
-        if (has_ended or self.lifecycle.is_done()) and not self.network.training():
+        self.lifecycle.exit_if_job_failed()
+        if self.lifecycle.is_done() and not self.network.training():
             self._note_joined()
             log.warning("the job has ended before the learner at %s could join it", self.network.address)
             raise LeftOver(0)

@@ -3,7 +3,8 @@
 Each learner listens on a port of its own. On each host one of them also listens on the job's rendezvous port, which
 another takes over when this one dies. While a place is empty, learners connect to the rendezvous addresses. Every
 connection begins with greetings that list the learners that each side is linked to, and links to those are made next.
-This is how new learners find the job, and how its parts find each other after a network partition.
+This is how new learners find the job, and how its parts find each other after a network partition. The hosts of --meet
+may be gone, so learners also call every other host that has been in the job.
 
 Both learners of a pair try to connect, and one direction is enough.
 """
@@ -28,18 +29,19 @@ from typing import Any
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import background, records, tls
 from horovod_dpsgd.job.elastic.connection import accept, connect, listen
-from horovod_dpsgd.job.elastic.handshake import HANDSHAKE_TIMEOUT, Handshake, Refused
+from horovod_dpsgd.job.elastic.handshake import Handshake, Refused
 from horovod_dpsgd.job.elastic.link import Link
 from horovod_dpsgd.job.elastic.malformed import decoding, field
 from horovod_dpsgd.job.elastic.options import Address, Options, is_own, own_address
 from horovod_dpsgd.job.elastic.peer import Outbox, Peer, Stage, Status
+from horovod_dpsgd.job.elastic.timeouts import HANDSHAKE_TIMEOUT, RETRY
 
 log = logging.getLogger(__name__)
 
 MAX_UNAUTHENTICATED = 128  # clients. One more displaces the oldest, so idle ones cannot block the port
 MAX_CALLS = 4  # the number of links that a learner opens at a time
 EAGER_PLACES = 8  # a larger job starts sooner if links get their second connection only when they carry tensors
-RETRY = 0.5  # seconds
+KNOWN_HOSTS = 2  # times the places: how many hosts are remembered, so that those that have left do not pile up
 MAX_WARNINGS = 100  # so that unauthenticated clients cannot fill the log
 
 
@@ -61,6 +63,7 @@ class Discovery(ABC):
         self.peers: dict[Address, Peer] = {}
         self.answers: dict[Address, set[Address] | str] = {}
         self._unanswered = set(options.meet)
+        self._hosts: list[Address] = []  # the rendezvous of those that have been in the job, the latest one last
         self._kind = f"with {options.places} places (version {import_module('horovod_dpsgd').__version__})"
         self._arguments = zlib.crc32(repr(sys.argv[1:]).encode())  # a checksum, as they may contain passwords
         self._asking: set[Address] = set()  # the rendezvous addresses whose answer is awaited
@@ -207,6 +210,14 @@ class Discovery(ABC):
         """Return whether a learner has accepted a connection that is not yet a link."""
         return bool(self._reached.difference(self.peers))
 
+    def _rendezvous_of(self, learner: Address) -> Address:
+        """Return where a learner or its replacement may be found."""
+        return learner if self.options.published else learner._replace(port=self._rendezvous.port)
+
+    def _remember_hosts(self, hosts: list[Address]) -> None:
+        latest_first = list(dict.fromkeys(reversed([*self._hosts, *hosts])))
+        self._hosts = latest_first[: KNOWN_HOSTS * self.options.places][::-1]
+
     def _ask_all(self, addresses: set[Address]) -> None:
         """Ask these rendezvous addresses for the learners that they know, and connect to those."""
         if self.address in addresses:  # a container may be unable to reach its own published port
@@ -313,7 +324,12 @@ class Discovery(ABC):
             "arguments": self._arguments,
             "status": self.status.as_json(),
             "learners": [self.address, *self.peers],
+            "absent_hosts": self._absent_hosts(),
         }
+
+    def _absent_hosts(self) -> list[Address]:
+        present = set(map(self._rendezvous_of, [self.address, *self.peers]))
+        return [host for host in self._hosts if host not in present]
 
     def _accept_greeting(self, greeting: dict[str, Any], link: Link, is_kept: bool) -> tuple[Peer | None, set[Address]]:
         """Return the sender of a greeting if the link is to be kept, and the learners that it lists."""
@@ -322,6 +338,7 @@ class Discovery(ABC):
             raise Refused(f"its job is {its!r:.200}, and this one is {own!r}. Use the same --job and --places")
         with decoding("a greeting"):
             other, *listed = map(_address, greeting["learners"])
+            absent_hosts = list(map(_address, greeting["absent_hosts"]))
         status = Status.parse(greeting.get("status"))
         if other == self.address and status.born != self.status.born:
             raise Refused(f"it advertises {other}, too: give each its own --advertise or --ports")
@@ -333,6 +350,7 @@ class Discovery(ABC):
                 f"the script of the learner at {other} has other arguments, and their weights will be averaged. "
                 "If these are two experiments, stop them and give each its own port in --meet",
             )
+        self._remember_hosts([*(host for host in absent_hosts if host not in self._hosts), self._rendezvous_of(other)])
         peer = Peer(other, Outbox(link, self.changed, self._fail), status, self.changed) if is_kept else None
         return peer, {other, *listed}
 

@@ -27,13 +27,13 @@ from horovod_dpsgd.job.elastic.monitoring import (
     newest_checkpoint,
     report,
 )
-from horovod_dpsgd.job.elastic.options import Address, Options
-from horovod_dpsgd.job.elastic.peer import Outbox, Peer, Stage
+from horovod_dpsgd.job.elastic.options import Options
+from horovod_dpsgd.job.elastic.peer import Outbox, Outcome, Peer, Stage, Status
+from horovod_dpsgd.job.elastic.timeouts import HEARTBEAT, RECONNECTION, WARM_UP, Tolerances
 from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
 
 log = logging.getLogger(__name__)
 
-HEARTBEAT = 0.5  # seconds
 HEARTBEAT_PEERS = 8  # with more peers than this, heartbeats become less frequent in proportion
 SEARCHERS = 8  # learners that connect to the rendezvous in one heartbeat, on average: in a large job not all need to
 EMPTY_WARNING_SECONDS = 60.0  # seconds after which empty places are reported
@@ -43,7 +43,6 @@ class Network(Discovery):
     """This learner's links. The network's thread keeps them up until `leave` or `close`.
 
     has_reunited: whether a link to a learner that trains was made while this one trained.
-    has_seen_end: whether the last learner to stop training came to the end of its script.
     was_suspended: whether this process was paused for so long that others may have dropped it.
     suspended_at: its step when that last happened.
     is_saving: whether this learner's means are those of a checkpoint, and not the script's.
@@ -57,12 +56,12 @@ class Network(Discovery):
 
     def __init__(self, options: Options) -> None:
         super().__init__(options)
-        self.has_reunited = self.has_seen_end = self.was_suspended = self.is_saving = False
+        self.has_reunited = self.was_suspended = self.is_saving = False
         self._awake_at, self.suspended_at = time.clock_gettime(time.CLOCK_BOOTTIME), -math.inf
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
         self.stall_timeout, self.events = 0.0, EventLog(options.job)
-        self.next_history = 0
+        self.next_history, self.tolerances = 0, Tolerances()
         self._others_progress = ProgressOfOthers()
         self._failure: BaseException | None = None
         self._last_active = time.monotonic()
@@ -70,8 +69,8 @@ class Network(Discovery):
         self._late: Callable[[], Iterable[Peer]] = tuple
         self.monitor = TrainingMonitor()
         self._download: DownloadMonitor | None = None
-        self._launchers, self._has_finished = set[Handshake](), False  # see `_report_end`
-        self._hosts_of_lost: dict[int | None, Address] = {}  # by place, so that they do not pile up
+        self._launchers = set[Handshake]()  # see `_report_end`
+        self._lost_at = -math.inf  # when the link to a learner that had trained last broke
         background.loop().call_soon_threadsafe(self._start)
 
     def training(self) -> dict[int, Peer]:
@@ -83,16 +82,17 @@ class Network(Discovery):
             return {peer.status.place: peer for peer in peers if peer.status.place is not None}
 
     def best_history(self, margin: int = 0) -> int:
-        """Return the history with the most training, or the oldest that is within `margin` batches of it.
-
-        Without a margin two groups that began together would each see itself ahead, since heartbeats take time.
-        """
+        """Return the history with the most training, or the oldest that is within `margin` batches of it."""
         with self.changed:
             statuses = [peer.status for peer in self.peers.values() if peer.trains]
             if self.status.history:
                 statuses.append(self.status)
         most = max((status.trained for status in statuses), default=0)
         return min((status.history for status in statuses if status.trained + margin >= most), default=0)
+
+    def may_reconnect(self) -> bool:
+        """Return whether a learner was lost so recently that its connections may only have been reset."""
+        return time.monotonic() < self._lost_at + RECONNECTION
 
     def set_status(self, **changes: Any) -> None:
         """Change this learner's status. Others receive it with the next heartbeat."""
@@ -195,7 +195,6 @@ class Network(Discovery):
 
     def leave(self) -> None:
         """Announce the script's end. Return when the others have disconnected, and so have read all messages."""
-        self._has_finished = self.status.stage == Stage.FINISHED and not self.training()
         self.announce(stage=Stage.ENDED)
         waiting = f"learner {self.status.place} sends its last messages"
         self.wait_for(lambda: not (self.peers or self._launchers), lambda: waiting)
@@ -281,12 +280,7 @@ class Network(Discovery):
         known = len(self.peers) + len(self.pending()) + 1
         is_searching = secrets.randbelow(known * self._heartbeat_period()) < SEARCHERS
         if wants_place or (not is_complete and is_searching):
-            lost = {address for place, address in self._hosts_of_lost.items() if place not in there}
-            self._ask_all(self._rendezvous_addresses | lost)
-
-    def _rendezvous_of(self, peer: Peer) -> Address:
-        """Return where a lost learner or its replacement may be found."""
-        return peer.address if self.options.published else peer.address._replace(port=self._rendezvous.port)
+            self._ask_all({*self._rendezvous_addresses, *self._absent_hosts()})
 
     def _empty_places(self) -> list[int]:
         taken = {self.status.place, *(peer.status.place for peer in self.peers.values())}
@@ -321,7 +315,8 @@ class Network(Discovery):
             while not has_left:
                 await asyncio.sleep(HEARTBEAT)
                 has_left = self.status.stage == Stage.ENDED
-                await asyncio.wait_for(launcher.send({"has_ended": self._has_finished}), self.options.silence)
+                news = {"has_ended": self.status.outcome == Outcome.SUCCEEDED}
+                await asyncio.wait_for(launcher.send(news), self.options.silence)
         except asyncio.TimeoutError:
             log.debug("a launcher has stopped reading its heartbeats")
         finally:
@@ -330,15 +325,29 @@ class Network(Discovery):
 
     def _end_if_hung(self) -> None:
         """End this process if its script hangs. Its heartbeats would keep the others waiting forever."""
-        others = [peer.status for peer in self.training().values()]
-        waited = max((status.waited for status in others), default=0.0)
+        own, others = self.status, [peer.status for peer in self.training().values()]
         trained = self._others_progress.measure(others, longest_pause=self.stall_timeout / 2)
         idle = time.monotonic() - self._last_active
-        if self.status.stage == Stage.TRAINING and 0 < self.stall_timeout < min(max(waited, trained), idle):
-            is_awaited = waited > self.stall_timeout
-            what = f"waited {waited:.0f} s for it" if is_awaited else f"trained {idle:.0f} s without it"
-            log.error("learner %d ends: others have %s (stall_timeout)", self.status.place, what)
-            os._exit(1)
+        if not 0 < self.stall_timeout < idle:
+            return
+        waited = max((status.waited for status in [*others, *self._finished_ahead()]), default=0.0)
+        if own.stage == Stage.JOINING and own.outcome == Outcome.SUCCEEDED:
+            reason, status = "the job has ended during its first batch", 0
+        elif own.stage == Stage.JOINING and idle > WARM_UP * self.stall_timeout:
+            reason, status = f"its first batch has taken {idle:.0f} s", 1
+        elif own.stage == Stage.TRAINING and waited > self.stall_timeout:
+            reason, status = f"others have waited {waited:.0f} s for it", 1
+        elif own.stage == Stage.TRAINING and trained > self.stall_timeout:
+            reason, status = f"others have trained {idle:.0f} s without it", 1
+        else:
+            return
+        log.error("learner %d ends: %s (stall_timeout)", own.place, reason)
+        os._exit(status)
+
+    def _finished_ahead(self) -> list[Status]:
+        """Return the learners that have finished while this one lacks steps. After the last one it has no limit."""
+        statuses = (peer.status for peer in self.peers.values() if not self.status.is_first)
+        return [status for status in statuses if status.stage == Stage.FINISHED and status.step > self.status.step]
 
     async def _keep(self, peer: Peer) -> None:
         """Receive a learner's messages until it ends or is lost."""
@@ -347,21 +356,23 @@ class Network(Discovery):
                 self.peers[peer.address].link.interrupt()
             self.peers[peer.address] = peer
             self.has_reunited |= peer.trains and self.status.stage == Stage.TRAINING
+            self._adopt_news(peer.status)
             self._send_status(peer)
             self.changed.notify_all()
         try:
             error = await self._receive_all(peer, peer.link)
             if error and peer.trains and self.status.stage == Stage.TRAINING:
                 log.warning("learner %d, step %d: %s is lost: %s", self.status.place, self.status.step, peer, error)
-            if error and peer.trains and self.status.stage < Stage.ENDED:
+            if error and peer.trains and self.status.stage < Stage.FINISHED:
                 lost = {"lost_rank": peer.status.place, "lost_host": peer.status.host, "reason": str(error)}
                 self.events.write("lost", self.status, **lost)
         finally:
             await peer.close()
             with self.changed:
-                self.has_seen_end &= not peer.trains
+                if peer.status.stage in (Stage.TRAINING, Stage.FINISHED):
+                    self._lost_at = time.monotonic()
                 peer.is_lost = True
-                self._hosts_of_lost[peer.status.place] = self._rendezvous_of(peer)
+                self._remember_hosts([self._rendezvous_of(peer.address)])
                 if self.peers.get(peer.address) is peer:
                     del self.peers[peer.address]
                 peer.link.used.set()
@@ -408,16 +419,23 @@ class Network(Discovery):
                 peer.hear(message.header, is_urgent)
                 if peer.status == before:  # the second copy, which need not wake anybody
                     return
-                checkpoint = newest_checkpoint(self.status, peer.status)  # in case the writer dies
-                local_saves = max(self.status.local_saves, peer.status.local_saves)
-                self.set_status(checkpoint=checkpoint, local_saves=local_saves)
-                self.has_seen_end |= trained and peer.status.stage == Stage.FINISHED
+                self._adopt_news(peer.status)
                 if peer.status.saves > self.status.saves:  # acknowledged here, since the script may be in a long batch
                     self.set_status(saves=peer.status.saves)
                     self._send_status(*self.peers.values())
                 elif peer.trains and not trained:
                     self._send_status(peer)  # so that it knows which indices not to wait for
         background.notify_soon(self.changed)
+
+    def _adopt_news(self, other: Status) -> None:
+        """Copy what concerns the whole job into this learner's status, so that it outlives the learner it is from."""
+        own = self.status
+        self.set_status(
+            checkpoint=newest_checkpoint(own, other),
+            local_saves=max(own.local_saves, other.local_saves),
+            outcome=own.outcome or other.outcome,
+            writer_error=max(own.writer_error, other.writer_error, key=list),
+        )
 
     def _allocate(self, size: int) -> Tensor:
         with self.changed:

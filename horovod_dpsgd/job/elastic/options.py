@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from horovod_dpsgd.errors import MachineError, UserError
+from horovod_dpsgd.job.elastic.timeouts import SILENCE
 from horovod_dpsgd.terminal.command_line import count, count_from_zero, number
 
 log = logging.getLogger(__name__)
 
-SILENCE = 10.0  # seconds
 MIN_SECRET_LENGTH = 16  # characters. Whoever answers at a learner's address can test guesses against its signature
 CUT_OFF = 3  # the exit status of a learner that has lost the others. Unlike status 2, it says nothing about the job
 ANY_PORT = range(1)  # port 0: the system chooses one

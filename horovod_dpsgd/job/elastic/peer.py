@@ -24,8 +24,16 @@ class Stage(IntEnum):
     READY = 1  # it waits for the job to begin, or for its state
     JOINING = 2  # it has weights, but is not at the job's step
     TRAINING = 3  # only these learners are waited for
-    ENDED = 4  # the others disconnect
-    FINISHED = 5  # before ENDED: its script has ended successfully, and it waits for the others
+    FINISHED = 4  # its script has ended successfully, and it waits for the job's outcome
+    ENDED = 5  # the others disconnect
+
+
+class Outcome(IntEnum):
+    """How the job has ended. The first learner decides it, and every learner that hears it passes it on."""
+
+    OPEN = 0
+    SUCCEEDED = 1
+    FAILED = 2  # in a way that a restart would repeat
 
 
 class Status(NamedTuple):
@@ -42,7 +50,8 @@ class Status(NamedTuple):
     batches: in an asynchronous job, how many were trained at each place (see `count`).
     link_kbits: in such a job, the kbit/s that its exchanges get with each place; 0 if that is not known.
     compute: the median seconds of its steps, without waiting.
-    is_first, is_healthy: see `lifecycle` and `health`. record: the name of its `records.Record`.
+    is_first, is_healthy: see `writer` and `health`. record: the name of its `records.Record`.
+    writer_error: the step and a checksum of the last exception in writing. The checksum is 0 after a later success.
     history: the time at which its group started training, which serves as the group's ID. A partition keeps it.
     trained: the number of batches that its state was trained on, by all learners.
     generation: 1 if it has begun the job, or else one more than that of any learner it has joined. 0 until it trains.
@@ -88,6 +97,8 @@ class Status(NamedTuple):
     trained: int = 0
     is_unlinked: bool = False
     generation: int = 0
+    outcome: int = Outcome.OPEN
+    writer_error: Sequence[int] = ()
 
     def as_json(self, before: Status | None = None) -> dict[str, Any]:
         """Return the fields that differ from `before`, or else from their defaults."""
@@ -206,7 +217,10 @@ class Peer:
         status = self._heard[is_urgent] = Status.parse(field(header, "status", dict), self._heard.get(is_urgent))
         serial = field(header, "serial", int)
         sent = self.status.sent if is_urgent else status.sent
-        if serial > self._received_serial if status.stage == self.status.stage else not is_urgent:
+        is_same_stage = status.stage == self.status.stage
+        is_newer = is_same_stage and serial > self._received_serial
+        begins_stage = not is_same_stage and not is_urgent
+        if is_newer or begins_stage:
             self.status, self._received_serial = status, serial
         self.status = self.status._replace(sent=sent)
 

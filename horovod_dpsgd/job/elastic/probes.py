@@ -11,12 +11,12 @@ from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.malformed import field
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer
+from horovod_dpsgd.job.elastic.timeouts import ALLOWANCE
 
 PROBE, ECHO = "probe", "echo"  # tags
 SMALL = 2**16  # bytes, which are not worth a probe
 FRACTIONS = (1 / 256, 1 / 64, 1 / 32, 1 / 16)  # of the transfer. Probes grow, so that none blocks a slow link for long
 MAX_BYTES = 2**27
-ALLOWANCE = 0.3  # seconds, for the latency and for busy hosts
 
 
 class Probes:

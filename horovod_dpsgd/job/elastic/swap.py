@@ -18,7 +18,7 @@ from horovod_dpsgd.job.elastic.peer import Peer, Stage
 
 log = logging.getLogger(__name__)
 
-WEIGHTS, MEAN = "weights", "mean"  # the kinds of swaps. Their indices are [step] and [step, call, attempt, round]
+WEIGHTS, MEAN = "weights", "mean"  # the kinds of swaps. The index of weights is [step]; for that of means see `mean`
 
 
 class Round:

@@ -34,16 +34,17 @@ WRITE_WAIT = 0.1  # seconds in each step for which a learner that got a signal w
 Save = Callable[[dict[str, Any], int], Path | None]  # a method of `CheckpointFolder`
 
 
-def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callable[[], object]) -> bool:
+def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callable[[], object]) -> bool | None:
     """Call `write` on the first learner, and on the next if that one dies in it. Collective.
 
-    Returns False on all learners if `write` does. It communicates only through means: an elastic job completes these
-    without its dead learners, and then chooses a new first learner.
+    Returns False on all learners if `write` does, and None if they have no first learner, because they are the smaller
+    part of the job. It communicates only through means: an elastic job completes these without its dead learners, and
+    then chooses a new first learner.
     """
     for _ in range(learners.size):
         if outcome := learners.mean_of((-1 if write() is False else 1) if is_writer() else 0):
             return outcome > 0
-    return True  # this learner is behind the job, whose first learner saves
+    return None
 
 
 class Checkpoint:
@@ -90,7 +91,12 @@ class Checkpoint:
             if is_resumed and run.step == first_step and run.is_first:
                 log.warning("nothing was trained: %s holds a run that has ended. A new run needs its own folder",
                             self._folder.path)  # fmt: skip
-            if not self._save():
+            run.require_confirmation()
+            with run.saving():
+                is_saved = self._save()
+            if is_saved is None:
+                run.note_unsaved()
+            elif not is_saved:
                 problem = self._problem or "see the warning of the first learner"
                 raise MachineError(f"the final checkpoint could not be saved in {self._folder.path}: {problem}")
         self._signals.received.update(*self._learners.gather_local(self._signals.received))
@@ -158,8 +164,8 @@ class Checkpoint:
             if self._take_snapshot(self._run.own_checkpoint):
                 self._start_writing(self._folder.save_local, in_background=True)
 
-    def _save(self, in_background: bool = False) -> bool:
-        """Save the mean. Returns False if that has failed, as far as it is known. Collective."""
+    def _save(self, in_background: bool = False) -> bool | None:
+        """Save the mean, and return what `write_once` does. A failure in the background is not known. Collective."""
         run, learners = self._run, self._learners
 
         def write() -> bool:

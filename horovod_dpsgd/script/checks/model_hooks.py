@@ -29,7 +29,7 @@ class ModelUsage:
         self.on_inputs: Callable[[object], None] = lambda _inputs: None  # gets those of each training pass
         self._algorithm = algorithm
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
-        self._has_trained = self._has_averaged = self._has_ended = False
+        self._has_trained = self._has_averaged = self._has_ended = self.is_averaging = False
         self.may_warn = algorithm.learners.rank == 0 and algorithm.learners.size > 1 and algorithm.topology is not None
         self._handles: list[RemovableHandle] = []
         algorithm.take_ddp(ddp.found_in(model, algorithm.learners.size))
@@ -39,10 +39,12 @@ class ModelUsage:
     def averaging(self) -> Iterator[None]:
         """Inside the block the model holds the mean. It has no hooks then, which torch.jit.script would refuse."""
         self._has_averaged, had_hooks = True, bool(self._handles)
+        was_averaging, self.is_averaging = self.is_averaging, True
         self._remove_hooks()
         try:
             yield
         finally:
+            self.is_averaging = was_averaging
             if had_hooks and not self._has_ended:
                 self._add_hooks()
 

@@ -115,7 +115,7 @@ class AsynchronousRun(ElasticRun):
             is_outdated = self._leader.call(lambda membership: membership.network.status.missed_steps > 0)
         keeps_mean = is_outdated and schedule_free.is_training(self.algorithm.optimizer) is None
         with mean.averaged(self.participant, others, keeps_mean):
-            if keeps_mean and self._membership and self._membership.has_mean_of_others:
+            if keeps_mean and self._membership and self._membership.place not in self._membership.averaged_with:
                 self._exchange.note_current()
             yield
 

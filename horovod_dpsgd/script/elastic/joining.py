@@ -27,6 +27,7 @@ from horovod_dpsgd.job.elastic.learners import Leader
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.job.elastic.probes import SMALL
+from horovod_dpsgd.job.elastic.timeouts import CURRENT, STALE
 from horovod_dpsgd.script.elastic import rank_states
 from horovod_dpsgd.script.elastic.handover import Download, State, answer
 from horovod_dpsgd.script.state.progress import Progress
@@ -35,8 +36,6 @@ from horovod_dpsgd.script.state.registered import tensors_in
 log = logging.getLogger(__name__)
 
 WHOLE, WEIGHTS, PROGRESS = "whole", "weights", "progress"  # the parts of a state that a learner can ask for
-# In exchanges: weights that have missed more than STALE would set the job back, and up to CURRENT count as up to date
-STALE, CURRENT = 20, 3
 MAX_REFRESHES = 3
 MAX_DONORS = 4  # that divide the coded weights among them, since training keeps each one's link busy
 
@@ -245,6 +244,6 @@ class Joining:
         return self._leader.gather(nbytes, lambda _, by_rank: sum(by_rank) if is_sharded else max(by_rank))
 
 
-def is_ahead(step: int, batches: int, job: State, slack: int) -> bool:
+def is_ahead(step: int, batches: int, job: State, margin: int) -> bool:
     """A learner that was cut off and ran on alone has more steps than the job, but less training."""
-    return bool(step > job["step"] + slack and batches > job["progress"]["batches"])
+    return bool(step > job["step"] + margin and batches > job["progress"]["batches"])

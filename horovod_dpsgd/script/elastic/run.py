@@ -30,9 +30,9 @@ from horovod_dpsgd.job.elastic.mean import traffic
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
-from horovod_dpsgd.job.elastic.probes import ALLOWANCE
 from horovod_dpsgd.job.elastic.records import HAS_TRAINED
 from horovod_dpsgd.job.elastic.state import pack
+from horovod_dpsgd.job.elastic.timeouts import ALLOWANCE, Tolerances
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
 from horovod_dpsgd.parameters import checksum
@@ -92,7 +92,7 @@ class ElasticRun(Run):
         if self._membership:
             self._membership.network.stall_timeout = everyone.stall_timeout
             self._membership.network.monitor.local_steps = self._lag
-            self._membership.lifecycle.slack = self._stale
+            self._membership.network.tolerances = Tolerances.of(self._lag)
 
     @property
     def step(self) -> int:
@@ -147,12 +147,12 @@ class ElasticRun(Run):
             super().load_optimizer(state)
             return
         job = {"step": self.algorithm.step, "progress": self.progress.state_dict()}
-        slack = self._stale if stage == Stage.JOINING else 0
-        if self.progress.own_steps == 0 and is_ahead(saved["step"], progress_in(saved)["batches"], job, slack):
+        margin = self._stale if stage == Stage.JOINING else 0
+        if self.progress.own_steps == 0 and is_ahead(saved["step"], progress_in(saved)["batches"], job, margin):
             super().load_optimizer(state)
             self.start_from_own()
             self._joining.resume_job()
-            self._note_present()
+            self._note_step()
         else:
             super().load_optimizer(state | {DECENTRALIZED: saved | job})
 
@@ -167,10 +167,15 @@ class ElasticRun(Run):
         status = self._leader.call(lambda membership: membership.network.status)
         return status.stage == Stage.TRAINING and status.is_healthy and not status.missed_steps
 
-    @contextmanager
-    def saving_mean(self) -> Iterator[None]:
-        with super().saving_mean(), self._membership.network.saving() if self._membership else nullcontext():
-            yield
+    def saving(self) -> AbstractContextManager[None]:
+        return self._membership.network.saving() if self._membership else nullcontext()
+
+    def require_confirmation(self) -> None:
+        self._leader.call(lambda membership: membership.lifecycle.require_confirmation())
+
+    def note_unsaved(self) -> None:
+        if self._membership and self._leader.stage == Stage.TRAINING:
+            self._membership.lifecycle.writer.rely_on(None)
 
     def checkpoint(self) -> dict[str, Any] | None:
         return self.own_checkpoint() if self._leader.call(lambda membership: membership.lifecycle.is_first()) else None
@@ -282,13 +287,13 @@ class ElasticRun(Run):
             self._membership.network.note(step=self.algorithm.step, trained=self.progress.batches)
             if self.progress.own_steps == 1:
                 self._membership.network.record.set(HAS_TRAINED)
-        self._note_present()
+        self._note_step()
         if self.progress.own_steps % RELEASE_EVERY == 1 and self.algorithm.parameters.device.type != "cpu":
             processes.release_free_memory()
 
-    def _note_present(self) -> None:
+    def _note_step(self) -> None:
         if self._membership:
-            self._membership.lifecycle.note_present()
+            self._membership.lifecycle.note_step()
 
     def _judge_health(self, method: Callable[[Membership], Callable[[Survey, Survey], object]]) -> None:
         """Call a method of `Health` with the weights and the buffers of all ranks."""
@@ -320,7 +325,7 @@ class ElasticRun(Run):
         return not keeps_own
 
     def _note_entered(self) -> None:
-        self._note_present()
+        self._note_step()
 
     def _has_trained_apart(self) -> bool:
         """See `Joining.catch_up`."""

@@ -1,6 +1,7 @@
 """Find the habits of DDP scripts that go wrong in an elastic job, before a learner is slow or dies."""
 
 import multiprocessing
+from types import FrameType
 from typing import Any
 
 from torch import Tensor, nn
@@ -8,6 +9,7 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms.moving import fingerprint
 from horovod_dpsgd.pytorch import process_groups
 from horovod_dpsgd.pytorch.tensors import is_readable
+from horovod_dpsgd.script.elastic.role_reads import RoleReads
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.state.registered import tensors_in
 from horovod_dpsgd.script.step.participant import Participant
@@ -34,6 +36,11 @@ NOT_REGISTERED = (
     "averaged() was given a %s that a new learner would not receive, so its initial values would spoil the mean. "
     "Before the loop, call `optimizer.register_state(ema)` with the module or the object that holds it"
 )
+KEPT_ROLE = (
+    "%s reads optimizer.is_first before the training loop, but the role moves to another learner when the first one "
+    "dies. Write `if optimizer.is_first:` wherever the script logs or saves, and open a logger there when it is first "
+    "needed, as examples/elastic.py does"
+)
 
 
 class ElasticScriptCheck(StepObserver):
@@ -43,7 +50,7 @@ class ElasticScriptCheck(StepObserver):
         self._participant, self._registered = participant, registered
         self._learners = participant.replica.counterparts
         self._warned: set[str] = set()
-        self._follows_job = False
+        self._follows_job, self._role_reads = False, RoleReads()
         self._inputs: list[int] = []  # a checksum for each forward pass of the first steps
         self._readers: dict[int, int] = {}  # the first learner that has reported each checksum of all these
         self._mailbox = self._learners.mailbox("inputs", {"checksum": int})
@@ -54,6 +61,12 @@ class ElasticScriptCheck(StepObserver):
     def note_step_read(self) -> None:
         """A script that reads the step only before its loop, as in `range(steps_taken, n)`, still counts by itself."""
         self._follows_job |= self._participant.usage.steps > 0
+
+    def note_role_read(self, caller: FrameType) -> None:
+        usage, has_batch = self._participant.usage, self._participant.state_sync.progress.pending > 0
+        if usage.steps < FIRST_STEPS:
+            is_in_loop = bool(usage.steps or self._inputs or has_batch or usage.is_averaging)
+            self._role_reads.note(caller, is_in_loop)
 
     def note_averaged(self, leaves: list[nn.Module | Tensor]) -> None:
         if not (leaves and self._participant.usage.steps):
@@ -85,6 +98,8 @@ class ElasticScriptCheck(StepObserver):
         if self._participant.usage.steps == FIRST_STEPS - 1:
             if not self._follows_job:
                 self._warn(OWN_STEPS)
+            if line := self._role_reads.find_kept():
+                self._warn(KEPT_ROLE, line)
             # A DataLoader's workers may ask for the rank unseen
             if not (processes.has_asked_for_rank or partners.has_named_batches or multiprocessing.active_children()):
                 partners.has_named_batches = True

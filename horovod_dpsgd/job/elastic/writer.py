@@ -1,0 +1,148 @@
+"""Who is the first learner, which writes the results, and whether it has done so.
+
+One rule, `choose_writer`, decides after every step and every mean of the weights. A learner whose script reads
+`is_first` as False relies on the first learner to do that part of the script. The first learner confirms it by
+reaching its next mean, its next step or its end. A job succeeds only if nothing after its last step is unconfirmed.
+"""
+
+import json
+import traceback
+import zlib
+from collections.abc import Collection
+from typing import NamedTuple
+
+from horovod_dpsgd.job.elastic import records
+from horovod_dpsgd.job.elastic.network import Network
+from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
+from horovod_dpsgd.job.elastic.swap import MEAN
+
+
+class Candidate(NamedTuple):
+    """A learner that could write. Candidates sort by their claim to it.
+
+    The one that has trained longest comes first, because a replacement lacks the script's variables, such as its best
+    loss.
+    """
+
+    is_broken: bool
+    generation: int
+    place: int
+    step: int
+
+    @classmethod
+    def of(cls, status: Status) -> "Candidate":
+        return cls(not status.is_healthy, status.generation, status.place or 0, status.step)
+
+
+def choose_writer(members: Collection[Candidate], absent: Collection[Candidate] = (), quorum: int = 1) -> int | None:
+    """Return the place of the member that writes a mean, or None if none may. absent: the learners that lack the mean.
+
+    The members need the quorum, and must outnumber the absent learners. Of two equal groups the one with more steps
+    writes, and else the one with the better claim.
+    """
+
+    def rank(group: Collection[Candidate]) -> tuple[int, int, Candidate]:
+        return -len(group), -max(each.step for each in group), min(group)
+
+    if len(members) < quorum or (absent and rank(absent) < rank(members)):
+        return None
+    return min(members).place
+
+
+# By the index of the last mean before it, the learner that each read of `is_first` relies on; None if there was none
+Reliances = dict[tuple[int, ...], Peer | None]
+
+
+class WriterRole:
+    """Follows who is first, as this learner sees it. Its own role is `Status.is_first`."""
+
+    def __init__(self, network: Network) -> None:
+        self._network = network
+        self._members: list[Candidate] = []  # of the last step or mean
+        self._quorum = 1  # that they need
+        self._partners: set[int] = set()  # the start times of the learners that this one has taken steps with
+        self._others: dict[int, Peer] = {}  # the training learners at the last step or mean, by place
+        self._first: Peer | None = None
+        self._since_step: Reliances = {}
+        self._of_earlier_block: Reliances = {}
+        self._has_averaged = False  # whether the script has taken a mean of the weights since the last step
+        self._is_writing = False  # whether it has read `is_first` as True since then
+        network.set_status(writer_error=json.loads(network.record.latest(records.WRITER_ERROR) or "[]"))
+
+    def note_step(self) -> None:
+        network, self._others = self._network, self._network.training()
+        statuses = [network.status, *(peer.status for peer in self._others.values())]
+        # The quorum is that of the links here, which `Lifecycle` waits for
+        self._members, self._quorum = list(map(Candidate.of, statuses)), 1
+        self._partners.update(status.born for status in statuses)
+        if self._is_writing and network.status.writer_error:
+            network.set_status(writer_error=max(list(network.status.writer_error), [network.status.step - 1, 0]))
+        of_block = self._since_step if self._has_averaged and self._since_step else self._of_earlier_block
+        self._of_earlier_block = {index: peer for index, peer in self._unconfirmed(of_block).items() if peer}
+        self._since_step, self._has_averaged, self._is_writing = {}, False, False
+
+    def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
+        """Call it after a mean of the weights, and after the means of numbers that follow before the next step."""
+        self._members, self._quorum = members, self._network.options.quorum
+        self._others = self._network.training()
+        self._has_averaged |= is_of_weights and not self._network.is_saving
+
+    def decide(self, may_write: bool = True) -> bool:
+        """Apply the rule to the last step or mean, and the learners that are linked now. Returns the own role."""
+        network, places = self._network, {member.place for member in self._members}
+        with network.changed:
+            linked = [peer.status for peer in network.peers.values() if peer.status.born in self._partners]
+        absent = [Candidate.of(each) for each in linked if each.place not in places and each.stage >= Stage.TRAINING]
+        place = choose_writer(self._members, absent, self._quorum)
+        self._first = None if place is None else self._others.get(place)
+        is_first = may_write and place == network.status.place and network.status.stage >= Stage.TRAINING
+        network.note(is_first=is_first)
+        return is_first
+
+    def note_read(self, is_first: bool) -> None:
+        """Call it when the script reads `is_first`. The library repeats its own saves, so those reads do not count."""
+        if self._network.status.stage == Stage.TRAINING and not self._network.is_saving:
+            if self._has_averaged:
+                self._of_earlier_block, self._is_writing = {}, self._is_writing or is_first
+            if not is_first:
+                self.rely_on(self._first)
+
+    def rely_on(self, peer: Peer | None) -> None:
+        self._since_step[tuple(self._network.status.sent[MEAN])] = peer
+
+    def wait_for_confirmation(self) -> bool:
+        """Return whether the first learner has done all that was left to it since the last step."""
+        network = self._network
+
+        def awaited() -> list[Peer]:
+            self._since_step = self._unconfirmed(self._since_step)
+            writers = filter(None, self._since_step.values())
+            return [peer for peer in writers if not peer.is_lost or network.may_reconnect()]
+
+        network.wait_for(lambda: not awaited(), lambda: f"{awaited()[0]} has not finished writing", late=awaited)
+        return not self._since_step
+
+    def has_lost_earlier_block(self) -> bool:
+        """Return whether the writer of the last `averaged()` block was lost in it, and steps have followed."""
+        return bool(self._unconfirmed(self._of_earlier_block))
+
+    def _unconfirmed(self, reliances: Reliances) -> Reliances:
+        """A learner that has reconnected is a new `Peer`, which takes the place of the old one."""
+        with self._network.changed:
+            linked = {peer.status.born: peer for peer in self._network.peers.values()} if reliances else {}
+        current = {index: peer and linked.get(peer.status.born, peer) for index, peer in reliances.items()}
+        return {index: peer for index, peer in current.items() if not (peer and _has_passed(peer.status, index))}
+
+    def note_error(self, error: BaseException) -> bool:
+        """Tell the job if the script has raised `error` in writing. Returns whether the previous writer did so too."""
+        if not self._is_writing:
+            return False
+        lines = [line for _, line in traceback.walk_tb(error.__traceback__)]
+        checksum, own = 1 + zlib.crc32(repr((type(error).__name__, lines)).encode()), self._network.status
+        self._network.announce(writer_error=[own.step, checksum])
+        self._network.record.set(records.WRITER_ERROR, [own.step, checksum])  # in case all learners restart
+        return checksum in own.writer_error[1:]
+
+
+def _has_passed(status: Status, index: tuple[int, ...]) -> bool:
+    return status.stage >= Stage.FINISHED or tuple(status.sent.get(MEAN, ())) > index
