@@ -7,6 +7,7 @@ scheduler    threads that take turns in a seeded order, the clock, and locks
 sockets      TCP in memory, with latency, resets and partitions
 system       hosts and processes; gives the package these instead of the operating system's
 plan         what a seed stands for: the job's options, its script and its faults
+scenarios    plans with chosen faults, and what else each has to show
 script       the user's script, which notes what it observes
 job          runs the launchers of a plan, restarts hosts, and injects the faults
 invariants   what must hold in every job (docs/guarantees.md)

@@ -1,8 +1,9 @@
-"""Simulate the jobs of some seeds, and print each violated invariant with the command that replays it."""
+"""Simulate the jobs of some seeds or scenarios, and print each violated invariant with the command that replays it."""
 
 import argparse
 import faulthandler
 import gc
+import itertools
 import os
 import sys
 import tempfile
@@ -16,6 +17,7 @@ from .invariants import INVARIANTS
 from .job import Job
 from .plan import Plan
 from .planted import BUGS
+from .scenarios import SCENARIOS
 from .scheduler import scheduler
 from .sockets import network
 
@@ -23,30 +25,35 @@ COMMAND = "python -m tests.simulation"
 REAL_TIME_LIMIT = 120  # seconds, after which a job is taken to spin without waiting
 
 
-def seeds(text):
+def jobs(text):
     first, _, last = text.partition("-")
-    return range(int(first), int(last or first) + 1)
+    return [text] if text in SCENARIOS else range(int(first), int(last or first) + 1)
 
 
-def simulate(seed, folder, args):
-    """Return whether all invariants hold. It leaves threads behind, so call it in a process of its own."""
-    scheduler.random.seed(seed)
-    job = Job(Plan.of(seed), folder, args.verbose)
-    job.say(job.plan)
+def simulate(name, folder, args):
+    """Return whether the job of a seed or scenario holds. It changes the package, so it needs a process of its own."""
+    plan, check = SCENARIOS.get(name) or (Plan.of(name), None)
+    scheduler.random.seed(0 if check else name)
+    torch.manual_seed(0)
+    job = Job(plan, folder, args.verbose)
+    job.say(plan)
     job.run()
     job.say(f"the checksum of all packets is {network.trace}")
-    violations = [(invariant.__name__, text) for invariant in INVARIANTS for text in invariant(job)]
-    for name, text in dict(violations[::-1]).items():
-        print(f"{name}: {text}. Replay: {COMMAND} {seed} --verbose" + f" --plant {args.plant}" * bool(args.plant))
+    replay = f"{COMMAND} {name}" + f" --plant {args.plant}" * bool(args.plant) + " --verbose"
+    violations = {each.__name__: text for each in INVARIANTS for text in itertools.islice(each(job), 1)}
+    for invariant, text in violations.items():
+        print(f"{invariant}: {text}. Replay: {replay}")
+    if check and not violations:
+        check(job)
     return not violations
 
 
-def holds_in_fork(seed, args):
+def holds_in_fork(name, args):
     with tempfile.TemporaryDirectory(prefix="simulation-") as folder:
         if not (child := os.fork()):
             faulthandler.dump_traceback_later(REAL_TIME_LIMIT, exit=True)
             try:
-                os._exit(not simulate(seed, Path(folder), args))
+                os._exit(not simulate(name, Path(folder), args))
             except BaseException:
                 traceback.print_exc()
                 os._exit(1)
@@ -66,7 +73,7 @@ def load_everything():
 
 def main():
     parser = argparse.ArgumentParser(COMMAND, description=__doc__)
-    parser.add_argument("seeds", type=seeds, nargs="+", metavar="FIRST[-LAST]")
+    parser.add_argument("jobs", type=jobs, nargs="+", metavar="FIRST[-LAST] | SCENARIO")
     parser.add_argument("--verbose", action="store_true", help="print the messages of all processes")
     parser.add_argument("--plant", choices=BUGS, help="put the bug into the library that breaks this invariant")
     args = parser.parse_args()
@@ -75,15 +82,13 @@ def main():
     load_everything()
     system.install()
     if args.plant:
-        BUGS[args.plant]()
+        BUGS[args.plant][0]()
     gc.disable()  # its timing would change the order of finalizers
-    all_seeds = [seed for each in args.seeds for seed in each]
-    failed = [seed for seed in all_seeds if not holds_in_fork(seed, args)]
-    print(f"{len(all_seeds) - len(failed)} of {len(all_seeds)} seeds hold", *["; not:", *failed] * bool(failed))
-    return bool(failed)
+    names = list(itertools.chain(*args.jobs))
+    failed = [name for name in names if not holds_in_fork(name, args)]
+    print(f"{len(names) - len(failed)} of {len(names)} jobs hold", *["but not", *failed] * bool(failed))
+    return int(bool(failed))
 
 
 if __name__ == "__main__":
-    if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets must be the same in a replay
-        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     sys.exit(main())

@@ -23,8 +23,8 @@ def job_ends(job):
         is_place_taken = isinstance(error, MachineError) and "start this one again" in str(error)
         if not (isinstance(error, ScriptError) or is_place_taken):
             yield f"the library raises {error!r:.200}"
-    if job.has_ended and not job.has_succeeded and not job.plan.cannot_save:
-        yield f"it fails with the statuses {[host.statuses for host in job.hosts]}"
+    if job.has_ended and job.has_succeeded == job.plan.must_fail:
+        yield f"it ends with the statuses {[host.statuses for host in job.hosts]}"
 
 
 def success_means_saved(job):
@@ -37,7 +37,7 @@ def success_means_saved(job):
         yield "the status is 0, but the final model was not written"
     elif sum(written[-1].counts) < job.plan.steps / 2:
         yield f"the final model has only {sum(written[-1].counts):.1f} steps of training"
-    if "empty host" not in job.struck and not any(step >= job.plan.steps for *_, step in job.checkpoints):
+    if "empty host" not in job.struck and not any(saved.step >= job.plan.steps for saved in job.checkpoints):
         yield "the status is 0, but there is no final checkpoint"
 
 
@@ -54,15 +54,14 @@ def one_writer(job):
 
 def equal_means(job):
     """The members of a mean get equal values, and unlike calls never meet. Without faults every block has all."""
-    results = {}
-    for run, index, places, tensor in job.means:
-        if places and not torch.equal(results.setdefault((run, index, places), tensor), tensor):
-            yield f"the learners {places} get different values in the mean {index}"
+    for (index, members), results in job.means.items():
+        if not all(torch.equal(result, results[0]) for result in results):
+            yield f"{len(members)} learners get different values in the mean {index}"
     for given, result in (metric for script in job.scripts for metric in script.metrics):
         if abs(result - given) > 1e-9:
             yield f"all learners pass {given} to mean_of(), which returns {result}"
     final = {tuple(script.blocks[-1].counts) for script in job.scripts if script.blocks}
-    if len(final) > 1 and not (job.struck or job.plan.cannot_save):
+    if len(final) > 1 and not (job.struck or job.plan.must_fail):
         yield "the learners evaluate different models, although nothing has failed"
 
 
@@ -86,7 +85,7 @@ def nothing_goes_back(job):
             if after < before:
                 yield f"process {script.process.pid} goes from step {before} to {after}"
     newest = {}
-    for folder, batches, *_ in job.checkpoints:
+    for folder, _, batches in job.checkpoints:
         if batches and batches < newest.get(folder, 0):  # local files replace no mean
             yield f"the newest checkpoint goes from {newest[folder]} batches to {batches}"
         newest[folder] = max(batches, newest.get(folder, 0))

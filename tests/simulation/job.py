@@ -4,8 +4,10 @@ import logging
 import shutil
 import signal
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from functools import partial
+from pathlib import Path
+from typing import NamedTuple
 
 from horovod_dpsgd.elastic import __main__ as launcher
 from horovod_dpsgd.elastic.agent import PREEMPTED
@@ -27,6 +29,14 @@ POLL_INTERVAL = 0.25  # seconds
 TIME_LIMIT = 120.0  # seconds after the last fault
 SLOWDOWN = 4  # of the steps while a learner is missing, or a short job would end before any could join it
 CANCEL_AFTER = 30.0  # seconds from a host's failure until the user stops the others, which may wait for it
+
+
+class Saved(NamedTuple):
+    """A checkpoint. newest: the batches of the newest mean in its folder afterwards."""
+
+    folder: Path
+    step: int
+    newest: int
 
 
 class Host:
@@ -85,8 +95,7 @@ class Host:
 class Job(logging.Handler):
     """Runs a plan, and keeps what the invariants need.
 
-    scripts: of all learners, in the order of their start. means: for each, the learner's run, its index and its result.
-    checkpoints: after each write, its folder and the batches of the newest mean there.
+    scripts: of all learners, in the order of their start. means: each learner's result, by index and members.
     struck: the kinds of the faults that have happened. faults_end_at: when the last of them was over.
     """
 
@@ -94,14 +103,16 @@ class Job(logging.Handler):
         super().__init__()
         self.plan, self.folder, self._is_verbose = plan, scratch, is_verbose
         self.hosts = [Host(self, number) for number in range(len(plan.hosts))]
-        self.scripts, self.means, self.checkpoints, self.crashes = [], [], [], []
+        self.scripts, self.checkpoints, self.crashes, self.messages = [], [], [], []
+        self.means, self.bytes_of_means = defaultdict(list), 0
         self.struck, self.faults_end_at = set(), now()
         self.has_ended, self.succeeded_at, self._failed_at, self._reached = False, None, None, Counter()
 
     def run(self):
         system.enter(self)
         logging.getLogger().addHandler(self)
-        network.latency, launcher.POLL_INTERVAL = self.plan.latency, POLL_INTERVAL
+        network.latency, network.bytes_per_second = self.plan.latency, self.plan.bytes_per_second
+        launcher.POLL_INTERVAL = POLL_INTERVAL
         self._observe_library()
         for supervisor in (supervisors := [Thread(host.supervise).start() for host in self.hosts]):
             while supervisor.is_alive() and now() < self.faults_end_at + TIME_LIMIT:
@@ -155,7 +166,8 @@ class Job(logging.Handler):
         if fault.delay:
             sleep(fault.delay)
         first = [each for each in self.training() if each.membership.network.status.is_first]
-        if not (victims := {"same": [script], "first": first, "any": self.living()}[fault.victim]):
+        at_place = [each for each in self.training() if each.membership.place == fault.victim]
+        if not (victims := {"same": [script], "first": first, "any": self.living()}.get(fault.victim, at_place)):
             return
         victim = scheduler.random.choice(victims)
         process, host, until = victim.process, victim.process.host, now() + fault.seconds
@@ -165,8 +177,10 @@ class Job(logging.Handler):
         match fault.kind:
             case "kill":
                 process.kill()
-            case "exception" | "hang":
-                victim.fault = fault.seconds if fault.kind == "hang" else "exception"
+            case "exception":
+                victim.fault = "exception"
+            case "hang" | "compiling":
+                victim.fault = fault.seconds
             case "suspension":
                 scheduler.call_at(until, partial(process.send_signal, signal.SIGCONT))
                 process.send_signal(signal.SIGSTOP)
@@ -188,7 +202,7 @@ class Job(logging.Handler):
         host.lose_power(fault.seconds)
         if fault.kind == "empty host" and not self.plan.has_shared_disk:
             shutil.rmtree(host.disk, ignore_errors=True)  # it may have none yet
-            self.checkpoints = [each for each in self.checkpoints if each[0].parent != host.disk]
+            self.checkpoints = [each for each in self.checkpoints if each.folder.parent != host.disk]
         elif fault.kind == "retired host":
             has_power = host.may_return
             host.may_return = lambda: has_power() and len(self.training()) < self.plan.quorum
@@ -197,13 +211,15 @@ class Job(logging.Handler):
 
     def _observe_library(self):
         self._own_process = current()
-        system.replace(
-            [
-                (mean.mean, partial(self._mean, mean.mean)),
-                (folder.write_state, partial(self._write_checkpoint, folder.write_state)),
-            ]
-        )
-        mean.Round = lambda *arguments: self.reach("mean") or Round(*arguments)
+        system.replace([(folder.write_state, partial(self._write_checkpoint, folder.write_state))])
+        mean.Round, agreeing_members = self._round_of_mean, mean._Call.agreeing_members
+
+        def note_result(call):
+            members = frozenset(member["born"] for member in call.members.values())
+            self.means[call.index, members] += [call.tensor.clone()] * bool(call.counted)
+            return agreeing_members(call)
+
+        mean._Call.agreeing_members = note_result
         fetch = Membership.fetch
 
         def fetch_after_fault(membership, *arguments, **keywords):
@@ -213,18 +229,18 @@ class Job(logging.Handler):
 
         Membership.fetch = fetch_after_fault
 
-    def _mean(self, real, network, *arguments, **keywords):
-        result = real(network, *arguments, **keywords)
-        index = tuple(network.status.sent[mean.MEAN])
-        self.means.append((network.status.history, index, tuple(result.places), result.tensor.clone()))
-        return result
+    def _round_of_mean(self, network, kind, index, messages):
+        self.reach("mean")
+        round_ = Round(network, kind, index, messages)
+        self.bytes_of_means += sum(len(messages[place].payload) for place in round_.partners)
+        return round_
 
     def _write_checkpoint(self, real, path, state, **keywords):
         self.reach("save")
         sleep(WRITE_SECONDS)
         real(path, state, **keywords)
         counts = [int(folder.NAME.fullmatch(each.name)["count"]) for each in path.parent.glob("checkpoint-*.pt")]
-        self.checkpoints.append((path.parent, max(counts, default=0), path.name, state["step"]))
+        self.checkpoints.append(Saved(path.parent, state["step"], max(counts, default=0)))
         current().host.say(f"saves {path.name} at step {state['step']}")
 
     # Messages
@@ -232,8 +248,9 @@ class Job(logging.Handler):
     def emit(self, record):
         if record.exc_info:
             self.note_crash(record.exc_info[1], self.format(record))
-        elif self._is_verbose:
-            current().host.say(f"[{current().pid}] {self.format(record)}")
+        else:
+            self.messages.append(self.format(record))
+            current().host.say(f"[{current().pid}] {self.messages[-1]}")
 
     def say(self, text):
         if self._is_verbose:

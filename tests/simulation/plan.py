@@ -19,21 +19,22 @@ FAULTS = {  # with their relative frequencies
     "retired host": 1,  # the same, but it stays away for as long as others train
 }
 OF_HOSTS = ("partition", "empty host", "retired host")  # these need more than one
-TARGETS = ("mean", "save", "join", "last block", "end")
+TARGETS = ("mean", "save", "last mean", "last block", "end")
+TARGETS_AFTER_A_FAULT = ("join", "first batch")  # only an earlier fault makes a learner join
 
 
 @dataclass(frozen=True)
 class Fault:
     """It strikes `delay` seconds after any learner has reached `point` for the `count`th time.
 
-    victim: "same" for that learner, "first" for the first learner, or "any". seconds: for which it lasts.
+    victim: "same" for that learner, "first" for the first learner, "any", or a place. seconds: for which it lasts.
     """
 
     kind: str
     point: str
     count: int
     delay: float
-    victim: str
+    victim: str | int
     seconds: float
 
 
@@ -42,8 +43,10 @@ class Plan:
     """hosts: the number of learners on each. meet: the hosts in --meet.
 
     saves_in_loop: as in the README, and not in a block after `checkpointing()`.
+    logs_every_step: whether the script reads `is_first` and takes a `latest_mean` after each step.
     logs_mean_loss, averages_metric: whether the script calls `mean_of` after each step, and in each evaluation.
-    cannot_save: whether every writer raises the same error.
+    cannot_save: whether every writer raises the same error. must_fail: whether status 0 would be wrong.
+    walking_weights: further weights, to which each learner adds noise in its first `walking_batches`.
     """
 
     hosts: tuple[int, ...]
@@ -56,10 +59,17 @@ class Plan:
     checkpoint_every: int
     step_seconds: tuple[float, ...]
     latency: float
-    saves_in_loop: bool
-    logs_mean_loss: bool
-    averages_metric: bool
-    cannot_save: bool
+    bytes_per_second: float = 1e7
+    evaluation_seconds: float = 0.3
+    saves_in_loop: bool = False
+    evaluates_last_step: bool = True
+    logs_every_step: bool = False
+    logs_mean_loss: bool = False
+    averages_metric: bool = False
+    cannot_save: bool = False
+    must_fail: bool = False
+    walking_weights: int = 1
+    walking_batches: int = 0
     faults: list[Fault] = field(default_factory=list)
 
     @property
@@ -91,9 +101,11 @@ class Plan:
             step_seconds=tuple(draw.choice([1, 1, 1.2, 3]) * 1.5 / steps for _ in range(places)),
             latency=draw.choice([0.001, 0.02]),
             saves_in_loop=draw.random() < 0.5,
+            logs_every_step=draw.random() < 0.3,
             logs_mean_loss=draw.random() < 0.12,
             averages_metric=draw.random() < 0.4,
-            cannot_save=draw.random() < 0.03,
+            cannot_save=(cannot_save := draw.random() < 0.03),
+            must_fail=cannot_save,
         )
         plan.faults.extend(plan._draw_faults(draw))
         return plan
@@ -102,8 +114,7 @@ class Plan:
         kinds = [kind for kind in FAULTS if len(self.hosts) > 1 or kind not in OF_HOSTS]
         (count,) = draw.choices(range(4), [1, 9, 7, 3])
         for number, kind in enumerate(draw.choices(kinds, [FAULTS[kind] for kind in kinds], k=count)):
-            # Only an earlier fault makes a learner join
-            targets = [target for target in TARGETS if number or target != "join"]
+            targets = TARGETS + TARGETS_AFTER_A_FAULT if number else TARGETS
             point = draw.choice(targets) if draw.random() < 0.6 else "batch"
             most = {"batch": self.steps * self.places, "mean": 20 * self.places, "last block": self.places}
             yield Fault(

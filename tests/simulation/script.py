@@ -12,7 +12,7 @@ from .system import current
 
 DECAY = 0.8  # of the quadratic's distance from its minimum, in each step
 LOSS, ACCURACY = 3.0, 70.0  # what every learner passes to `mean_of`, so that a mix of the two shows
-EVALUATION_SECONDS, WRITE_SECONDS = 0.3, 0.2
+WRITE_SECONDS = 0.2
 
 
 class ScriptError(Exception):
@@ -22,17 +22,21 @@ class ScriptError(Exception):
 class Model(torch.nn.Module):
     """counts: each batch adds 1 to the entry of its learner's place. distance: the weights of a quadratic loss."""
 
-    def __init__(self, places):
+    def __init__(self, plan):
         super().__init__()
-        self.counts = torch.nn.Parameter(torch.zeros(places))
+        self.walk = torch.nn.Parameter(torch.zeros(plan.walking_weights))
+        self.counts = torch.nn.Parameter(torch.zeros(plan.places))
         self.distance = torch.nn.Parameter(torch.ones(64))
 
-    def set_gradients(self, place):
+    def set_gradients(self, place, walks):
+        self.walk.grad = torch.randn_like(self.walk) if walks else torch.zeros_like(self.walk)
         self.counts.grad = torch.zeros_like(self.counts)
         self.counts.grad[place] = -1
         self.distance.grad = (1 - DECAY) * self.distance.detach()
 
-    def steps_of_training(self):
+    def steps_of_training(self, is_compressed):
+        if is_compressed:  # its noise has the scale of the counts, and hides the quadratic's last steps
+            return float(self.counts.detach().sum())
         return math.log(float(self.distance.detach().abs().max()) + 1e-30, DECAY)
 
 
@@ -58,39 +62,50 @@ class Script:
     def __init__(self, job, disk):
         self._job, self._plan, self._disk, self.process = job, job.plan, disk, current()
         self.fault, self.membership, self.started_at = None, None, now()
-        self.steps, self.blocks, self.metrics = [], [], []
+        self.steps, self.steps_as_first, self.blocks, self.metrics, self.latest_means = [], [], [], [], []
 
     def run(self):
         plan, self.membership = self._plan, dpsgd.init().membership
-        self._model = model = Model(plan.places)
+        self.model = model = Model(plan)
         self._optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 1), model, **plan.keywords)
         with self._optimizer.checkpointing(self._disk / "job", every=plan.checkpoint_every):
             for interval in self._optimizer.intervals(plan.steps, range(10**6), every=plan.evaluate_every):
                 for _ in interval:
                     self._train()
-                self._evaluate(saves=plan.saves_in_loop)
+                if plan.evaluates_last_step or self._optimizer.steps_taken < plan.steps:
+                    self._evaluate(saves=plan.saves_in_loop)
         if not plan.saves_in_loop:
             self._evaluate(saves=True)
         self._reach("end")
 
     def _train(self):
         place = dpsgd.rank()
+        if not self.steps and self._optimizer.steps_taken:
+            self._reach("first batch")
         self._reach("batch")
         sleep(self._job.step_seconds(place) * scheduler.random.uniform(0.8, 1.2))
-        self._model.set_gradients(place)
+        self.model.set_gradients(place, walks=len(self.steps) < self._plan.walking_batches)
         self._optimizer.step()
-        self.steps.append((now(), self._optimizer.steps_taken, self._model.steps_of_training()))
+        training = self.model.steps_of_training(is_compressed=self._plan.keywords["compression"] != "none")
+        self.steps.append((now(), self._optimizer.steps_taken, training))
+        if self._plan.logs_every_step:
+            self.latest_means.append(self._optimizer.latest_mean("place", place))
+            if self._optimizer.is_first:
+                self.steps_as_first.append(self._optimizer.steps_taken)
         if self._plan.logs_mean_loss:
             self.metrics.append((LOSS, dpsgd.init().mean_of(LOSS)))
 
     def _evaluate(self, saves):
         optimizer = self._optimizer
+        is_last = saves and optimizer.steps_taken >= self._plan.steps
+        if is_last:
+            self._reach("last mean")
         with optimizer.averaged():
             run, step = self.membership.network.status.history, optimizer.steps_taken
-            block = Block(run, step, self.process, self._model.counts.tolist())
+            block = Block(run, step, self.process, self.model.counts.tolist())
             self.blocks += [block] * saves
-            self._reach("last block" if saves and step >= self._plan.steps else "block")
-            sleep(EVALUATION_SECONDS)
+            self._reach("last block" if is_last else "block")
+            sleep(self._plan.evaluation_seconds)
             if self._plan.averages_metric:
                 self.metrics.append((ACCURACY, dpsgd.init().mean_of(ACCURACY)))
             if saves and optimizer.is_first:

@@ -45,7 +45,7 @@ class Network:
             if now() > deadline:
                 raise ConnectionError(f"no answer in {timeout:g} s")
             await asyncio.sleep(RETRANSMISSION)
-        if not (listener := self.listeners.get(address)):
+        if not (listener := self.listeners.get(tuple(address))):
             raise ConnectionError("Connection refused")
         near, far = Socket(process, (process.host.address, next(self._ports))), Socket(listener.process, tuple(address))
         near.other, far.other = far, near

@@ -19,12 +19,14 @@ import threading
 import time
 import traceback
 import uuid
+import zlib
 from types import SimpleNamespace
 
 import greenlet
 
 from horovod_dpsgd.elastic import end_watcher, learner
 from horovod_dpsgd.job.elastic import background, connection, learners, records
+from horovod_dpsgd.job.elastic.options import Address
 from horovod_dpsgd.script.elastic import run
 from horovod_dpsgd.system import launching, processes
 
@@ -237,6 +239,7 @@ def install():
             (run.check_options, lambda _algorithm: None),  # it allows one optimizer in a real process
         ]
     )
+    Address.__hash__ = lambda address: zlib.crc32(str(address).encode())  # the order of sets must repeat in a replay
     records.Record.set, records.Record._entries = _write_record, _read_records
     records.Record._has_launcher = lambda record: ("", "path", record._path) in current().records[:1]
     # A learner of one rank never uses the store of its process group

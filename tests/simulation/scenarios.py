@@ -1,0 +1,183 @@
+"""Jobs with chosen faults. Besides the invariants, each has to show what its function asserts."""
+
+from dataclasses import replace
+from functools import partial
+
+from .plan import STALL_TIMEOUT, Fault, Plan
+
+SCENARIOS = {}
+BASE = Plan(
+    hosts=(1, 1, 1),
+    meet=(0, 1, 2),
+    has_shared_disk=True,
+    quorum=1,
+    keywords={"asynchronous": False, "compression": "none", "stall_timeout": STALL_TIMEOUT},
+    steps=12,
+    evaluate_every=6,
+    checkpoint_every=4,
+    step_seconds=(0.1,) * 4,
+    latency=0.001,
+)
+fault = partial(Fault, count=1, delay=0, victim="first", seconds=0.5)
+
+
+def scenario(*faults, keywords=(), **changes):
+    def register(check):
+        plan = replace(BASE, faults=list(faults), keywords=BASE.keywords | dict(keywords), **changes)
+        SCENARIOS[check.__name__] = plan, check
+
+    return register
+
+
+def final_writers(job):
+    return [script for script in job.scripts for b in script.blocks if b.written_at and b.step >= job.plan.steps]
+
+
+def restarts(job):
+    return len(job.scripts) - job.plan.places
+
+
+def has_said(job, text):
+    return any(text in message for message in job.messages)
+
+
+ASYNCHRONOUS, AUTO = {"asynchronous": True}, {"asynchronous": True, "compression": "auto"}
+
+
+@scenario(fault("kill", "last block"), saves_in_loop=True, keywords=ASYNCHRONOUS)
+def a_lost_last_block_is_repeated_from_the_checkpoint_before_it(job):
+    (writer,) = final_writers(job)
+    assert writer.steps[0][1] in (8, 9) and has_said(job, "the steps since the last checkpoint are repeated")
+
+
+@scenario(fault("kill", "last block"))
+def a_lost_block_after_the_final_checkpoint_is_repeated_alone(job):
+    (writer,) = final_writers(job)
+    assert not writer.steps
+
+
+@scenario(fault("kill", "block", count=4), steps=15, saves_in_loop=True, evaluates_last_step=False, must_fail=True)
+def a_lost_block_that_no_resume_would_repeat_fails_the_job(job):
+    assert has_said(job, "lost in the last averaged() block") and {host.statuses[-1] for host in job.hosts} == {2}
+
+
+@scenario(steps=36, saves_in_loop=True, cannot_save=True, must_fail=True)
+def the_same_error_in_two_writers_fails_the_job_at_once(job):
+    assert {host.statuses[-1] for host in job.hosts} == {2}
+    assert max(step for script in job.scripts for _, step, _ in script.steps) <= 13
+
+
+@scenario(hosts=(3,), meet=(0,), cannot_save=True, must_fail=True)
+def a_writers_error_is_remembered_when_all_learners_restart(job):
+    assert job.hosts[0].statuses == [2] and len(job.crashes) == 2
+
+
+@scenario(fault("kill", "save"), checkpoint_every=1000)
+def the_final_checkpoint_is_saved_by_the_next_learner_if_the_first_dies_in_it(job):
+    assert [script.membership.place for script in final_writers(job)] == [1] and restarts(job) == 1
+
+
+@scenario(fault("kill", "save", delay=0.15), steps=20, checkpoint_every=12, evaluate_every=20)
+def a_save_in_the_background_is_repeated_if_the_first_learner_dies_in_it(job):
+    assert 12 < job.checkpoints[0].step < 20
+
+
+@scenario(fault("reset", "last mean"), quorum=2)
+def the_majority_writes_if_the_first_learner_has_averaged_alone(job):
+    assert [script.membership.place for script in final_writers(job)] == [1]
+
+
+@scenario(fault("reset", "last mean"), evaluation_seconds=3)
+def without_a_quorum_too_a_learner_that_has_reconnected_yields_to_the_majority(job):
+    assert [script.membership.place for script in final_writers(job)] == [1]
+
+
+@scenario(fault("reset", "end", victim="same"))
+def a_reset_at_the_end_fails_nobody(job):
+    assert not restarts(job)
+
+
+@scenario(fault("hang", "last block", seconds=30))
+def a_long_last_block_is_waited_for_with_a_warning(job):
+    assert not restarts(job) and has_said(job, "has finished, but not learner 0")
+
+
+@scenario(fault("kill", "batch"), fault("hang", "first batch", victim="same", seconds=90), steps=120)
+def a_replacement_that_hangs_in_its_first_batch_is_replaced(job):
+    assert has_said(job, "its first batch has taken 36 s") and job.scripts[-1].steps
+
+
+@scenario(fault("kill", "batch"), fault("hang", "first batch", victim="same", seconds=90))
+def a_replacement_that_hangs_does_not_outlive_the_job(job):
+    assert [host.statuses for host in job.hosts] == [[0]] * 3
+    assert job.scripts[-1].process.ended_at - job.scripts[-1].started_at < 2 * STALL_TIMEOUT
+
+
+@scenario(fault("kill", "batch"), fault("compiling", "first batch", victim="same", seconds=3 * STALL_TIMEOUT), steps=72)
+def a_replacement_has_time_to_compile(job):
+    assert restarts(job) == 1 and job.scripts[-1].steps
+
+
+@scenario(fault("hang", "batch", count=9, seconds=60), steps=120, evaluate_every=120, keywords=ASYNCHRONOUS)
+def a_learner_that_hangs_in_an_asynchronous_job_is_replaced(job):
+    assert has_said(job, "learner 0 ends: others have trained") and restarts(job) == 1
+
+
+@scenario(logs_mean_loss=True, averages_metric=True, saves_in_loop=True, steps=24, evaluate_every=3,
+          step_seconds=(0.1, 0.12, 0.1), latency=0.02, keywords=ASYNCHRONOUS)  # fmt: skip
+def a_mean_loss_in_every_step_does_not_disturb_the_mean_of_the_weights(job):
+    first, *others = ([block.counts for block in script.blocks] for script in job.scripts)
+    assert len(first) == 8 and others == [first, first]
+
+
+@scenario(steps=24, evaluate_every=24, step_seconds=(0.1, 0.1, 1), logs_every_step=True, keywords=ASYNCHRONOUS)
+def the_latest_mean_waits_for_nobody(job):
+    fast, _, slow = sorted(job.scripts, key=lambda script: script.membership.place)
+    assert len(fast.steps) > 5 * len(slow.steps)
+    assert fast.latest_means[0] in (0, 0.5) and fast.latest_means[-1] == 1  # each learner passes its place
+
+
+@scenario(
+    fault("retired host", "batch", count=8, victim=3),
+    fault("power failure", "batch", count=9, victim=1, seconds=6),
+    fault("power failure", "batch", count=10, victim=2, seconds=3),
+    hosts=(1,) * 4, meet=(3,), steps=48, evaluate_every=48, checkpoint_every=1000, keywords=ASYNCHRONOUS,
+)  # fmt: skip
+def hosts_return_in_any_order_when_that_of_meet_is_gone(job):
+    assert [bool(script.steps) for script in job.scripts[4:6]] == [True, True]
+
+
+@scenario(fault("kill", "batch", count=3 * 19 + 3, delay=0.05), steps=40, evaluate_every=40, logs_every_step=True)
+def the_learner_that_has_trained_longest_takes_over_and_no_step_is_logged_twice(job):
+    logged = {script.membership.place: script.steps_as_first for script in job.scripts if script.steps_as_first}
+    assert logged == {0: list(range(1, 20)), 1: list(range(20, 41))}
+    assert job.scripts[-1].membership.place == 0 and job.scripts[-1].steps, "the replacement has the lowest place"
+    assert [script.membership.place for script in final_writers(job)] == [1]
+
+
+@scenario(steps=6, latency=0.2, keywords=ASYNCHRONOUS)
+def a_late_answer_is_part_of_the_mean(job):
+    assert len({tuple(script.blocks[-1].counts) for script in job.scripts}) == 1
+
+
+@scenario(fault("kill", "batch", count=45), fault("compiling", "first batch", victim="same", seconds=10), steps=60,
+          evaluate_every=60, checkpoint_every=1000)  # fmt: skip
+def a_newcomer_with_old_weights_catches_up(job):
+    _, step, training = job.scripts[-1].steps[0]
+    assert step > 40 and training > step - 3
+
+
+SLOW_LINK = {"bytes_per_second": 1e5, "walking_weights": 2**16, "checkpoint_every": 1000, "keywords": AUTO}
+
+
+@scenario(**SLOW_LINK, steps=20, evaluate_every=20, walking_batches=1000)
+def an_asynchronous_mean_sends_a_fifth_of_an_all_reduce(job):
+    models = job.bytes_of_means / 3 / (4 * job.plan.walking_weights)  # it has two blocks and the final checkpoint
+    assert 0.5 < models < 0.8, f"{models:.2f}, where an all-reduce takes 4"
+
+
+@scenario(**SLOW_LINK, steps=60, evaluate_every=60, walking_batches=1)
+def auto_brings_learners_together_in_60_steps(job):
+    one, other, _ = (script.model.walk.detach() for script in job.scripts)
+    distance = float((one - other).std() / 2**0.5)
+    assert distance < 0.1, f"{distance:.2f} of the distance after the first batch"
