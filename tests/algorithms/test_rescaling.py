@@ -143,6 +143,28 @@ class NeedsTensors(Sign):
         return super().step(closure)
 
 
+class Stacking(Sign):
+    """Muon and Adam in one class. A group of matrices keeps a stack of their momenta, in the state of the first."""
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            weights, first = group["params"], self.state[group["params"][0]]
+            gradients = torch.stack([p.grad for p in weights])
+            if "momentum" in group:
+                momenta = first.setdefault("momenta", torch.zeros_like(gradients))
+                gradients = momenta.lerp_(gradients, 1 - group["momentum"])
+            for p, gradient in zip(weights, gradients, strict=True):
+                p.sub_(self.direction(gradient, group), alpha=group["lr"])
+
+
+class FailsLater(Sign):
+    def step(self, closure=None):
+        if self.calls == 20:
+            raise KeyError("its own cause")
+        return super().step(closure)
+
+
 class Logged(optim.AdamW):
     def step(self, closure=None):
         return super().step(closure)
@@ -203,6 +225,7 @@ OPTIMIZERS = {
     "subclass": (lambda ps: Logged(ps, weight_decay=5), True),
     "wrapper": (lambda ps: Around(optim.AdamW(ps, weight_decay=5)), True),
     "decoupled": (lambda ps: Sign(ps, weight_decay=1), True),
+    "no empty group": (lambda ps: NeedsTensors(ps, weight_decay=1), True),
     "coupled": (lambda ps: Sign(ps, weight_decay=0.1, decay="coupled"), False),
     "independent": (lambda ps: Sign(ps, weight_decay=1, decay="independent"), False),
 }
@@ -600,8 +623,8 @@ def test_a_tensor_that_partners_do_not_use_decays_as_often_as_under_ddp_also_aft
             assert optimizer.param_groups[-1]["weight_decay"] == 1 and rescaler.factors[0] > N / 2
 
 
-@pytest.mark.parametrize("kind", [HiddenMomentum, NeedsTensors])
-def test_a_step_that_no_factor_corrects_is_left_alone_with_one_line(kind, caplog):
+@pytest.mark.parametrize(("kind", "cause"), [(HiddenMomentum, "no factor gave"), (FailsLater, "its own cause")])
+def test_a_step_that_no_factor_corrects_is_left_alone_with_one_line(kind, cause, caplog):
     model, reference = weights(count=1), weights(count=1)
 
     def give(model, step):
@@ -613,6 +636,29 @@ def test_a_step_that_no_factor_corrects_is_left_alone_with_one_line(kind, caplog
     train(reference, plain, range(16), Rescaler(plain, reference, lambda: N, is_enabled=False), give)
     assert torch.equal(model[0], reference[0])
     assert [f"leaves the step of {kind.__name__} alone" in line for line in caplog.messages] == [True]
+    assert cause in caplog.text
+
+
+def test_a_group_with_a_shared_state_gets_one_factor_and_no_group_is_empty(caplog):
+    model = weights()
+    optimizer = Stacking([{"params": list(model)[:2], "momentum": 0.5}, {"params": list(model)[2:]}])
+    rescaler = train(model, optimizer, range(60), give=lambda model, step: give_gradients(model, step, [3, 99, 1, 99]))
+    assert 2 < rescaler.factors[0] == rescaler.factors[1] < 4 and not caplog.text
+    assert rescaler.factors[2:] == pytest.approx([exact_factor(1), exact_factor(99)], rel=ROUNDING - 1)
+    assert [len(state["momenta"]) for state in optimizer.state.values() if state] == [2]
+
+
+def test_an_optimizer_may_begin_to_lower_its_own_rate_after_its_trial():
+    class Decaying(Sign):
+        def step(self, closure=None):
+            super().step(closure)
+            for group in self.param_groups if self.calls > 50 else ():
+                group["lr"] *= 0.5
+
+    model = weights()
+    optimizer = Decaying(model.parameters())
+    train(model, optimizer, range(53), give=lambda model, step: give_gradients(model, step, [3] * 4))
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(0.01 / 8)
 
 
 @pytest.mark.parametrize("change", [lambda lr: 0.9 * lr, lambda lr: lr - 1e-5, lambda lr: 1e-4])

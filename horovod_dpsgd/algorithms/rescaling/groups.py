@@ -7,8 +7,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.pytorch.tensors import version
+
 Group = dict[str, Any]
 TENSORS = ("params", "param_names")  # the keys of a group that have an entry for each tensor
+RATES = ("lr", "weight_decay")
+
+_self_scheduling: set[type] = set()  # the classes of optimizers whose step has changed RATES, in a trial or since
 
 
 class LongerMemory(NamedTuple):
@@ -25,9 +30,11 @@ class SplitGroups:
     """Splits each of an optimizer's groups into one group per factor, until `restore` is called.
 
     Tensors with equal factors stay together, so that fused and foreach optimizers still update many in one kernel.
-    The part with the factor 1 takes the group's place, even if it is empty, and the others are appended. So an
-    optimizer that changes its own learning rate changes the script's value there. `state_dict()`, which a signal
-    handler may call at any time, returns the script's groups.
+    A group's first part takes its place, and the others are appended. `state_dict()`, which a signal handler may call
+    at any time, returns the script's groups.
+
+    Optimizers get no empty part, since many read `group["params"][0]`. The exception is one that schedules its own
+    learning rate: it needs the part with the factor 1, to change the script's value there.
 
     factors: one for each parameter, in the order of the groups.
     divisors: of each parameter's weight decay, for optimizers that multiply it by the learning rate.
@@ -60,17 +67,25 @@ class SplitGroups:
         self._has_patched = "state_dict" not in vars(optimizer)
         if self._has_patched:
             vars(optimizer)["state_dict"] = lambda *args, **kwargs: self._unsplit(optimizer).state_dict(*args, **kwargs)
-        self._list[:] = [parts[0] for parts in self._parts] + [part for parts in self._parts for part in parts[1:]]
+        keeps_empty = type(optimizer) in _self_scheduling
+        self._given = [[part for part in parts if part["params"] or keeps_empty] or parts for parts in self._parts]
+        self._rates = [{key: _with_version(given[0].get(key)) for key in RATES} for given in self._given]
+        self._list[:] = [given[0] for given in self._given] + [part for given in self._given for part in given[1:]]
 
     def restore(self) -> None:
         """Put the original groups back, with what the optimizer has stored in their parts, such as a step count."""
-        self._list[:] = self._groups + self._list[sum(map(len, self._parts)) :]  # the step may have added groups
+        self._list[:] = self._groups + self._list[sum(map(len, self._given)) :]  # the step may have added groups
         if self._has_patched:
             del vars(self._optimizer)["state_dict"]
-        for group, parts in zip(self._groups, self._parts, strict=True):
+        for group, parts, (first, *_), rates in zip(self._groups, self._parts, self._given, self._rates, strict=True):
+            for key, (rate, writes) in rates.items():
+                if first.get(key) is not rate or _with_version(rate)[1] != writes:
+                    _self_scheduling.add(type(self._optimizer))
+                    if first is not parts[0] and first[key] is not rate and rate:  # later than its trial has shown
+                        parts[0][key] = group[key] * (first[key] / rate)
             stored = _shared(_main(parts))
             for key in stored.keys() & {"betas", "eps"} if self._has_memories else ():
-                del stored[key]  # these were ours
+                del stored[key]  # they may be those of a `LongerMemory`, which must not replace the script's
             for key, value in stored.items():
                 if isinstance(value, Tensor) or key not in group or value is not group[key]:
                     parts[0][key] = value
@@ -96,8 +111,12 @@ def _main(parts: list[Group]) -> Group:
     return next((part for part in parts if part["params"]), parts[0])
 
 
+def _with_version(value: Any) -> tuple[Any, int]:
+    return value, version(value) if isinstance(value, Tensor) else 0
+
+
 def _shared(part: Group) -> Group:
-    return {key: value for key, value in part.items() if key not in (*TENSORS, "lr", "weight_decay")}
+    return {key: value for key, value in part.items() if key not in (*TENSORS, *RATES)}
 
 
 def _part(group: Group, factor: float, divisor: float, memory: LongerMemory | None, positions: list[int]) -> Group:

@@ -6,6 +6,7 @@ PyTorch's optimizers are looked up by name. A small copy of any other takes tria
 import logging
 from enum import Enum, auto
 from functools import partial
+from itertools import accumulate, compress, pairwise, starmap
 from typing import NoReturn
 
 import torch
@@ -61,6 +62,8 @@ KNOWN: dict[str, tuple[Rule, Form | None]] = {
     **dict.fromkeys(("Muon", "LAMB"), (Rule.DECOUPLED, Form.AVERAGE)),
     "SparseAdam": (Rule.INDEPENDENT, Form.GRADIENT),
 }
+WITH_MEMORY = ("Adam", "AdamW", "NAdam")
+WITH_PROFILES = (*WITH_MEMORY, "RAdam")  # RAdam derives its warm-up from beta_2, which must therefore stay
 NORMALIZING = ("adam", "rmsprop", "adafactor", "lion", "muon", "lamb")  # parts of the names of other libraries' classes
 
 
@@ -72,6 +75,9 @@ class OptimizerTraits:
     names: of the class that defines the step, if that is PyTorch's or this library's.
     is_like_adam: whether each group has Adam's `betas`, and so a momentum and updates of bounded size.
     forms: None where the step is not rescaled.
+    unsplittable: the positions of each group that shares a state, and so must keep one learning rate.
+    has_profiles: whether there is a second moment whose `profiles` partners can average.
+    is_adafactor: whether the optimizer is PyTorch's Adafactor, or a subclass.
     erases: whether the optimizer steadily undoes changes to the weights, such as averages. None if that is unknown.
     """
 
@@ -82,15 +88,19 @@ class OptimizerTraits:
         self.rules: list[Rule] = []
         self.forms: list[Form | None] = []
         self.erases: list[bool] | None = []
+        self.is_adafactor: list[bool] = []
+        self.unsplittable: list[slice] = []
         self.is_like_adam = True
         for member in members_of(optimizer):
             self._add(member, is_rescaled)
+        self.has_profiles = any(name in WITH_PROFILES for name in self.names)
 
     def _add(self, optimizer: Optimizer, is_rescaled: bool) -> None:
         self._optimizer, kind = optimizer, class_of_step(optimizer)
         name = kind.__name__ if kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")) else None
         groups = [group for group in optimizer.param_groups for _ in group["params"]]
         self.names += [name] * len(groups)
+        self.is_adafactor += [isinstance(optimizer, getattr(torch.optim, "Adafactor", ()))] * len(groups)
         self.is_like_adam &= all("betas" in group for group in groups)
         if is_rescaled:
             if any(not isinstance(group.get("lr"), int | float | Tensor) for group in groups):
@@ -107,21 +117,26 @@ class OptimizerTraits:
         self.forms += [Form.NESTEROV if form is Form.AVERAGE and group.get("nesterov") else form for group in groups]
 
     def _measure(self, groups: list[Group]) -> None:
+        reason = "in trial steps no factor gave DDP's progress"
         try:
             rules = _probe(self._optimizer, TINY_DECAY)
-            trial(self._optimizer, PROBE_STEPS, factors=(2, 2), min_decay=TINY_DECAY)  # leaves a group empty
             forms = _fitted(self._optimizer, groups, rules)
-        except Exception:  # third-party code may raise anything. LARC, for instance, is SGD without weight decay
+            shares_state = trial(self._optimizer, 1, min_decay=TINY_DECAY).shares_state
+        except Exception as error:  # third-party code may raise anything. LARC is SGD without weight decay
             log.debug("a trial failed", exc_info=True)
+            cause = error.__cause__ or error
+            reason = f"a trial step on a small copy of it failed ({type(cause).__name__}: {cause})"
             rules = [Rule.UNKNOWN for _ in _probe(self._optimizer, 0)]  # what fails this too is refused
-            forms = [None] * len(groups)
+            forms, shares_state = [None] * len(groups), []
+        bounds = accumulate((len(group["params"]) for group in self._optimizer.param_groups), initial=len(self.rules))
+        self.unsplittable += starmap(slice, compress(pairwise(bounds), shares_state))
         self.rules += rules
         self.forms += forms
         if alone := forms.count(None) - rules.count(Rule.LINEAR):
             self._warn(
-                "rescale_updates leaves the step of %s alone for %d of %d tensors: in trial steps no factor gave DDP's "
-                "progress. Their steps may be shorter than under DDP, so tune the learning rate",
-                alone, len(groups),
+                "rescale_updates leaves the step of %s alone for %d of %d tensors: %s. Their steps may be shorter than "
+                "under DDP, so tune the learning rate",
+                alone, len(groups), reason,
             )  # fmt: skip
 
     def _erases(self) -> list[bool] | None:

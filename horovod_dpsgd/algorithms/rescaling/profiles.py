@@ -16,6 +16,7 @@ from torch import Tensor
 
 from horovod_dpsgd.algorithms.rescaling.memory import Moment
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
+from horovod_dpsgd.gossip.rounding import GOLDEN_RATIO
 from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.pytorch.dtensor import count_ranks, is_sharded, local, part_of, sum_over_shards
 
@@ -24,7 +25,6 @@ FIRST_STEP = 200
 MAX_BYTES = 2**19  # of a message, on average. Large models send the profiles of some of their tensors in turn
 MAX_GROWTH = 2  # a row is multiplied by at most this, and the rest is added: the row of an unseen token is zero
 CODES_PER_OCTAVE, CODE_OF_MEAN, UNKNOWN = 5, 150, 255  # the code 0 stands for zero
-GOLDEN_RATIO = (5**0.5 - 1) / 2
 
 
 class Message(NamedTuple):

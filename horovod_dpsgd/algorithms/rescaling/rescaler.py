@@ -4,6 +4,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import compress
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.rescaling.groups import Group, LongerMemory, SplitGroups
 from horovod_dpsgd.algorithms.rescaling.optimizers import Form, Momentum, OptimizerTraits, Rule, momentum_of, would_gain
 from horovod_dpsgd.algorithms.rescaling.rows import RareRows, frequency
-from horovod_dpsgd.algorithms.rescaling.second_moment import WITH_PROFILES, SecondMoment
+from horovod_dpsgd.algorithms.rescaling.second_moment import SecondMoment
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW, SignalShare
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.combined import members_of
@@ -91,8 +92,8 @@ class Rescaler:
 
     @property
     def has_profiles(self) -> bool:
-        """Whether the optimizer has a second moment whose `profiles` partners can average."""
-        return self._adjusts_moments and any(name in WITH_PROFILES for name in self.traits.names)
+        """Whether this learner measures `profiles`, and averages them with its partners."""
+        return self._adjusts_moments and self.traits.has_profiles
 
     def suggest(self) -> None:
         """Log a hint, once per process, if this optimizer would gain by rescaling."""
@@ -172,7 +173,8 @@ class Rescaler:
         if self._are_factors_stale:
             self._are_factors_stale = False
             self._update_factors()
-            self._check_adafactor()
+            if any(self._traits.is_adafactor):
+                self._check_adafactor()
 
     def _note_rows(self) -> None:
         if not SPARSE.isdisjoint(self._traits.names) and (n := self._learners()) > 1:
@@ -210,14 +212,18 @@ class Rescaler:
         of_learner, of_ddp = (self._mean_squares(share, square, n / often) + inner).sqrt() + outer
         # That is 1 / sqrt(r + (1 - r) / n), unless the floors are so large that the optimizer acts like SGD
         factors = more * (of_learner / of_ddp).nan_to_num(1.0)
-        self.factors, self._frequencies = (_rounded(t.where(is_rescaled, 1), n) for t in (factors, often))
+        both = torch.stack([factors, often]).where(is_rescaled, 1)
+        for positions in self._traits.unsplittable:
+            both[:, positions] = both[:, positions].log().mean(1, keepdim=True).exp()
+        self.factors, self._frequencies = (_rounded(row, n) for row in both)
 
     def _mean_squares(self, share: Tensor, square: Tensor, n: Tensor) -> Tensor:
         """Return the second moment of a learner's gradient, and that of the mean gradient of n learners: [2, tensors].
 
         For AMSGrad these are the largest moments so far. Its first gradients are often the largest, and mostly signal.
         """
-        squares, groups = square * torch.stack([share**0, share + (1 - share) / n]), [g for _, g, *_ in self._held()]
+        squares = torch.stack([square, square * (share + (1 - share) / n)])
+        groups = [group for _, group, _, _ in self._held()]
         if not any(group.get("amsgrad") for group in groups):
             return squares
         # The maximum is taken before the bias correction
@@ -227,9 +233,8 @@ class Rescaler:
 
     def _check_adafactor(self) -> None:
         """PyTorch's Adafactor steps by min(lr, 1 / sqrt(step)), which no factor of the learning rate gets past."""
-        limited = [m for m in members_of(self._optimizer) if isinstance(m, getattr(torch.optim, "Adafactor", ()))]
-        states = {p: state for member in limited for p, state in member.state.items()}
-        for (p, group, _, _), factor in zip(self._held(), self.factors, strict=True) if states else ():
+        states, held = self._optimizer.state, zip(self._held(), self.factors, strict=True)
+        for (p, group, _, _), factor in compress(held, self._traits.is_adafactor):
             step = float(states.get(p, {}).get("step", 0))
             if self._traits.may_warn and min(factor, factor * group["lr"] * step**0.5) > ADAFACTOR_SHORTFALL:
                 self._traits.may_warn = False

@@ -7,14 +7,12 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.rescaling.groups import LongerMemory
 from horovod_dpsgd.algorithms.rescaling.memory import Moment, MomentMemory, Sums
+from horovod_dpsgd.algorithms.rescaling.optimizers import WITH_MEMORY, WITH_PROFILES
 from horovod_dpsgd.algorithms.rescaling.profiles import Means, Profiles, have_begun
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.dtensor import count_ranks, sum_over_shards
 from horovod_dpsgd.pytorch.optimizers import parameters_of
-
-WITH_MEMORY = ("Adam", "AdamW", "NAdam")
-WITH_PROFILES = (*WITH_MEMORY, "RAdam")  # RAdam derives its warm-up from beta_2, which must therefore stay
 
 
 class SecondMoment:
@@ -81,6 +79,10 @@ class SecondMoment:
 
 
 def _can_remember(moment: Moment, name: str | None) -> bool:
-    """A moment of 16 bits would stop decaying with a longer beta_2, and one in a tensor may be on the GPU."""
+    """Return whether a moment can be given a longer memory.
+
+    In 16 bits it would stop decaying with a beta_2 so close to 1. And a beta_2 that is a tensor may be on the GPU,
+    for which the host would have to wait in every step.
+    """
     has_precision = bool(moment.state) and moment.values.dtype in (torch.float32, torch.float64)
     return has_precision and name in WITH_MEMORY and isinstance(moment.group["betas"][1], float)

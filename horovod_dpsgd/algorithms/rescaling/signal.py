@@ -99,7 +99,9 @@ class SignalShare:
         That happens if a script trains only a few rows of a table, such as those of new tokens.
         """
         self._misses = (self._misses + 1) * has_missed
-        for i in ((self._misses[0] > 1) & ((self._misses[0] + 1).log2().frac() == 0)).nonzero()[:, 0].tolist():
+        # The search reads a whole gradient, so it backs off exponentially
+        is_due = (self._misses[0] > 1) & ((self._misses[0] + 1).log2().frac() == 0)  # one less than a power of two
+        for i in is_due.nonzero()[:, 0].tolist():
             gradient = local(parameters[i].grad)
             if gradient is not None and gradient.layout == torch.strided and gradient.numel() > SAMPLES:
                 rows = gradient.reshape(len(gradient), -1).any(1).cpu().nonzero()[:, 0]

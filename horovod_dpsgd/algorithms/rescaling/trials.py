@@ -9,7 +9,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.optim import Optimizer
 
 from horovod_dpsgd.algorithms.rescaling.groups import TENSORS, SplitGroups
-from horovod_dpsgd.pytorch.optimizers import isolated, miniature, parameters_of
+from horovod_dpsgd.pytorch.optimizers import isolated, miniature, parameters_of, tensors_in
 
 LR, NOISE = 1e-4, 1e-3
 ELEMENTS = 1024  # of a tensor: enough for a mean over them to be precise
@@ -24,6 +24,7 @@ class Trial(NamedTuple):
     factors: Tensor  # of the learning rates: [tensors, 1]
     counts: list[int]  # of the tensors in each group
     stand_ins: list[int]  # for each parameter of the original optimizer, the row of a tensor of its kind
+    shares_state: list[bool]  # whether each group keeps its tensors' state together, as a stack under the first one
 
 
 def trial(
@@ -69,7 +70,6 @@ def trial(
         for step in range(steps):
             closure()
             split = SplitGroups(small, each, [1] * len(each))
-            groups[:] = [group for group in groups if group["params"] or 1 not in factors]  # rescaling may empty one
             with guard:
                 small.step(closure) if takes_closure else small.step()
             split.restore()
@@ -79,7 +79,9 @@ def trial(
                 p.data.add_(_noise(p, change or 0))
             path.append(_rows(weights, width))
     moves, counts = torch.stack(path[1:]) - path[0], [len(group["params"]) for group in groups]
-    return Trial(moves, _rows(signals, width), moves.new_tensor(each)[:, None], counts, stand_ins)
+    owners = {id(owner) for _, owner, _ in tensors_in(small)}
+    shares_state = [len({id(p) in owners for p in group["params"]}) > 1 for group in groups]
+    return Trial(moves, _rows(signals, width), moves.new_tensor(each)[:, None], counts, stand_ins, shares_state)
 
 
 def _prune(small: Optimizer) -> list[int]:
