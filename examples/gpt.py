@@ -1,11 +1,13 @@
 """Train a small GPT on the bytes of a text file, by steps, with Muon and AdamW. It needs PyTorch 2.9 or newer.
 
-    horovod-dpsgd elastic --learners 4 examples/gpt.py TEXT [--steps 600] [--every 100] [--folder runs/gpt]
+    horovod-dpsgd elastic --learners 4 examples/gpt.py TEXT [--steps 600] [--accumulate 2] [--folder runs/gpt]
 
-Learners may be slow, die or join at any time. The numbered lines are what differs from a DDP script.
+Learners may be slow, die or join at any time, and the same command resumes the run with any number of them.
+The numbered lines are what differs from a DDP script.
 """
 
 import argparse
+from itertools import chain, count, islice
 from pathlib import Path
 
 import torch
@@ -32,17 +34,20 @@ class GPT(nn.Module):
 
 
 def read(path):
-    """Return an endless stream of this rank's training batches, and the validation rows."""
+    """Return a function that makes an endless stream of this rank's training batches, and the validation rows."""
     rows = torch.frombuffer(bytearray(path.read_bytes()), dtype=torch.uint8).unfold(0, CONTEXT + 1, CONTEXT)
     held_out = min(512, len(rows) // 10)
+    validation, training = rows[:held_out], rows[held_out:]
 
-    def stream(generator):
+    def stream(skipped_batches):
+        generator = torch.Generator().manual_seed(0)
+        order = chain.from_iterable(torch.randperm(len(training), generator=generator).tolist() for _ in count())
+        rank, world_size = dpsgd.rank(), dpsgd.size()  # 1: the rank in the whole job
+        own = islice(order, skipped_batches * BATCH * world_size + rank, None, world_size)
         while True:
-            order = held_out + torch.randperm(len(rows) - held_out, generator=generator)
-            for indices in order[dpsgd.rank() :: dpsgd.size()].split(BATCH):  # 1: the rank in the whole job
-                yield rows[indices]
+            yield training[list(islice(own, BATCH))]
 
-    return stream(torch.Generator().manual_seed(0)), rows[:held_out]
+    return stream, validation
 
 
 def muon_and_adamw(model, lr=0.04):
@@ -51,14 +56,22 @@ def muon_and_adamw(model, lr=0.04):
     return [torch.optim.Muon(matrices, lr=lr), torch.optim.AdamW(others, lr=lr)]
 
 
+def save(state, path):
+    """A learner may die while it writes, so the file appears only when it is complete."""
+    torch.save(state, path.with_suffix(".tmp"))
+    path.with_suffix(".tmp").replace(path)
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("text", type=Path)
     parser.add_argument("--steps", type=int, default=600)
-    parser.add_argument("--every", type=int, default=100)
+    parser.add_argument("--accumulate", type=int, default=2, help="micro-batches in a step")
+    parser.add_argument("--every", type=int, default=100, help="steps between two evaluations")
+    parser.add_argument("--log-every", type=int, default=20, help="steps between two lines with the training loss")
     parser.add_argument("--folder", type=Path, default="runs/gpt")
     args = parser.parse_args()
-    batches, validation = read(args.text)
+    stream, validation = read(args.text)
     torch.manual_seed(0)
     model, best = GPT(), args.folder / "best.pt"
     optimizer = dpsgd.DecentralizedOptimizer(  # 2: one wrapper for both optimizers
@@ -67,17 +80,31 @@ if __name__ == "__main__":
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / args.steps)
     optimizer.register_state(scheduler)  # 3: a replacement receives it
 
-    with optimizer.checkpointing(args.folder, every=500):
-        for interval in optimizer.intervals(args.steps, batches, every=args.every):  # 4: the steps of the job
-            for _step, batch in interval:
+    with optimizer.checkpointing(args.folder, every=500):  # 4: resumes, saves, and saves on SIGTERM
+        logged = optimizer.steps_taken
+        intervals = optimizer.intervals(args.steps, stream, args.every, accumulate=args.accumulate, batch_size=BATCH)
+        for interval in intervals:  # 5: the steps of the job, and the position in the data
+            for step, batches in interval:
                 optimizer.zero_grad()
-                model(batch).backward()
+                training_loss = 0.0
+                for batch in batches:
+                    loss = model(batch) / args.accumulate
+                    loss.backward()
+                    training_loss += loss.detach()
                 optimizer.step()
                 scheduler.step()
-            with optimizer.averaged(), torch.no_grad():  # 5: all learners evaluate their mean
-                loss = model(validation).item()
+                if step >= logged + args.log_every:  # not `step % n`: an asynchronous job's step can skip a value
+                    logged = step
+                    print(f"step {step}: training loss {training_loss:.3f} on rank {dpsgd.rank()}", flush=True)
+
+            with optimizer.averaged(), torch.no_grad():  # 6: all learners evaluate their mean
+                validation_loss = model(validation).item()
                 if optimizer.is_first:
-                    print(f"step {optimizer.steps_taken}: validation loss {loss:.3f}")
-                    if not best.exists() or loss < torch.load(best)["loss"]:  # a variable would die with its learner
-                        torch.save({"model": model.state_dict(), "loss": loss}, best.with_suffix(".tmp"))
-                        best.with_suffix(".tmp").replace(best)
+                    print(f"step {optimizer.steps_taken}: validation loss {validation_loss:.3f}", flush=True)
+                    # The best loss is in the file, because a variable would die with its learner
+                    if not best.exists() or validation_loss < torch.load(best)["loss"]:
+                        save({"model": model.state_dict(), "loss": validation_loss}, best)
+
+    with optimizer.averaged():  # 7: the final model is the mean, too
+        if optimizer.is_first:
+            save(model.state_dict(), args.folder / "model.pt")

@@ -38,11 +38,6 @@ def init() -> Learners:
     process of a learner, such as a `DataLoader`'s, nothing is connected, and the result has only that learner's `rank`,
     `size`, `local_rank` and `local_size`.
     """
-    processes.has_asked_for_rank = True
-    return _learners()
-
-
-def _learners() -> Learners:
     place = processes.learner_above()
     if place is not None:
         return cast("Learners", place)
@@ -64,17 +59,17 @@ def size() -> int:
 
     In an elastic job it is `--places` times `--ranks-per-learner`, even while places are empty.
     """
-    return _learners().size
+    return init().size
 
 
 def local_rank() -> int:
     """Return this process's rank on its host. In an elastic job it is `LOCAL_RANK`."""
-    return _learners().local_rank
+    return init().local_rank
 
 
 def local_size() -> int:
     """Return the number of ranks on this host. In an elastic job it is `LOCAL_WORLD_SIZE`."""
-    return _learners().local_size
+    return init().local_size
 
 
 if processes.is_elastic() and processes.size_by_pytorch() == 1:  # now, before the script's init_process_group()

@@ -36,6 +36,7 @@ def main() -> None:
     p.add_argument("runs", type=Path, nargs="+", metavar="RUN_DIR", help="for local checkpoints, that of each disk")
     p.add_argument("output", type=Path, metavar="FILE_OR_FOLDER", help="a .safetensors or .pt file, or a folder")
     p.add_argument("--step", type=int, help="the checkpoint to export (default: the newest)")
+    p.add_argument("--strip-compile-prefix", action="store_true", help="remove torch.compile's _orig_mod from the keys")
     args = p.parse_args()
     with exit_on_user_error(p.prog):
         run = _run_around(args.runs[0])
@@ -43,7 +44,7 @@ def main() -> None:
         if not checkpoint.folders(run / "checkpoints") and not _has_manifest(args.runs[0]):
             places = [path / "checkpoints" if (path / run_folder.JOB).exists() else path for path in args.runs]
             if saved := script_checkpoint.find(places, args.step, run if is_elastic else None):
-                return _export_script(saved, args.output)
+                return _export_script(saved, args.output, args.strip_compile_prefix)
         if len(args.runs) > 1:
             raise UserError(f"none of {', '.join(map(str, args.runs))} holds a script's checkpoint")
         manifest = _manifest(args.runs[0] if _has_manifest(args.runs[0]) else run / "checkpoints", args.step)
@@ -66,11 +67,17 @@ def _has_manifest(folder: Path) -> bool:
     return (folder / checkpoint.MANIFEST).exists() and (folder / checkpoint.file_name(0)).exists()
 
 
-def _export_script(saved: ScriptCheckpoint, output: Path) -> None:
+def _export_script(saved: ScriptCheckpoint, output: Path, strips_prefix: bool) -> None:
     if not (output.suffix or saved.run):
         raise UserError(f"{output}: a script's checkpoint is exported to a .safetensors or .pt file")
     origin = f"the model after step {saved.step}, from {', '.join(map(str, saved.files))}"
-    _write(*saved.mean_model(), output, saved.run, origin)
+    weights, left_out = saved.mean_model()
+    if strips_prefix:
+        weights = {key.replace("_orig_mod.", ""): tensor for key, tensor in weights.items()}
+        left_out = {key.replace("_orig_mod.", ""): value for key, value in left_out.items()}
+    elif any("_orig_mod." in key for key in weights):
+        print("The keys are those of a compiled model. For a plain one, add --strip-compile-prefix")
+    _write(weights, left_out, output, saved.run, origin)
 
 
 def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, run: Path | None, origin: str) -> None:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.gossip.buckets import in_buckets, views_by_bucket
 from horovod_dpsgd.job import coded_mean
+from horovod_dpsgd.job.coded_mean import Coding
 from horovod_dpsgd.job.groups import nccl
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import running_statistics, scratch_elements
@@ -29,7 +30,7 @@ def averaged(
     weights: Sequence[Tensor],
     modules: Sequence[nn.Module],
     learners: Learners,
-    is_coded: bool = False,
+    is_coded: Coding = False,
     keeps_mean: bool = False,
 ) -> Iterator[None]:
     """Inside the block the weights, and the BatchNorm statistics of the modules, are means over learners. Collective.
@@ -86,7 +87,7 @@ def _same_memory(modules: Sequence[nn.Module]) -> Iterator[None]:
 
 @torch.no_grad()
 def average_(
-    tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype = torch.float32, is_coded: bool = False
+    tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype = torch.float32, is_coded: Coding = False
 ) -> None:
     """Overwrite every tensor with its mean over learners, summed at least in the precision of `dtype`. Collective.
 
@@ -96,6 +97,8 @@ def average_(
         return
     wide = functools.reduce(torch.promote_types, (t.dtype for t in tensors), dtype)
     numel, is_fixed = sum(t.numel() for t in tensors), learners.fixed_group is learners
+    if is_coded == "auto" and is_fixed and numel >= coded_mean.MIN_PROBED_WEIGHTS:
+        is_coded = learners.nodes > 1
     if is_coded and is_fixed and coded_mean.is_worthwhile(numel, wide):
         _average_in_segments(views_by_bucket(tensors, coded_mean.segment_length(numel // 2)), learners)
     elif gpus := nccl.borrow(learners, f"a mean of {numel} numbers in {len(tensors)} tensors"):
@@ -104,7 +107,7 @@ def average_(
             learners.wait_until(gpus.all_reduce(total), "a mean")
             total.div_(learners.size)
     else:  # in an elastic job a single call, so that all weights are the mean of the same learners
-        _scatter(learners.flat_mean(tensors, wide, is_coded and not is_fixed), tensors)
+        _scatter(learners.flat_mean(tensors, wide, not is_fixed and is_coded), tensors)
 
 
 def _average_in_segments(segments: list[list[Tensor]], learners: Learners) -> None:

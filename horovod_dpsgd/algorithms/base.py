@@ -22,6 +22,7 @@ import torch
 from torch import nn
 
 from horovod_dpsgd.errors import ModelError
+from horovod_dpsgd.job.coded_mean import Coding
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters, checksum
@@ -186,8 +187,10 @@ class Algorithm(ABC):
         """
 
     @property
-    def codes_means(self) -> bool:
+    def codes_means(self) -> Coding:
         """Whether means of the weights travel as codes, as the exchanges do."""
+        if self.topology is not None and self.settings.compressed == "auto":
+            return "auto"
         return self.topology is not None and self.settings.compression_ratio is not None
 
     @property

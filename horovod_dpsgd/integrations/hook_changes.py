@@ -27,6 +27,8 @@ def kept(averaged: AbstractContextManager[None], optimizers: Sequence[Decentrali
         moved = set(held_by([each for each in optimizers if schedule_free.is_training(each.optimizer)]))
         changed = [(t, t.detach().clone()) for t in before.keys() - moved if _summary(t) != before[t]]
         buffers = [(module, dict(module._buffers)) for module in models.modules()]
+    for optimizer in optimizers:
+        optimizer.participant.frozen_base.changed.clear()
     for module, named in buffers:
         module._buffers.clear()
         module._buffers.update(named)

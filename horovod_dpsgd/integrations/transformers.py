@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import Any, ClassVar, TypeVar, cast
 
 import transformers
+from torch import Tensor
 from transformers import Trainer, TrainerCallback
 
 import horovod_dpsgd as dpsgd
@@ -54,6 +55,11 @@ class _MeanAtTheEnd(TrainerCallback):
         self._mean.turn_on(keep_changes=True)
 
 
+def _at_least_one(num_items: Any) -> Any:
+    """A loss is divided by this rank's number of labels, which unlike the sum over all ranks may well be zero."""
+    return num_items.where(num_items != 0, 1) if isinstance(num_items, Tensor) else 1 if num_items == 0 else num_items
+
+
 class _Decentralized(Trainer):
     """A mixin that overrides a trainer's methods. Those that evaluate or save are collective."""
 
@@ -69,6 +75,14 @@ class _Decentralized(Trainer):
         super().create_accelerator_and_postprocess()
         self.accelerator.__class__ = DecentralizedAccelerator  # Trainer has no option for another accelerator
         self.accelerator.decentralize(self.dpsgd_options, self.args.gradient_accumulation_steps)
+
+    def get_batch_samples(self, *args: Any, **kwargs: Any) -> Any:
+        batches, num_items = super().get_batch_samples(*args, **kwargs)
+        return batches, _at_least_one(num_items)
+
+    def _get_num_items_in_batch(self, *args: Any, **kwargs: Any) -> Any:
+        """Evaluation calls this instead of `get_batch_samples`."""
+        return _at_least_one(super()._get_num_items_in_batch(*args, **kwargs))
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train, then end DPSGD: the model holds the mean of the learners, or the best checkpoint."""

@@ -9,7 +9,7 @@ import json
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -20,7 +20,10 @@ from horovod_dpsgd.pytorch.tensors import difference
 
 MIN_WEIGHTS = 2**14  # for fewer, the added round trips would take longer than the bytes that codes save
 SEGMENTS, MIN_SEGMENT, MAX_SEGMENT = 8, 2**22, 2**27  # weights
+CODING_SECONDS = 2e-8  # for each weight: the CPU time that codes add to a mean
+MIN_PROBED_WEIGHTS = 2**22  # fewer are coded in less time than it takes to judge a link
 
+Coding = bool | Literal["auto"]  # whether a mean travels as codes. "auto": unless the links are faster than coding
 AllToAll = Callable[[dict[int, Tensor]], dict[int, Tensor]]  # sends bytes to each other learner, and returns theirs
 Chunks = dict[int, list[Tensor]]  # by learner
 Requests = dict[int, list[tuple[int, Request]]]  # by learner, each with the index of its chunk

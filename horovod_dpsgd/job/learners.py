@@ -196,7 +196,9 @@ class Learners(Placement):
             wide = torch.promote_types(tensor.dtype, torch.float32)  # in 16 bits the sum could overflow
             return self.sum(tensor.to(wide)).div_(self.size).to(tensor.dtype)
 
-    def flat_mean(self, tensors: Sequence[torch.Tensor], dtype: torch.dtype, is_coded: bool = False) -> torch.Tensor:
+    def flat_mean(
+        self, tensors: Sequence[torch.Tensor], dtype: torch.dtype, is_coded: coded_mean.Coding = False
+    ) -> torch.Tensor:
         """Return the mean over learners of all elements of a model's `tensors`, as one vector in host memory.
 
         dtype: of sums. is_coded: whether it travels as codes (see `coded_mean`).

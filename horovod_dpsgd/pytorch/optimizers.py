@@ -3,8 +3,9 @@
 import copy
 import random
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -63,6 +64,23 @@ def inside_step_hooks(optimizer: Optimizer, before: Callable[[], None], after: C
     with first, optimizer.register_step_pre_hook(lambda *_: before()):
         private(optimizer, "_optimizer_step_post_hooks", "rescale updates").move_to_end(first.id, last=False)
         yield
+
+
+@contextmanager
+def step_hooks_called_by(call: Callable[..., Any], optimizers: Iterable[object]) -> Iterator[None]:
+    """Inside the block each global step hook, and each of these optimizers, runs as `call(hook, *arguments)`."""
+    owners = [(import_module("torch.optim.optimizer"), "_global_optimizer")]
+    owners += [(optimizer, "_optimizer_step") for optimizer in optimizers]
+    tables = [getattr(owner, f"{prefix}_{when}_hooks", {}) for owner, prefix in owners for when in ("pre", "post")]
+    hooks = [(table, key, hook) for table in tables for key, hook in table.items()]
+    for table, key, hook in hooks:
+        table[key] = partial(call, hook)
+    try:
+        yield
+    finally:
+        for table, key, hook in hooks:
+            if key in table:
+                table[key] = hook
 
 
 def miniature(optimizer: Optimizer, keeps_state: bool = False) -> Optimizer:

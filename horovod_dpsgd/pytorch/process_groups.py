@@ -1,12 +1,7 @@
 """PyTorch's process groups: this library's own ones, and those of the script."""
 
 import os
-import sys
-import traceback
-from collections.abc import Callable
-from contextlib import ExitStack
 from datetime import timedelta
-from functools import partialmethod
 from importlib import import_module
 from typing import Any
 
@@ -115,29 +110,6 @@ def collectives_of_all_ranks() -> int:
     if world is None or world not in _script_groups():
         return 0
     return int(private(world, "_get_sequence_number_for_group", "keep learners in step when one skips an update")())
-
-
-def watch_reductions(note: Callable[[Tensor, str], None]) -> Callable[[], None]:
-    """Call `note` with each tensor that the script reduces or gathers in the default group, and with its file and line.
-
-    Returns a function that ends this. The group's methods are replaced, since a script may have imported the functions.
-    """
-
-    def watched(group: distributed.ProcessGroup, method: Any, index: int, *args: Any, **kwargs: Any) -> Any:
-        if group is distributed.group.WORLD and len(args) > index:
-            for frame, line in traceback.walk_stack(sys._getframe(1)):
-                module = str(frame.f_globals.get("__name__"))
-                if module not in (distributed_c10d.__name__, "torch.distributed.c10d_logger"):
-                    if not module.startswith(("torch.", "horovod_dpsgd.")):
-                        note(tree_leaves(args[index])[0], f"{frame.f_code.co_filename}:{line}")
-                    break
-        return method(group, *args, **kwargs)
-
-    undo, kind = ExitStack(), distributed.ProcessGroup
-    for name, index in (("allreduce", 0), ("reduce", 0), ("allgather", 1)):  # the index of the inputs
-        undo.callback(setattr, kind, name, vars(kind)[name])
-        setattr(kind, name, partialmethod(watched, getattr(kind, name), index))
-    return undo.close
 
 
 class LargestMessage(TorchDispatchMode):

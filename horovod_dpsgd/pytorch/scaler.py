@@ -4,7 +4,9 @@ With other optimizers it skips `step()` after an overflow. A learner has to aver
 """
 
 import functools
+import inspect
 import logging
+import traceback
 from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any
@@ -12,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.pytorch import changed
+from horovod_dpsgd.pytorch import changed, private
 from horovod_dpsgd.pytorch.devices import Readback
 
 log = logging.getLogger(__name__)
@@ -21,6 +23,19 @@ log = logging.getLogger(__name__)
 def ask_for_every_step(optimizer: Any, wanted: bool = True) -> None:
     """Make GradScaler call the optimizer's `step` even after an overflow. `step` must then call `unscale`."""
     optimizer._step_supports_amp_scaling = wanted and _is_supported()
+
+
+def check_not_unscaled(optimizer: object, inner: Iterable[object]) -> None:
+    """In `step`: raise RuntimeError if the calling GradScaler has unscaled one of the `inner` optimizers as well."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()) if "found_inf" in vars(optimizer) else ():
+        if frame.f_code.co_name == "step" and isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
+            states = private(scaler, "_per_optimizer_states", "notice gradients that are unscaled twice")
+            if any(id(each) in states for each in inner):
+                raise RuntimeError(
+                    "scaler.unscale_() was given a wrapped optimizer, so its gradients would be unscaled twice. Call "
+                    "`scaler.unscale_(optimizer)` once, with the DecentralizedOptimizer"
+                )
+            return
 
 
 def prefetch(optimizer: object) -> None:

@@ -3,15 +3,17 @@
 import math
 import time
 from collections.abc import Callable, Iterator
+from itertools import chain, islice
 from typing import Any
 
-from horovod_dpsgd.script.reader import Reader, can_seek, length_of, without_first
+from horovod_dpsgd.script.reader import HOW_TO_ACCUMULATE, Reader, can_seek, length_of, without_first
 from horovod_dpsgd.script.state import registered
 from horovod_dpsgd.script.state.progress import Progress
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
 
 SKIPPING = 0.25  # seconds for which a learner of an elastic job may discard batches while its partner waits
+MANY_ITERATIONS = 256  # of a loop over an interval. So many without a step suggest that it never takes one
 
 Notify = Callable[[int], None]
 
@@ -63,6 +65,7 @@ class Epochs:
     def _until(self, last: int, stop_at: Notify, note_ends: Notify) -> Iterator[tuple[int, Iterator[Any]]]:
         while (position := self._position()) < last:
             epoch, before = position // self._steps, (position, self._progress.own_steps)
+            self._progress.last_step = last - position + self._step()
             yield epoch, self._rest_of_epoch(last, stop_at, note_ends)
             if (self._position(), self._progress.own_steps) == before:
                 raise RuntimeError(f"no step was taken in epoch {epoch}, so it would never end")
@@ -130,9 +133,28 @@ class Intervals(Epochs):
     def _reads_on(self, reader: Reader) -> bool:
         return True
 
-    def until_step(self, last: int, stop_at: Notify, note_ends: Notify) -> Iterator[Iterator[tuple[int, Any]]]:
+    def until_step(
+        self, last: int, stop_at: Notify, note_ends: Notify, accumulate: int | None, stall_timeout: float
+    ) -> Iterator[Iterator[tuple[int, Any]]]:
         for _, batches in self._until(last, stop_at, note_ends):
-            yield ((self._step(), batch) for batch in batches)
+            yield self._with_steps(batches, accumulate, stall_timeout)
+
+    def _with_steps(
+        self, batches: Iterator[Any], accumulate: int | None, stall_timeout: float
+    ) -> Iterator[tuple[int, Any]]:
+        """A loop that takes no steps would never end, and signals wait for a step. So it is warned, and then ended."""
+        deadline = math.inf
+        for batch in batches:
+            step, iterations = self._step(), (self._progress.pending - 1) // (accumulate or 1)
+            if iterations >= MANY_ITERATIONS:
+                problem = f"the loop has run {iterations} times in step {step} without calling optimizer.step()"
+                if iterations == MANY_ITERATIONS:
+                    deadline = time.monotonic() + (stall_timeout or math.inf)
+                    log.warning("%s, which alone advances `step`. %s", problem, HOW_TO_ACCUMULATE)
+                elif time.monotonic() > deadline:
+                    raise RuntimeError(f"{problem}, for longer than stall_timeout. {HOW_TO_ACCUMULATE}")
+            # Not a list, since some loaders write each batch into the same tensor
+            yield step, chain([batch], islice(batches, accumulate - 1)) if accumulate else batch
 
 
 def _next_after(count: int, batches: Iterator[Any], seconds: float) -> Any:

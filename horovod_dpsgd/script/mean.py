@@ -41,6 +41,8 @@ def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bo
             held = (p for other in together for p in other.algorithm.parameters.parameters)  # also beside the model
             weights = {id(t): t for t in (*trained, *held, *tensors, *moving)}
             floating = [t for t in weights.values() if t.is_floating_point()]
+            frozen = {name: p for name, p in model.named_parameters() if id(p) not in weights}
+            until_done.enter_context(participant.frozen_base.protected(frozen))
             block = averaging.averaged(floating, [model, *modules], learners, algorithm.codes_means, keeps_mean)
             until_done.enter_context(block)
             participant.state_sync.positions.update(algorithm.step)  # the mean has the others' latest batches, too

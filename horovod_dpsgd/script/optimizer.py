@@ -192,6 +192,7 @@ class DecentralizedOptimizer(Wrapper):
         """w_j(t+1) = sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))        (eq. 2)"""
         participant = self.participant
         participant.make_up_for_skips(is_in_step=True)
+        scaler.check_not_unscaled(self, [self.optimizer, *members_of(self.optimizer)])
         scaler.prefetch(self)
         if participant.skips.begin_step():
             has_gradients = participant.follow() & self._unscale()  # grad L_j(w_j(t)), unless w_j was just replaced
@@ -305,21 +306,31 @@ class DecentralizedOptimizer(Wrapper):
         epochs = Epochs(loader, steps, run.progress, lambda: self.steps_taken, run.reader)
         return epochs.until(count, run.stop_at, run.note_ends)
 
-    def intervals(self, steps: int, loader: Any, every: int) -> Iterator[Iterator[tuple[int, Any]]]:
+    def intervals(
+        self, steps: int, loader: Any, every: int, accumulate: int | None = None, batch_size: int | None = None
+    ) -> Iterator[Iterator[tuple[int, Any]]]:
         """Yield the intervals that are left of a run by steps. Each yields `(step, batch)`, with the job's step.
 
-        An interval ends at the same step on all learners, so evaluate after it. A step may accumulate several batches.
-        The loader is read on across intervals, resumes and replacements, and is restarted only when it is exhausted.
+        An interval ends at the same step on all learners, so evaluate after it. The loader is read on across intervals,
+        resumes and replacements, and is restarted only when it is exhausted. Do not also read from it yourself.
 
         Args:
             steps: The number of optimizer steps of the whole run.
-            loader: This learner's batches: any iterable, or a function that takes the number of batches to skip and
+            loader: This rank's batches: any iterable, or a function that takes the number of batches to skip and
                 returns one. If its sampler or dataset has `set_epoch`, that is called for each new pass.
             every: The number of steps in an interval. The last one may be shorter.
+            accumulate: The number of micro-batches in a step. If it is given, an interval yields `(step, batches)`,
+                where `batches` is an iterator over them. Call `step()` once after it.
+            batch_size: The number of samples in one of the loader's batches (default: `loader.batch_size`). It is
+                needed to continue after the same sample if the run is resumed on another number of ranks.
         """
+        for name, value in {"accumulate": accumulate, "batch_size": batch_size}.items():
+            if value is not None and not (isinstance(value, int) and value > 0):
+                raise ValueError(f"{name} must be a positive integer, not {value!r}")
         run = self._run
-        intervals = Intervals(loader, every, run.progress, lambda: self.steps_taken, run.reader)
-        return intervals.until_step(steps, run.stop_at, run.note_ends)
+        reader = partial(run.reader, batch_size=batch_size)
+        intervals = Intervals(loader, every, run.progress, lambda: self.steps_taken, reader)
+        return intervals.until_step(steps, run.stop_at, run.note_ends, accumulate, run.everyone.stall_timeout)
 
     @property
     def is_first(self) -> bool:
@@ -356,7 +367,10 @@ class DecentralizedOptimizer(Wrapper):
     def averaged(self, *others: mean.Weights) -> AbstractContextManager[None]:
         """Inside the block the model holds the mean of all learners' weights and BatchNorm statistics. Collective.
 
-        Changes to weights and buffers in the block are undone. Others wait without a time limit for a learner in it.
+        Changes to weights and buffers in the block are undone. Only a frozen base of more than 16 MiB is not: if the
+        block changes it, as by merging an adapter, the next `step()` or `averaged()` raises `RuntimeError`.
+
+        Others wait without a time limit for a learner in the block.
         If `compression` is a number or `"auto"`, the mean is rounded a little, and equally on all learners.
 
         Args:

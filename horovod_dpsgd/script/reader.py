@@ -1,9 +1,13 @@
 """Read a script's loader from a given position."""
 
 import copy
+import gc
+import inspect
+import operator
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -13,6 +17,11 @@ from horovod_dpsgd.script.state.data_positions import DataPositions
 from horovod_dpsgd.script.warnings import log
 
 MANY_BATCHES = 10_000  # discarding more than these may take long enough to be mistaken for a hang
+WATCHED_BATCHES = 8  # after which a script has shown whether it reads from the loader itself
+HOW_TO_ACCUMULATE = (
+    "To accumulate gradients, write `for interval in optimizer.intervals(..., accumulate=4): for step, batches in "
+    "interval: for batch in batches: ...`, and call optimizer.step() after the innermost loop"
+)
 
 
 class Reader:
@@ -21,25 +30,44 @@ class Reader:
     It begins after the batches that this learner, or its predecessors at its place, have trained on.
     """
 
-    def __init__(self, loader: Any, positions: DataPositions, ranks: int) -> None:
+    def __init__(self, loader: Any, positions: DataPositions, ranks: int, batch_size: int | None = None) -> None:
         self.loader, self.positions = loader, positions
-        self._width = ranks * (getattr(loader, "batch_size", None) or 1)
+        self._ranks, self._batch_size = ranks, batch_size or getattr(loader, "batch_size", None)
         self._batches: Iterator[Any] | None = None
         self._pass = self._taken = 0  # the number of the current pass, and the batches of all passes so far
+        self._pass_length = 0  # of a function's batches, once they have ended
+        self._left_at: list[int] | None = None  # the `_marks` of the iterator after its last batch
+        self._to_watch = WATCHED_BATCHES
 
     def rest_of_pass(self) -> Iterator[Any]:
+        positions = self.positions
         with suppress(StopIteration):
             while True:
-                self.positions.set_width(self._width)
+                if not positions.ranks:  # version 0.5 took the batch size from the loader alone
+                    positions.ranks = positions.width
+                    positions.has_batch_size = bool(getattr(self.loader, "batch_size", None))
+                positions.set_division(self._ranks, self._batch_size)
+                self._warn_if_read_by_script()
                 # A stream is not skipped after a jump of the step, since partners would wait for that
-                is_behind = self._taken < self.positions.own and can_seek(self.loader) and length_of(self.loader)
+                is_behind = self._taken < positions.own and can_seek(self.loader) and length_of(self.loader)
                 with registered.reading_data():
                     if self._batches is None or is_behind:
                         self._batches = self._open() if self._taken and not is_behind else self._seek()
                     batch = next(self._batches)
-                self._taken += 1
+                self._taken, positions.passes = self._taken + 1, self._pass
+                self._left_at = _marks(self._batches) if self._to_watch else None
                 yield batch
-        self._batches, self._pass = None, self._pass + 1
+        self._batches, self._left_at, self._pass = None, None, self._pass + 1
+
+    def _warn_if_read_by_script(self) -> None:
+        if self._left_at is not None:
+            self._to_watch -= 1
+            if _marks(self._batches) != self._left_at:
+                self._to_watch = 0
+                log.warning(
+                    "the script also reads from the iterator that it gave to the optimizer. These batches are not "
+                    "counted, so a resumed run would train on them again. %s", HOW_TO_ACCUMULATE,
+                )  # fmt: skip
 
     def _seek(self) -> Iterator[Any]:
         loader = self.loader
@@ -47,7 +75,9 @@ class Reader:
         if _is_function(loader) or not unwanted:
             return self._open()
         if getattr(loader, "next_iter_state", None):  # the script has loaded a state into a StatefulDataLoader
-            return iter(loader)
+            # A state from the end of a pass still belongs to that pass
+            self._pass = (unwanted - 1) // len(loader) if length_of(loader) else self.positions.passes
+            return self._open()
         is_indexed = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
         if (is_indexed or isinstance(loader, Sequence)) and length_of(loader):  # a stream's length is only an estimate
             self._pass, unwanted = divmod(unwanted, len(loader))
@@ -69,7 +99,35 @@ class Reader:
         for part in (loader, *parts, getattr(parts[-1], "sampler", None)):
             if self._taken and hasattr(part, "set_epoch"):
                 part.set_epoch(self._pass)
-        return iter(loader(self._taken) if _is_function(loader) else without_first(first, loader))
+        return self._call_function() if _is_function(loader) else iter(without_first(first, loader))
+
+    def _call_function(self) -> Iterator[Any]:
+        """A function gets the number of all batches so far. If it has fewer, it gets the position in this pass."""
+        if not self._pass_length:
+            batches = iter(self.loader(self._taken))
+            if (first := list(islice(batches, 1))) or not self._taken:
+                return chain(first, batches)
+            # A resumed run has not seen where the first pass ended
+            self._pass_length = self._taken if self._pass else bisect_left(range(self._taken), True, key=self._is_end)
+        return iter(self.loader(self._taken % (self._pass_length or 1)))
+
+    def _is_end(self, skipped: int) -> bool:
+        return not list(islice(self.loader(skipped), 1))
+
+
+def _marks(iterator: Any) -> list[int]:
+    """Return numbers that change when an iterator advances, since Python has no count of the calls to `next`.
+
+    The objects that it holds are not searched, because a thread may prefetch from these.
+    """
+    if inspect.isgenerator(iterator):
+        shared = iterator.gi_code.co_freevars + iterator.gi_code.co_cellvars  # other functions can assign to them
+        own = [id(value) for name, value in inspect.getgeneratorlocals(iterator).items() if name not in shared]
+        return own + _marks(iterator.gi_yieldfrom)
+    if hasattr(iterator, "__dict__"):  # a class counts in an attribute, as DataLoader's iterator does
+        return [value for value in vars(iterator).values() if type(value) is int]
+    inner = (part for part in gc.get_referents(iterator) if isinstance(part, Iterator))  # of `map`, `cycle` and so on
+    return [operator.length_hint(iterator), *chain.from_iterable(map(_marks, inner))]
 
 
 def _is_function(loader: Any) -> bool:

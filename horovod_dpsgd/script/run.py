@@ -86,13 +86,13 @@ class Run:
     def note_ends(self, ends: int) -> None:
         """Called after the last batch of an epoch, with the number of epochs that its step has ended."""
 
-    def reader(self, loader: Any) -> Reader:
+    def reader(self, loader: Any, batch_size: int | None = None) -> Reader:
         """Return the reader of `loader`. A loader that the script changes to during training is read from its start."""
         if self._reader is None or self._reader.loader is not loader:
             positions = self.participant.state_sync.positions
             if self.progress.own_steps:
                 positions.restart()
-            self._reader = Reader(loader, positions, self.everyone.size)
+            self._reader = Reader(loader, positions, self.everyone.size, batch_size)
         return self._reader
 
     # The state
@@ -142,7 +142,7 @@ class Run:
     # For `checkpoint.Checkpoint`
 
     @property
-    def starting(self) -> int:
+    def min_learners(self) -> int:
         """The number of learners that are sure to resume together."""
         return self.replica.counterparts.size
 
@@ -241,6 +241,7 @@ class Run:
 
     def prepare_step(self) -> bool:
         """Get the state that this step starts from. Returns False if that has replaced this learner's weights."""
+        self.participant.frozen_base.check()
         if self._unclaimed:
             log.warning("the loaded state has %d more objects than register_state() was given", len(self._unclaimed))
             self._unclaimed = []

@@ -1,5 +1,6 @@
 """Write a state with `torch.save` atomically, and check the file later: the one writer of all checkpoints."""
 
+import errno
 import pickle
 import shutil
 import uuid
@@ -34,15 +35,24 @@ def peek(path: Path) -> Any:
     return torch.load(path, map_location="cpu", weights_only=True, mmap=True)
 
 
-def damage(path: Path) -> str | None:
-    """Return what is wrong with a file, or None. `torch.save` writes checksums, which `torch.load` ignores."""
-    with path.open("rb") as file:  # that a file cannot be opened does not show that it is damaged
+def damage(path: Path, with_tensors: bool = True) -> str | None:
+    """Return what is wrong with a file, or None. `torch.save` writes checksums, which `torch.load` ignores.
+
+    with_tensors: if False, only what `peek` reads is checked.
+
+    Raises OSError if the file cannot be read. That does not show that it is damaged: errors of NFS and Lustre pass.
+    """
+    with path.open("rb") as file:
         try:
             archive = zipfile.ZipFile(file)
             for record in filter(lambda record: record.CRC, archive.infolist()):  # set_crc32_options(False) writes 0
-                with archive.open(record) as content:
-                    while content.read(2**20):
-                        pass
+                if with_tensors or record.filename.split("/")[1:-1] != ["data"]:
+                    with archive.open(record) as content:
+                        while content.read(2**20):
+                            pass
         except (zipfile.BadZipFile, OSError, EOFError, ValueError, RuntimeError, zlib.error) as error:
+            for cause in (error, error.__context__):  # zipfile turns some read errors into BadZipFile
+                if isinstance(cause, OSError) and cause.errno not in (None, errno.EINVAL):  # a damaged offset gives it
+                    raise cause from None
             return str(error) or repr(error)
     return None

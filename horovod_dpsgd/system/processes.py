@@ -35,8 +35,6 @@ OUTERMOST = ("<module>", "_run_module_as_main")  # the first frame of `python sc
 TRIAL_VARIABLE = "DPSGD_TRIAL"  # a JSON object from a program that runs the script on trial
 LEARNER_VARIABLE = "HOROVOD_DPSGD_LEARNER"  # tells worker processes the process id and place of their learner
 
-has_asked_for_rank = False  # whether the script has called `rank()` or `init()` in this process
-
 
 class RankInfo(NamedTuple):
     """A learner's ranks and the numbers of learners, in the job and on its node."""

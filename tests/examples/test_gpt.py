@@ -1,8 +1,10 @@
-"""examples/gpt.py on two hosts, with a straggler, a death and a resume."""
+"""examples/gpt.py on two hosts with a straggler, a death and a resume, and undisturbed on more and more learners."""
 
 import json
+import random
 import re
 import subprocess
+from pathlib import Path
 
 import pytest
 import torch
@@ -39,3 +41,20 @@ def test_all_hosts_finish_with_the_best_model_and_read_on(loaded_python, tmp_pat
     # The others need not have heard of a dead learner's batches since their last mean
     assert sum(line["step"] < 10 for line in dead) <= replacement[0]["batch"] <= len(dead)
     assert replacement[-1]["batch"] < resumed[0]["batch"] <= len(dead + replacement)
+
+
+def test_a_resume_on_more_learners_repeats_no_sample_and_gets_no_warning(loaded_python, tmp_path):
+    (tmp_path / "text").write_bytes(bytes(random.Random(0).choices(range(97, 123), k=32 * 4000)))
+    script, output = [Path(__file__).with_name("gpt_noting_samples.py"), "text", "--folder=run"], ""
+    for learners, steps in (2, 8), (3, 16):
+        words = [loaded_python, "-m", "horovod_dpsgd.elastic", f"--learners={learners}", *script]
+        words += [f"--steps={steps}", "--every=8", "--log-every=2"]
+        done = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=HUNG)
+        assert (done.returncode, done.stderr) == (0, "")
+        output += done.stdout
+    samples = [line for path in tmp_path.glob("samples-*") for line in path.read_text().split()]
+    assert len(set(samples)) == len(samples) >= (2 * 8 + 3 * 8) * 2 * 16
+    assert output.count("training loss") > output.count("validation loss") == 2
+    final, checkpoint = torch.load(tmp_path / "run/model.pt"), torch.load(max(tmp_path.glob("run/checkpoint-*")))
+    assert checkpoint["step"] == 16
+    torch.testing.assert_close(final, checkpoint["model"])

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+import torch
 from conftest import PROGRAMS, REPOSITORY
 
 from horovod_dpsgd.errors import MachineError
@@ -50,6 +51,19 @@ def test_lightning(mpirun, tmp_path):
     check_the_example_learned(done)
     names = {"epoch=0.ckpt", "epoch=1.ckpt", "epoch=2.ckpt"}
     assert files(tmp_path / "whole" / "checkpoints") == names | {f"learner_1/{name}" for name in names} | {"last.ckpt"}
+
+
+@pytest.mark.parametrize(("labels", "divisor"), [([-100, -100], 1), ([3, 4], 2)])
+def test_trainer_never_divides_a_loss_by_zero_labels(tmp_path, labels, divisor):
+    pytest.importorskip("accelerate")
+    from transformers import TrainingArguments
+
+    from horovod_dpsgd.integrations.transformers import Trainer, _Decentralized
+
+    arguments = TrainingArguments(tmp_path, use_cpu=True, report_to=[])
+    trainer = Trainer(torch.nn.Linear(1, 1), arguments, compute_loss_func=print)
+    trainer.__class__ = _Decentralized  # `decentralized` would start a process group
+    assert trainer.get_batch_samples(iter([{"labels": torch.tensor([labels])}]), 1, "cpu")[1] == divisor
 
 
 def test_lightning_is_refused_in_an_elastic_job(monkeypatch):

@@ -29,7 +29,7 @@ refused("gather", dpsgd.init().gather, 1)
 refused("barrier", dpsgd.init().barrier)
 refused("MPI", lambda: dpsgd.init().world)
 refused("fixed group", connect)
-torch.optim.lr_scheduler.StepLR(optimizer, 1)
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
 optimizer.step()
 optimizer.checkpointing("never entered", 10)
 with pytest.raises(RuntimeError, match="nothing would be saved"):

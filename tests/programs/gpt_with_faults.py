@@ -17,7 +17,8 @@ plain_intervals = dpsgd.DecentralizedOptimizer.intervals
 
 
 def disturbed(optimizer, interval):
-    for step, (number, batch) in interval:
+    for step, numbered in interval:
+        numbers, batches = zip(*numbered, strict=True)
         if place == 1 and step > 11 and not died.exists():
             died.touch()
             os.kill(os.getpid(), signal.SIGKILL)
@@ -27,13 +28,14 @@ def disturbed(optimizer, interval):
             time.sleep(0.02)  # until the replacement asks for a state
         time.sleep(0.2 * (place == 0))
         states = [len(member.state) for member in optimizer.optimizers]
-        yield step, batch
+        yield step, batches
         with Path(f"{place}-{os.getpid()}.jsonl").open("a") as notes:
-            print(json.dumps({"step": step, "batch": number, "states": states}), file=notes)
+            print(json.dumps({"step": step, "batch": numbers[0] // len(numbers), "states": states}), file=notes)
 
 
-def intervals(optimizer, steps, loader, every):
-    return (disturbed(optimizer, each) for each in plain_intervals(optimizer, steps, enumerate(loader), every))
+def intervals(optimizer, steps, stream, every, **options):
+    numbered = plain_intervals(optimizer, steps, lambda skipped: enumerate(stream(skipped), skipped), every, **options)
+    return (disturbed(optimizer, each) for each in numbered)
 
 
 dpsgd.DecentralizedOptimizer.intervals = intervals

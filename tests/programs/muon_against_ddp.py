@@ -24,14 +24,14 @@ example = runpy.run_path(str(Path(__file__).parents[2] / "examples/gpt.py"))
 
 def train(compression, lr, seed):
     torch.manual_seed(seed)
-    batches, validation = example["read"](args.text)
+    stream, validation = example["read"](args.text)
     model = torch.nn.parallel.DistributedDataParallel(example["GPT"]())
     optimizers = example["muon_and_adamw"](model.module, lr)
     if compression:
         options = {"seed": seed, "rescale_updates": True, "compression": compression}
         optimizers = [dpsgd.DecentralizedOptimizer(optimizers, model, **options)]
     schedulers = [torch.optim.lr_scheduler.LambdaLR(each, lambda step: 1 - step / args.steps) for each in optimizers]
-    for batch in islice(batches, seed * args.steps, (seed + 1) * args.steps):
+    for batch in islice(stream(seed * args.steps), args.steps):
         model.zero_grad()
         model(batch).backward()
         for each in [*optimizers, *schedulers]:

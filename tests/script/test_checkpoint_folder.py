@@ -1,6 +1,7 @@
 """The files of `checkpointing`, on disks that fail and beside other runs."""
 
 import errno
+import io
 import os
 import random
 import stat
@@ -43,6 +44,22 @@ def test_damage_anywhere_leads_to_the_checkpoint_before(tmp_path, caplog):
         assert torch.equal(state["weights"], torch.arange(5000.0) + state["step"])
         assert (state["step"] == 1) == ("is damaged" in caplog.text) == (not newest.exists())  # else it hit padding
         newest.unlink(missing_ok=True)
+
+
+def test_a_read_error_at_any_point_leaves_the_file_alone(tmp_path, monkeypatch):
+    class Failing(io.FileIO):
+        def read(self, size=-1):
+            if next(reads) == failing:
+                raise OSError(errno.EIO, "Input/output error")
+            return super().read(size)
+
+    paths, plain = save(opened(tmp_path), 1, 2), Path.open
+    monkeypatch.setattr(Path, "open", lambda path, mode: Failing(path) if mode == "rb" else plain(path, mode))
+    for failing in range(20):  # noqa: B007
+        reads = iter(range(10**6))
+        with pytest.raises(DataError, match="try again"):
+            opened(tmp_path)
+        assert sorted(tmp_path.iterdir()) == paths
 
 
 def test_a_run_does_not_start_again_when_all_checkpoints_are_damaged(tmp_path):

@@ -1,6 +1,7 @@
 """Checkpoints in which each learner saves its own state: which files it resumes from, which stay, and their export."""
 
 import sys
+import zipfile
 
 import pytest
 import torch
@@ -22,8 +23,8 @@ def save(path, learner, step, job="a", **more):
     return CheckpointFolder(path, job, learner).save_local(state_of(learner, step, **more), step)
 
 
-def resumed(path, learner, starting=8):
-    model = CheckpointFolder(path, "b", learner, starting).load(0)["model"]
+def resumed(path, learner, min_learners=8):
+    model = CheckpointFolder(path, "b", learner, min_learners).load(0)["model"]
     assert model["mask"].item() in (0, 1) and model["tied"] == model["weight"]
     return model["weight"].item()
 
@@ -33,13 +34,24 @@ def test_a_learner_takes_its_own_file_or_the_mean_of_those_that_were_saved_toget
         save(tmp_path, learner, step)
     save(tmp_path, 3, 100, run=2)
     assert [resumed(tmp_path, learner) for learner in range(5)] == [1, 2, 1.5, 1.5, 1.5]
-    assert resumed(tmp_path, 0, starting=1) == 1.5, "the other might never come"
+    assert resumed(tmp_path, 0, min_learners=1) == 1.5, "the other might never come"
 
 
 def test_a_damaged_file_is_replaced_by_the_others(tmp_path, caplog):
     paths = [save(tmp_path, learner, step) for step in (100, 200) for learner in range(3)]
     paths[3].write_bytes(b"")
     assert resumed(tmp_path, 0) == 3 and "is damaged" in caplog.text
+
+
+def test_the_tensors_of_other_learners_are_not_read(tmp_path, monkeypatch):
+    def noting(archive, record, plain=zipfile.ZipFile.open):
+        read.update([archive.filename] if "/data/" in record.filename else [])
+        return plain(archive, record)
+
+    paths, read = [save(tmp_path, learner, 100) for learner in range(3)], set()
+    monkeypatch.setattr(zipfile.ZipFile, "open", noting)
+    assert resumed(tmp_path, 1) == 2 and read == {str(paths[1])}
+    assert resumed(tmp_path, 3) == pytest.approx(7 / 3) and read == set(map(str, paths))
 
 
 def test_two_files_of_each_living_learner_stay_until_a_mean_replaces_them(tmp_path):
@@ -72,3 +84,8 @@ def test_export_averages_the_files_of_several_disks(tmp_path, monkeypatch, capsy
     with pytest.raises(SystemExit, match="2"):
         exported("--step", "150")
     assert "no checkpoint of step 150" in capsys.readouterr().err
+
+    compiled = state_of(0, 300)
+    compiled["optimizer"]["decentralized"]["model"] = {"_orig_mod.weight": torch.tensor([7.0])}
+    CheckpointFolder(tmp_path / "a", "a").save(compiled, 300)
+    assert exported("--strip-compile-prefix") == 7

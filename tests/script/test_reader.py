@@ -9,6 +9,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd.script import epochs
 from horovod_dpsgd.script.reader import Reader
 from horovod_dpsgd.script.state.data_positions import DataPositions
 
@@ -28,6 +29,7 @@ LOADERS = {
     "list": lambda: list(range(17)),
     "iterator": lambda: itertools.cycle(range(17)),
     "function": lambda: lambda skipped: range(skipped % 17, 17),
+    "function of one pass": lambda: lambda skipped: range(skipped, 17),
 }
 
 
@@ -101,8 +103,109 @@ def test_an_iterator_that_runs_out_is_an_error():
 @pytest.mark.parametrize(("size", "batch_size"), [(1, 2), (3, 2), (4, 1)])
 def test_other_learners_continue_after_the_samples_that_were_read(size, batch_size):
     before, after = (DataPositions(SimpleNamespace(rank=0, size=n), False) for n in (2, size))
-    before.set_width(4)
+    before.set_division(ranks=2, batch_size=2)
     before.note_step(6, batches=1)
     after.load_state_dict(before.state_dict(), 6)
     loader = DataLoader(range(0, 96, size), batch_size)
     assert next(Reader(loader, after, size).rest_of_pass())[0] == 24
+
+
+@pytest.mark.parametrize(
+    ("ranks", "saved_size", "size", "skipped", "is_known"),
+    [
+        (4, 12, 6, 10, True),
+        (4, 12, 12, 5, True),
+        (2, None, 12, 10, True),
+        (4, None, 6, 5, False),
+        (4, 12, None, 5, False),
+    ],
+)
+@pytest.mark.parametrize("is_of_0_5", [False, True])
+def test_more_ranks_need_the_batch_size(caplog, ranks, saved_size, size, skipped, is_known, is_of_0_5):
+    def stream(skipped):
+        return itertools.count(skipped)
+
+    before, after = (DataPositions(SimpleNamespace(rank=0, size=n), False) for n in (2, ranks))
+    before.set_division(2, None if is_of_0_5 else saved_size)
+    before.note_step(10, batches=1)
+    state = before.state_dict()
+    if is_of_0_5:
+        del state["data_positions"]["ranks"], state["data_positions"]["has_batch_size"]
+        skipped, is_known = 20 // ranks, ranks == 2
+    after.load_state_dict(state, 10)
+    assert next(Reader(stream, after, ranks, size).rest_of_pass()) == skipped
+    assert ("position in the data is not known" in caplog.text) != is_known
+
+
+@pytest.fixture
+def optimizer():
+    model = torch.nn.Linear(1, 1)
+    with closing(dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters()), model, stall_timeout=60)) as result:
+        yield result
+
+
+def in_one_tensor():
+    buffer = torch.zeros(())
+    for number in itertools.count():
+        yield buffer.fill_(number)
+
+
+@pytest.mark.parametrize("accumulate", [1, 3, 300])
+def test_a_step_gets_its_micro_batches_one_by_one(optimizer, caplog, accumulate):
+    seen = {}
+    for interval in optimizer.intervals(5, in_one_tensor(), every=2, accumulate=accumulate):
+        for step, batches in interval:
+            seen[step] = [int(batch) for batch in batches]
+            optimizer.step()
+    assert seen == {step: list(range(step * accumulate, (step + 1) * accumulate)) for step in range(5)}
+    assert optimizer.state_dict()["decentralized"]["data_positions"]["batches"] == [5 * accumulate]
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("reads_too", [False, True])
+@pytest.mark.parametrize(
+    "make",
+    [in_one_tensor, lambda: iter(DataLoader(range(99))), lambda: itertools.cycle(range(99)), lambda: iter([0] * 99)],
+    ids=["generator", "DataLoader", "cycle", "list"],
+)
+def test_a_script_that_reads_from_the_stream_itself_is_warned(optimizer, caplog, make, reads_too):
+    stream = make()
+    for _ in next(optimizer.intervals(10, stream, every=10)):
+        if reads_too:
+            next(stream)
+        optimizer.step()
+    assert ["accumulate=4" in line for line in caplog.messages] == [True] * reads_too
+
+
+def test_a_loop_that_never_steps_is_warned_and_then_ended(optimizer, caplog, monkeypatch):
+    numbers = iter(range(1000))
+    monkeypatch.setattr(epochs, "time", SimpleNamespace(monotonic=lambda: -numbers.__length_hint__()))  # 1 s a batch
+    with pytest.raises(RuntimeError, match=r"in step 0 without calling optimizer.step.*accumulate=4"):
+        list(next(optimizer.intervals(10, numbers, every=10)))
+    assert next(numbers) == epochs.MANY_ITERATIONS + 62 and len(caplog.messages) == 1
+
+
+class Stateful:
+    """Like torchdata's loader, it saves its position in the pass, but not the number of the pass."""
+
+    def __init__(self, position=None):
+        self.epoch, self.next_iter_state = 0, position
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        first, self.next_iter_state = self.next_iter_state or 0, None
+        return iter(range(100 * self.epoch + first, 100 * self.epoch + 8))
+
+
+class SizedStateful(Stateful):
+    def __len__(self):
+        return 8
+
+
+@pytest.mark.parametrize("kind", [Stateful, SizedStateful])
+def test_a_loader_with_a_loaded_state_continues_in_its_pass(kind):
+    seen, states, _ = train(by_intervals, kind())
+    for step in (1, 4, 8, 9):
+        assert train(by_intervals, kind((2 * step - 1) % 8 + 1), states[step])[0] == seen[2 * step :]

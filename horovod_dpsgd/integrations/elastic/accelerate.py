@@ -17,7 +17,6 @@ from horovod_dpsgd.job.elastic.learners import connect
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.script.epochs import Epochs
 from horovod_dpsgd.script.warnings import log
-from horovod_dpsgd.system import processes
 
 PLAIN_SKIP = FunctionType(skip_first_batches.__code__, skip_first_batches.__globals__)
 
@@ -25,7 +24,6 @@ PLAIN_SKIP = FunctionType(skip_first_batches.__code__, skip_first_batches.__glob
 def isolate(accelerator: Any) -> None:
     """Set the world size to the ranks of all places, and disable gathering. The main process is that of `is_first`."""
     learners = connect()
-    processes.has_asked_for_rank = True  # accelerate divides the data for the script
 
     def index(_state: object) -> int:
         if accelerator.mean.is_left_out:  # each learner writes a checkpoint of its own

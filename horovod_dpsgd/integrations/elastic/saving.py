@@ -116,7 +116,7 @@ def load_locally(optimizer: DecentralizedOptimizer, folder: Path) -> None:
             return None
         by_learner = local_files.of_framework(folder)
         files, own = local_files.saved_with(present[0], by_learner.values()), by_learner.get(connect().leader.place)
-        return local_files.load_mean(local_files.to_resume_from(files, own, optimizer._run.starting))
+        return local_files.load_mean(local_files.to_resume_from(files, own, optimizer._run.min_learners))
 
     if state := connect().leader.ranks.share(read):  # it may be some steps away from the framework's scheduler
         state["param_groups"] = optimizer.optimizer.state_dict()["param_groups"]

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import coded_mean
+from horovod_dpsgd.job.coded_mean import Coding
 from horovod_dpsgd.job.elastic.mailbox import PeerMailbox
 from horovod_dpsgd.job.elastic.mean import mean
 from horovod_dpsgd.job.elastic.membership import Membership
@@ -124,7 +125,7 @@ class ElasticLearners(Learners):
         with self.inside(f"mean() of {tensor.numel()} numbers"):
             return self._mean_of_ranks([tensor], dtype, self._mean_of_places).view(tensor.shape).to(tensor.device)
 
-    def flat_mean(self, tensors: Sequence[Tensor], dtype: torch.dtype, is_coded: bool = False) -> Tensor:
+    def flat_mean(self, tensors: Sequence[Tensor], dtype: torch.dtype, is_coded: Coding = False) -> Tensor:
         of_places = functools.partial(self._mean_of_places, is_of_model=True, is_coded=is_coded)
         return self._mean_of_ranks(tensors, dtype, of_places)
 
@@ -147,7 +148,7 @@ class ElasticLearners(Learners):
         return ranks.share(lambda: of_places(means, dtype))
 
     def _mean_of_places(
-        self, tensors: Sequence[Tensor], dtype: torch.dtype, is_of_model: bool = False, is_coded: bool = False
+        self, tensors: Sequence[Tensor], dtype: torch.dtype, is_of_model: bool = False, is_coded: Coding = False
     ) -> Tensor:
         membership, status = self.membership, self.membership.network.status
 
@@ -159,7 +160,8 @@ class ElasticLearners(Learners):
         sizes = [t.numel() for t in tensors]
         sizes = sizes if is_coded and coded_mean.is_worthwhile(sum(sizes), dtype) else []
         counts = status.is_healthy and not (is_of_model and status.missed_steps)
-        result = mean(membership.network, flatten, counts, sizes)
+        has_fast_links = is_coded == "auto" and membership.probes.outrun_codes(sum(sizes), dtype)
+        result = mean(membership.network, flatten, counts, sizes, has_fast_links)
         if not result.places:  # nobody is healthy, so there is nobody to protect
             result = mean(membership.network, flatten, sizes=sizes)
         if self.leader.ranks.size > 1:  # all ranks wait here, unlike in the `is_first` that follows

@@ -47,15 +47,22 @@ class _AttemptFailed(Exception):
     """A message is missing, or its sender has heard another check-in."""
 
 
-def mean(network: Network, flatten: Callable[[], Tensor], counts: bool = True, sizes: Sequence[int] = ()) -> Mean:
+def mean(
+    network: Network,
+    flatten: Callable[[], Tensor],
+    counts: bool = True,
+    sizes: Sequence[int] = (),
+    has_fast_links: bool = False,
+) -> Mean:
     """Average with the learners that make the same call after the same step.
 
     flatten: returns a new floating-point tensor [n] in host memory, which is overwritten. Called for each attempt.
     counts: whether this learner's tensor is part of the mean. It receives the mean either way.
     sizes: of the tensors in it, if it is to travel as codes (see `coded_mean`).
+    has_fast_links: if all members pass True, it is sent exactly despite `sizes`.
     """
     step, calls, *_ = network.status.sent.get(MEAN, [-1, 0])
-    call = _Call(network, [step, calls + 1], flatten(), counts)
+    call = _Call(network, [step, calls + 1], flatten(), counts, has_fast_links)
     expected = set(network.training())
     is_finished = False
     for attempt in range(ATTEMPTS + 1):
@@ -85,12 +92,15 @@ def meet(network: Network) -> None:
 class _Call:
     """One learner's part in one mean. members: what each learner has reported in the check-in, by place."""
 
-    def __init__(self, network: Network, index: list[int], tensor: Tensor, counts: bool) -> None:
+    def __init__(
+        self, network: Network, index: list[int], tensor: Tensor, counts: bool, has_fast_links: bool = False
+    ) -> None:
         assert network.status.place is not None
         self._network, self.place, self.index, self.tensor = network, network.status.place, index, tensor
         self._own = {"born": network.status.born, "tensor": [len(tensor), str(tensor.dtype)], "counts": counts}
         self._own |= {"is_healthy": network.status.is_healthy, "is_saving": network.is_saving}
         self._own["generation"] = network.status.generation
+        self._own["has_fast_links"] = has_fast_links
         self.members: dict[int, Any] = {}
 
     @property
@@ -118,6 +128,8 @@ class _Call:
     def by_pieces(self, attempt: int, sizes: Sequence[int]) -> bool:
         """Overwrite the tensor with the mean, and return whether that has succeeded."""
         checksum, rounds = zlib.crc32(json.dumps(self.members).encode()), itertools.count(1)
+        if all(member.get("has_fast_links") for member in self.members.values()):  # the checksum covers these, too
+            sizes = ()
 
         def all_to_all(pieces: dict[int, Tensor]) -> dict[int, Tensor]:
             header, is_bulk = {"roll": checksum}, bool(sizes)

@@ -7,8 +7,10 @@ from functools import partial
 
 import torch
 
+from horovod_dpsgd.job.coded_mean import CODING_SECONDS, MIN_PROBED_WEIGHTS
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.malformed import field
+from horovod_dpsgd.job.elastic.mean import traffic
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer
 
@@ -17,6 +19,7 @@ SMALL = 2**16  # bytes, which are not worth a probe
 FRACTIONS = (1 / 256, 1 / 64, 1 / 32, 1 / 16)  # of the transfer. Probes grow, so that none blocks a slow link for long
 MAX_BYTES = 2**27
 ALLOWANCE = 0.3  # seconds, for the latency and for busy hosts
+FAST_ALLOWANCE = 0.05  # the same for links that are to count as fast
 
 
 class Probes:
@@ -25,6 +28,7 @@ class Probes:
     def __init__(self, network: Network) -> None:
         self._network, self._numbers = network, itertools.count()
         self._awaited: dict[Peer, int] = {}  # the number of each one's probe
+        self._fast: set[Peer] = set()  # those whose links have been found to `outrun_codes`
         network.handlers[PROBE], network.handlers[ECHO] = self._answer, self._receive
 
     def would_arrive(self, nbytes: float, peers: Collection[Peer], steps: float) -> bool:
@@ -32,9 +36,21 @@ class Probes:
         if nbytes <= SMALL or not peers:
             return True
         speed = max(peer.status.speed or 0 for peer in peers) or 1  # a job that is just beginning has none
-        deadline = time.monotonic() + ALLOWANCE
+        return self._would_arrive_in(steps / speed, nbytes, peers, ALLOWANCE)
+
+    def outrun_codes(self, numel: int, dtype: torch.dtype) -> bool:
+        """Return whether this learner would receive an exact mean of so many weights sooner than it could code one."""
+        peers = set(self._network.training().values())
+        if numel >= MIN_PROBED_WEIGHTS and not peers <= self._fast:
+            nbytes = traffic(numel * dtype.itemsize, len(peers) + 1)
+            if self._would_arrive_in(numel * CODING_SECONDS, nbytes, peers, FAST_ALLOWANCE):
+                self._fast = peers
+        return peers <= self._fast
+
+    def _would_arrive_in(self, seconds: float, nbytes: float, peers: Collection[Peer], allowance: float) -> bool:
+        deadline = time.monotonic() + allowance
         for size in (min(MAX_BYTES, fraction * nbytes) for fraction in FRACTIONS):
-            deadline += size / nbytes * steps / speed
+            deadline += size / nbytes * seconds
             if not self.arrives(int(size / len(peers)), peers, deadline - time.monotonic()):
                 return False
         return True

@@ -60,6 +60,7 @@ class Checkpoint:
         self._problem: str | None = None  # why this learner's last write has failed
         self._left_to_other = 0  # the batch count of the last checkpoint, if another learner was to write it
         self._saved_classes: list[str] = []
+        self._has_stopped_early = False  # whether the script has left its loop before the last step
         self._checked = 0  # how many registered objects have been checked
         run.on_step = _not_entered
 
@@ -90,6 +91,7 @@ class Checkpoint:
             if is_resumed and run.step == first_step and run.is_first:
                 log.warning("nothing was trained: %s holds a run that has ended. A new run needs its own folder",
                             self._folder.path)  # fmt: skip
+            self._has_stopped_early = run.step < run.progress.last_step
             if not self._save():
                 problem = self._problem or "see the warning of the first learner"
                 raise MachineError(f"the final checkpoint could not be saved in {self._folder.path}: {problem}")
@@ -101,12 +103,15 @@ class Checkpoint:
         run, learners = self._run, self._learners
         is_elastic = isinstance(learners, ElasticLearners)
         job = cast(ElasticLearners, learners).leader.options.job if is_elastic else learners.broadcast(uuid.uuid4().hex)
-        self._folder = CheckpointFolder(self._path, job, run.replica.counterparts.rank, run.starting)
+        self._folder = CheckpointFolder(self._path, job, run.replica.counterparts.rank, run.min_learners)
         state = run.read_checkpoint(partial(self._folder.load, run.progress.batches), self._folder.load_copy)
         self._saved_classes = state.get("registered_classes", []) if state else []
         self._check_registered()
         if state:
             self._run.load_checkpoint(state)
+            if state.get("stopped_early") and run.step == state["step"] and run.is_first:
+                log.warning("the run in %s had ended early, at step %d. It now trains on, and will replace its final "
+                            "checkpoint. A new run needs its own folder", self._path, run.step)  # fmt: skip
         return bool(state)
 
     def _check_registered(self) -> None:
@@ -122,7 +127,7 @@ class Checkpoint:
         if len(self._run.registered) > self._checked:
             self._check_registered()
         if self._left_to_other and self._run.is_first:  # the other one may have died in writing
-            self._signals.wants_save |= not self._folder.holds(self._left_to_other)
+            self._signals.wants_save |= not self._folder.has_checkpoint(self._left_to_other)
             self._left_to_other = 0
         run, is_periodic = self._run, step // self._every > last // self._every
         if has_saved := run.is_local_save_due(self._signals):
@@ -216,6 +221,7 @@ class Checkpoint:
         optimizer = state["optimizer"]  # its tensors are copies, but not those inside tuples or other objects
         optimizer["state"] = map_state(lambda x: x if torch.is_tensor(x) else copy.deepcopy(x), optimizer["state"])
         about = {"step": self._run.step, "model": optimizer[DECENTRALIZED]["model"]}
+        about |= {"stopped_early": True} if self._has_stopped_early else {}
         return about | state | {"registered_classes": self._registered_classes()}
 
     def _write(self, save: Save, state: dict[str, Any], batches: int) -> bool:

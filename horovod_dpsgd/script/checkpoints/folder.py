@@ -11,6 +11,7 @@ import os
 import pickle
 import re
 import uuid
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import product
 from pathlib import Path
@@ -35,11 +36,11 @@ class CheckpointFolder:
     """Finds, writes and deletes the checkpoints in one folder, which other learners may or may not share.
 
     job: a name that is saved in each file, and that only the learners of this job have.
-    learner: this one's number. starting: see `local_files.to_resume_from`.
+    learner: this one's number. min_learners: see `local_files.to_resume_from`.
     """
 
-    def __init__(self, path: Path, job: str, learner: int = 0, starting: int = 1) -> None:
-        self.path, self._job, self._learner, self._starting = path, job, learner, starting
+    def __init__(self, path: Path, job: str, learner: int = 0, min_learners: int = 1) -> None:
+        self.path, self._job, self._learner, self._min_learners = path, job, learner, min_learners
         self._at_start: set[Path] = set()
 
     def load(self, batches: int) -> Any:
@@ -54,12 +55,16 @@ class CheckpointFolder:
             own = local_files.newest_by_learner(newer) if local_files.NAME.fullmatch(newer[-1].name) else {}
             candidates = {newer[-1], *own.values()}
             try:
-                problems = {path: problem for path in candidates if (problem := damage(path))}
-                for path, problem in problems.items():
-                    damaged[path] = f"{path} cannot be loaded, because it is damaged ({problem})"
-                state = None if problems else self._read(newer[-1], own)
+                # The others' files tell which belong together. Only those that are loaded are read whole
+                if not (problems := _problems(candidates, with_tensors=False)):
+                    chosen = self._choose(newer[-1], own)
+                    if not (problems := _problems(chosen)):
+                        state = local_files.load_mean(chosen) if own else _read(newer[-1])
+                damaged |= problems
             except UNREADABLE as error:
                 if all(map(os.path.lexists, candidates)):  # else a newer one has just replaced it
+                    if isinstance(error, OSError):
+                        raise DataError(f"{self.path} cannot be read. Check the disk, and try again: {error}") from None
                     raise DataError(f"{newer[-1]} cannot be loaded. Delete it to train without it: {error}") from None
         if damaged and state is None and not batches:
             raise DataError(f"{'; '.join(damaged.values())}. No checkpoint is intact: delete them to start from step 0")
@@ -69,17 +74,18 @@ class CheckpointFolder:
                 path.rename(f"{path}.damaged")
         return state
 
-    def _read(self, newest: Path, by_learner: dict[int, Path]) -> Any:
+    def _choose(self, newest: Path, by_learner: dict[int, Path]) -> list[Path]:
+        """Return the files that this learner loads. by_learner: the local checkpoints, unless `newest` is a mean."""
         if not by_learner:
-            return torch.load(newest, map_location="cpu", weights_only=True)
+            return [newest]
         files = local_files.saved_with(newest, by_learner.values())
-        return local_files.load_mean(local_files.to_resume_from(files, by_learner.get(self._learner), self._starting))
+        return local_files.to_resume_from(files, by_learner.get(self._learner), self._min_learners)
 
     def load_copy(self, batches: int, job: str | None) -> Any:
         """Return the mean that another learner has loaded, if it is intact here too; else None. It changes no file."""
         path = self._mean_file(batches)
         try:
-            return self._read(path, {}) if job and not damage(path) and peek(path).get("job") == job else None
+            return _read(path) if job and not damage(path) and peek(path).get("job") == job else None
         except UNREADABLE as error:
             log.debug("%s will be received from another learner: %s", path, error)
             return None
@@ -89,7 +95,7 @@ class CheckpointFolder:
 
     def claim(self, batches: int) -> bool:
         """Return True on one of the learners that share this folder, unless it holds this mean. Raises OSError."""
-        if self.holds(batches):
+        if self.has_checkpoint(batches):
             return False
         try:
             (self.path / f".claim-{batches}").touch(exist_ok=False)
@@ -142,7 +148,7 @@ class CheckpointFolder:
         write_state(path := self._mean_file(batches), state | {"job": self._job}, must_load=True)
         return path
 
-    def holds(self, batches: int) -> bool:
+    def has_checkpoint(self, batches: int) -> bool:
         """Return whether there is a mean with a batch count of at least `batches`."""
         return any(count >= batches for count in self._files(NAME).values())
 
@@ -166,3 +172,12 @@ class CheckpointFolder:
         pairs = product(patterns, sorted(self.path.glob("*")))
         counts = {path: int(match["count"]) for pattern, path in pairs if (match := pattern.fullmatch(path.name))}
         return dict(sorted(counts.items(), key=lambda item: item[1]))
+
+
+def _problems(paths: Iterable[Path], with_tensors: bool = True) -> dict[Path, str]:
+    found = {path: damage(path, with_tensors) for path in paths}
+    return {path: f"{path} cannot be loaded, because it is damaged ({why})" for path, why in found.items() if why}
+
+
+def _read(path: Path) -> Any:
+    return torch.load(path, map_location="cpu", weights_only=True)

@@ -46,12 +46,12 @@ def saved_with(newest: Path, paths: Iterable[Path]) -> list[Path]:
     return [newest, *(path for path in paths if path != newest and belongs(decentralized_part(peek(path))))]
 
 
-def to_resume_from(files: list[Path], own: Path | None, starting: int) -> list[Path]:
-    """Return the files whose mean a learner resumes from. starting: how many learners are sure to resume together.
+def to_resume_from(files: list[Path], own: Path | None, min_learners: int) -> list[Path]:
+    """Return the files whose mean a learner resumes from. min_learners: how many are sure to resume together.
 
     That is its own file, unless the others' might stay unused: a job must not take over the noise of a few learners.
     """
-    return [own] if own and own in files and len(files) <= starting else files
+    return [own] if own and own in files and len(files) <= min_learners else files
 
 
 def load_mean(paths: Sequence[Path]) -> Any:

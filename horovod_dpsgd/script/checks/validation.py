@@ -10,7 +10,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.multi_rank import Replicated
 from horovod_dpsgd.parameters import checksum
-from horovod_dpsgd.pytorch.optimizers import parameters_of
+from horovod_dpsgd.pytorch.combined import members_of
+from horovod_dpsgd.pytorch.optimizers import parameters_of, step_hooks_called_by
 from horovod_dpsgd.pytorch.process_groups import LargestMessage, collectives_so_far
 from horovod_dpsgd.script.warnings import listed, log
 from horovod_dpsgd.script.wrapper import Wrapper
@@ -102,7 +103,9 @@ class LocalUpdates:
             yield
             return
         self._count = collectives_so_far()
-        with self._largest or nullcontext():
+        members = members_of(self._optimizer)
+        inner = [value for member in members for value in vars(member).values() if hasattr(value, "param_groups")]
+        with self._largest or nullcontext(), step_hooks_called_by(self.unchecked, {self._optimizer, *members, *inner}):
             yield
         if collectives_so_far() == self._count:
             return
@@ -113,10 +116,13 @@ class LocalUpdates:
         else:
             self._is_trusted = True
 
-    def unchecked(self, closure: Callable[[], Any]) -> Any:
-        """Call the script's closure, which may send what it likes."""
-        loss = closure()
-        self._count = 0 if self._is_trusted else collectives_so_far()
+    def unchecked(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call the script's closure or step hook, which may send what it likes."""
+        if self._is_trusted:
+            return function(*arguments)
+        count, numel = collectives_so_far(), self._largest.numel if self._largest else 0
+        result = function(*arguments)
+        self._count += collectives_so_far() - count
         if self._largest:
-            self._largest.numel = 0
-        return loss
+            self._largest.numel = numel
+        return result

@@ -40,6 +40,7 @@ from horovod_dpsgd.pytorch import dtensor, samplers
 from horovod_dpsgd.script import mean
 from horovod_dpsgd.script.elastic import rank_states
 from horovod_dpsgd.script.elastic.joining import PROGRESS, WEIGHTS, WHOLE, Joining, is_ahead
+from horovod_dpsgd.script.elastic.schedules import has_unregistered_scheduler
 from horovod_dpsgd.script.run import Run, stateful
 from horovod_dpsgd.script.state import registered
 from horovod_dpsgd.script.state.progress import progress_in
@@ -159,7 +160,7 @@ class ElasticRun(Run):
     # Checkpoints
 
     @property
-    def starting(self) -> int:
+    def min_learners(self) -> int:
         return self._leader.options.min_learners
 
     def can_save(self) -> bool:
@@ -418,10 +419,7 @@ class ElasticRun(Run):
     def _check_registered(self) -> None:
         """Find mistakes in the first step that would otherwise show after the first death."""
         pack(self.state_part(PROGRESS, False))
-        scheduled = {id(group) for group in self.replica.script_optimizer.param_groups if "initial_lr" in group}
-        for thing in self.registered:
-            scheduled -= set(map(id, getattr(getattr(thing, "optimizer", None), "param_groups", ())))
-        if scheduled and self._membership:
+        if self._membership and has_unregistered_scheduler(self.replica.script_optimizer, self.registered):
             log.warning("a new learner would restart the LR schedule: call optimizer.register_state(scheduler)")
 
 

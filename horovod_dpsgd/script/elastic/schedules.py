@@ -1,9 +1,11 @@
 """Keep learning rate schedulers at the job's step, which may advance by zero or several during one local step."""
 
 import copy
+import gc
 from collections.abc import Iterable
 from typing import Any
 
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 
@@ -54,6 +56,20 @@ class SchedulerCorrection:
 
 def schedulers_among(things: Iterable[object]) -> list[LRScheduler]:
     return [thing for thing in things if isinstance(thing, LRScheduler) and not isinstance(thing, ReduceLROnPlateau)]
+
+
+def has_unregistered_scheduler(optimizer: Optimizer, registered: list[Any]) -> bool:
+    """Return whether a group has an `LRScheduler`, although no registered object is or holds one for that group."""
+
+    def groups_of(things: Iterable[object]) -> set[int]:
+        optimizers = (getattr(thing, "optimizer", None) for thing in things)
+        return {id(group) for each in optimizers for group in getattr(each, "param_groups", ())}
+
+    attributes = (value for thing in registered for value in getattr(thing, "__dict__", {}).values())
+    suspects = {id(group) for group in optimizer.param_groups if "initial_lr" in group}
+    suspects -= groups_of([*registered, *schedulers_among(attributes)])
+    # Scripts set that key themselves too, and an optimizer does not know its schedulers
+    return bool(suspects and suspects & groups_of(o for o in gc.get_objects() if issubclass(type(o), LRScheduler)))
 
 
 def _position(scheduler: Any) -> int:

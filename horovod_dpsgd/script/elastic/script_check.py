@@ -1,34 +1,22 @@
 """Find the habits of DDP scripts that go wrong in an elastic job, before a learner is slow or dies."""
 
-import multiprocessing
 from typing import Any
 
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.moving import fingerprint
-from horovod_dpsgd.pytorch import process_groups
 from horovod_dpsgd.pytorch.tensors import is_readable
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.state.registered import tensors_in
 from horovod_dpsgd.script.step.participant import Participant
 from horovod_dpsgd.script.warnings import log
-from horovod_dpsgd.system import processes
 
 FIRST_STEPS = 5  # after which a training loop has shown its habits
-METRIC_SIZE = 8  # larger tensors are rather gradients or activations
 
 OWN_STEPS = (
     "the script counts its own steps, so a slow or new learner will evaluate and end at another step than the others. "
     "Write `for interval in optimizer.intervals(steps, loader, every=100): for step, batch in interval:`, or use "
     "optimizer.epochs()"
-)
-NO_RANK = (
-    "the script never calls dpsgd.rank(), so all learners may read the same data: torch.distributed knows only the "
-    "ranks of one learner. Divide or seed the data with `rank, world_size = dpsgd.rank(), dpsgd.size()`"
-)
-LOCAL_METRIC = (
-    "%s combines numbers with torch.distributed, which spans only one learner of an elastic job. For a metric of the "
-    "whole job, write `value = dpsgd.init().mean_of(value)` inside `with optimizer.averaged():`"
 )
 NOT_REGISTERED = (
     "averaged() was given a %s that a new learner would not receive, so its initial values would spoil the mean. "
@@ -47,7 +35,6 @@ class ElasticScriptCheck(StepObserver):
         self._inputs: list[int] = []  # a checksum for each forward pass of the first steps
         self._readers: dict[int, int] = {}  # the first learner that has reported each checksum of all these
         self._mailbox = self._learners.mailbox("inputs", {"checksum": int})
-        self._stop_watching = process_groups.watch_reductions(self._note_reduction)
         participant.usage.on_inputs = self._note_inputs
         participant.observers.append(self)
 
@@ -62,9 +49,10 @@ class ElasticScriptCheck(StepObserver):
         modules = nn.ModuleList([thing for thing in self._registered if isinstance(thing, nn.Module)])
         modules.append(self._participant.usage.outermost)
         known = {*weights, *modules.parameters(), *modules.buffers()}
-        # A state dict may hold copies, so only shapes can be compared. A tensor unlike any weight may be a metric
+        # A state dict may hold copies, so only shapes can be compared. A vector, or a tensor unlike any weight,
+        # may be a metric
         states = [thing.state_dict() for thing in self._registered if not isinstance(thing, nn.Module)]
-        shapes = {p.shape for p in weights} - {t.shape for _, t in tensors_in(states)}
+        shapes = {p.shape for p in weights if p.dim() > 1} - {t.shape for _, t in tensors_in(states)}
         for leaf in leaves:
             tensors = [*leaf.parameters(), *leaf.buffers()] if isinstance(leaf, nn.Module) else [leaf]
             if any(t not in known and t.shape in shapes for t in tensors):
@@ -74,21 +62,11 @@ class ElasticScriptCheck(StepObserver):
         if self._participant.usage.steps < FIRST_STEPS:
             self._inputs.append(hash(tuple(fingerprint(t) for _, t in tensors_in(inputs) if is_readable(t))))
 
-    def _note_reduction(self, tensor: Tensor, caller: str) -> None:
-        if LOCAL_METRIC in self._warned or self._participant.is_stepping or tensor.numel() > METRIC_SIZE:
-            return
-        if tensor.is_floating_point() or (tensor.real > 1).any():  # a flag is no metric
-            self._warn(LOCAL_METRIC, caller)
-
     def end_step(self) -> None:
         partners, reports = self._participant.checks.partners, list(iter(self._mailbox.receive, None))
         if self._participant.usage.steps == FIRST_STEPS - 1:
             if not self._follows_job:
                 self._warn(OWN_STEPS)
-            # A DataLoader's workers may ask for the rank unseen
-            if not (processes.has_asked_for_rank or partners.has_named_batches or multiprocessing.active_children()):
-                partners.has_named_batches = True
-                self._warn(NO_RANK)
             if len(set(self._inputs)) > 1:  # inputs that never change are not the data
                 report = {"checksum": hash(tuple(self._inputs))}
                 self._mailbox.send(report, self._learners.training()[0])
@@ -96,9 +74,6 @@ class ElasticScriptCheck(StepObserver):
         for sender, report in reports:
             if (other := self._readers.setdefault(report["checksum"], sender)) != sender:
                 partners.warn_about_batches(other, sender, "inputs")
-
-    def finish(self) -> None:
-        self._stop_watching()
 
     def _warn(self, message: str, *arguments: object) -> None:
         is_speaker = self._participant.replica.rank == 0 and self._learners.rank == self._learners.training()[0]

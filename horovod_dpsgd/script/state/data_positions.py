@@ -5,8 +5,9 @@ from typing import Any
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.script.warnings import log
 
-SAVED = ("batches", "width", "per_step", "most_per_step", "origin", "steps")
+SAVED = ("batches", "width", "per_step", "most_per_step", "origin", "steps", "ranks", "has_batch_size", "passes")
 
 
 class DataPositions:
@@ -16,6 +17,9 @@ class DataPositions:
 
     batches: the count of each learner. It was up to date when they had taken `steps` since the job's step `origin`.
     width: the samples in one batch of all ranks together. It is 0, and nothing is saved, unless a loop uses the counts.
+    ranks, has_batch_size: the number of ranks, and whether the batch size is known. If not, `width` equals `ranks`.
+        States of version 0.5 have neither, so that `ranks` is 0.
+    passes: the passes over its loader that the learner who saved this state had finished.
     per_step, most_per_step: the batches of the last step, and of the largest one.
     """
 
@@ -36,17 +40,27 @@ class DataPositions:
         """Load the result of `state_dict`, among other keys. Without one, assume one batch for each step."""
         size = self._learners.size
         self.batches, self.steps = [step] * size, [step] * size
-        self.width = self.per_step = self.most_per_step = self.origin = 0
-        vars(self).update({name: state["data_positions"][name] for name in SAVED if "data_positions" in state})
+        self.width = self.per_step = self.most_per_step = self.origin = self.ranks = self.passes = 0
+        self.has_batch_size = False
+        vars(self).update({name: value for name, value in state.get("data_positions", {}).items() if name in SAVED})
         was_asynchronous = self.origin or len(set(self.steps)) > 1
         if len(self.batches) != size or (was_asynchronous and not self._leader):
             self.batches, self.steps, self.origin = [max(self.batches)] * size, [step] * size, 0
 
-    def set_width(self, width: int) -> None:
+    def set_division(self, ranks: int, batch_size: int | None) -> None:
         """If the data is now divided differently, let all continue after the last sample that any has read."""
-        if self.width not in (0, width):
-            self.batches = [-(-max(self.batches) * self.width // width)] * len(self.batches)
-        self.width = width
+        width, is_known = ranks * (batch_size or 1), self.has_batch_size and batch_size
+        before, now = (self.width, width) if is_known else (self.ranks, ranks)
+        if before not in (0, now) and any(self.batches):
+            if not is_known:
+                log.warning(
+                    "the position in the data is not known: the checkpoint is of %d ranks instead of %d, and one of "
+                    "the two runs has no batch size. If a rank's batch size has changed, samples are now repeated or "
+                    "skipped. Pass intervals(..., batch_size=N) in both runs, or give the loader that attribute",
+                    before, now,
+                )  # fmt: skip
+            self.batches = [-(-max(self.batches) * before // now)] * len(self.batches)
+        self.width, self.ranks, self.has_batch_size = width, ranks, bool(batch_size)
 
     def restart(self) -> None:
         self.batches, self.most_per_step = [0] * len(self.batches), 0

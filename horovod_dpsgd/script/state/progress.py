@@ -17,13 +17,14 @@ class Progress:
     run: a random number that all states of one elastic run share, also across resumes. 0 if it is not known.
     pending, taken: not saved. The batches that this process has read since its last step, and in its current pass.
     own_steps: not saved. The steps that this process has taken.
+    last_step: not saved. The step at which the script's current `epochs()` or `intervals()` would end.
     began_at: not saved. In an asynchronous job, the job's step at which this learner's last step began.
     """
 
     def __init__(self, size: int) -> None:
         self._learners = self.size = size
         self.batches = self.epoch_steps = self.epoch_batches = self.offset = self.read = self.run = 0
-        self.pending = self.taken = self.own_steps = 0
+        self.pending = self.taken = self.own_steps = self.last_step = 0
         self.began_at: int | None = None
 
     def state_dict(self) -> dict[str, int]:

@@ -16,6 +16,7 @@ from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import copy_state, map_state
 from horovod_dpsgd.algorithms.moving import Followers, fingerprint, legacy_fingerprint
+from horovod_dpsgd.job.coded_mean import Coding
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import RUNNING_STATISTICS, checksum, running_statistics
 from horovod_dpsgd.pytorch import ddp
@@ -41,7 +42,7 @@ def learnt(model: nn.Module) -> list[Tensor]:
     return [t for t in (*weights, *running_statistics(model), *Followers(model, [model]).buffers) if id(t) not in own]
 
 
-def start_from_mean(model: nn.Module, learners: Learners, is_coded: bool = False) -> bool:
+def start_from_mean(model: nn.Module, learners: Learners, is_coded: Coding = False) -> bool:
     """Average the tensors that a closed optimizer has trained, unless a learner has changed them since. Collective.
 
     Returns whether there were any such tensors. is_coded: see `averaging.average_`.

@@ -25,6 +25,7 @@ from horovod_dpsgd.job.whereabouts import Script
 from horovod_dpsgd.pytorch import process_groups
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
 from horovod_dpsgd.script.checks import RuntimeChecks
+from horovod_dpsgd.script.checks.frozen_base import FrozenBase
 from horovod_dpsgd.script.checks.model_hooks import ModelUsage
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.state.dcp_callers import StateDictCallers
@@ -59,6 +60,7 @@ class Participant:
         self.algorithm, self.job, self.replica = algorithm, job, replica
         self.run: Callable[[], StepHooks | None] = lambda: None
         self.usage = ModelUsage(algorithm, model, self._before_training_pass)
+        self.frozen_base = FrozenBase()
         self.timing = PublishTiming(algorithm)
         self.skips = SkipDetector(algorithm, is_enabled=replica.size == 1 or not processes.is_elastic())
         is_in_training = any(other.state_sync.weights_may_differ for other in self.of_model())

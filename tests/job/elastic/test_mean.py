@@ -10,6 +10,7 @@ import torch
 from support.elastic_networks import Networks, together, until
 
 from horovod_dpsgd.job.elastic import mean as means
+from horovod_dpsgd.job.elastic import probes
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer
@@ -37,6 +38,28 @@ def test_all_get_the_same_mean(base):
         results = together(lambda network: average(network, base=base), job)
     assert all(result.places == [0, 1, 2] and is_right(result, base) for result in results)
     assert all(torch.equal(result.tensor, results[0].tensor) for result in results)
+
+
+@pytest.mark.parametrize("slow_places", [[], [1]])
+def test_a_mean_is_coded_unless_all_members_have_fast_links(slow_places):
+    values = torch.randn(3, 2**15)
+
+    def coded(network):
+        place = network.status.place
+        return means.mean(network, values[place].clone, sizes=[2**15], has_fast_links=place not in slow_places).tensor
+
+    with Networks(3).add_training(3) as job:
+        first, *others = together(coded, job)
+    assert all(torch.equal(first, other) for other in others) and torch.allclose(first, values.mean(0), atol=0.2)
+    assert torch.allclose(first, values.mean(0), atol=1e-6) == (not slow_places)
+
+
+def test_a_link_is_probed_until_it_has_been_fast(monkeypatch):
+    with Networks(2).add_training(2) as job:
+        own, _ = map(probes.Probes, job)
+        for allowance, is_fast in (-60, False), (60, True), (-60, True):
+            monkeypatch.setattr(probes, "FAST_ALLOWANCE", allowance)
+            assert own.outrun_codes(2**22, torch.float32) == is_fast
 
 
 def test_a_learner_that_does_not_count_gets_the_mean_of_the_others():

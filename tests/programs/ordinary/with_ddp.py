@@ -118,14 +118,17 @@ def check_optimizers_that_work_over_ranks_are_refused() -> None:
         with pytest.raises(ValueError, match=f"{type(plain).__name__} works together over the ranks"):
             dpsgd.DecentralizedOptimizer(plain, model)
     optimizer = dpsgd.DecentralizedOptimizer(Sending(model.parameters(), lambda p: dist.broadcast(p, 0)), model)
+    optimizer.register_step_post_hook(lambda *_: dist.all_reduce(torch.ones(1)))
     with pytest.raises(ValueError, match="Sending works together over the ranks"):
         [train(model, optimizer, step) for step in range(4)]
     optimizer.close()
 
 
-def check_norms_and_closures_may_use_the_process_group() -> None:
+def check_norms_closures_and_hooks_may_use_the_process_group() -> None:
     model = layers()
     optimizer = dpsgd.DecentralizedOptimizer(Sending(model.parameters(), lambda p: dist.all_reduce(p.norm())), model)
+    optimizer.register_step_pre_hook(lambda *_: dist.all_reduce(torch.ones(100)))
+    optimizer.register_step_post_hook(lambda *_: dist.all_reduce(torch.ones(100)))
     for _ in range(6):
         optimizer.step(lambda: dist.all_reduce(torch.ones(100)))
     assert optimizer.steps_taken == 6

@@ -5,9 +5,8 @@ from conftest import HUNG, PROGRAMS, run
 
 WARNINGS = {
     "own-steps": "optimizer.intervals(",
-    "no-rank": "never calls dpsgd.rank()",
     "same-data": "have equal inputs",
-    "all-reduce": "mean_of(value)",
+    "scheduler": "register_state(scheduler)",
     "unregistered": "register_state(ema)",
     "own-head": "different parameters outside DDP",
 }
@@ -15,9 +14,10 @@ WARNINGS = {
 
 @pytest.mark.mpi
 @pytest.mark.parametrize(
-    ("ranks", "habits"), [(2, ""), (1, "own-steps no-rank all-reduce"), (2, "same-data unregistered own-head")]
+    ("ranks", "habits"), [(2, ""), (1, "own-steps scheduler"), (2, "same-data unregistered own-head")]
 )
 def test_just_the_habits_of_the_script_are_named(loaded_python, ranks, habits):
     launcher = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2", f"--ranks-per-learner={ranks}"]
     log = run([*launcher, "--max-restarts=0", str(PROGRAMS / "ddp_habits.py"), *habits.split()], HUNG, 0).stderr
     assert {name: log.count(text) for name, text in WARNINGS.items()} == {name: name in habits for name in WARNINGS}
+    assert habits or not log

@@ -1,0 +1,89 @@
+"""Mistakes that one learner can show: a merged adapter, unscaling twice, and a second start after `break`."""
+
+from contextlib import closing
+
+import pytest
+import torch
+from torch import nn
+
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.integrations.mean import Mean
+from horovod_dpsgd.script.checks import frozen_base
+
+
+def wrapped(model):
+    return closing(dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters()), model))
+
+
+def adapted(dtype=torch.float32):
+    torch.manual_seed(0)
+    base = nn.Parameter(torch.randn(64, 64), requires_grad=False)
+    return nn.ParameterDict({"base": base, "delta": torch.randn(64, 64) / 9}).to(dtype)
+
+
+def test_a_small_base_is_restored():
+    with wrapped(model := adapted()) as optimizer:
+        with optimizer.averaged():
+            model.base.data += model.delta
+        optimizer.step()
+    assert torch.equal(model.base, adapted().base)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_large_base_that_stays_merged_is_an_error_when_it_is_used_again(monkeypatch, dtype):
+    monkeypatch.setattr(frozen_base, "MAX_COPIED_BYTES", 0)
+    with wrapped(model := adapted(dtype)) as optimizer:
+        with optimizer.averaged():
+            model.base.data += model.delta
+            model.base.data -= model.delta
+        with optimizer.averaged():
+            model.base.data += model.delta
+        for use in (optimizer.step, optimizer.averaged().__enter__):
+            with pytest.raises(RuntimeError, match=r"frozen base \(base\) was changed inside averaged"):
+                use()
+        model.load_state_dict(adapted(dtype).state_dict())
+        optimizer.step()
+
+
+@pytest.mark.parametrize("limit", [0, 2**24])
+def test_what_a_frameworks_hook_changes_in_the_base_lasts(monkeypatch, limit):
+    monkeypatch.setattr(frozen_base, "MAX_COPIED_BYTES", limit)
+    with wrapped(model := adapted()) as optimizer:
+        mean = Mean()
+        mean.optimizers.append(optimizer)
+        with mean.on(keep_changes=True):
+            model.base.data.zero_()
+        optimizer.step()
+    assert not model.base.any()
+
+
+@pytest.mark.parametrize("unscaled", ["nothing", "wrapper", "member"])
+@pytest.mark.parametrize("is_list", [False, True])
+def test_gradients_are_unscaled_once(unscaled, is_list):
+    model, scaler = nn.Linear(1, 1), torch.amp.GradScaler("cpu")
+    members = [torch.optim.SGD([p]) for p in model.parameters()] if is_list else [torch.optim.SGD(model.parameters())]
+    with closing(dpsgd.DecentralizedOptimizer(members, model)) as optimizer:
+        scaler.scale(model(torch.ones(1))).backward()
+        if unscaled != "nothing":
+            scaler.unscale_(optimizer if unscaled == "wrapper" else members[-1])
+        if unscaled == "member":
+            with pytest.raises(RuntimeError, match="unscaled twice"):
+                scaler.step(optimizer)
+        else:
+            scaler.step(optimizer)
+        assert model.bias.grad == 1
+
+
+def test_only_a_run_that_has_stopped_early_says_so(tmp_path, caplog):
+    def has_warned(steps, stop=None):
+        caplog.clear()
+        with wrapped(nn.Linear(1, 1)) as optimizer, optimizer.checkpointing(tmp_path, every=2):
+            for interval in optimizer.intervals(steps, range(9), every=2):
+                for _ in interval:
+                    optimizer.step()
+                if optimizer.steps_taken == stop:
+                    break
+        return "had ended early" in caplog.text
+
+    assert not has_warned(4, stop=4) and not has_warned(10, stop=6)
+    assert has_warned(10) and not has_warned(12)
