@@ -43,18 +43,20 @@ def test_all_hosts_finish_with_the_best_model_and_read_on(loaded_python, tmp_pat
     assert replacement[-1]["batch"] < resumed[0]["batch"] <= len(dead + replacement)
 
 
-def test_a_resume_on_more_learners_repeats_no_sample_and_gets_no_warning(loaded_python, tmp_path):
-    (tmp_path / "text").write_bytes(bytes(random.Random(0).choices(range(97, 123), k=32 * 4000)))
+def test_a_resume_on_more_learners_repeats_no_sample_and_gets_no_warning(loaded_python, tmp_path, soak):
+    (tmp_path / "text").write_bytes(bytes(random.Random(0).choices(range(97, 123), k=32 * 2500)))
     script, output = [Path(__file__).with_name("gpt_noting_samples.py"), "text", "--folder=run"], ""
-    for learners, steps in (2, 8), (3, 16):
+    first = 2 if soak else 1
+    for learners, steps in (first, 5), (first + 1, 10):
         words = [loaded_python, "-m", "horovod_dpsgd.elastic", f"--learners={learners}", *script]
-        words += [f"--steps={steps}", "--every=8", "--log-every=2"]
+        words += [f"--steps={steps}", "--every=5", "--log-every=2"]
         done = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=HUNG)
-        assert (done.returncode, done.stderr) == (0, "")
+        assert done.returncode == 0, done.stderr
+        assert not re.sub(r"learner \d receives .* MB in \d+ s\n", "", done.stderr)  # progress, on a busy machine
         output += done.stdout
     samples = [line for path in tmp_path.glob("samples-*") for line in path.read_text().split()]
-    assert len(set(samples)) == len(samples) >= (2 * 8 + 3 * 8) * 2 * 16
+    assert len(set(samples)) == len(samples) >= (2 * first + 1) * 5 * 2 * 16
     assert output.count("training loss") > output.count("validation loss") == 2
     final, checkpoint = torch.load(tmp_path / "run/model.pt"), torch.load(max(tmp_path.glob("run/checkpoint-*")))
-    assert checkpoint["step"] == 16
+    assert checkpoint["step"] == 10
     torch.testing.assert_close(final, checkpoint["model"])

@@ -19,5 +19,6 @@ WARNINGS = {
 def test_just_the_habits_of_the_script_are_named(loaded_python, ranks, habits):
     launcher = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2", f"--ranks-per-learner={ranks}"]
     log = run([*launcher, "--max-restarts=0", str(PROGRAMS / "ddp_habits.py"), *habits.split()], HUNG, 0).stderr
-    assert {name: log.count(text) for name, text in WARNINGS.items()} == {name: name in habits for name in WARNINGS}
+    expected = {name: (name in habits) * (2 if name == "scheduler" else 1) for name in WARNINGS}  # by each learner
+    assert {name: log.count(text) for name, text in WARNINGS.items()} == expected
     assert habits or not log
