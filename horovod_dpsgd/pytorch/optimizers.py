@@ -69,7 +69,7 @@ def inside_step_hooks(optimizer: Optimizer, before: Callable[[], None], after: C
 @contextmanager
 def step_hooks_called_by(call: Callable[..., Any], optimizers: Iterable[object]) -> Iterator[None]:
     """Inside the block each global step hook, and each of these optimizers, runs as `call(hook, *arguments)`."""
-    owners = [(import_module("torch.optim.optimizer"), "_global_optimizer")]
+    owners: list[tuple[object, str]] = [(import_module("torch.optim.optimizer"), "_global_optimizer")]
     owners += [(optimizer, "_optimizer_step") for optimizer in optimizers]
     tables = [getattr(owner, f"{prefix}_{when}_hooks", {}) for owner, prefix in owners for when in ("pre", "post")]
     hooks = [(table, key, hook) for table in tables for key, hook in table.items()]

@@ -1,6 +1,6 @@
 """Keep changes to frozen weights inside `averaged()` from reaching the training, without copying a large base."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 import torch
@@ -25,7 +25,7 @@ class FrozenBase:
         self.changed: dict[str, tuple[Tensor, Tensor]] = {}
 
     @contextmanager
-    def protected(self, frozen: dict[str, Tensor]) -> Iterator[None]:
+    def protected(self, frozen: Mapping[str, Tensor]) -> Iterator[None]:
         self.check()
         frozen = {name: t for name, t in frozen.items() if is_readable(t.data) and not t.is_inference()}
         if sum(t.nbytes for t in frozen.values()) <= MAX_COPIED_BYTES:
