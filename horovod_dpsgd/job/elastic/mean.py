@@ -78,6 +78,7 @@ def mean(
     counts: bool = True,
     sizes: Sequence[int] = (),
     follows: Sequence[int] | None = None,
+    has_fast_links: bool = False,
 ) -> Mean:
     """Average with the learners that make the same call after the same step.
 
@@ -86,9 +87,10 @@ def mean(
     sizes: of the tensors in it, if it is to travel as codes (see `coded_mean`).
     follows: None for weights. For numbers, the `places` of the last mean of the weights: learners that have evaluated
         different models do not average their metrics.
+    has_fast_links: if all members pass True, it is sent exactly despite `sizes`.
     """
     index = MeanIndex.next(network, is_of_weights=follows is None)
-    call = _Call(network, index, flatten(), counts, kind=str(follows) if index.calls else "metric")
+    call = _Call(network, index, flatten(), counts, str(follows) if index.calls else "metric", has_fast_links)
     expected = set(network.training())
     is_finished = False
     for attempt in range(ATTEMPTS + 1):
@@ -124,7 +126,9 @@ def _call_site() -> int:
 class _Call:
     """One learner's part in one mean. members: what each learner has reported in the check-in, by place."""
 
-    def __init__(self, network: Network, index: MeanIndex, tensor: Tensor, counts: bool, kind: str) -> None:
+    def __init__(
+        self, network: Network, index: MeanIndex, tensor: Tensor, counts: bool, kind: str, has_fast_links: bool = False
+    ) -> None:
         assert network.status.place is not None
         self._network, self.place, self.index, self.tensor = network, network.status.place, index, tensor
         self._own = {
@@ -132,6 +136,7 @@ class _Call:
             "candidate": list(Candidate.of(network.status)),
             "tensor": [len(tensor), str(tensor.dtype)],
             "counts": counts,
+            "has_fast_links": has_fast_links,
             "kind": [kind, network.is_saving],
             "site": 0 if index.calls else _call_site(),
         }
@@ -183,6 +188,8 @@ class _Call:
     def by_pieces(self, attempt: int, sizes: Sequence[int]) -> bool:
         """Overwrite the tensor with the mean, and return whether that has succeeded."""
         checksum, rounds = zlib.crc32(json.dumps(self.members).encode()), itertools.count(1)
+        if all(member["has_fast_links"] for member in self.members.values()):  # the checksum covers these, too
+            sizes = ()
 
         def all_to_all(pieces: dict[int, Tensor]) -> dict[int, Tensor]:
             header, is_bulk = {"roll": checksum}, bool(sizes)

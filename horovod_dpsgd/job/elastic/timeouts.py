@@ -14,6 +14,7 @@ DISCOVERY_SECONDS = 3 * HEARTBEAT
 # For which a lost learner may be one whose connections were only reset: a search, a handshake, and some reserve
 RECONNECTION = 4 * HEARTBEAT
 ALLOWANCE = 0.3  # added to the time that a probe of a link may take, for the latency and for busy hosts
+FAST_ALLOWANCE = 0.05  # the same for links that are to count as fast
 SHORTEST_ABSENCE = 2 * HEARTBEAT  # that a learner can judge, since only heartbeats report the job's step
 
 # Multiples of other limits
