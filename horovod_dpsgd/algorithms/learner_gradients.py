@@ -83,14 +83,14 @@ class LearnerGradients:
         for ids in (self._averaged, self._consumed):  # a later parameter may get the id of a freed one, on one rank
             ids.intersection_update(map(id, self._parameters()))
 
-    def confine(self, models: Sequence[DistributedDataParallel]) -> None:
+    def restrict_ddp(self, models: Sequence[DistributedDataParallel]) -> None:
         """Let these models average within the learner. From now on every backward pass averages what they leave."""
         self._add_hooks()
         for model in (model for model in models if model not in self._ddp):
             self._ddp[ddp.keep_within(model, self._process_group, self._are_all_in_forward)] = ddp.in_buckets(model)
 
-    def leave_to(self, models: Sequence[DistributedDataParallel]) -> None:
-        """Like `confine`, for models whose process group is the learner already. They stay as they are."""
+    def skip_ddp_parameters(self, models: Sequence[DistributedDataParallel]) -> None:
+        """Like `restrict_ddp`, for models whose process group is the learner already. They stay as they are."""
         self._left_out |= {id(p) for model in models for p in model.parameters()}
         for p in [p for p in self._hooks if id(p) in self._left_out]:
             self._hooks.pop(p).remove()

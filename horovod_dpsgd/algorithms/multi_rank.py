@@ -115,7 +115,10 @@ class Replicated(Replica):
     # The gradients and the update
 
     def take_ddp(self, models: Sequence[DistributedDataParallel]) -> None:
-        self.gradients.leave_to(models) if self._is_elastic else self.gradients.confine(models)
+        if self._is_elastic:
+            self.gradients.skip_ddp_parameters(models)
+        else:
+            self.gradients.restrict_ddp(models)
 
     def no_sync(self) -> AbstractContextManager[None]:
         return self.gradients.paused()
