@@ -72,6 +72,7 @@ class ADPSGD(Decentralized):
             self._update(update)  # x_j <- x_j - alpha grad L_j(w_j)
             self.replica.read()
             self.step = self.learners.count_batch(self.step)  # in the block, so that this step's request reports it
+        self._count_step_alone()
         self.compare_gradients(own_step)
         self.exposed_seconds = self.exchange.exposed_seconds
 

@@ -186,6 +186,11 @@ class Algorithm(ABC):
         """
 
     @property
+    def mixes_after_update(self) -> bool:
+        """Whether a step updates the weights before it averages them."""
+        return self.settings.mix_after_update
+
+    @property
     def codes_means(self) -> bool:
         """Whether means of the weights travel as codes, as the exchanges do."""
         return self.topology is not None and self.settings.compression_ratio is not None

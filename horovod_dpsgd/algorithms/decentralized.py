@@ -20,6 +20,7 @@ from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.algorithms.rescaling.partners import AsynchronousSketches, Sketches
+from horovod_dpsgd.algorithms.trained_alone import TrainedAlone
 from horovod_dpsgd.gossip import Exchange, PairAveraging
 from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
 from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
@@ -72,6 +73,7 @@ class Decentralized(Adaptable):
             exchanged_bytes=4 / (settings.compression_ratio or 1) / ranks_with_copies,
         )
         self._sketches = self._make_sketches()
+        self.trained_alone = TrainedAlone(can_reorder=not (self.asynchronous or settings.mixing_delay))
         self._make_exchange_of_part()
 
     def _make_sketches(self) -> Sketches | None:
@@ -120,6 +122,16 @@ class Decentralized(Adaptable):
         """Return the number of learners that are training."""
         return len(self.counterparts.training())
 
+    @property
+    def mixes_after_update(self) -> bool:
+        return self.settings.mix_after_update or (self.counterparts.size > 1 and self.trained_alone.needs_update_first)
+
+    def _count_step_alone(self) -> None:
+        """Call it when a step has mixed and updated, since it may change their order."""
+        training = self.counterparts.training()
+        is_first = self.counterparts.rank == training[0] and self.replica.rank == 0
+        self.trained_alone.note_step(len(training), may_warn=is_first and not self.settings.mix_after_update)
+
     def suggest_rescaling(self) -> None:
         """Log a hint if the script has not chosen whether to rescale updates, and would gain by it."""
         if self.settings.rescale_updates is None:
@@ -148,11 +160,12 @@ class Decentralized(Adaptable):
             self._sketches.end(self.step - 1 if own_step is None else own_step)
 
     def own_state(self) -> dict[str, Any]:
-        return self.rescaler.state_dict()
+        return self.rescaler.state_dict() | self.trained_alone.state_dict()
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         self.replica.check_loaded_weights()
         self.rescaler.load_state_dict(state)
+        self.trained_alone.load_state_dict(state)
         if self._sketches:
             self._sketches.begin(self.step)
 

@@ -6,6 +6,8 @@ The gradient is taken at the learner's own old weights and applied to the mixed 
 overlap with the computation of the gradient. With `mix_after_update` the exchange has to wait for the update:
 
     w_j(t+1) = sum_k T_t[j,k] (w_k(t) - alpha grad L_k(w_k(t)))
+
+A run in which one learner has trained alone continues in the second form (see `trained_alone`).
 """
 
 from collections.abc import Callable
@@ -53,7 +55,7 @@ class DPSGD(Decentralized):
     def make_exchange(self) -> gossip.Exchange:
         settings = self.settings
         codec = self.make_codec() if settings.compressed else False
-        ahead = settings.ahead and not settings.mix_after_update and self.replica.size == 1
+        ahead = settings.ahead and not self.mixes_after_update and self.replica.size == 1
         return gossip.create(self.counterparts, self.part, self.topology, codec, ahead, settings.mixing_delay)
 
     def _exchange_of(self, moments: FlatParameters) -> gossip.Exchange:
@@ -65,14 +67,14 @@ class DPSGD(Decentralized):
     # A step
 
     def begin_step(self) -> None:
-        if not self.settings.mix_after_update:
+        if not self.mixes_after_update:
             self._publish()  # w_j(t)
 
     def end_step(self, update: bool = True) -> None:
         update = self.has_updated = self.replica.agree_on_update(update)
         if update:
             self.clip_gradients()
-        if self.settings.mix_after_update:
+        if self.mixes_after_update:
             self._update(update)  # w_j(t) - alpha grad L_j(w_j(t))
             self._publish()
             self._mix()  # sum_k T_t[j,k] (w_k(t) - alpha grad L_k(w_k(t)))
@@ -82,6 +84,7 @@ class DPSGD(Decentralized):
         if self.outer and self.topology.exchange(self.step) is not None:
             self.outer.step()
         self.step += 1
+        self._count_step_alone()
         self.compare_gradients()
         if self.exchange.ahead:
             self.exchange.publish()  # w_j(t+1)
@@ -126,7 +129,7 @@ class DPSGD(Decentralized):
     def postpone_average(self, update: bool) -> None:
         """Finish an `end_step` whose wait for the partners was aborted. The next one takes this step's average."""
         self.exchange.postpone()
-        self._update(update and not self.settings.mix_after_update)
+        self._update(update and not self.mixes_after_update)
 
     def take_new_parameters(self) -> bool:
         keeps_weights = super().take_new_parameters()
@@ -156,6 +159,7 @@ class DPSGD(Decentralized):
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         super().load_own_state(state)
+        self.exchange.ahead &= not self.mixes_after_update
         codec, key = self.exchange.codec, self.replica.state_key
         of_exchange = state.get(key, {}) if key else state
         codec.load_state_dict(of_exchange)

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import copy_state, map_state
+from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.moving import Followers, fingerprint, legacy_fingerprint
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import RUNNING_STATISTICS, checksum, running_statistics
@@ -145,6 +146,8 @@ class StateSync:
         if own_state:
             self.progress.load_state_dict(progress_in(own_state))
             self.positions.load_state_dict(own_state, own_state["step"])
+        if isinstance(self.algorithm, Decentralized):
+            self.algorithm.trained_alone.load_state_dict(own_state)
         if own_state and (is_for_all or self._is_elastic):
             own_state = own_state | {"saved_by": self._loaded.name}
         plain = copy_state({k: v for k, v in state.items() if k != DECENTRALIZED})
@@ -181,6 +184,8 @@ class StateSync:
         algorithm = self.algorithm
         weights = checksum(algorithm.named_weights().values())
         progress = self.progress.state_dict() | self.positions.state_dict()
+        if isinstance(algorithm, Decentralized):
+            progress |= algorithm.trained_alone.state_dict()
         loaded = self._loaded._replace(weights=weights, weights_may_differ=self.weights_may_differ, progress=progress)
         everyone: list[Loaded] = algorithm.learners.fixed_group.gather(loaded)
         self.is_reached, self.weights_may_differ, self._loaded = True, True, Loaded(self._loaded.name)
@@ -203,6 +208,8 @@ class StateSync:
                 if not first.loaded or (peer.loaded and peer.saved_by != first.saved_by):
                     raise ValueError(f"the state of {peer.saved_by or 'a plain optimizer'} was given to {peer.name}")
             self.progress.load_state_dict(first.progress or {})
+            if isinstance(algorithm, Decentralized):
+                algorithm.trained_alone.load_state_dict(first.progress or {})
             self.positions.load_state_dict(first.progress or {}, algorithm.step if first.step is None else first.step)
         differ = not first.weights_may_differ and any(peer.weights != first.weights for peer in everyone)
         if differ:

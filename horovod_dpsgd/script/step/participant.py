@@ -237,7 +237,7 @@ class Participant:
         """Return whether the others cannot finish the current step before this learner takes it."""
         algorithm = self.algorithm
         exchanges = algorithm.topology is not None and algorithm.topology.exchange(algorithm.step) is not None
-        return exchanges and (algorithm.settings.mix_after_update or not self.is_published)
+        return exchanges and (algorithm.mixes_after_update or not self.is_published)
 
     def is_awaited(self) -> bool:
         """Return whether this learner has a partner in the current step, which cannot finish it yet."""
@@ -292,7 +292,7 @@ class Participant:
 
     def average_and_update(self, update: Callable[[], object], has_gradients: bool) -> bool:
         """Return whether this rank's gradients were used. Without any, SSGD still updates by those of the others."""
-        algorithm, is_average_first = self.algorithm, not self.algorithm.settings.mix_after_update
+        algorithm, is_average_first = self.algorithm, not self.algorithm.mixes_after_update
 
         def observed_update() -> None:
             with self.updating(average_follows=not is_average_first):
