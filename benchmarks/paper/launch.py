@@ -132,7 +132,7 @@ def check_made_by(run: Run, script: str, learners: int, argv: Sequence[str]) -> 
     # a recipe names a topology even where the algorithm has none
     free = INDIFFERENT if run.result["topology"] else INDIFFERENT | {"topology"}
     settings = shaping(recipe.model_dump(mode="json"), free) | {"learners": learners}
-    made = shaping(run.config, free) | {"learners": run.result["learners"]}
+    made = shaping(run.config, free) | {"learners": run.ranks}
     if changed := [key for key in settings if settings[key] != made[key]]:
         differences = ", ".join(f"{key} {made[key]!r}, now {settings[key]!r}" for key in changed)
         raise UserError(

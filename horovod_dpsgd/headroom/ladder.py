@@ -23,7 +23,7 @@ class Baseline:
 
     def __init__(self, pilot: Run) -> None:
         self.config: dict[str, Any] = pilot.result["config"]
-        self.learners: int = pilot.result["learners"]
+        self.ranks = pilot.ranks
         self.lr, self.batch = self.config["lr"], self.config["batch_size"]
         steps_per_epoch = round(pilot.result["steps"] / pilot.result["epochs"])
         self.samples: int = steps_per_epoch * self.batch  # of an epoch, in whole batches
@@ -62,7 +62,7 @@ def _rung(over: str, base: Baseline, harder: float, steps: int) -> Rung:
     if over == "warmup":
         warmup = max(1, round(max(1, base.warmup) / harder))  # a warm-up of one step is none
         return Rung(warmup, ("--warmup", str(warmup)), fits=warmup <= MAX_WARMUP * steps)
-    unit = base.learners * base.config["accumulate"]
+    unit = base.ranks * base.config["accumulate"]
     batch = round(base.batch * harder / unit) * unit
     argv = ("--batch-size", str(batch), *_lr_arguments(base, base.lr * batch / base.batch))
     return Rung(batch, argv, fits=2 * unit <= batch <= base.samples and base.warmup_at(batch) <= MAX_WARMUP * steps)

@@ -15,7 +15,7 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import archive, runs, table
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error, give_up
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.run_log import RESULT
+from horovod_dpsgd.training.run_log import INTERRUPTED, RESULT
 
 SLOW = 50  # runs
 
@@ -28,7 +28,8 @@ def main() -> None:
     arguments = p.parse_args()
     with exit_on_user_error(p.prog):
         loaded = _load(arguments.folders)
-    print(table.comparison(loaded, {"step ms": table.step_milliseconds}), flush=True)
+    comparison = table.comparison(loaded, {"samples": table.samples, "step ms": table.step_milliseconds})
+    print(comparison, *(run.note for run in loaded if run.shortfall), sep="\n", flush=True)
     try:
         _draw(loaded, arguments.figure, arguments.html)
     except OSError as error:
@@ -36,7 +37,7 @@ def main() -> None:
 
 
 def _load(folders: Sequence[Path]) -> list[runs.Run]:
-    """Read the runs that have ended, each once, and name the other folders on stderr.
+    """Read the runs that have ended or were interrupted, each once, and name the other folders on stderr.
 
     Raises UserError if no run has ended.
     """
@@ -45,7 +46,7 @@ def _load(folders: Sequence[Path]) -> list[runs.Run]:
     without = []
     for folder in {path.resolve(): path for given in folders for path in _runs_at(given)}.values():
         try:
-            run = runs.load(folder)
+            run = runs.load(folder, may_be_interrupted=True)
         except runs.NoRun as error:
             without.append((folder, error))
             continue
@@ -63,9 +64,11 @@ def _load(folders: Sequence[Path]) -> list[runs.Run]:
 
 def _runs_at(folder: Path) -> list[Path]:
     """Return the run folder itself, or the run folders below it or in an archive."""
-    if (folder / RESULT).exists():
+    names = RESULT, INTERRUPTED
+    if any((folder / name).exists() for name in names):
         return [folder]
-    return archive.folders(folder, RESULT) or sorted(path.parent for path in folder.rglob(RESULT)) or [folder]
+    archived = [run for name in names for run in archive.folders(folder, name)]
+    return archived or sorted(path.parent for name in names for path in folder.rglob(name)) or [folder]
 
 
 def _draw(loaded: list[runs.Run], figure: Path | None, html: Path | None) -> None:

@@ -198,6 +198,7 @@ def _head(compared: Comparison) -> dict[str, str]:
         "model": _listed(_different(runs, "model")),
         "data": "; ".join(map(str, _different(runs, "data"))),
         "learners": _listed(_different(runs, "learners")),
+        "incomplete runs": ". ".join(run.note for run in runs if run.shortfall),
         "conditions": f"{len(compared.conditions)}, by {_listed(by)}" if by else "",
     }
     return {heading: text for heading, text in lines.items() if text}
@@ -276,7 +277,7 @@ def _learners(compared: Comparison) -> dict[str, Any] | None:
     rows = []
     for setting in compared.settings:
         by_learner = [run.error_percent_by_learner for run in setting.runs]
-        if setting.runs[0].result["learners"] == 1 or not any(np.isfinite(errors).any() for errors in by_learner):
+        if setting.runs[0].ranks == 1 or not any(np.isfinite(errors).any() for errors in by_learner):
             continue
         cells = [[run.error_percent for run in setting.runs]]
         cells += [[float(of(errors)) for errors in by_learner if len(errors)] for of in (np.mean, np.max, np.min)]

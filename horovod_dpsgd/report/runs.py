@@ -14,7 +14,8 @@ from horovod_dpsgd.report import archive
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.recipe import WATCHING, Recipe, shaping
-from horovod_dpsgd.training.run_log import METRICS, RESULT, whole_lines
+from horovod_dpsgd.training.result import what_was_trained
+from horovod_dpsgd.training.run_log import INTERRUPTED, METRICS, RESULT, whole_lines
 
 # Keys of a recipe that do not tell two settings apart: runs that differ only in these share a row.
 INDIFFERENT = {"seed", "data_dir", "device", "stall_timeout"} | WATCHING
@@ -30,7 +31,7 @@ class NoRun(UserError):
 
 @dataclass(frozen=True)
 class Run:
-    """A run that has ended: its `result.json` and the lines of its `metrics.jsonl`."""
+    """A run that has ended: its `result.json` or `interrupted.json`, and the lines of its `metrics.jsonl`."""
 
     folder: Path
     result: dict[str, Any]
@@ -68,6 +69,27 @@ class Run:
         return "diverged" if step is None else f"diverged at step {step}"
 
     @property
+    def ranks(self) -> int:
+        """The number of processes. Results of older versions count each as a learner."""
+        return int(self.result["learners"] * self.result.get("ranks_per_learner", 1))
+
+    @property
+    def shortfall(self) -> str:
+        """Why the run is no repetition of a whole one: "interrupted at step 120", "learners missing", or nothing."""
+        if self.result.get("ended") == "interrupted":
+            return f"interrupted at step {self.result['steps']}"
+        return "learners missing" if self.result.get("missing") else ""
+
+    @property
+    def note(self) -> str:
+        """What a run with a `shortfall` has trained."""
+        note, (evaluated, _) = f"{self.folder}: {what_was_trained(self.result)}", self.curve("heldout_loss")
+        if self.result["ended"] != "interrupted":
+            return note
+        evaluation = f"last evaluated at step {evaluated[-1]}" if len(evaluated) else "never evaluated"
+        return f"{note}; {self.shortfall}, {evaluation}"
+
+    @property
     def config(self) -> dict[str, Any]:
         """The run's recipe, with defaults for keys that are newer than the run."""
         defaults = {key: field.default for key, field in Recipe.model_fields.items() if not field.is_required()}
@@ -83,7 +105,8 @@ class Run:
         """A key that is equal for runs that differ only in the seed."""
         config = shaping(self.config, INDIFFERENT)
         config["topology"] = self.result["topology"]  # a recipe names one even where the algorithm has none
-        return (self.result["algo"], self.result["learners"], self.result["data"], json.dumps(config, sort_keys=True))
+        job = self.result["algo"], self.result["learners"], self.result["data"]
+        return (*job, json.dumps(config, sort_keys=True), self.shortfall)
 
     @property
     def algorithm(self) -> str:
@@ -95,8 +118,7 @@ class Run:
     @property
     def label(self) -> str:
         """The algorithm with its topology, as tables name it: "DPSGD, complete"."""
-        topology = self.result["topology"]
-        return f"{self.algorithm}, {topology}" if topology else self.algorithm
+        return ", ".join(filter(None, (self.algorithm, self.result["topology"], self.shortfall)))
 
     def curve(self, name: str) -> tuple[np.ndarray, np.ndarray]:
         """Return the steps at which a metric was logged, and its values; NaN where they were not finite."""
@@ -104,18 +126,24 @@ class Run:
         return np.array([line["step"] for line in lines]), np.array([_number(line[name]) for line in lines])
 
 
-def load(folder: Path) -> Run:
-    """Read a run folder, on disk or in an archive.
+def load(folder: Path, may_be_interrupted: bool = False) -> Run:
+    """Read a run folder, on disk or in an archive. An interrupted run gets the scores of its last evaluation.
 
     Raises NoRun if it holds no finished run, and UserError for damaged files.
     """
-    for name in (RESULT, METRICS):
+    is_interrupted = may_be_interrupted and archive.has(folder / INTERRUPTED) and not archive.has(folder / RESULT)
+    file = INTERRUPTED if is_interrupted else RESULT
+    for name in (file, METRICS):
         if not archive.has(folder / name):
             raise NoRun(f"{folder} holds no finished run: {name} is missing")
-    result = _parsed(archive.text(folder / RESULT), str(folder / RESULT))
+    result = _parsed(archive.text(folder / file), str(folder / file))
     if missing := [key for key in NEEDED if key not in result]:
-        raise NoRun(f"{folder / RESULT} is not the result of a training run: it lacks {', '.join(missing)}")
-    return Run(folder, result, _metrics(folder / METRICS))
+        raise NoRun(f"{folder / file} is not the result of a training run: it lacks {', '.join(missing)}")
+    metrics = _metrics(folder / METRICS)
+    if is_interrupted:
+        last = next((line for line in reversed(metrics) if "heldout_loss" in line), {})
+        result["heldout"] = {key: last.get(f"heldout_{key}") for key in ("loss", "error_percent")}
+    return Run(folder, result, metrics)
 
 
 def _metrics(path: Path) -> list[dict[str, Any]]:

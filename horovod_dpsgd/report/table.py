@@ -32,6 +32,11 @@ def comparison(runs: Iterable[Run], extra: Columns | None = None) -> str:
     return markdown(["algorithm", *columns], rows)
 
 
+def samples(group: Sequence[Run]) -> str:
+    """Return how many samples were trained on, as a cell for `extra`. Results of older versions do not tell."""
+    return median_and_range([run.result["samples"] for run in group if "samples" in run.result], 0)
+
+
 def step_milliseconds(group: Sequence[Run]) -> str:
     """Return the median time of a step, as a cell for `extra`. It is only comparable on an otherwise idle machine."""
     times = (1e3 * run.step_seconds for run in group)

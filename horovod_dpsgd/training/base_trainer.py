@@ -18,10 +18,12 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything
 from horovod_dpsgd.training.delays import Stopwatch, delay
 from horovod_dpsgd.training.divergence import DivergenceWatch
+from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.from_recipe import make_schedule
 from horovod_dpsgd.training.measured import StepRecord
 from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.run_log import SilentRunLog, git_revision
+from horovod_dpsgd.training.result import epochs_of, outcome_of
+from horovod_dpsgd.training.run_log import INTERRUPTED, SilentRunLog, git_revision
 from horovod_dpsgd.training.task import Batch, Part, Sampler, Task, split, to_device
 from horovod_dpsgd.training.task_checks import check_batch_norm
 
@@ -64,6 +66,19 @@ class BaseTrainer(ABC):
         if isinstance(self.algorithm, Decentralized):
             length = f"topology {self.algorithm.topology_name} by {self.algorithm.exchange.route}, {length}"
         return f"{length}, {task.data}, {network} -> {self.folder}"
+
+    @property
+    def samples(self) -> int:
+        """How many samples all learners have trained on."""
+        return self.step * self.recipe.batch_size
+
+    def outcome(self, heldout: Heldout | None = None) -> dict[str, Any]:
+        """Return the result without its measurements. heldout: None if the run was interrupted."""
+        run = self.recipe, self.task, self.algorithm, self.learners, self.divergence
+        return outcome_of(*run, self.step, self.samples, heldout)
+
+    def _log_interruption(self) -> None:
+        self.log.end(INTERRUPTED, {"step": self.step, "by": self.interrupted} | self.outcome() | self._time_and_code())
 
     def _begin_step(self, step: int, batch: Batch, lr: float) -> float:
         """Start the step's communication. Returns the seconds spent on work that is no part of the step."""
@@ -130,7 +145,7 @@ class BaseTrainer(ABC):
 
     def _training_metrics(self, losses: list[float]) -> dict[str, float]:
         return {
-            "epoch": self.step / self.recipe.steps_per_epoch(self.task.samples),
+            "epoch": epochs_of(self.samples, self.recipe, self.task),
             "lr": self.schedule(self.step - 1),
             "train_loss": float(np.mean(losses)),
             "train_loss_max": float(np.max(losses)),

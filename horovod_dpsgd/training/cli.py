@@ -35,6 +35,7 @@ from horovod_dpsgd.training.elastic_trainer import ElasticTrainer, check_recipe
 from horovod_dpsgd.training.from_recipe import members
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.recipe import Recipe, check_resumable
+from horovod_dpsgd.training.result import what_was_trained
 from horovod_dpsgd.training.run_log import CONFIG
 from horovod_dpsgd.training.task import Task
 
@@ -296,6 +297,7 @@ def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:
 def _interruption(trainer: BaseTrainer) -> str:
     return (
         f"interrupted by {trainer.interrupted} after step {trainer.step} of {trainer.total_steps}; "
+        f"{what_was_trained(trainer.outcome())}; "
         f"resume with --output {trainer.folder} --resume"
     )
 
@@ -309,5 +311,6 @@ def _summary(result: dict[str, Any]) -> str:
         end += f", no better than guessing since step {result['diverged_at_step']} (counts as diverged)"
     return (
         f"{result['task']} {result['algo']}: {end}, held-out error {heldout['error_percent']:.2f} %, "
-        f"held-out loss {heldout['loss']:.4f}, {result['samples_per_second'] or 0:.0f} samples/s"
+        f"held-out loss {heldout['loss']:.4f}, {result['samples_per_second'] or 0:.0f} samples/s; "
+        f"{what_was_trained(result)}"
     )

@@ -14,19 +14,19 @@ import torch
 
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import ENDING
 from horovod_dpsgd.mixing import refusal
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
-from horovod_dpsgd.training import model_folder, run_folder
+from horovod_dpsgd.training import frozen_base, model_folder, run_folder
+from horovod_dpsgd.training.attendance import Attendance
 from horovod_dpsgd.training.base_trainer import BaseTrainer
 from horovod_dpsgd.training.evaluation import Heldout, evaluate_among_living
 from horovod_dpsgd.training.from_recipe import make_optimizer, make_settings
 from horovod_dpsgd.training.measured import mean, median
 from horovod_dpsgd.training.recipe import FREE, Recipe, shaping
-from horovod_dpsgd.training.result import outcome_of
-from horovod_dpsgd.training.run_log import INTERRUPTED, RunLog, SilentRunLog
+from horovod_dpsgd.training.run_log import RunLog, SilentRunLog
 from horovod_dpsgd.training.task import Batch, Part, Task
 from horovod_dpsgd.training.task_checks import check_classes
 
@@ -55,7 +55,7 @@ class ElasticTrainer(BaseTrainer):
 
     optimizer: DecentralizedOptimizer
 
-    def __init__(self, recipe: Recipe, task: Task, learners: Learners, folder: Path) -> None:
+    def __init__(self, recipe: Recipe, task: Task, learners: ElasticLearners, folder: Path) -> None:
         super().__init__(recipe, task, learners, folder)
         learners.fixed_group.patient().by_first(lambda: run_folder.write_start(folder, recipe, task, self.model))
         self.optimizer = DecentralizedOptimizer(
@@ -73,7 +73,16 @@ class ElasticTrainer(BaseTrainer):
         self.algorithm = self.optimizer.algorithm
         self._metrics: list[dict[str, float]] = []
         self._logged = 0  # the step of the last training loss in `_metrics`
+        self._attendance = Attendance(learners, recipe.batch_size, self.algorithm.asynchronous)
+        self._base = frozen_base.fingerprints(self.model.state_dict(), model_folder.base_weights(folder, self.model))
         self.optimizer.register_state(self)
+
+    @property
+    def samples(self) -> int:
+        return self._attendance.samples
+
+    def outcome(self, heldout: Heldout | None = None) -> dict[str, Any]:
+        return super().outcome(heldout) | self._attendance.result()
 
     def train(self) -> dict[str, Any] | None:
         """Train to the end, or until the run has diverged. Returns the result, or None after a signal."""
@@ -81,10 +90,11 @@ class ElasticTrainer(BaseTrainer):
         for number in (*ENDING, signal.SIGUSR2):  # `checkpointing()` calls the handler when it has saved
             signal.signal(number, self._interrupt)
         self._started, save_every = time.perf_counter(), recipe.checkpoint_every or self.total_steps
-        is_lora = bool(model_folder.base_weights(self.folder, self.model))
+        is_lora = bool(self._base)
         self.model.train()
         with suppress(_Stop), optimizer.checkpointing(self.folder / "checkpoints", save_every, omit_frozen=is_lora):
             self.step = self._logged = optimizer.steps_taken
+            self._attendance.begin(self.step)
             if self.step < self.total_steps:  # the final evaluation of a shorter run came after its checkpoint
                 self._metrics = run_folder.final_metrics(self.folder, self.step) or self._metrics
             seed_everything(seed_for("learner", recipe.seed, self.learners.rank, *filter(None, [self.step])))
@@ -99,7 +109,7 @@ class ElasticTrainer(BaseTrainer):
             with suppress(_Stop):
                 if not self.interrupted:
                     return self._finish()
-            self.log.end(INTERRUPTED, {"step": self.step, "by": self.interrupted})
+            self._log_interruption()
         return None
 
     def _interrupt(self, number: int, _frame: object) -> None:
@@ -122,6 +132,7 @@ class ElasticTrainer(BaseTrainer):
             self._follow_first()
             self._train_step(step, batch, start)
             self.step = self.optimizer.steps_taken
+            self._attendance.count(self.step)
             if self.step // every > self._logged // every or self.step >= self.total_steps:
                 self._log_interval()
             start = time.perf_counter()
@@ -144,7 +155,9 @@ class ElasticTrainer(BaseTrainer):
                 with run_folder.writing(self.folder):
                     run_folder.write_metrics(self.folder, self._metrics)
                     self.log = RunLog(self.folder, self.recipe, self.step, self.total_steps)
-                self.log.say(f"{self.learners.size} ranks from step {self.step}, {self.description()}")
+                training, ranks = len(self.learners.training()), self.learners.fixed_group.size
+                job = f"{training} of {self.learners.size // ranks} learners with {ranks} rank(s) each"
+                self.log.say(f"{job} from step {self.step}, {self.description()}")
 
     def _close_log(self) -> None:
         self.log.close()
@@ -185,7 +198,7 @@ class ElasticTrainer(BaseTrainer):
         speed = len(seconds) * self.recipe.batch_size / self.learners.size / sum(seconds) if seconds else 0
         by_rank = self.learners.gather_living([self.optimizer.is_first, speed, median(seconds)])
         are_first, speeds, step_seconds = map(list, zip(*by_rank.values(), strict=True))
-        result = outcome_of(self.recipe, self.task, self.algorithm, self.learners, self.divergence, self.step, heldout)
+        result = self.outcome(heldout)
         result |= time_and_code | {"samples_per_second": sum(speeds) or None, "step_seconds_median": mean(step_seconds)}
         # A learner that was too late for the first one's mean has evaluated another model
         if any(are_first) and self.learners.fixed_group.rank == 0:
@@ -196,10 +209,11 @@ class ElasticTrainer(BaseTrainer):
 
     def state_dict(self) -> dict[str, Any]:
         lists = {"metrics": _packed(self._metrics), "classes": _packed(self.task.class_names)}
-        return self._run_state() | lists | {"recipe": self._shaping_keys(), "data": self.task.known_by()}
+        setup = {"recipe": self._shaping_keys(), "data": self.task.known_by(), "base": _packed(self._base)}
+        return self._run_state() | lists | setup | {"attendance": self._attendance.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Raises UserError if the checkpoint or the running job has another recipe or other data than this learner."""
+        """Raises UserError if the checkpoint or the running job has another recipe, base model or data."""
         for key, value in self._shaping_keys().items():
             if state["recipe"].get(key, value) != value:
                 raise RecipeError(f"the run has {key} {state['recipe'][key]!r}, but this host has {value!r}")
@@ -207,6 +221,12 @@ class ElasticTrainer(BaseTrainer):
             check_classes(_unpacked(state["classes"]), self.task)
         if not self.task.continues(state["data"]):
             raise DataError(f"the run has other data than this host: {state['data']}, and not {self.task.known_by()}")
+        # Earlier versions have only the fingerprints of the weights that the optimizer's state leaves out
+        left_out = self.optimizer.participant.state_sync.saved_weights.expected
+        base = _unpacked(state["base"]) if "base" in state else {k: left_out[k] for k in self._base if k in left_out}
+        frozen_base.check(base, self._base)
+        if "attendance" in state:
+            self._attendance.load_state_dict(state["attendance"])
         self._load_run_state(state)
         self._metrics = _unpacked(state["metrics"])
         self.measured.take()  # those losses are of the weights that were just replaced

@@ -3,11 +3,11 @@
 With `save_frozen`, the run folder has one copy of the base for all learners and checkpoints.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.moving import fingerprint
 from horovod_dpsgd.errors import DataError
@@ -21,7 +21,7 @@ def leave_out(state: dict[str, Any], names: Collection[str], run: Path | None) -
     if not names:
         return
     base = {name: state["model"].pop(name) for name in names}
-    state["left_out"] = {name: fingerprint(tensor) for name, tensor in base.items()}
+    state["left_out"] = fingerprints(base, names)
     if run:
         write_state(run / FILE, base)
 
@@ -46,7 +46,17 @@ def saved(run: Path) -> dict[str, Any]:
 def restore(state: dict[str, Any], model: nn.Module) -> None:
     """Add the model's weights that an algorithm's state lacks. Raises DataError if it was trained with others."""
     weights = model.state_dict() | state["model"]
-    for name, expected in state.pop("left_out", {}).items():
-        if name not in weights or fingerprint(weights[name]) != expected:
+    left_out = state.pop("left_out", {})
+    check(left_out, fingerprints(weights, left_out.keys() & weights))
+    state["model"].update({name: weights[name] for name in left_out})
+
+
+def fingerprints(weights: Mapping[str, Tensor], names: Collection[str]) -> dict[str, int]:
+    return {name: fingerprint(weights[name]) for name in names}
+
+
+def check(trained_with: Mapping[str, int], own: Mapping[str, int]) -> None:
+    """Raise DataError unless these `fingerprints` of a run's base are among those of this process."""
+    for name, expected in trained_with.items():
+        if own.get(name) != expected:
             raise DataError(f"the run was trained on another base model: {name} differs. Restore that model's files")
-        state["model"][name] = weights[name]

@@ -20,8 +20,8 @@ from horovod_dpsgd.training.base_trainer import BaseTrainer
 from horovod_dpsgd.training.evaluation import Heldout, evaluate_averaged, evaluate_own, own_are_averaged
 from horovod_dpsgd.training.from_recipe import make_algorithm
 from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.result import result_of, staleness
-from horovod_dpsgd.training.run_log import INTERRUPTED, RESULT, RunLog
+from horovod_dpsgd.training.result import measurements_of, staleness
+from horovod_dpsgd.training.run_log import RESULT, RunLog
 from horovod_dpsgd.training.task import Batch, Part, Task
 
 SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between two synchronizations
@@ -73,7 +73,7 @@ class Trainer(BaseTrainer):
         else:
             self._train_asynchronously(self._counter)
         if self.interrupted:
-            self.log.end(INTERRUPTED, {"step": self.step, "by": self.interrupted})
+            self._log_interruption()
             return None
         result = self._result()
         self.log.end(RESULT, result)
@@ -231,10 +231,8 @@ class Trainer(BaseTrainer):
         time_and_code, heldout = self._time_and_code(), self._evaluate()
         self.divergence.end(self.step, heldout.loss)
         by_learner = self._evaluate_own(heldout) if self.recipe.eval_own else None
-        result = result_of(
-            self.recipe, self.task, self.algorithm, self.measured, self.divergence, self.step, heldout, by_learner
-        )
-        return result | time_and_code
+        measurements = measurements_of(self.recipe, self.algorithm, self.measured, by_learner)
+        return self.outcome(heldout) | measurements | time_and_code
 
     def _evaluate_own(self, averaged: Heldout) -> list[Heldout]:
         """Evaluate the learners' own models, unless they are the averaged one."""

@@ -7,6 +7,7 @@ import numpy as np
 
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.algorithms.averaging import consensus_distance
+from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.training.divergence import DivergenceWatch
@@ -31,16 +32,24 @@ def outcome_of(
     learners: Learners,
     divergence: DivergenceWatch,
     steps: int,
-    heldout: Heldout,
+    samples: int,
+    heldout: Heldout | None,
 ) -> dict[str, Any]:
-    """Return a result with what one learner knows by itself. The `MEASUREMENTS` of all learners are None."""
+    """Return a result with what one learner knows by itself. The `MEASUREMENTS` of all learners are None.
+
+    samples: how many were trained on. heldout: None if the run was interrupted.
+    """
+    ranks_per_learner = algorithm.replica.size if isinstance(algorithm, Decentralized) else 1
+    ended = "completed" if steps >= recipe.total_steps(task.samples) else "diverged"
     return {
         "task": recipe.task,
         "model": recipe.model,
         "algo": recipe.algo,
         "topology": algorithm.topology_name,
         "optimizer": recipe.optimizer,
-        "learners": learners.size,
+        "learners": learners.size // ranks_per_learner,
+        "ranks_per_learner": ranks_per_learner,
+        "missing": [],
         "global_batch": recipe.batch_size,
         "lr": recipe.lr,
         "seed": recipe.seed,
@@ -48,11 +57,12 @@ def outcome_of(
         "classes": list(task.class_names) or None,
         "chance_loss": task.chance_loss,
         "steps": steps,
-        "epochs": steps / recipe.steps_per_epoch(task.samples),
-        "ended": "completed" if steps >= recipe.total_steps(task.samples) else "diverged",
+        "samples": samples,
+        "epochs": epochs_of(samples, recipe, task),
+        "ended": ended if heldout else "interrupted",
         "diverged": divergence.diverged,
         "diverged_at_step": divergence.at_step,
-        "heldout": _heldout(heldout, task),
+        "heldout": _heldout(heldout, task) if heldout else None,
         **dict.fromkeys(MEASUREMENTS),
         "versions": versions(),
         "hosts": list(learners.hosts),
@@ -61,26 +71,36 @@ def outcome_of(
     }
 
 
-def result_of(
-    recipe: Recipe,
-    task: Task,
-    algorithm: Algorithm,
-    measured: StepRecord,
-    divergence: DivergenceWatch,
-    steps: int,
-    heldout: Heldout,
-    by_learner: list[Heldout] | None,
-) -> dict[str, Any]:
-    """Return the result of a run that has ended after `steps`. Collective.
+def epochs_of(samples: int, recipe: Recipe, task: Task) -> float:
+    """Return how many epochs these samples are. An epoch consists of whole global batches."""
+    return samples / (recipe.steps_per_epoch(task.samples) * recipe.batch_size)
 
-    heldout, by_learner: the scores of the averaged model and of the learners' own models.
+
+def what_was_trained(result: dict[str, Any]) -> str:
+    """Return the samples, learners and ranks of a result, and who was missing for how long."""
+    learners, ranks = result["learners"], result["ranks_per_learner"]
+    who = f"{learners} learner{'s' * (learners != 1)} of {ranks} rank{'s' * (ranks != 1)}"
+    parts = [f"{result['samples']:,} samples ({result['epochs']:.3g} epochs) by {who}"]
+    for absence in result["missing"]:
+        how = f"on {absence['host']} was missing" if absence["host"] else "never came, and was missing"
+        how_long = f"{absence['steps']} of {result['steps']} steps ({absence['seconds']:.0f} s)"
+        parts.append(f"learner {absence['learner']} {how} for {how_long}")
+    return "; ".join(parts)
+
+
+def measurements_of(
+    recipe: Recipe, algorithm: Algorithm, measured: StepRecord, by_learner: list[Heldout] | None
+) -> dict[str, Any]:
+    """Return the `MEASUREMENTS` of a fixed group whose run has ended. Collective.
+
+    by_learner: the scores of the learners' own models.
     """
     learners = algorithm.learners
     step_seconds = learners.gather(median(measured.step_seconds))
     parts = learners.gather(len(measured.step_seconds))
     exposed = learners.gather(median(measured.exposed_seconds))
     busy = learners.mean_of(sum(measured.step_seconds) + measured.waited_seconds)
-    return outcome_of(recipe, task, algorithm, learners, divergence, steps, heldout) | {
+    return {
         "heldout_by_learner": by_learner and {"error_percent": [learner.error_percent for learner in by_learner]},
         "consensus_distance": consensus_distance(algorithm),
         "samples_per_second": sum(parts) * recipe.batch_size / learners.size / busy if busy else None,

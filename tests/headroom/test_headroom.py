@@ -442,7 +442,7 @@ def pilot():
     """A short run of cifar10-cpu at batch 512, with 10,000 images, 16 learners and an epoch of warm-up."""
     config = recipe_file.load("cifar10-cpu", REPOSITORY / "benchmarks/cv/recipes", BATCH_512).model_dump(mode="json")
     result = dict.fromkeys(FACTS) | {"config": config, "learners": 16, "steps": 3, "epochs": 3 / 19}
-    return SimpleNamespace(result=result)
+    return SimpleNamespace(result=result, ranks=16)
 
 
 @pytest.fixture

@@ -215,3 +215,28 @@ def test_the_command_leaves_out_what_is_no_run_that_ended(tmp_path, monkeypatch,
     with pytest.raises(SystemExit):
         report(*others)
     assert capsys.readouterr().err.endswith("error: none of 3 folders holds a finished run\n")
+
+
+def test_an_interrupted_run_has_a_row_of_its_own_with_its_last_evaluation(tmp_path, monkeypatch, capsys):
+    whole = write_run(tmp_path / "runs/whole").result
+    for name, seed in ("evaluated", 1), ("early", 2):
+        folder = write_run(tmp_path / "runs" / name, seed=seed).folder
+        trained = {"steps": 40 // seed, "samples": 72_000 // seed, "epochs": 1.2 / seed, "ranks_per_learner": 2}
+        missing = [{"learner": 3, "host": "host2", "steps": 20, "seconds": 7.2}]
+        facts = whole | trained | {"ended": "interrupted", "heldout": None, "missing": missing}
+        (folder / "result.json").unlink()
+        (folder / "interrupted.json").write_text(json.dumps(facts))
+    with (tmp_path / "runs/evaluated/metrics.jsonl").open("a") as metrics:
+        print(json.dumps({"step": 30, "heldout_loss": 0.5, "heldout_error_percent": 12.5}), file=metrics)
+    monkeypatch.setattr(sys, "argv", ["report", str(tmp_path / "runs"), f"--html={tmp_path}/page.html"])
+    report_command.main()
+    _, _, early, evaluated, finished, early_note, note, _ = capsys.readouterr().out.splitlines()
+    assert all(cell in evaluated for cell in ("interrupted at step 40", "| 12.50", "| 72000"))
+    assert "interrupted at step 20" in early and early_note.endswith("never evaluated") and "| 2.50" in finished
+    assert note == (
+        f"{tmp_path}/runs/evaluated: 72,000 samples (1.2 epochs) by 5 learners of 2 ranks; learner 3 on host2 was "
+        "missing for 20 of 40 steps (7 s); interrupted at step 40, last evaluated at step 30"
+    )
+    assert note in (tmp_path / "page.html").read_text()
+    with pytest.raises(runs.NoRun):  # experiments must not take it for a finished one
+        runs.load(tmp_path / "runs/evaluated")

@@ -20,6 +20,7 @@ from benchmarks import mpi
 from horovod_dpsgd import export
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.export import save
+from horovod_dpsgd.report import runs
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 from horovod_dpsgd.training import checkpoint
 from horovod_dpsgd.training.checkpoint import Manifest
@@ -448,7 +449,8 @@ def test_signals_save_and_end_a_run_that_goes_on_as_if_nothing_had_been(loaded_p
     out, err = job.communicate(timeout=HUNG)
     assert job.returncode == 143, out + err
     step = int(re.search(r"interrupted by SIGUSR2 after step (\d+) of 100000", out)[1])
-    assert json.loads((tmp_path / "parts/interrupted.json").read_text()) == {"step": step, "by": "SIGUSR2"}
+    interrupted = runs.load(tmp_path / "parts", may_be_interrupted=True).result
+    assert interrupted.items() >= {"step": step, "by": "SIGUSR2", "ended": "interrupted", "learners": 2}.items()
     assert not (tmp_path / "parts/result.json").exists()
     assert checkpoint.newest(tmp_path / "parts/checkpoints", pytest.fail).step == step
     launcher = [*mpi.mpirun(2), loaded_python]

@@ -1,5 +1,6 @@
 """The training programs as elastic jobs on one host. two_hosts/lost_host.py has several."""
 
+import socket
 import subprocess
 import sys
 
@@ -40,7 +41,10 @@ def test_without_faults_the_model_is_that_of_a_fixed_group(elastic, torchrun, lo
     done = elastic(f"--learners=2 --ranks-per-learner={ranks}", *words, tmp_path / "elastic")
     assert done.stdout.count("held-out loss") == 1 and "the script" not in done.stderr
     fixed, ours = (runs.load(tmp_path / name) for name in ("fixed", "elastic"))
-    assert ours.result.keys() == fixed.result.keys() and ours.result["learners"] == 2 * ranks
+    assert ours.result.keys() == fixed.result.keys()
+    whole = {"learners": 2, "ranks_per_learner": ranks, "samples": 20 * 48, "missing": []}
+    assert all(each.result.items() >= whole.items() for each in (fixed, ours))
+    assert (ours.result["epochs"], ours.result["hosts"]) == (fixed.result["epochs"], fixed.result["hosts"])
     assert [(line["step"], *line) for line in ours.metrics] == [(line["step"], *line) for line in fixed.metrics]
     assert ours.curve("heldout_loss")[1] == pytest.approx(fixed.curve("heldout_loss")[1], rel=1e-5)
     torch.testing.assert_close(exported(loaded_python, ours.folder), exported(loaded_python, fixed.folder))
@@ -51,10 +55,40 @@ def test_without_faults_the_model_is_that_of_a_fixed_group(elastic, torchrun, lo
 
 def test_the_survivors_evaluate_a_dead_learners_shard_and_continue_its_log(elastic, tmp_path):
     elastic("--learners=3", TRAIN, *SHORT, "--output", tmp_path / "calm")
-    elastic("--learners=3", PROGRAMS / "train_dies_in_evaluation.py", *SHORT, "--output", tmp_path / "hit", status=7)
+    program = PROGRAMS / "train_dies_in_evaluation.py"
+    done = elastic("--learners=3", program, *SHORT, "--output", tmp_path / "hit", status=7)
     calm, hit = (runs.load(tmp_path / name) for name in ("calm", "hit"))
     assert hit.curve("heldout_loss")[1][0] == pytest.approx(calm.curve("heldout_loss")[1][0], rel=1e-9)
     assert [line["step"] for line in hit.metrics] == [5, 10, 10, 15, 20, 20]
+    assert hit.result["samples"] == 10 * 48 + 10 * 32
+    assert hit.result["epochs"] == hit.curve("epoch")[1][-1] == pytest.approx(calm.result["epochs"] * 5 / 6)
+    (absence,) = hit.result["missing"]
+    assert absence.items() >= {"learner": 0, "host": socket.gethostname(), "steps": 10}.items()
+    assert 0 < absence["seconds"] < hit.result["wall_seconds"]
+    for text in done.stdout.splitlines()[-1], hit.note:
+        assert "800 samples" in text and "3 learners of 1 rank" in text and "was missing for 10 of 20 steps" in text
+
+
+def test_a_learner_that_never_came_is_not_counted_also_after_a_resume(elastic, tmp_path):
+    for more in [], ["--resume", "--max-steps=30"]:
+        elastic(f"--learners=1 --places=2 --meet={free_address()}", TRAIN, *SHORT, *more, "--output", tmp_path)
+    result = runs.load(tmp_path).result
+    assert (result["learners"], result["samples"], result["missing"][0]["steps"]) == (1, 30 * 24, 30)
+    assert "learner 1 never came" in runs.load(tmp_path).note
+
+
+def test_a_changed_base_of_lora_is_refused(elastic, tmp_path):
+    transformers = pytest.importorskip("transformers")
+    pytest.importorskip("peft")
+    config = transformers.GPT2Config(vocab_size=300, n_positions=8, n_embd=16, n_layer=1, n_head=2)
+    changes = [f"model=hf:{tmp_path}/gpt2", "model_options={pretrained: true, lora_rank: 2}"]
+    changes += ["data_options={block_size: 8, vocabulary: 300, tokenizer: null}"]
+    words = [REPOSITORY / "benchmarks/nlp/train.py", "--recipe=fine-tune-gpt2", "--synthetic", "--max-steps=2"]
+    words += ["--resume=auto", f"--output={tmp_path}/run", *(f"--set={change}" for change in changes)]
+    for status in 0, 2:  # each base has other random weights
+        transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path / "gpt2")
+        done = elastic("--learners=1", *words, status=status)
+    assert "another base model" in done.stderr
 
 
 def test_every_disk_gets_the_whole_run_and_an_empty_one_resumes_from_the_other(loaded_python, tmp_path):

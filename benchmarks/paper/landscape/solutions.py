@@ -42,7 +42,8 @@ class Run:
         """The number of learners. An elastic run records it at its end, and counts as one learner until then."""
         if isinstance(self.newest, Manifest):
             return self.newest.learners
-        return int(run_folder.read_result(self.folder).get("learners", 1))
+        result = run_folder.read_result(self.folder)
+        return int(result.get("learners", 1) * result.get("ranks_per_learner", 1))
 
     @property
     def label(self) -> str:

@@ -20,7 +20,7 @@ class SavedWeights:
     def __init__(self, algorithm: Adaptable) -> None:
         self._algorithm = algorithm
         self._at_start: dict[str, int] | None = None
-        self._expected: dict[str, int] = {}  # what a loaded state has left out
+        self.expected: dict[str, int] = {}  # what a loaded state has left out
         self.has_other_base = False  # than that state was trained with
 
     def _named(self) -> list[tuple[str, Tensor]]:
@@ -45,7 +45,7 @@ class SavedWeights:
 
     def begin(self) -> None:
         """Call it when training begins or resumes."""
-        frozen, expected, self._expected = self.frozen(), self._expected, {}
+        frozen, expected, self.expected = self.frozen(), self.expected, {}
         differing = [
             name
             for name, t in self._tensors().items()
@@ -78,8 +78,8 @@ class SavedWeights:
         (model, wrapped), left_out = self._state(), saved.get("unchanged") or saved.get("left_out", {})
         weights = saved["model"] | saved.get("wrapped", {})
         names = own_names([*weights, *left_out], model | wrapped)
-        self._expected = {names[name]: value for name, value in left_out.items()}
-        kept = {name: t for name, t in (model | wrapped).items() if name in self._expected}
+        self.expected = {names[name]: value for name, value in left_out.items()}
+        kept = {name: t for name, t in (model | wrapped).items() if name in self.expected}
         return kept | {names[name]: t for name, t in weights.items()}
 
     def has_dtypes_of(self, weights: dict[str, Any]) -> bool:
