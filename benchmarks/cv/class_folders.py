@@ -3,6 +3,7 @@
 import os
 import re
 import unicodedata
+import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -60,6 +61,11 @@ class ClassFolders:
     def read(self, sample: int) -> Image.Image:
         """Return the image in RGB. Raises DataError, with its path, if it cannot be decoded completely."""
         return pixels.read_image(self.path(sample), self.ranges)
+
+    def checksums(self) -> list[int | None]:
+        """Return for each class the CRC of its first file, or None if that is missing."""
+        paths = (self.path(int(sample)) for sample in np.unique(self.labels, return_index=True)[1])
+        return [zlib.crc32(path.read_bytes()) if path.is_file() else None for path in paths]
 
     def state(self) -> list[tuple[str, int, int]]:
         """Return path, size and modification time (ns) of every file, a fingerprint of the images.

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -26,8 +27,9 @@ from benchmarks.options import Options, parse
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.job.seeds import seed_for
+from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
-from horovod_dpsgd.training.model_folder import ADAPTER_CONFIG
+from horovod_dpsgd.training.model_folder import ADAPTER_CONFIG, CLASS_CHECKSUMS
 
 log = logging.getLogger(__name__)
 
@@ -104,6 +106,7 @@ class ImageTask(Task):
     shorter_side: int | None = None  # these two as in `Preprocessing`
     deep_ranges = ""
     saved_adapter: Path | None = None
+    _class_checksums: Sequence[int | None] = ()
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe, self.options = recipe, DataOptions.of(recipe)
@@ -161,6 +164,7 @@ class ImageTask(Task):
         """Open both parts. Return lines for the user about files that are left out and about assumed pixel ranges."""
         self.data = parts.title
         self.class_names = parts.train.classes if isinstance(parts.train, ClassFolders) else parts.classes
+        self._class_checksums = parts.train.checksums() if isinstance(parts.train, ClassFolders) else []
         self.classes = len(self.class_names) or data_set.classes
         remarks = [*parts.remarks]
         self.train, self.heldout = (
@@ -204,11 +208,23 @@ class ImageTask(Task):
         return models.build(models.specify(**self.model_arguments), self.saved_adapter)
 
     def load_config(self, folder: Path) -> None:
-        """Keep the adapters of a resumed run: earlier versions chose other layers for some models."""
+        """Keep the adapters of a resumed run: earlier versions chose other layers for some models.
+
+        Raises DataError if renaming has moved a class to another output, which the names alone may not show.
+        """
         if (folder / ADAPTER_CONFIG).exists():
             self.saved_adapter = folder
+        saved = json.loads(path.read_text()) if (path := folder / CLASS_CHECKSUMS).exists() else []
+        for index, (old, new) in enumerate(zip(saved, self._class_checksums, strict=False)):
+            if new not in (old, None) and new in saved:
+                raise DataError(
+                    f"the images of {self.class_names[index]!r} were trained as output {saved.index(new)}, and would "
+                    f"now be output {index}: give the class folders names in their old order, or start a new run"
+                )
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
+        if self._class_checksums:
+            write_json(folder / CLASS_CHECKSUMS, self._class_checksums)
         return self.export.save_config(model, folder)
 
     def loading_code(self, model: nn.Module, single_file: bool) -> str:

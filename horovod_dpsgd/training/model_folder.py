@@ -21,6 +21,7 @@ TENSORS = "tensors.json"  # the state dict's key for each exported tensor
 LOADING = "loading.json"  # the task's `loading_code` for a "folder" and for a single "file"; written last
 USAGE = "usage.py"  # in an export: the code that was printed
 CLASSES = "classes.json"
+CLASS_CHECKSUMS = "class-checksums.json"  # of samples, by which a task recognizes a class that was renamed
 ADAPTER_CONFIG = "adapter_config.json"
 
 
@@ -105,7 +106,7 @@ def _variables(code: str, folder: Path, weights: Path) -> str:
 
 
 def _copy_files(folder: Path, target: Path) -> None:
-    internal = shutil.ignore_patterns(TENSORS, LOADING)
+    internal = shutil.ignore_patterns(TENSORS, LOADING, CLASS_CHECKSUMS)
     try:
         shutil.copytree(folder, target, ignore=internal, copy_function=shutil.copyfile, dirs_exist_ok=True)
     except OSError as error:

@@ -1,6 +1,7 @@
 """Checks of a task that would otherwise end in a traceback, or in a wrong model."""
 
 from collections.abc import Sequence
+from functools import cache
 from itertools import zip_longest
 
 import torch
@@ -8,6 +9,8 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.system.processes import environment_local_rank
+from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.task import Task, to_device
 
@@ -17,13 +20,23 @@ MAX_LISTED = 3  # classes in a message
 def check_classes(trained: Sequence[str], task: Task) -> None:
     """Raise DataError if outputs that were trained for these classes would now stand for others.
 
-    If only one name differs, that class has been renamed, and has kept its place.
+    If no name has moved to another output, classes are taken to be renamed in place, with a warning.
     """
+    if not (trained and task.class_names):
+        return
     pairs = enumerate(zip_longest(trained, task.class_names))
-    changes = [f"output {index} was {old!r} and is now {new!r}" for index, (old, new) in pairs if old != new]
-    if trained and task.class_names and (len(changes) > 1 or len(trained) != len(task.class_names)):
-        listed = ", ".join(changes[:MAX_LISTED] + ["..."] * (len(changes) > MAX_LISTED))
+    changed = {index: (old, new) for index, (old, new) in pairs if old != new}
+    changes = [f"output {index} was {old!r} and is now {new!r}" for index, (old, new) in changed.items()]
+    listed = ", ".join(changes[:MAX_LISTED] + ["..."] * (len(changes) > MAX_LISTED))
+    if len(trained) != len(task.class_names) or any(old in task.class_names for old, _ in changed.values()):
         raise DataError(f"the run was trained on other classes ({listed}): restore their names, or start a new run")
+    if changes and environment_local_rank() == 0:
+        _warn_once(f"classes were renamed ({listed}): make sure that each has kept its place in their order")
+
+
+@cache
+def _warn_once(line: str) -> None:
+    say(f"warning: {line}")
 
 
 @torch.no_grad()

@@ -1,5 +1,6 @@
 """A resumed run keeps its classes, and BatchNorm gets more than one value."""
 
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
@@ -23,14 +24,15 @@ def test_a_renamed_class_must_keep_its_output(loaded_python, tmp_path):
     keys = ["task=folder", "model=vgg11-plain", "data_options={image_size: 8}", f"data_dir={data}", "batch_size=4"]
     run([*train, "--max-steps=1", *(f"--set={key}" for key in keys)], HUNG, 0)
 
-    def resume_after_renaming(old, new, status):
-        for part in data.iterdir():
+    def resume_after_renaming(status, **names):
+        for part, (old, new) in product(data.iterdir(), names.items()):
             (part / old).rename(part / new)
         return run([*train, "--resume", "--max-steps=2"], HUNG, status)
 
-    assert "output 0 was 'heron' and is now 'otter'" in resume_after_renaming("heron", "stork", 2).stderr
-    resume_after_renaming("stork", "egret", 0)
-    assert model_folder.saved_classes(tmp_path / "run") == ["egret", "otter", "wren"]
+    assert "output 0 was 'heron' and is now 'otter'" in resume_after_renaming(2, heron="stork").stderr
+    assert "images of 'mink' were trained as output 1" in resume_after_renaming(2, otter="mink").stderr
+    assert "warning: classes were renamed" in resume_after_renaming(0, stork="egret").stderr
+    assert model_folder.saved_classes(tmp_path / "run") == ["egret", "mink", "wren"]
 
 
 def test_batch_norm_refuses_one_sample_only_where_it_is_one_value():
