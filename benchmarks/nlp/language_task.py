@@ -201,6 +201,11 @@ class LanguageTask(Task):
     def make_model(self) -> nn.Module:
         return self.maker()
 
+    def load_config(self, folder: Path) -> None:
+        is_from_scratch = self.recipe.model.startswith(hugging_face.PREFIX) and not self.pretrained
+        if is_from_scratch and (config := hugging_face.config_with_image_parts(folder)):
+            self.maker = models.with_image_parts(config, self.recipe.model_options)
+
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         if isinstance(model, Transformer):
             return exporting.save_transformer(model, self.tokenizer_file, folder)

@@ -13,6 +13,7 @@ from export.language import save_base
 from torch import nn
 
 from benchmarks.nlp import models
+from benchmarks.nlp.language_task import LanguageTask
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.models.transformer import CausalAttention, Shape, Transformer
 from horovod_dpsgd.errors import RecipeError
@@ -273,3 +274,22 @@ def test_a_model_that_sees_what_it_is_to_predict_is_refused(library, tmp_path):
     library.BertConfig(**sizes, max_position_embeddings=16).save_pretrained(tmp_path)
     assert "model is not causal" in error_line(f"hf:{tmp_path}")
     assert models.find(f"hf:{tmp_path}", 50, 12, {"is_decoder": True})()
+
+
+def test_a_run_that_began_with_the_parts_for_images_resumes_with_them(library, tmp_path):
+    """Version 0.5 built all of such a model from scratch, and gave all its parameters to the optimizer."""
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    text = sizes | {"vocab_size": 320, "num_key_value_heads": 1, "head_dim": 8}
+    config = library.Gemma3Config(text_config=text, vision_config=sizes | {"image_size": 8, "patch_size": 4})
+    config.save_pretrained(tmp_path)
+    changes = [f"model=hf:{tmp_path}", "model_options={pretrained: false}", "synthetic=true"]
+    changes += ["data_options={block_size: 8, vocabulary: 300, tokenizer: null}"]
+    task = LanguageTask(load("fine-tune-gpt2", REPOSITORY / "benchmarks/nlp/recipes", parse_settings(changes)))
+    new_run = task.make_model()
+    new_run.config.save_pretrained(tmp_path / "export")
+    task.load_config(tmp_path / "export")
+    assert task.make_model().state_dict().keys() == new_run.state_dict().keys()
+    task.load_config(tmp_path)
+    models_of_run = library.AutoModelForCausalLM.from_config(config), task.make_model()
+    before, resumed = ({n: p.shape for n, p in m.named_parameters() if p.requires_grad} for m in models_of_run)
+    assert resumed == before and any("vision" in name for name in resumed)

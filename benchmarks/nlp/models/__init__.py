@@ -54,9 +54,8 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
     may_fetch: whether `hf:` models may be downloaded from the hub. Raises RecipeError for an unknown name, and for an
     unknown or invalid option.
     """
-    names = CommonOptions.model_fields.keys()
-    common = parse(CommonOptions, "model_options", {key: value for key, value in options.items() if key in names})
-    others = {key: value for key, value in options.items() if key not in names}
+    common = _common(options)
+    others = {key: value for key, value in options.items() if key not in CommonOptions.model_fields}
     named = name.startswith(hugging_face.PREFIX)
     if common.pretrained and not named:
         raise RecipeError(
@@ -76,6 +75,16 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
         raise RecipeError(f"unknown model {name!r}: choose transformer, gpt2, or {hugging_face.PREFIX}NAME_OR_FOLDER")
     maker = partial(hugging_face.make, config, place if common.pretrained else None, getattr(torch, common.base_dtype))
     return partial(_make, maker, common)
+
+
+def with_image_parts(config: Any, options: dict[str, Any]) -> Maker:
+    """Like `find`, for a run from scratch of version 0.5 or earlier, whose optimizer holds the parts for images too."""
+    return partial(_make, lambda: hugging_face.make(config).requires_grad_(True), _common(options))
+
+
+def _common(options: dict[str, Any]) -> CommonOptions:
+    given = {key: value for key, value in options.items() if key in CommonOptions.model_fields}
+    return parse(CommonOptions, "model_options", given)
 
 
 def _make(maker: Maker, options: CommonOptions) -> nn.Module:

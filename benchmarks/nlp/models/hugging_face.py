@@ -76,6 +76,12 @@ def end_tokens(name: str) -> list[int]:
     return ends if isinstance(ends, list) else [] if ends is None else [ends]
 
 
+def config_with_image_parts(folder: Path) -> PretrainedConfig | None:
+    """Return the configuration in a run's export, if it is for a model with parts that new runs leave out."""
+    config = _read("AutoConfig", str(folder), may_fetch=False) if (folder / "config.json").exists() else None
+    return None if config is None or _language_part(config) is config else config
+
+
 def _language_part(config: PretrainedConfig) -> PretrainedConfig:
     """Return the configuration of the language model in a model that also reads images, or else `config` itself."""
     text = config.get_text_config()
