@@ -89,7 +89,9 @@ class AfterBackward(Gradients):
         if late := self.late():
             learners = self.algorithm.learners
             wait = partial(learners.wait_until, what="the sum of the gradients")
-            average_gradients(late, has_own, learners.size, self._group, wait)
+            kinds = torch.tensor(gradient_kinds(late, has_own), dtype=torch.int32, device="cpu")
+            wait(self._group.on_host.all_reduce(kinds))
+            average_gradients(late, has_own, kinds.tolist(), learners.size, self._group, wait)
         # Now they are equal everywhere: if they are not finite, nobody takes the update
         gradients = (p.grad for p in self.algorithm.held_parameters() if p.grad is not None)
         return has_own or all(bool(g.to_dense().isfinite().all()) for g in gradients)
@@ -100,19 +102,29 @@ class AfterBackward(Gradients):
             Join(self._ddp, enable=False)
 
 
+def gradient_kinds(parameters: list[Tensor], has_own: bool) -> list[tuple[bool, bool]]:
+    """Return for each parameter whether this rank gives a gradient, and whether that is sparse."""
+    own = (p.grad if has_own else None for p in parameters)
+    return [(g is not None, g is not None and g.is_sparse) for g in own]
+
+
 @torch.no_grad()
 def average_gradients(
-    parameters: list[Tensor], has_own: bool, divisor: int, group: Group, wait: Callable[[Done], None]
+    parameters: list[Tensor],
+    has_own: bool,
+    kinds: Sequence[Sequence[float]],
+    divisor: int,
+    group: Group,
+    wait: Callable[[Done], None],
 ) -> None:
     """Set each gradient to its sum over the group, divided by `divisor`. has_own: False adds zeros. Collective.
 
     A gradient that no rank has becomes None, and one that is sparse on all that have it stays sparse.
+    kinds: the sums of `gradient_kinds` over the group.
     """
     own = [p.grad if has_own else None for p in parameters]
-    kinds = torch.tensor([(g is not None, g is not None and g.is_sparse) for g in own], dtype=torch.int32, device="cpu")
-    wait(group.on_host.all_reduce(kinds))
     dense: list[tuple[Tensor, Tensor, bool]] = []
-    for p, g, (given, sparse) in zip(parameters, own, kinds.tolist(), strict=True):
+    for p, g, (given, sparse) in zip(parameters, own, kinds, strict=True):
         p.grad = None
         if given:
             dense.append((p, torch.zeros_like(p) if g is None else g.to_dense(), sparse == given))

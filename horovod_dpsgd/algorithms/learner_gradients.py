@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
 from functools import partial
-from itertools import compress
 from typing import NamedTuple
 
 import torch
@@ -19,8 +18,8 @@ from torch import Tensor, distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
-from horovod_dpsgd.algorithms.gradients import average_gradients
-from horovod_dpsgd.job.groups import Done
+from horovod_dpsgd.algorithms.gradients import average_gradients, gradient_kinds
+from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.job.groups.nccl import duplicate_for
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.pytorch import backward, ddp, hooks
@@ -54,11 +53,15 @@ class Status(NamedTuple):
 class LearnerGradients:
     """The gradients of all models and optimizers of a learner. Creating one is collective among its ranks.
 
-    ranks: those of the learner. process_group: the same ranks, for DDP. Without one, DDP's buckets are not used.
+    ranks: those of the learner. on_host, group: the same ranks, for tensors in host memory and for the gradients.
+    process_group: the same ranks, for DDP. Without one, DDP's buckets are not used.
     """
 
-    def __init__(self, ranks: Learners, device: torch.device, process_group: distributed.ProcessGroup | None) -> None:
-        self.ranks, self.group, self._process_group = ranks, duplicate_for(ranks.group, device), process_group
+    def __init__(
+        self, ranks: Learners, on_host: Group, device: torch.device, process_group: distributed.ProcessGroup | None
+    ) -> None:
+        self.ranks, self._on_host, self._process_group = ranks, on_host, process_group
+        self.group = duplicate_for(ranks.group, device, otherwise=on_host)
         self._has_joined = self._is_paused = False
         self._models: dict[Optimizer, nn.Module] = {}
         self._ddp: dict[ddp.InSubgroup, set[int]] = {}  # with the ids of the parameters in its buckets
@@ -197,7 +200,7 @@ class LearnerGradients:
         )  # fmt: skip
         while True:
             numbers = torch.tensor(own, dtype=torch.float64, device="cpu")
-            self.wait(self.ranks.group.all_reduce(numbers, largest=True))
+            self.wait(self._on_host.all_reduce(numbers, largest=True))
             status = Status(*numbers.tolist())
             earliest = -status.minus_phase
             if earliest == Phase.BACKWARD and status.is_stepping:
@@ -211,15 +214,18 @@ class LearnerGradients:
                 return status
 
     def _average(self, local: set[int]) -> None:
-        parameters = self._parameters()
-        numbers = [*((0, 0) if self._has_joined else (1, self._loss)), *(id(p) in local for p in parameters)]
-        sums = torch.tensor(numbers, dtype=torch.float64, device="cpu")
-        self.wait(self.ranks.group.all_reduce(sums))
-        with_batches, loss, *is_needed = sums.tolist()
+        parameters, has_batch = self._parameters(), not self._has_joined
+        # One all-reduce carries all counts: a row for the ranks with batches and their loss, and one for each parameter
+        own_kinds = zip(parameters, gradient_kinds(parameters, has_batch), strict=True)
+        rows = [(1, self._loss, 0) if has_batch else (0, 0, 0), *((id(p) in local, *kind) for p, kind in own_kinds)]
+        sums = torch.tensor(rows, dtype=torch.float64, device="cpu")
+        self.wait(self._on_host.all_reduce(sums))
+        (with_batches, loss, _), *counts = sums.tolist()
         self._loss = loss / with_batches
-        chosen = list(compress(parameters, is_needed))
+        chosen = [p for p, (is_needed, *_) in zip(parameters, counts, strict=True) if is_needed]
         if chosen:
-            average_gradients(chosen, not self._has_joined, int(with_batches), self.group, self.wait)
+            kinds = [kind for is_needed, *kind in counts if is_needed]
+            average_gradients(chosen, has_batch, kinds, int(with_batches), self.group, self.wait)
         self._averaged |= set(map(id, chosen))
         for p in chosen if self._has_joined else ():
             p.grad = None  # or the script's next backward pass might add to them

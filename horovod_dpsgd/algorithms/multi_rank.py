@@ -22,6 +22,7 @@ from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.gossip.blocks import has_strides
 from horovod_dpsgd.gossip.buckets import in_buckets
+from horovod_dpsgd.job.elastic.shared_memory import SharedMemoryGroup
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters, checksum, scratch_elements
 from horovod_dpsgd.pytorch import process_groups
@@ -52,7 +53,8 @@ class Replicated(Replica):
         if (key := (fixed.group, distributed.group.WORLD, self.size, device)) not in _gradients:
             for_ddp = None if self._is_elastic else _process_group(learners, members)
             ranks = fixed.among(range(self.size) if self._is_elastic else own)
-            _gradients[key] = LearnerGradients(ranks, device, for_ddp)
+            on_host = SharedMemoryGroup(ranks) if self._is_elastic else ranks.group
+            _gradients[key] = LearnerGradients(ranks, on_host, device, for_ddp)
         self.gradients = _gradients[key]
         self.gradients.ranks = replace(self.gradients.ranks, stall_timeout=fixed.stall_timeout)
         self.gradients.add(optimizer, model)

@@ -5,7 +5,7 @@ import signal
 import time
 import zlib
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, suppress
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -136,6 +136,11 @@ class ElasticTrainer(BaseTrainer):
             if self.step // every > self._logged // every or self.step >= self.total_steps:
                 self._log_interval()
             start = time.perf_counter()
+
+    def _backward(self, batch: Batch) -> torch.Tensor:
+        # Unless they are clipped first, `step()` averages the ranks' gradients, which saves a wait for each other
+        with self.optimizer.no_sync() if self.recipe.clip_norm is None else nullcontext():
+            return super()._backward(batch)
 
     def _accumulating(self) -> AbstractContextManager[None]:
         return self.optimizer.no_sync()

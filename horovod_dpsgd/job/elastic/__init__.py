@@ -23,5 +23,6 @@ lifecycle    who writes the result; the quorum; the end of the job
 membership   take a place; start a job, or fetch the state of a running one
 mailbox      small messages of the runtime checks and of the rescaler
 ranks        the processes of a learner, of which one is the member of the job
+shared_memory  the all-reduces and broadcasts among these processes in each step
 learners     the interface of a fixed group
 """

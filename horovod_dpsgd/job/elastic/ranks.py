@@ -19,6 +19,7 @@ from torch import Tensor
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job.elastic.lifecycle import LeftOver
+from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.waiting import wait_until
 from horovod_dpsgd.system import memory_files
@@ -111,25 +112,25 @@ class Ranks:
         """
         if self.size == 1:
             return work([report])[0]
-        call = self.group.whereabouts.call_or("a call of horovod_dpsgd")
+        call, group = self.group.whereabouts.call_or("a call of horovod_dpsgd"), self.group.group
         if not self.is_leader:
-            self._connected(self._pipes.send, [(call, report)])
-            ((result, error),) = self._connected(self._pipes.receive)
+            connected(group, self._pipes.send, [(call, report)])
+            ((result, error),) = connected(group, self._pipes.receive)
             if error:
                 raise error
             return result
         line = f"rank 0 of a learner waits in {call} for its other ranks, which must make the same call"
         wait_until(self._pipes.are_ready, lambda: line, self.stall_timeout)
-        calls, reports = zip((call, report), *self._connected(self._pipes.receive), strict=True)
+        calls, reports = zip((call, report), *connected(group, self._pipes.receive), strict=True)
         try:
             if len(set(calls)) > 1:
                 where = ", ".join(f"rank {rank} is in {call}" for rank, call in enumerate(calls))
                 raise CallError(f"all ranks of a learner must make the same calls, in the same order: {where}")
             own, *others = work(list(reports))
         except (UserError, CallError, LeftOver) as error:  # LeftOver's status may be 0, which ends no other rank
-            self._connected(self._pipes.send, [(None, error)] * (self.size - 1))
+            connected(group, self._pipes.send, [(None, error)] * (self.size - 1))
             raise
-        self._connected(self._pipes.send, [(result, None) for result in others])
+        connected(group, self._pipes.send, [(result, None) for result in others])
         return own
 
     def share(self, work: Callable[[], Result]) -> Result:
@@ -151,8 +152,10 @@ class Ranks:
             self.scatter(lambda reports: reports)  # the leader keeps the file open until all have mapped it
         return result
 
-    def _connected(self, transfer: Callable[..., Result], *arguments: Any) -> Result:
-        try:
-            return transfer(*arguments)
-        except (EOFError, BrokenPipeError, pickle.UnpicklingError) as error:
-            raise self.group.group.lost(RuntimeError("a rank of this learner has ended")) from error
+
+def connected(group: Group, transfer: Callable[..., Result], *arguments: Any) -> Result:
+    """Call a method of `Pipes`. If another rank has ended, raise the error that the ranks' `group` would raise."""
+    try:
+        return transfer(*arguments)
+    except (EOFError, BrokenPipeError, pickle.UnpicklingError) as error:
+        raise group.lost(RuntimeError("a rank of this learner has ended")) from error

@@ -75,9 +75,12 @@ def takes_nccl(group: Group, device: torch.device) -> bool:
     return isinstance(group, TorchGroup) and device.type == "cuda" and can_use_nccl(group, device)
 
 
-def duplicate_for(group: Group, device: torch.device) -> Group:
-    """Return a duplicate of a group that takes tensors on `device`, or else one for host memory. Collective."""
-    return NcclGroup(cast(TorchGroup, group), device) if takes_nccl(group, device) else group.duplicate()
+def duplicate_for(group: Group, device: torch.device, otherwise: Group | None = None) -> Group:
+    """Return a duplicate of a group that takes tensors on `device`, or else one for host memory. Collective.
+
+    otherwise: the group to use for host memory, instead of a new one.
+    """
+    return NcclGroup(cast(TorchGroup, group), device) if takes_nccl(group, device) else otherwise or group.duplicate()
 
 
 def borrow(learners: Learners, what: str) -> Group | None:
