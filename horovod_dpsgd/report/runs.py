@@ -141,7 +141,7 @@ def load(folder: Path, may_be_interrupted: bool = False) -> Run:
         raise NoRun(f"{folder / file} is not the result of a training run: it lacks {', '.join(missing)}")
     metrics = _metrics(folder / METRICS)
     if is_interrupted:
-        last = next((line for line in reversed(metrics) if "heldout_loss" in line), {})
+        last: dict[str, Any] = next((line for line in reversed(metrics) if "heldout_loss" in line), {})
         result["heldout"] = {key: last.get(f"heldout_{key}") for key in ("loss", "error_percent")}
     return Run(folder, result, metrics)
 
