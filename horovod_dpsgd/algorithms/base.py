@@ -187,6 +187,11 @@ class Algorithm(ABC):
         """
 
     @property
+    def mixes_after_update(self) -> bool:
+        """Whether a step updates the weights before it averages them."""
+        return self.settings.mix_after_update
+
+    @property
     def codes_means(self) -> Coding:
         """Whether means of the weights travel as codes, as the exchanges do."""
         if self.topology is not None and self.settings.compressed == "auto":
