@@ -88,15 +88,3 @@ def test_returning_hosts_never_set_the_job_back_and_saves_go_on(loaded_python, t
         assert survivor.command.wait(PATIENCE) == 128 + signal.SIGTERM
     assert max(torch.load(path)["step"] for path in survivor.folder.glob("checkpoints/*.pt")) >= step
     assert job.log.count("it takes their state") == len(returns) and "has seen more training" not in job.log
-
-
-def test_a_learner_that_hangs_in_an_asynchronous_job_is_replaced(loaded_python, tmp_path):
-    with Job(loaded_python, tmp_path) as job:
-        common = job, {"asynchronous": True, "local_checkpoints": True, "stall_timeout": 4}, free_address().port
-        healthy = Host(*common)
-        healthy.train(1, partners=0)
-        hung = Host(*common, meet=healthy.address)
-        hung.train(1, partners=1)
-        (hung.folder / "hang").touch()
-        job.until(lambda: len({line["pid"] for line in hung.steps()}) == 2)
-    assert "learner 1 ends: others have trained" in job.log and len({line["pid"] for line in healthy.steps()}) == 1

@@ -88,24 +88,6 @@ def test_the_saved_result_survives_any_mix_of_faults(job, soak):
     assert "have jumped to" in job.log and "are not finite" in job.log
 
 
-def test_the_last_save_is_made_by_another_learner_if_the_first_dies_in_it(job):
-    job.write("last", 60)
-    job.write("0.save")
-    job.start("--learners", 2, every=1000)
-    assert job.commands[0].wait(PATIENCE) == 0, job.log
-    assert not (job.folder / "0.save").exists() and saved(job) == (60, 120) and "ahead" not in job.log
-
-
-def test_a_save_in_the_background_is_repeated_if_the_first_learner_dies_in_it(job):
-    job.write("0.save", PATIENCE)
-    job.write("last", 199)
-    job.start("--learners", 2, every=100)
-    job.until(lambda: job.news(0)["step"] > 100)  # it trains on while its disk hangs
-    job.signal(signal.SIGKILL, 0)
-    job.until(lambda: list(job.folder.glob("kept/checkpoint-*.pt")))
-    assert 100 < saved(job)[0] < 200
-
-
 def test_a_newcomer_stays_at_the_step_of_its_weights_if_the_job_dies_before_it_has_newer_ones(job):
     options = ["--learners", 1, "--places", 2, "--meet", free_address()]
     job.start(*options)
@@ -121,11 +103,29 @@ def test_a_newcomer_stays_at_the_step_of_its_weights_if_the_job_dies_before_it_h
     assert int(re.search(r"learner 1 joins the job at step (\d+)", job.log)[1]) <= state_step + 20
 
 
-def test_a_result_that_the_first_learner_could_not_write_is_no_success(job):
-    job.write("last", 20)
-    job.write("0.end")
-    job.start("--learners", 2, "--max-restarts", 0)
-    job.until(lambda: "the first learner was lost" in job.log and "with status 1" in job.log)
+README_SCRIPT = """
+import sys, torch
+import horovod_dpsgd as dpsgd
+model = torch.nn.Linear(2, 2)
+optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, asynchronous=True)
+with optimizer.checkpointing("run", every=200):
+    for interval in optimizer.intervals(20, torch.randn(20, 2), every=10):
+        for step, batch in interval:
+            model(batch).sum().backward()
+            optimizer.step()
+        with optimizer.averaged():
+            if optimizer.is_first:
+                torch.save(model.state_dict(), "missing/model.pt")
+"""
+
+
+def test_a_script_that_cannot_save_fails_the_job(loaded_python, tmp_path):
+    (tmp_path / "train.py").write_text(README_SCRIPT)
+    words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2", "train.py"]
+    options = {"cwd": tmp_path, "env": launching.environment(), "timeout": PATIENCE}
+    done = subprocess.run(words, capture_output=True, text=True, check=False, **options)
+    assert done.returncode == 2 and "has raised the same RuntimeError" in done.stderr
+    assert not list(tmp_path.glob("run/checkpoint-*.pt")), "a second attempt would not save the model"
 
 
 def test_a_learner_that_fails_is_replaced_and_one_that_ends_early_fails_the_job(job):

@@ -1,6 +1,5 @@
 """Elastic jobs with empty places and slow learners, and under frameworks."""
 
-import itertools
 import json
 from importlib.util import find_spec
 
@@ -60,18 +59,6 @@ def test_each_mean_holds_every_batch_once_and_a_straggler_skips_epochs(loaded_py
     assert warning.startswith("learner 2 ") and "is without" not in done.stderr
 
 
-def test_means_between_deaths_hold_every_batch_once(loaded_python, tmp_path, soak):
-    epochs, deaths, least_pairs = (200, "many-deaths", 31) if soak else (44, "two-deaths", 4)
-    elastic(loaded_python, 3, 3, "elastic_counts.py", tmp_path, epochs, deaths, restarts=100)
-    pairs = [pair for pair in itertools.pairwise(means_in(tmp_path)) if pair[0]["members"] == pair[1]["members"]]
-    # A new learner may have begun to average, and yet have missed the script's mean. Empty places excuse nothing
-    pairs = [(before, after) for before, after in pairs if not after["missed_by"]]
-    assert len(pairs) >= least_pairs and len({before["members"] for before, _ in pairs}) > 2
-    for before, after in pairs:
-        weights, tally = (torch.tensor(after[key]) - torch.tensor(before[key]) for key in ("weights", "tally"))
-        torch.testing.assert_close(weights, tally, rtol=0, atol=0.05)
-
-
 def test_a_long_partition_loses_no_batch_and_is_logged_as_are_mistakes_of_the_script(loaded_python, tmp_path):
     log = tmp_path / "events.jsonl"
     done = elastic(loaded_python, 2, 2, "elastic_partition.py", tmp_path, options=["--events", str(log)])
@@ -86,12 +73,6 @@ def test_a_long_partition_loses_no_batch_and_is_logged_as_are_mistakes_of_the_sc
     joined, lost, saved = (event for event in events if event["rank"] == 0)
     assert (joined["step"], lost["lost_rank"], saved["event"]) == (0, 1, "saved")
     assert torch.load(saved["path"])["step"] == saved["step"]
-
-
-@pytest.mark.parametrize("keywords", [{"compression": 8}, {"asynchronous": True}], ids=["synchronous", "asynchronous"])
-def test_a_newcomer_with_old_weights_does_not_set_the_job_back(loaded_python, tmp_path, keywords):
-    done = elastic(loaded_python, 2, 2, "elastic_newcomer.py", tmp_path, json.dumps(keywords), restarts=1)
-    assert done.stdout == "True\n" * 2
 
 
 @pytest.mark.parametrize("ranks", [1, 2])

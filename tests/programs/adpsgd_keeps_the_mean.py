@@ -28,7 +28,7 @@ from horovod_dpsgd.parameters import FlatParameters
 
 mpi.LARGEST = 2**20  # so that weights travel in several messages
 # Measured times decide which averages are skipped, and the size of the messages of "auto". It mostly needs 20 steps,
-# but 1,700 if a busy machine keeps them at one chunk. test_elastic_pairs.py checks their size, with a simulated clock
+# but 1,700 if a busy machine keeps them at one chunk. tests/simulation allows 60, on a virtual clock
 MAX_STEPS = {"bfloat16": 60, 16: 240, "auto": 5000}
 
 parser = problems.parser()

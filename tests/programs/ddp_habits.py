@@ -24,6 +24,10 @@ if "scheduler" in habits:
 ema = copy.deepcopy(model.module)
 if "unregistered" not in habits:
     optimizer.register_state(ema)
+if optimizer.is_first:
+    print("training begins")
+if "kept-role" in habits:
+    is_main = optimizer.is_first
 torch.manual_seed(dist.get_rank() if "same-data" in habits else rank)
 data = torch.randn(20, 8, 4)
 torch.seed()  # with other dropout masks, equal batches give different gradients
@@ -34,6 +38,7 @@ for interval in map(enumerate, data.split(10)) if "own-steps" in habits else opt
         all_reduce(tokens := torch.tensor(len(batch)))
         (head(model(input=batch)).square().sum() / tokens).backward()
         optimizer.step()
+        assert 0 <= optimizer.latest_mean("rank", torch.tensor(rank)) < dpsgd.size()
     with optimizer.averaged(ema, head, accuracy_by_class := torch.ones(4)), torch.no_grad():
         loss = model(data[0]).mean()
         dpsgd.init().mean_of(loss)

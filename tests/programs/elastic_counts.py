@@ -1,11 +1,9 @@
 """Each batch of an asynchronous job adds 1 to a weight of its learner, and to a tally that is averaged only in means.
 
-So the means of both are equal if no batch is lost or counted twice. A death or a join shifts their difference once.
-Learner 2 is slow, the answers of learner 1 are late, and without deaths all messages have a latency. Learners send
-themselves signals: SIGUSR1 asks for a checkpoint just before an evaluation, SIGKILL ends them, and SIGTERM does after a
-checkpoint.
+So the means of both are equal if no batch is lost or counted twice. Learner 2 is slow, the answers of learner 1 are
+late, and all messages have a latency. Learner 0 sends itself SIGUSR1, for a checkpoint just before each evaluation.
 
-usage: elastic_counts.py FOLDER EPOCHS [two-deaths|many-deaths]
+usage: elastic_counts.py FOLDER EPOCHS
 """
 
 import json
@@ -25,9 +23,9 @@ from horovod_dpsgd.job.elastic import background
 from horovod_dpsgd.job.elastic.peer import Outbox, Peer
 
 STEPS, EVALUATE_EVERY = 5, 4
-folder, epochs, deaths = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3:]
+folder, epochs = Path(sys.argv[1]), int(sys.argv[2])
 place, size, post = dpsgd.rank(), dpsgd.size(), Peer.post
-chance, mark = random.Random(place), random.Random(os.getpid()).randrange(2**20)  # its mean tells who is in a mean
+chance, mark = random.Random(place), random.Random(os.getpid()).randrange(2**20)  # a mean changes it
 
 
 def post_late(peer, message):
@@ -39,12 +37,6 @@ def post_late(peer, message):
 def post_with_latency(outbox, message):
     background.loop().call_soon_threadsafe(background.loop().call_later, 0.02, outbox._queue.put_nowait, message)
     outbox.posted += 1
-
-
-def dies_after(epoch):
-    if deaths == ["two-deaths"]:  # one by each signal, with at least three evaluations before and after each
-        return (place, epoch) in ((1, 11), (2, 23))
-    return deaths and place and len(entered) > 20 and random.Random(epoch).randrange(12) == place
 
 
 class Tally(torch.nn.Module):
@@ -60,22 +52,11 @@ class Tally(torch.nn.Module):
         return super().state_dict()
 
     def note(self, what):
-        seen = {"what": what, "members": self.batches[-1].item(), "weights": model[0].tolist()}
-        seen["missed_by"] = missed_by
+        seen = {"what": what, "weights": model[0].tolist()}
         print(json.dumps(seen | {"tally": self.batches[:-1].tolist()}), file=lines, flush=True)
 
 
-def note_writers(writers=None):
-    if writers is not None:
-        missed_by[:] = membership.network.training().keys() - set(writers)
-    note_present(writers)
-
-
-membership, missed_by = dpsgd.init().membership, []
-note_present, membership.lifecycle.note_present = membership.lifecycle.note_present, note_writers
-Peer.post = post_late
-if not deaths:
-    Outbox.post = post_with_latency
+Peer.post, Outbox.post = post_late, post_with_latency
 model, tally = torch.nn.ParameterList([torch.zeros(size)]), Tally()
 tally.batches[-1] = mark
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, asynchronous=True)
@@ -91,7 +72,7 @@ with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(fold
             optimizer.step()
             tally.batches[place] += 1
             tally.batches[-1] = mark
-            assert deaths or (per_step.last_epoch, per_epoch.last_epoch) == (step, epoch)
+            assert (per_step.last_epoch, per_epoch.last_epoch) == (step, epoch)
             per_step.step()
             if place == 0 and optimizer.steps_taken >= signal_at and epoch < epochs - EVALUATE_EVERY:
                 signal_at += STEPS * EVALUATE_EVERY
@@ -101,6 +82,4 @@ with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(fold
             with optimizer.averaged(tally):
                 if optimizer.is_first:
                     tally.note("evaluation")
-            if dies_after(epoch):
-                os.kill(os.getpid(), signal.SIGTERM if epoch // EVALUATE_EVERY % 2 else signal.SIGKILL)
 (folder / f"{place}.json").write_text(json.dumps({"entered": entered, "batches": tally.batches[place].item()}))

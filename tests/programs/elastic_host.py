@@ -1,6 +1,6 @@
 """A learner whose weight grows by 1 in each update, so that lost training shows. It works in its host's folder.
 
-While the file `isolated` exists there, it refuses all other learners. The file `hang` makes it hang.
+While the file `isolated` exists there, it refuses all other learners.
 
 usage: elastic_host.py KEYWORDS_AS_JSON
 """
@@ -30,9 +30,6 @@ network = dpsgd.init().membership.network
 with optimizer.checkpointing("checkpoints", every=50), open("steps", "a", buffering=1) as log:
     while True:
         time.sleep(0.1 if Path("isolated").exists() else 0.01)
-        if Path("hang").exists():
-            Path("hang").unlink()
-            time.sleep(1000)
         model[0].grad = -torch.ones(1)
         optimizer.step()
         line = {"step": optimizer.steps_taken, "weight": model[0].item(), "partners": len(network.training())}

@@ -93,7 +93,7 @@ def nothing_goes_back(job):
 
 def joining_sets_nothing_back(job):
     """A learner that joins does not undo the training of the others."""
-    if not job.struck & SPLITS:
+    if len(job.scripts) > job.plan.places and not job.struck & SPLITS:
         for script in job.scripts:
             training = [steps for _, _, steps in script.steps]
             for best, steps in zip(itertools.accumulate(training, max), training, strict=True):

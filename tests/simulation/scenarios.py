@@ -42,6 +42,7 @@ def has_said(job, text):
 
 
 ASYNCHRONOUS, AUTO = {"asynchronous": True}, {"asynchronous": True, "compression": "auto"}
+WITHOUT_STOPS = {"evaluate_every": 1000, "checkpoint_every": 1000}
 
 
 @scenario(fault("kill", "last block"), saves_in_loop=True, keywords=ASYNCHRONOUS)
@@ -102,23 +103,26 @@ def a_long_last_block_is_waited_for_with_a_warning(job):
     assert not restarts(job) and has_said(job, "has finished, but not learner 0")
 
 
-@scenario(fault("kill", "batch"), fault("hang", "first batch", victim="same", seconds=90), steps=120)
+KILL, HANG = fault("kill", "batch", count=4), fault("hang", "first batch", victim="same", seconds=90)
+
+
+@scenario(KILL, HANG, **WITHOUT_STOPS, steps=60, step_seconds=(0.2,) * 3)
 def a_replacement_that_hangs_in_its_first_batch_is_replaced(job):
     assert has_said(job, "its first batch has taken 36 s") and job.scripts[-1].steps
 
 
-@scenario(fault("kill", "batch"), fault("hang", "first batch", victim="same", seconds=90))
+@scenario(KILL, HANG)
 def a_replacement_that_hangs_does_not_outlive_the_job(job):
     assert [host.statuses for host in job.hosts] == [[0]] * 3
     assert job.scripts[-1].process.ended_at - job.scripts[-1].started_at < 2 * STALL_TIMEOUT
 
 
-@scenario(fault("kill", "batch"), fault("compiling", "first batch", victim="same", seconds=3 * STALL_TIMEOUT), steps=72)
+@scenario(KILL, fault("compiling", "first batch", victim="same", seconds=3 * STALL_TIMEOUT), **WITHOUT_STOPS, steps=60)
 def a_replacement_has_time_to_compile(job):
     assert restarts(job) == 1 and job.scripts[-1].steps
 
 
-@scenario(fault("hang", "batch", count=9, seconds=60), steps=120, evaluate_every=120, keywords=ASYNCHRONOUS)
+@scenario(fault("hang", "batch", count=9, seconds=60), **WITHOUT_STOPS, steps=120, keywords=ASYNCHRONOUS)
 def a_learner_that_hangs_in_an_asynchronous_job_is_replaced(job):
     assert has_said(job, "learner 0 ends: others have trained") and restarts(job) == 1
 
@@ -130,7 +134,7 @@ def a_mean_loss_in_every_step_does_not_disturb_the_mean_of_the_weights(job):
     assert len(first) == 8 and others == [first, first]
 
 
-@scenario(steps=24, evaluate_every=24, step_seconds=(0.1, 0.1, 1), logs_every_step=True, keywords=ASYNCHRONOUS)
+@scenario(**WITHOUT_STOPS, steps=24, step_seconds=(0.1, 0.1, 1), logs_every_step=True, keywords=ASYNCHRONOUS)
 def the_latest_mean_waits_for_nobody(job):
     fast, _, slow = sorted(job.scripts, key=lambda script: script.membership.place)
     assert len(fast.steps) > 5 * len(slow.steps)
@@ -141,7 +145,7 @@ def the_latest_mean_waits_for_nobody(job):
     fault("retired host", "batch", count=8, victim=3),
     fault("power failure", "batch", count=9, victim=1, seconds=6),
     fault("power failure", "batch", count=10, victim=2, seconds=3),
-    hosts=(1,) * 4, meet=(3,), steps=48, evaluate_every=48, checkpoint_every=1000, keywords=ASYNCHRONOUS,
+    hosts=(1,) * 4, meet=(3,), **WITHOUT_STOPS, steps=48, keywords=ASYNCHRONOUS,
 )  # fmt: skip
 def hosts_return_in_any_order_when_that_of_meet_is_gone(job):
     assert [bool(script.steps) for script in job.scripts[4:6]] == [True, True]
@@ -160,23 +164,34 @@ def a_late_answer_is_part_of_the_mean(job):
     assert len({tuple(script.blocks[-1].counts) for script in job.scripts}) == 1
 
 
-@scenario(fault("kill", "batch", count=45), fault("compiling", "first batch", victim="same", seconds=10), steps=60,
-          evaluate_every=60, checkpoint_every=1000)  # fmt: skip
+@scenario(fault("kill", "batch", count=45), fault("compiling", "first batch", victim="same", seconds=10),
+          **WITHOUT_STOPS, steps=60)  # fmt: skip
 def a_newcomer_with_old_weights_catches_up(job):
     _, step, training = job.scripts[-1].steps[0]
     assert step > 40 and training > step - 3
 
 
-SLOW_LINK = {"bytes_per_second": 1e5, "walking_weights": 2**16, "checkpoint_every": 1000, "keywords": AUTO}
+SLOW_LINK = WITHOUT_STOPS | {"bytes_per_second": 1e5, "walking_weights": 2**16}
 
 
-@scenario(**SLOW_LINK, steps=20, evaluate_every=20, walking_batches=1000)
-def an_asynchronous_mean_sends_a_fifth_of_an_all_reduce(job):
-    models = job.bytes_of_means / 3 / (4 * job.plan.walking_weights)  # it has two blocks and the final checkpoint
-    assert 0.5 < models < 0.8, f"{models:.2f}, where an all-reduce takes 4"
+def models_in_a_mean(job):
+    """Return what all three learners send, in units of the weights. An all-reduce sends 4."""
+    means = 3  # of two blocks and of the final checkpoint
+    return job.bytes_of_means / means / (4 * job.plan.walking_weights)
 
 
-@scenario(**SLOW_LINK, steps=60, evaluate_every=60, walking_batches=1)
+@scenario(**SLOW_LINK, steps=20, walking_batches=20, keywords={"compression": 64})
+def a_compressed_mean_sends_a_fifth_of_an_all_reduce(job):
+    assert 0.5 < models_in_a_mean(job) < 0.8, models_in_a_mean(job)
+
+
+@scenario(**SLOW_LINK, steps=20, walking_batches=20, keywords=AUTO)
+def an_asynchronous_mean_sends_a_third_of_an_all_reduce(job):
+    """The shares that were just averaged are closer than the others, which are out of range and are sent again."""
+    assert 0.5 < models_in_a_mean(job) < 1.33, models_in_a_mean(job)
+
+
+@scenario(**SLOW_LINK, steps=60, walking_batches=1, keywords=AUTO)
 def auto_brings_learners_together_in_60_steps(job):
     one, other, _ = (script.model.walk.detach() for script in job.scripts)
     distance = float((one - other).std() / 2**0.5)

@@ -24,19 +24,20 @@ from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Stage, Status
 from horovod_dpsgd.job.elastic.ranks import Ranks
+from horovod_dpsgd.job.elastic.timeouts import Tolerances
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.learners import describe
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Matching
 
 NUMEL, COUNTERS = 8192, 32
-SLACK = 20  # steps that weights may lack
+ABSENCE = 20  # steps that weights may lack
 
 
 def learner_of_one_rank(network, count, health):
     """Returns what an exchange needs of `ElasticLearners`."""
     membership = SimpleNamespace(network=network, count=count, health=health, place=network.status.place, options=None)
-    membership.lifecycle = SimpleNamespace(slack=SLACK)
+    network.tolerances = Tolerances(absence=ABSENCE)
     return SimpleNamespace(membership=membership, leader=Leader(Ranks(describe(Alone())), lambda: membership))
 
 

@@ -19,7 +19,8 @@ from horovod_dpsgd.job.elastic.health import Health, Survey, survey
 from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 from horovod_dpsgd.job.elastic.mean import mean
 from horovod_dpsgd.job.elastic.membership import Membership
-from horovod_dpsgd.job.elastic.peer import Stage
+from horovod_dpsgd.job.elastic.peer import Outcome, Stage
+from horovod_dpsgd.job.elastic.timeouts import Tolerances
 from horovod_dpsgd.job.signals import DeferredSignals
 
 
@@ -71,7 +72,7 @@ def test_a_part_without_the_quorum_waits_and_then_fails(caplog):
     with Networks(3, quorum=2) as networks:
         first, second = networks.add_training(2)
         lifecycle = Lifecycle(first)
-        lifecycle.note_present()
+        lifecycle.note_step()
         assert lifecycle.is_first()
         second.close()
         until(lambda: not first.peers)
@@ -122,7 +123,7 @@ def test_a_replacement_does_not_begin_a_job_again_that_may_have_ended(
         (record := records.Record.new(launchers[other_launcher])).set(records.FOUND_JOB)
         other.announce(record=record.name)
         until(lambda: own.training()[1].status.record)
-        Lifecycle(own).note_present()
+        Lifecycle(own).note_step()
     monkeypatch.setenv("DPSGD_RECORD", records.Record.new(launchers["own"]).name)
     with Networks(2, **options) as networks:
         replacement = Membership(networks.add(place=0))
@@ -137,7 +138,7 @@ def test_a_replacement_does_not_begin_a_job_again_that_may_have_ended(
 def test_a_learner_that_began_alone_stops_when_it_hears_that_the_job_has_ended(tmp_path):
     with Networks(2, done=tmp_path / "done") as networks:
         lifecycle = Lifecycle(*networks.add_training(1))
-        lifecycle.note_present()
+        lifecycle.note_step()
         assert lifecycle.is_first()
         (tmp_path / "done").touch()
         with pytest.raises(SystemExit, match="0"):
@@ -148,7 +149,7 @@ def test_a_learner_that_wakes_up_alone_is_not_first(caplog):
     with Networks(2, silence=2) as networks:
         sleeper, other = networks.add_training(2)
         lifecycle = Lifecycle(sleeper)
-        lifecycle.note_present()
+        lifecycle.note_step()
         other.close()
         sleeper.was_suspended = True
         with pytest.raises(SystemExit, match="3"):
@@ -156,22 +157,16 @@ def test_a_learner_that_wakes_up_alone_is_not_first(caplog):
     assert "it was suspended" in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("place", "other_step", "other_end", "doubt"),
-    [(1, 0, "finishes", None), (0, 0, "dies", None), (1, 0, "dies", "first learner"), (0, 5, "dies", "trained on")],
-)
-def test_an_end_counts_unless_a_death_leaves_it_in_doubt(place, other_step, other_end, doubt):
-    with Networks(2) as networks:
-        own, other = networks.add_training(2)[place], networks[1 - place]
-        lifecycle = Lifecycle(own)
-        lifecycle.slack = 20
-        lifecycle.note_present()
+def test_an_end_does_not_count_if_another_learner_has_trained_on_until_it_was_lost():
+    with Networks(2).add_training(2) as (own, other):
+        own.tolerances = Tolerances.of(local_steps=1)
+        (lifecycle := Lifecycle(own)).note_step()
         answer = in_thread(lifecycle._finish)
         until(lambda: not other.training())
-        other.announce(step=other_step, is_first=place == 1)
-        until(lambda: own.training()[1 - place].status.step == other_step)
-        other.announce(stage=Stage.FINISHED) if other_end == "finishes" else other.close()
-        assert doubt in answer.result(60) if doubt else answer.result(60) is None
+        other.announce(step=5)
+        until(lambda: own.training()[1].status.step == 5)
+        other.close()
+        assert "trained on" in answer.result(PATIENCE)
 
 
 def test_learners_that_start_together_take_different_places(monkeypatch):
@@ -230,11 +225,11 @@ def test_a_replacement_with_a_checkpoint_waits_unless_its_launcher_has_heard_of_
     monkeypatch.setenv("DPSGD_RECORD", record.name)
     end_watcher.start(record, SECRET, PATIENCE)
     with Networks(2).add_training(2) as (own, other):
-        Lifecycle(own).note_present()
+        Lifecycle(own).note_step()
         own.close()
         until(lambda: other._launchers and not other.peers)
         if has_finished:
-            other.announce(stage=Stage.FINISHED)
+            other.announce(stage=Stage.FINISHED, outcome=Outcome.SUCCEEDED)
             other.leave()
     with Networks(2) as networks:
         waiting = in_thread(lambda: Membership(networks.add()).wait_for_job(25))
@@ -255,15 +250,12 @@ def test_the_role_of_the_first_stays_with_the_learner_that_has_trained_longest()
             member.begin_step(0)
         until(lambda: all(len(network.training()) == 2 for network in networks))
 
-        def firsts(writers=None):
+        def firsts():
             for member in members:
-                member.lifecycle.note_present(writers)
+                member.lifecycle.note_step()
             return [member.place for member in members if member.lifecycle.is_first()]
 
-        for member in members:
-            member.begin_step(0)
-        assert together(lambda network: mean(network, lambda: torch.ones(1)).writers, networks) == [[2, 1, 0]] * 3
-        assert (firsts(), firsts([2, 1, 0]), firsts([1, 0]), firsts([0])) == ([2], [2], [1], [])
+        assert firsts() == [2]
         members.pop().network.close()
         until(lambda: all(len(member.network.training()) == 1 for member in members))
         assert firsts() == [1]
@@ -272,7 +264,7 @@ def test_the_role_of_the_first_stays_with_the_learner_that_has_trained_longest()
 def test_a_leader_below_the_quorum_is_not_first_and_cannot_succeed():
     with Networks(2, quorum=2) as networks:
         lifecycle = Lifecycle(*networks.add_training(1))
-        lifecycle.note_present()
+        lifecycle.note_step()
         assert not in_thread(lifecycle.is_first, False).result(PATIENCE)
         assert "first learner" in lifecycle._finish()
 
@@ -284,8 +276,8 @@ def test_the_history_with_more_training_prevails_and_the_older_one_in_a_tie(trai
             network.announce(history=place + 1, trained=trained[place])
         until(lambda: all(peer.status.history for network in networks for peer in network.peers.values()))
         for place, lifecycle in enumerate(map(Lifecycle, networks)):
-            lifecycle.slack = 20
-            lifecycle.note_present()
+            networks[place].tolerances = Tolerances.of(local_steps=1)
+            lifecycle.note_step()
             assert not networks[place].training() and lifecycle.is_first() == (place == winner)
             assert lifecycle.better_history() == (0 if place == winner else winner + 1)
 

@@ -68,7 +68,7 @@ def test_the_bytes_of_a_whole_job(loaded_python, tmp_path, keywords, ranks, disk
     for phase, tag, size in map(str.split, (tmp_path / "sent").read_text().splitlines()):
         models[phase, tag] += float(size)
     assert models["start", "reply"] < 0.01 and models["join", "mean"] == 0
-    # If asynchronous learners have averaged most shares just before, the rest is out of range, and is sent again
-    assert 0.5 < models["start", "mean"] < (0.8 if keywords is SYNCHRONOUS else 2.2), "an all-reduce takes 4"
+    if keywords is SYNCHRONOUS:  # an asynchronous mean's bytes depend on timing, so tests/simulation checks them
+        assert 0.5 < models["start", "mean"] < 0.8, "an all-reduce takes 4"
     assert 0.15 < models["join", "reply"] < 0.6, "the state takes 3. Coded weights may be fetched again if they age"
     assert models["resume", "reply"] < (0.6 if disks == "one lost" else 0.01)
