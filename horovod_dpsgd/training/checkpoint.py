@@ -61,7 +61,10 @@ class Manifest:
         return manifest
 
     def damage(self, share: int = 0, shares: int = 1) -> str | None:
-        """Return what is wrong with the files, or None. Checks every `shares`-th file from `share` on."""
+        """Return what is wrong with the files, or None. Checks every `shares`-th file from `share` on.
+
+        Raises DataError if one cannot be read. That does not show that it is damaged: errors of NFS and Lustre pass.
+        """
         for name in sorted(self.files)[share::shares]:
             path, (size, digest) = self.folder / name, self.files[name]
             try:
@@ -69,8 +72,10 @@ class Manifest:
                     return f"{name} has {path.stat().st_size} bytes and not {size}"
                 if sha256(path) != digest:
                     return f"{name} has changed since it was written (wrong SHA-256)"
-            except OSError as error:
+            except (FileNotFoundError, IsADirectoryError) as error:
                 return f"{name}: {error.strerror}"
+            except OSError as error:
+                raise DataError(f"{path} cannot be read. Check the disk, and try again: {error.strerror}") from None
         return None
 
 
@@ -129,12 +134,17 @@ def newest(folder: Path, say: Callable[[str], None], learners: Learners | None =
     if learners:
         learners = learners.patient()
         candidates = learners.broadcast(candidates)
-    for candidate in candidates:
+
+    def check(candidate: Path) -> tuple[Manifest | None, str | None]:
         try:
             manifest = Manifest.read(candidate)
-            problem = manifest.damage(rank, size)
         except ValueError as error:
-            problem = str(error)
+            return None, str(error)
+        return manifest, manifest.damage(rank, size)
+
+    for candidate in candidates:
+        read = partial(check, candidate)
+        manifest, problem = learners.all_or_none(read, "checking a checkpoint") if learners else read()
         problems = list(filter(None, learners.gather(problem) if learners else [problem]))
         if not problems:
             return manifest

@@ -191,8 +191,8 @@ def an_asynchronous_mean_sends_a_third_of_an_all_reduce(job):
     assert 0.5 < models_in_a_mean(job) < 1.33, models_in_a_mean(job)
 
 
-@scenario(**SLOW_LINK, steps=60, walking_batches=1, keywords=AUTO)
+@scenario(**SLOW_LINK | {"walking_weights": 2**14}, steps=60, walking_batches=1, keywords=AUTO)
 def auto_brings_learners_together_in_60_steps(job):
     one, other, _ = (script.model.walk.detach() for script in job.scripts)
     distance = float((one - other).std() / 2**0.5)
-    assert distance < 0.1, f"{distance:.2f} of the distance after the first batch"
+    assert distance < 1 / 8, f"{distance:.2f} of the distance after the first batch"

@@ -24,7 +24,8 @@ class Model(torch.nn.Module):
 
     def __init__(self, plan):
         super().__init__()
-        self.walk = torch.nn.Parameter(torch.zeros(plan.walking_weights))
+        origin = torch.randn(plan.walking_weights, generator=torch.Generator().manual_seed(0))
+        self.walk = torch.nn.Parameter(100 * origin * bool(plan.walking_batches))  # large beside its steps
         self.counts = torch.nn.Parameter(torch.zeros(plan.places))
         self.distance = torch.nn.Parameter(torch.ones(64))
 

@@ -1,5 +1,6 @@
 """Checkpoints are complete or absent, are checked before they are used, and resume a run bit for bit."""
 
+import errno
 import json
 import os
 import random
@@ -138,6 +139,16 @@ def test_a_damaged_checkpoint_is_passed_over_with_a_line(tmp_path, damage):
     damage(tmp_path / "step-00000001")
     with pytest.raises(DataError, match="none of the 2 checkpoints"):
         checkpoint.newest(tmp_path, said.append)
+
+
+def test_a_read_error_does_not_set_a_run_back_to_an_older_checkpoint(tmp_path, monkeypatch):
+    def fail(_path):
+        raise OSError(errno.EIO, "Input/output error")
+
+    save_steps(tmp_path, 1, 2)
+    monkeypatch.setattr(checkpoint, "sha256", fail)
+    with pytest.raises(DataError, match=r"step-00000002.*cannot be read"):
+        checkpoint.newest(tmp_path, pytest.fail)
 
 
 def test_damaged_checkpoints_beyond_do_not_count_among_those_kept(tmp_path):
