@@ -25,13 +25,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
 
+from horovod_dpsgd.elastic import hostfile, ssh
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.system import launching
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount, count, count_from_zero
 
 INTERRUPTED, NOT_STARTED, LOST = 143, 127, 1  # statuses
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-CHECK = "ssh -o BatchMode=yes -o ConnectTimeout=10 {host} true"
 CHECK_SECONDS = 20.0
 
 
@@ -75,7 +75,7 @@ def main() -> int:
     args, command = _arguments()
     launcher, has_run = Launcher(), False
     for restarts in range(args.max_restarts + 1):
-        hosts = [host for host in args.hosts if _is_reachable(host, args.check)]
+        hosts = [(host, slots) for host, slots in args.hosts.items() if _is_reachable(host, args.check)]
         filled = fill(command, hosts, args.sizes) if args.hosts else command
         if launcher.told_to_end:
             return INTERRUPTED
@@ -119,12 +119,13 @@ def say(line: str) -> None:
     print(f"horovod_dpsgd.restart: {line}", file=sys.stderr, flush=True)
 
 
-def _is_reachable(host: tuple[str, int], check: str) -> bool:
-    command = shlex.split(check.replace("{host}", host[0]))
+def _is_reachable(host: str, check: str | None) -> bool:
     try:
-        subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=CHECK_SECONDS, check=True)
-    except (OSError, subprocess.SubprocessError):
-        say(f"{host[0]} does not respond to `{shlex.join(command)}`: left out")
+        command = shlex.split(check.replace("{host}", host)) if check else [*ssh.route_to(host).shell, "true"]
+        subprocess.run(command, input="", capture_output=True, errors="replace", timeout=CHECK_SECONDS, check=True)
+    except (OSError, subprocess.SubprocessError) as error:
+        printed = error.stderr.strip() if isinstance(error, subprocess.CalledProcessError) else ""
+        say(f"{host} does not respond, and is left out: {printed.splitlines()[-1] if printed else error}")
         return False
     return True
 
@@ -133,9 +134,9 @@ def _arguments() -> tuple[argparse.Namespace, list[str]]:
     p = OneLineParser("python -m horovod_dpsgd.restart", description=__doc__)
     p.add_argument("--max-restarts", type=count_from_zero, default=3, metavar="N", help="default: %(default)s")
     p.add_argument("--pause", type=amount, default=5.0, metavar="SECONDS", help="per restart (default: %(default)s)")
-    p.add_argument("--hosts", type=_hosts, default=[], metavar="HOST:SLOTS,...", help="fills in {hosts} and {np}")
+    p.add_argument("--hosts", type=hostfile.from_list, default={}, metavar="HOST:SLOTS,...", help="for {hosts}, {np}")
     p.add_argument("--sizes", type=_sizes, default=[], metavar="N,...", help="allowed {np} (default: all slots)")
-    p.add_argument("--check", default=CHECK, metavar="COMMAND", help="succeeds if {host} is up (default: %(default)s)")
+    p.add_argument("--check", metavar="COMMAND", help="succeeds if {host} is up (default: a login by ssh)")
     p.add_argument("--done", type=Path, metavar="FILE", help="status 0 counts only if this file exists")
     p.add_argument("command", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="the job, with its launcher")
     args = p.parse_args()
@@ -149,13 +150,6 @@ def _arguments() -> tuple[argparse.Namespace, list[str]]:
 
 def _sizes(text: str) -> list[int]:
     return [count(word) for word in text.split(",")]
-
-
-def _hosts(text: str) -> list[tuple[str, int]]:
-    pairs = [word.rpartition(":") for word in text.split(",")]
-    if not all(host for host, _, _ in pairs):
-        raise argparse.ArgumentTypeError(f"{text!r} is not HOST:SLOTS,HOST:SLOTS")
-    return [(host, count(slots)) for host, _, slots in pairs]
 
 
 if __name__ == "__main__":

@@ -147,7 +147,7 @@ def test_a_request_to_save_is_forwarded_if_the_job_may_have_started(monkeypatch,
     [
         ([], "no command was given"),
         (["--", "mpirun", "-np", "{np}", "x"], "need --hosts"),
-        (["--hosts", "host1", "--", "x"], "is not HOST:SLOTS"),
+        (["--hosts", "host1:many", "--", "x"], "is not HOST, HOST:SLOTS"),
         (["--hosts", "host1:0", "--", "x"], "is not a whole number of 1 or more"),
         (["--max-restarts", "-1", "--", "x"], "is not a whole number of 0 or more"),
     ],

@@ -33,7 +33,26 @@ jobs:
           key: horovod-${{ matrix.python }}-${{ matrix.mpi }}-${{ hashFiles('patches/*.patch', 'requirements.txt', 'tools/bootstrap.py') }}
       # the tests that emulate two hosts need namespaces, which an ordinary user may not make here by default
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0 || true
-      - run: .ci/run
+      - run: sudo .ci/run packages
+      - run: .ci/run tests
+      # Only root gets a real sshd and Slurm on the emulated hosts
+      - if: matrix.python == '3.11' && matrix.mpi == 'openmpi'
+        run: sudo -E env "PATH=$PWD/.venv/bin:$PATH" python -m pytest tests/two_hosts
+
+  # A runner's 14 GB of disk do not hold a second PyTorch with CUDA
+  oldest-torch:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.10", "3.11"]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: .ci/run oldest-torch
 
   # The other Pythons that setup.cfg claims: the library with the newest PyTorch, without Horovod
   library:

@@ -9,10 +9,11 @@ while [ $# -gt 0 ]; do
         *) [ -z "$host" ] || break; host=${1#*@}; shift ;; # options may also follow the host name
     esac
 done
-case $host in 10.77.0.*) host=host${host##*.} ;; esac
+problem="Could not resolve hostname $host"
+case $host in 10.77.0.*) problem="connect to host $host port 22: No route to host" host=host${host##*.} ;; esac
 # shellcheck disable=SC2046  # three words
 set -- $(grep "^$host " "@SCRATCH@/started" || echo unknown) -- "$@"
-[ "$1" != unknown ] || { echo "ssh: Could not resolve hostname $host" >&2; exit 255; }
+[ "$1" != unknown ] || { echo "ssh: $problem" >&2; exit 255; }
 name=$1 pid=$2 cores=$3
 shift 4
 exec taskset --cpu-list "$cores" nsenter --target "$pid" --mount --uts --ipc --net --wd="@HOME@" -- \

@@ -1,7 +1,7 @@
 """Run a fault-tolerant training job: start learners, and restart each one that dies.
 
     horovod-dpsgd elastic --learners 4 train.py ARGUMENTS                        # one host
-    horovod-dpsgd elastic -H host1:8,host2:8 train.py ARGUMENTS                  # all hosts, by ssh
+    horovod-dpsgd elastic -np 16 -H host1:8,host2:8 python train.py ARGUMENTS    # all hosts by ssh, like horovodrun
     horovod-dpsgd elastic --places 16 --meet host1:29400 --learners 8 train.py   # on each host, at any time
     horovod-dpsgd elastic --learners 2 --ranks-per-learner 4 train.py            # DDP or FSDP2 within each learner
 
@@ -18,6 +18,7 @@ import math
 import os
 import random
 import secrets
+import shutil
 import signal
 import socket
 import sys
@@ -25,12 +26,14 @@ import time
 import uuid
 from collections.abc import Callable
 from contextlib import suppress
+from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
 
 from horovod_dpsgd.elastic import end_watcher, hostfile, remote
 from horovod_dpsgd.elastic.learner import SIGNALS, Learner, divide_gpus
 from horovod_dpsgd.elastic.output import PROGRAM, say
+from horovod_dpsgd.elastic.plan import create_job
 from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.elastic import options, records
 from horovod_dpsgd.system import cgroups
@@ -78,15 +81,14 @@ def main() -> int:
     for number in SIGNALS:
         signal.signal(number, lambda number, _frame: received.append(signal.Signals(number)))
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as under nohup, the learners inherit this
-    args = (parser := _parser()).parse_args()
+    args = _parse_arguments(parser := _parser())
     if args.hosts or args.attach:
         return _remote_job(parser, args).supervise(received)
     _complete(parser, args)
-    command = [sys.executable, *["-m"] * args.module, str(args.script), *args.arguments]
     path, size, slots = os.environ.pop(records.FILE_VARIABLE, "") or records.create_file(), args.ranks_per_learner, []
     for index, gpus in enumerate(args.gpus):
         ranks = [_environment(args, index, rank) | gpus for rank in range(size)]
-        slots.append(Slot(partial(Learner, command, ranks, path), needs_store=size > 1))
+        slots.append(Slot(partial(Learner, args.command, ranks, path), needs_store=size > 1))
     if args.places > args.learners:
         end_watcher.start(records.Record.new(path), args.secret, args.silence)
     return supervise(slots, received, args)
@@ -114,7 +116,7 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
             record.set(records.EXIT_STATUS, status)
             if status == 0:
                 is_done = True
-                _tell_other_hosts(args.done)
+                _create_done_file(args.done)
                 slots.remove(slot)
                 has_finished |= bool(record.get(records.FINISHED))  # not after os._exit(0)
                 continue
@@ -133,7 +135,7 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
     return failure
 
 
-def _tell_other_hosts(done: Path | None) -> None:
+def _create_done_file(done: Path | None) -> None:
     try:
         if done:
             done.touch()
@@ -199,14 +201,16 @@ def free_address() -> options.Address:
 def _parser() -> OneLineParser:
     p = OneLineParser(PROGRAM, description=__doc__)
     add = p.add_argument
-    where = p.add_mutually_exclusive_group(required=True).add_argument
+    where = p.add_mutually_exclusive_group().add_argument
     where("--learners", type=count, metavar="N", help="the number of learners to start on this host")
     where("-H", "--hosts", "--host", type=hostfile.from_list, metavar="HOST:SLOTS,...",
           help="start one process for each slot of these hosts, by ssh")  # fmt: skip
     where("--hostfile", "-hostfile", dest="hosts", type=hostfile.from_file, metavar="FILE", help="like -H, from a file")
     where("--attach", metavar="JOB", help="watch or stop a job that -H has started from this host")
+    add("-np", "--num-proc", type=count, metavar="N",
+        help="the number of processes, on this host or in the first slots of -H (default: all slots)")  # fmt: skip
     add("-x", dest="variables", action="append", default=[], metavar="NAME[=VALUE]",
-        help="with -H: set this environment variable on all hosts")  # fmt: skip
+        help="with -H: set this environment variable on all hosts (most are forwarded anyway)")  # fmt: skip
     add("-p", "--ssh-port", type=count, metavar="PORT", help="with -H: the port of ssh")
     add("-i", "--ssh-identity-file", type=Path, metavar="FILE", help="with -H: the private key for ssh")
     add("--ranks-per-learner", type=count, metavar="K",
@@ -232,16 +236,48 @@ def _parser() -> OneLineParser:
     add("--grace", type=amount, default=0, metavar="SECONDS", help="time from SIGTERM to SIGKILL (default: no limit)")
     add("--events", type=Path, metavar="FILE", help="append joins, lost learners and saves to FILE, as JSON lines")
     add("-m", "--module", action="store_true", help="the script is the name of a module, as with `python -m`")
-    add("script", type=Path, help="the training script").required = False  # not with --attach
+    script = add("script", type=os.path.expanduser, help="the training script, or a program such as python")
+    script.required = False  # not with --attach
     add("arguments", nargs=argparse.REMAINDER, help="the arguments of the script").required = False
     return p
 
 
-def _check_script(p: OneLineParser, args: argparse.Namespace) -> None:
+def _parse_arguments(p: OneLineParser) -> argparse.Namespace:
+    # argparse takes an unknown option's value for the script, and would then miss the options after it
+    args, unknown = p.parse_known_args()
+    if unknown:
+        name = unknown[0].partition("=")[0]
+        near = get_close_matches(name, p._option_string_actions, 1)
+        p.error(f"unknown option {name}" + (f" (did you mean {near[0]}?)" if near else ": see --help"))
+    if args.num_proc and not (args.hosts or args.attach):
+        ranks = args.ranks_per_learner or 1
+        args.learners = args.learners or args.num_proc // ranks
+        if args.learners * ranks != args.num_proc:
+            p.error(f"-np {args.num_proc} differs from {args.learners} learner(s) of {ranks} rank(s)")
+    if not (args.learners or args.hosts or args.attach):
+        p.error(f"one of --learners, -np, -H, --hostfile and --attach is required before {args.script or 'the script'}")
+    return args
+
+
+def _command(p: OneLineParser, args: argparse.Namespace) -> list[str]:
+    """Return the command of each rank. This Python runs a script, and a program runs as it was typed."""
     if args.script is None:
         p.error("the following arguments are required: script")
-    if not (args.module or args.script.exists()):
-        p.error(f"there is no script {args.script}")
+    if args.module or _is_python_script(Path(args.script)):
+        return [sys.executable, *["-m"] * args.module, args.script, *args.arguments]
+    if not shutil.which(args.script):
+        p.error(f"there is no script {args.script}, and no such program")
+    return [args.script, *args.arguments]
+
+
+def _is_python_script(path: Path) -> bool:
+    if path.is_dir():
+        return any(path.glob("__main__.py*"))
+    if path.suffix == ".py" or not os.access(path, os.R_OK | os.X_OK):
+        return path.exists()
+    with path.open("rb") as file:
+        first_line = file.readline(256)
+    return b"python" in first_line if first_line.startswith(b"#!") else not first_line.startswith(b"\x7fELF")
 
 
 def _remote_job(p: OneLineParser, args: argparse.Namespace) -> remote.RemoteJob:
@@ -251,8 +287,12 @@ def _remote_job(p: OneLineParser, args: argparse.Namespace) -> remote.RemoteJob:
     try:
         if args.attach:
             return remote.RemoteJob(args.attach)
-        _check_script(p, args)
-        return remote.RemoteJob(remote.create_job(args, args.ports[0] if args.ports else free_address().port))
+        _command(p, args)  # so that a mistake is reported once, and not by every host
+        if args.num_proc and args.num_proc != sum(args.hosts.values()):
+            args.hosts = hostfile.first_slots(args.hosts, args.num_proc)
+            say(f"-np {args.num_proc} uses only {','.join(f'{name}:{slots}' for name, slots in args.hosts.items())}")
+        job = create_job(args, args.ports[0] if args.ports else free_address().port)
+        return remote.RemoteJob(job, is_new=True)
     except (UserError, OSError) as error:
         p.error(str(error))
 
@@ -270,7 +310,7 @@ def _complete(p: OneLineParser, args: argparse.Namespace) -> None:
         p.error(f"{most} learners do not fit into {args.places} places")
     if not args.meet and (args.listen or args.advertise or args.places > args.learners):
         p.error("--listen, --advertise and more --places than --learners are for several hosts, which need --meet")
-    _check_script(p, args)
+    args.command = _command(p, args)
     if args.events and (args.events.is_dir() or not os.access(args.events.parent, os.W_OK)):
         p.error(f"--events: {args.events} cannot be written")
     args.done = Path(done).absolute() if (done := os.environ.get("DPSGD_DONE")) else None  # shared with other hosts

@@ -4,7 +4,7 @@ The launcher runs in a session of its own and writes to a log file, so it outliv
 it again by a locked state file, which afterwards holds its exit status.
 
 The standard input has a `Request` and then commands, as JSON lines. The standard output has a line that begins with
-`ATTACHED`, and then the log. The exit status is the launcher's.
+`ATTACHED`, and then the log. The standard error has heartbeats. The exit status is the launcher's.
 """
 
 import fcntl
@@ -21,6 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from horovod_dpsgd.elastic.output import say, write
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import options, records
 from horovod_dpsgd.system import launching
@@ -32,6 +33,9 @@ PREEMPTED = (128 + signal.SIGKILL, 128 + signal.SIGTERM, options.CUT_OFF)  # aft
 STATE_BYTES = 128  # the state is overwritten in place, which a full disk allows
 RENDEZVOUS_HOSTS = 4  # the number of other hosts that a new learner asks for the job
 POLL_INTERVAL = 0.1  # seconds
+HEARTBEAT_INTERVAL = 2.0  # seconds. Through a shared connection (ControlMaster) ssh sends no keep-alives of its own
+STARTING, TRAINING = b"\0", b"\1"  # the heartbeats, before and after a learner of this host has begun to train
+SECRET, VARIABLES = "secret", "variables.json"  # in the job's folder on the host that has started it
 
 
 class Request(NamedTuple):
@@ -56,8 +60,19 @@ def job_folder(job: str) -> Path:
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "horovod_dpsgd", job)
 
 
+def delete_secrets(job: str) -> None:
+    """Delete the job's secret and its forwarded variables, which may hold tokens. No host can be started afterwards."""
+    for name in (VARIABLES, SECRET):
+        try:
+            (job_folder(job) / name).unlink(missing_ok=True)
+        except OSError as error:
+            say(f"{error.filename} holds secrets, and cannot be deleted: {error.strerror}")
+
+
 def main() -> int:
-    request = Request(**json.loads(sys.stdin.readline()))
+    if not (line := sys.stdin.readline()):  # a check that this host can run an agent
+        return 0
+    request = Request(**json.loads(line))
     try:
         (folder := job_folder(request.job)).mkdir(0o700, parents=True, exist_ok=True)
         state = os.open(folder / f"host-{request.position}.state", os.O_RDWR | os.O_CREAT, 0o600)
@@ -70,6 +85,7 @@ def main() -> int:
     with log.open("rb") as file:
         offset = file.seek(request.offset if request.offset <= log.stat().st_size else 0)  # the disk may be a new one
         print(f"\n{ATTACHED}{offset}", flush=True)
+        threading.Thread(target=_send_heartbeats, args=[state], daemon=True).start()
         status = None
         while status is None:
             time.sleep(POLL_INTERVAL)
@@ -88,6 +104,13 @@ def _obey(state: int) -> None:
                 else:
                     records.Record.new(launcher["records"]).set(*command["record"])
     os._exit(CONNECTION_LOST)
+
+
+def _send_heartbeats(state: int) -> None:
+    while True:
+        has_begun = records.Record.new(_read(state).get("records", "")).of_all(records.HAS_STATE)
+        write(2, TRAINING if has_begun else STARTING)
+        time.sleep(HEARTBEAT_INTERVAL)
 
 
 def _exit_status(state: int) -> int | None:
@@ -128,6 +151,8 @@ def _start_detached(request: Request, state: int, log: Path) -> None:
     _write(state, pid=launcher.pid, records=path)
     os.close(starting)
     status = launcher.wait()
+    if status == 0:  # the job has ended, and the command that has started it may be gone
+        delete_secrets(request.job)
     _write(state, status=status if status >= 0 else 128 - status)
     os._exit(0)
 
@@ -139,22 +164,23 @@ def network_options(request: Request) -> list[str]:
     is on none of its interfaces.
     """
     name = request.addresses[request.position]
-    others = [other for other in request.addresses if other != name and not _is_loopback(_resolved(other))]
+    others = [other for other in request.addresses if other != name and not is_loopback(resolve(other))]
     meet = [options.Address(other, request.port) for other in others[:RENDEZVOUS_HOSTS]]
     own = options.own_address([*meet, options.Address(name, request.port)], None)
-    is_behind_nat = (public := _resolved(name)) and not options.is_own(public)
+    is_behind_nat = (public := resolve(name)) and not options.is_own(public)
     words = [f"--meet={','.join(map(str, [*meet, options.Address(own, request.port)]))}"]
     return [*words, f"--advertise={public}"] if is_behind_nat else words
 
 
-def _resolved(name: str) -> str | None:
+def resolve(name: str) -> str | None:
+    """Return the IP address of a name, or None if it has none."""
     try:
         return str(min(socket.getaddrinfo(name, None))[4][0])  # IPv4 comes first
-    except socket.gaierror:
+    except (socket.gaierror, UnicodeError):
         return None
 
 
-def _is_loopback(address: str | None) -> bool:
+def is_loopback(address: str | None) -> bool:
     return address is not None and ipaddress.ip_address(address).is_loopback
 
 

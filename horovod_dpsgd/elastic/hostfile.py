@@ -28,6 +28,17 @@ def from_file(path: str) -> dict[str, int]:
     return _slots(line.partition("#")[0] for line in text.splitlines())
 
 
+def first_slots(slots: dict[str, int], processes: int) -> dict[str, int]:
+    """Return the slots that `-np` takes. Like horovodrun, it fills one host after the other. Raises UserError."""
+    if processes > sum(slots.values()):
+        raise UserError(f"-np {processes} is more than the {sum(slots.values())} slots of the hosts: write HOST:SLOTS")
+    taken: dict[str, int] = {}
+    for name, number in slots.items():
+        if left := processes - sum(taken.values()):
+            taken[name] = min(number, left)
+    return taken
+
+
 def _slots(entries: Iterable[str]) -> dict[str, int]:
     slots: dict[str, int] = {}
     for entry in filter(None, map(str.strip, entries)):

@@ -3,113 +3,65 @@
 The job does not depend on this process. Without it, lost hosts are not started again until `--attach`.
 """
 
-import argparse
 import json
-import math
 import os
-import secrets
 import select
-import shlex
 import signal
-import socket
 import subprocess
-import sys
 import time
 from contextlib import suppress
 from typing import Any
 
+from horovod_dpsgd.elastic import agent, ssh
 from horovod_dpsgd.elastic.agent import ATTACHED, CONNECTION_LOST, POLL_INTERVAL, PREEMPTED, Request, job_folder
 from horovod_dpsgd.elastic.output import PROGRAM, say, write
+from horovod_dpsgd.elastic.plan import PLAN, SAME_PATHS
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.job.elastic import options, records
+from horovod_dpsgd.job.elastic import records
 from horovod_dpsgd.system import launching, memory_files
 from horovod_dpsgd.terminal.command_line import BAD_INPUT
 
-PLAN, STOPPED = "plan.json", "stopped"  # files in the job's folder
-SSH_OPTIONS = ("BatchMode=yes", "ConnectTimeout=15", "ServerAliveInterval=5", "ServerAliveCountMax=3")
+STOPPED = "stopped"  # a file in the job's folder
 FIRST_PAUSE, LONGEST_PAUSE = 1.0, 15.0  # seconds between two attempts to reach a host
-
-
-def create_job(args: argparse.Namespace, port: int) -> str:
-    """Save how to start each host, in a folder that only the user can read. Returns the job's name."""
-    slots: dict[str, int] = args.hosts
-    ranks = args.ranks_per_learner or (math.gcd(*slots.values()) if len(slots) > 1 else 1)
-    if uneven := [name for name in slots if slots[name] % ranks]:
-        raise UserError(f"--ranks-per-learner {ranks} does not divide the {slots[uneven[0]]} slots of {uneven[0]}")
-    learners, job = [number // ranks for number in slots.values()], time.strftime("%m%d-%H%M-") + secrets.token_hex(3)
-    variables = _variables(args.variables)
-    variables["DPSGD_SECRET"] = options.read_secret(args.secret_file) or secrets.token_hex()
-    shared = {key: getattr(args, key) for key in ("quorum", "silence", "max_restarts", "grace", "events")}
-    shared |= {"job": job, "places": sum(learners), "ranks_per_learner": ranks}
-    shared["min_learners"] = args.min_learners or sum(learners)
-    shared["ports"] = args.ports and f"{args.ports[0]}-{args.ports[-1]}"
-    words = [f"--{key.replace('_', '-')}={value}" for key, value in shared.items() if value is not None]
-    words += [*["--no-encrypt"] * args.no_encrypt, *["-m"] * args.module, str(args.script), *args.arguments]
-    commands, addresses = zip(*(_way_to(name, args, variables) for name in slots), strict=True)
-    hosts = []
-    for index, name in enumerate(slots):
-        own = [f"--learners={learners[index]}", f"--first-place={sum(learners[:index])}"]
-        request = Request(job, list(addresses), index, port, own + words, variables)
-        hosts.append({"name": name, "learners": learners[index], "command": commands[index], "request": request})
-    (folder := job_folder(job)).mkdir(0o700, parents=True)
-    (folder / "secret").write_text(variables["DPSGD_SECRET"])
-    (folder / PLAN).write_text(json.dumps({"hosts": hosts, "has_min_learners": bool(args.min_learners)}))
-    meet = ",".join(str(options.Address(address, port)) for address in addresses[:2])
-    say(f"job {job} has {sum(learners)} learner(s) of {ranks} rank(s). Ctrl-C saves and stops it")
-    say(f"it trains on without this terminal. To watch or stop it then: {PROGRAM} --attach {job}")
-    say(f"to list its learners: horovod-dpsgd status --meet {meet} --secret-file {folder / 'secret'}")
-    return job
-
-
-def _variables(named: list[str]) -> dict[str, str]:
-    """Return the environment variables for all hosts. named: NAME or NAME=VALUE."""
-    variables = {name: value for name, value in os.environ.items() if name.startswith("DPSGD_")}
-    variables["PYTHONPATH"] = launching.environment().get("PYTHONPATH", "")
-    for name, has_value, value in (word.partition("=") for word in named):
-        if not has_value and name not in os.environ:
-            raise UserError(f"-x {name}: this variable is not set")
-        variables[name] = value if has_value else os.environ[name]
-    return variables
-
-
-def _way_to(name: str, args: argparse.Namespace, variables: dict[str, str]) -> tuple[list[str], str]:
-    """Return the command that starts an agent on a host, and the host's address, which ~/.ssh/config may define."""
-    agent = ["env", f"PYTHONPATH={variables['PYTHONPATH']}", sys.executable, "-m", "horovod_dpsgd.elastic.agent"]
-    line = f"cd {shlex.quote(os.getcwd())} && exec {shlex.join(agent)}"
-    if name in ("localhost", "127.0.0.1", socket.gethostname()):  # as under mpirun, this host needs no sshd
-        return ["sh", "-c", line], name
-    ssh = ["ssh", "-T", *(word for option in SSH_OPTIONS for word in ("-o", option))]
-    ssh += ["-p", str(args.ssh_port)] if args.ssh_port else []
-    ssh += ["-i", str(args.ssh_identity_file.absolute())] if args.ssh_identity_file else []
-    settings = subprocess.run([*ssh, "-G", name], input="", capture_output=True, text=True, check=False).stdout
-    addresses = (setting.split()[1] for setting in settings.splitlines() if setting.startswith("hostname "))
-    return [*ssh, name, line], next(addresses, name.rpartition("@")[2])
+SILENCE = 20.0  # seconds without a heartbeat, after which a host is lost
+LOGIN_TIMEOUT = 60.0  # seconds until the first heartbeat. Python starts slowly from a network file system
+REFUSAL_GRACE = 10.0  # seconds from one host's refusal to the stop, in which the others can print their own reasons
 
 
 class Host:
     """Keeps the connection to one host's agent, and prints that host's output.
 
     is_attached: whether the agent of the latest connection has answered. was_reached: whether any has.
+    has_begun: whether one of its learners has trained.
     problem: why the host is lost, or None. retry_at: when to connect next, while there is no connection.
     """
 
     def __init__(self, name: str, learners: int, command: list[str], request: list[Any]) -> None:
-        self.name, self.learners, self._command, self._request = name, learners, command, Request(*request)
+        self.name, self.learners, self._command, self.request = name, learners, command, Request(*request)
         self.process: Any = None
-        self.is_attached = self.was_reached = False
+        self.is_attached = self.was_reached = self.has_begun = self._avoids_master = False
         self.problem: str | None = None
         self.retry_at, self._pause, self._offset = 0.0, 0.0, 0
 
-    def connect(self, may_start: bool) -> None:
+    def connect(self, variables: dict[str, str] | None) -> None:
+        """Start an agent. variables: for a new launcher; None if none may be started."""
         self._errors, self._rest, self.is_attached = memory_files.create("ssh"), b"", False
         self._sent: dict[str, object] = {}
+        self._unsent, self._errors_seen, self._heard_at = b"", 0, time.monotonic()
+        command = ["ssh", ssh.WITHOUT_MASTER, *self._command[1:]] if self._avoids_master else self._command
         pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": self._errors}
-        self.process = launching.start(self._command, bufsize=0, start_new_session=True, **pipes)  # spared by Ctrl-C
-        self.send(self._request._replace(offset=self._offset, may_start=may_start)._asdict())
+        self.process = launching.start(command, bufsize=0, start_new_session=True, **pipes)  # spared by Ctrl-C
+        os.set_blocking(self.process.stdin.fileno(), False)  # a large environment does not fit into the pipe
+        request = self.request._replace(offset=self._offset, may_start=variables is not None)
+        self.send(request._replace(variables=request.variables | (variables or {}))._asdict())
 
     def send(self, message: dict[str, Any]) -> None:
+        self._unsent += json.dumps(message).encode() + b"\n"
+
+    def flush(self) -> None:
+        """Write as much of the messages as the connection takes now."""
         with suppress(BrokenPipeError):  # `read` reports it
-            self.process.stdin.write(json.dumps(message).encode() + b"\n")
+            self._unsent = self._unsent[self.process.stdin.write(self._unsent) or 0 :]
 
     def keep_told(self, subject: str, message: dict[str, Any]) -> None:
         """Send a command, unless it is the last one on its subject that this connection has carried."""
@@ -133,12 +85,31 @@ class Host:
                 if self.problem:
                     say(f"{self.name} is back")
                 self._offset, self.is_attached, self.was_reached, self.problem = int(line.split()[-1]), True, True, None
-        if data:
+        return None if data else self._close()
+
+    def check_heartbeat(self, has_output: bool) -> tuple[int, str] | None:
+        """End the connection if the agent has become silent, and then return the same as `read`."""
+        news = os.pread(self._errors, 2**20, self._errors_seen)
+        self._errors_seen += len(news)
+        self.has_begun |= agent.TRAINING in news
+        if news or has_output:
+            self._heard_at = time.monotonic()
+        limit = SILENCE if self.is_attached else LOGIN_TIMEOUT
+        if self._command[0] != "ssh" or time.monotonic() < self._heard_at + limit:
             return None
-        with self.process as process, open(self._errors, errors="replace") as errors:
+        self.process.kill()
+        self._close()
+        self._avoids_master = True  # a shared connection may hang for many minutes after the host is back
+        return CONNECTION_LOST, f"no answer for {limit:g} s"
+
+    def _close(self) -> tuple[int, str]:
+        with self.process as process, open(self._errors, "rb") as file:
             status, self.process = process.wait(), None
-            errors.seek(0)
-            return CONNECTION_LOST if status < 0 else status, errors.read().strip().rpartition("\n")[2]
+            file.seek(0)
+            errors = file.read().translate(None, agent.STARTING + agent.TRAINING).decode(errors="replace")
+        if refusal := ssh.refusal(errors):
+            self._avoids_master = False  # with two-factor logins it is the only way in
+        return CONNECTION_LOST if status < 0 else status, refusal or errors.strip().rpartition("\n")[2]
 
     def plan_retry(self, problem: str) -> None:
         if problem != self.problem:
@@ -149,20 +120,30 @@ class Host:
 
 
 class RemoteJob:
-    """Supervises the hosts of a job from `create_job`, until it has ended or is stopped."""
+    """Supervises the hosts of a job from `plan.create_job`, until it has ended or is stopped.
 
-    def __init__(self, name: str) -> None:
-        if not (path := job_folder(name) / PLAN).is_file():
-            raise UserError(f"no job {name} was started from this host: {path.parents[1]} lists those that were")
-        plan = json.loads(path.read_text())
-        self._name, self._has_min_learners = name, plan["has_min_learners"]
-        self._hosts = [Host(**each) for each in plan["hosts"]]
+    is_new: whether this process has created the job. Others may supervise it at the same time, by `--attach`.
+    """
+
+    def __init__(self, name: str, is_new: bool = False) -> None:
+        self._name, self._folder, self._is_new = name, job_folder(name), is_new
+        if not (self._folder / PLAN).is_file():
+            raise UserError(f"no job {name} was started from this host: {self._folder.parent} lists those that were")
+        self._plan = json.loads((self._folder / PLAN).read_text())
+        self._hosts = [Host(**each) for each in self._plan["hosts"]]
         self._statuses: list[int] = []  # of the hosts that have ended for good
-        self._stopped_by = signal.SIGTERM if path.with_name(STOPPED).exists() else 0
+        self._missing: dict[str, str] = {}  # those of them that have not reached the job's end, and why
+        self._stopped_by, self._has_begun = 0, False
+        self._refused_at: float | None = None  # when a host that the job needs has refused its input
+        # Up to version 0.5 the plan itself held the variables
+        self._variables: dict[str, str] | None = {} if "DPSGD_SECRET" in self._hosts[0].request.variables else None
+        with suppress(FileNotFoundError):  # the job has ended
+            self._variables = json.loads((self._folder / agent.VARIABLES).read_text())
+        self._notice_stop()
 
     @property
     def _is_ending(self) -> bool:
-        return bool(self._stopped_by) or 0 in self._statuses
+        return bool(self._stopped_by) or 0 in self._statuses or self._variables is None
 
     def supervise(self, received: list[signal.Signals]) -> int:
         """Return the job's exit status. received: the signals that this process gets."""
@@ -171,41 +152,67 @@ class RemoteJob:
                 if (number := received.pop(0)) == signal.SIGINT == self._stopped_by:
                     return 128 + number
                 self._follow_signal(number)
-            for host in self._hosts:
-                if not host.process and (self._is_ending or time.monotonic() >= host.retry_at):
-                    host.connect(may_start=not self._is_ending)
-            for host in (connected := [host for host in self._hosts if host.process]):
-                self._instruct(host)
-            for host in select.select(connected, [], [], POLL_INTERVAL)[0]:
-                if end := host.read():
-                    self._note_end(host, *end)
+            self._call_off_refused_start()
+            self._poll_hosts()
             if self._hosts and not self._is_ending and all(h.problem and not h.was_reached for h in self._hosts):
                 say("no host is left that could be reached")
+                if self._is_new:  # else the job may be training where this host cannot reach it
+                    agent.delete_secrets(self._name)
                 return max([1, *self._statuses])
+        agent.delete_secrets(self._name)
+        if 0 in self._statuses and not self._stopped_by:
+            for name, problem in self._missing.items():
+                say(f"the job has ended without {name}: {problem}")
         if BAD_INPUT in self._statuses:  # learners also exit with it if the script that has ended first has left early
             return BAD_INPUT
         return 0 if 0 in self._statuses else 128 + self._stopped_by if self._stopped_by else self._statuses[0]
+
+    def _poll_hosts(self) -> None:
+        for host in self._hosts:
+            if not host.process and (self._is_ending or time.monotonic() >= host.retry_at):
+                host.connect(None if self._is_ending else self._variables)
+        for host in (connected := [host for host in self._hosts if host.process]):
+            self._instruct(host)
+        readable = select.select(connected, [], [], POLL_INTERVAL)[0]
+        self._notice_stop()  # before a host's end is taken for a preemption
+        # Silence is judged first, because printing may block for any time
+        ends = {host: host.check_heartbeat(host in readable) for host in connected}
+        ends |= {host: host.read() for host in readable}
+        self._has_begun |= any(host.has_begun for host in connected)
+        for host, end in ends.items():
+            if end:
+                self._note_end(host, *end)
 
     def _follow_signal(self, number: signal.Signals) -> None:
         if number == signal.SIGUSR1:
             for host in filter(lambda host: host.process, self._hosts):
                 host.send({"signal": number})
         elif not self._stopped_by:
-            self._stopped_by = number
-            say("waiting until all hosts have saved and stopped")
-            try:
-                (job_folder(self._name) / STOPPED).touch()
-            except OSError as error:
-                say(f"--attach would start this job again, because its stop cannot be recorded: {error}")
+            self._stop(number)
+
+    def _stop(self, number: signal.Signals) -> None:
+        self._stopped_by = number
+        say("waiting until all hosts have saved and stopped")
+        try:
+            (self._folder / STOPPED).touch()
+        except OSError as error:
+            say(f"other commands that watch this job may start it again, because its stop cannot be recorded: {error}")
+        agent.delete_secrets(self._name)
+
+    def _notice_stop(self) -> None:
+        if not self._stopped_by and os.path.exists(self._folder / STOPPED):
+            self._stopped_by = signal.SIGTERM
 
     def _instruct(self, host: Host) -> None:
         if self._stopped_by:
             host.keep_told("stop", {"signal": self._stopped_by})
         if 0 in self._statuses:
             host.keep_told("end", {"record": [records.JOB_ENDED]})
-        if not self._has_min_learners:  # hosts start together, but do not wait for a lost one
+        # Hosts start together, but do not wait for a lost one
+        if not self._plan["has_min_learners"] and (self._has_begun or not self._refused_at):
             expected = sum(each.learners for each in self._hosts if each is host or not each.problem)
             host.keep_told("start", {"record": [records.MIN_LEARNERS, expected]})
+        host.flush()
 
     def _note_end(self, host: Host, status: int, error: str) -> None:
         is_lost = status == CONNECTION_LOST
@@ -214,9 +221,20 @@ class RemoteJob:
             return host.plan_retry(problem)
         self._hosts.remove(host)
         self._statuses.append(status if host.is_attached or is_lost else BAD_INPUT)
+        if status:
+            self._missing[host.name] = problem
         if is_lost and host.was_reached:
             say(f"{host.name} cannot be reached. If it is still training, use {PROGRAM} --attach {self._name}")
         elif not host.is_attached and not is_lost:
-            say(f"{host.name} cannot start: {problem}. All hosts need this directory and Python under the same paths")
+            say(f"{host.name} cannot start: {problem}. {SAME_PATHS}")
         elif status and not self._is_ending:
             say(f"{host.name} has failed with status {status}, and is not started again")
+        if status == BAD_INPUT and self._is_new and sum(each.learners for each in self._hosts) < self._plan["needed"]:
+            self._refused_at = self._refused_at or time.monotonic()
+
+    def _call_off_refused_start(self) -> None:
+        """A host that has refused its input may hold the only copy of the run, which the others would begin anew."""
+        is_due = self._refused_at and time.monotonic() > self._refused_at + REFUSAL_GRACE
+        if is_due and not self._has_begun and not self._is_ending:
+            say(f"the job does not begin without {', '.join(self._missing)}, unless --min-learners allows that")
+            self._stop(signal.SIGTERM)

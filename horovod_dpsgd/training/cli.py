@@ -59,19 +59,30 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     handler.addFilter(_should_log)
     logging.basicConfig(format="%(message)s", level=logging.INFO, handlers=[handler])
     # All processes find these errors. One per host prints them, because hosts may differ
-    with exit_on_user_error(speaks=environment_local_rank() == 0):
+    reporting_errors = partial(exit_on_user_error, speaks=environment_local_rank() == 0)
+    with reporting_errors():
         args = parser(description, default_recipe).parse_args()
-        recipe = _recipe(args, recipe_folder, default_recipe)
+
+    @reporting_errors()
+    def read_recipe(of_job: str = "") -> Recipe:
+        recipe = _recipe(args, recipe_folder, default_recipe, of_job=of_job)
         if recipe.task not in tasks:
             raise RecipeError(f"unknown task {recipe.task!r}: choose one of {', '.join(tasks)}")
         if is_elastic():
             check_recipe(recipe)
-        else:
-            learners = replace(connect(), stall_timeout=recipe.stall_timeout)
-            recipe.check_installed(learners.group.uses_mpi)
+        return recipe
+
     if is_elastic():
+        lacks_recipe = args.resume and args.output and not os.path.exists(args.output / CONFIG)
+        own = None if lacks_recipe else read_recipe()
+        of_job = _share_recipe(own)
+        recipe = own or read_recipe(of_job)
         return _train_elastically(args, recipe, tasks[recipe.task])
 
+    recipe = read_recipe()
+    with reporting_errors():
+        learners = replace(connect(), stall_timeout=recipe.stall_timeout)
+        recipe.check_installed(learners.group.uses_mpi)
     hardware.use_threads(learners)
     hardware.use_device(learners, recipe.device)
     requests = Requests()
@@ -91,6 +102,12 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
         sys.exit(INTERRUPTED_STATUS)
 
 
+def _share_recipe(recipe: Recipe | None) -> str:
+    """Offer a recipe to learners with an empty disk, or wait for another's. Returns "" if none has any. Collective."""
+    text = recipe.text() if recipe else ""
+    return cast(ElasticLearners, init()).leader.call(lambda membership: membership.share_config(text))
+
+
 def _train_elastically(args: argparse.Namespace, recipe: Recipe, make: TaskFactory) -> None:
     """Train as one learner of an elastic job. It prepares by itself, since the others may be training already."""
     learners = cast(ElasticLearners, replace(init(), stall_timeout=recipe.stall_timeout))
@@ -108,6 +125,7 @@ def _train_elastically(args: argparse.Namespace, recipe: Recipe, make: TaskFacto
             with run_folder.writing(folder):
                 run_folder.resume_task(folder, task)
         trainer = ElasticTrainer(recipe, task, learners, folder)
+        _share_recipe(recipe)  # that of a new run, for hosts that join it later
     except UserError as error:
         refuse(ranks, error)
     try:
@@ -217,8 +235,13 @@ def recipe_of(argv: Sequence[str], recipe_folder: Path) -> Recipe:
     return _recipe(parser("", "").parse_args(argv), recipe_folder, "", elsewhere=True)
 
 
-def _recipe(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool = False) -> Recipe:
-    """Return the recipe of a command line; a resumed run has the one in its folder by default."""
+def _recipe(
+    args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool = False, of_job: str = ""
+) -> Recipe:
+    """Return the recipe of a command line; a resumed run has the one in its folder by default.
+
+    of_job: the recipe of the other learners of an elastic job, which stands in for that file.
+    """
     options = ("recipe", "output", "resume", "resume_average", "set")
     overrides = recipe_file.parse_settings(args.set)
     overrides |= {name: value for name, value in vars(args).items() if value is not None and name not in options}
@@ -227,13 +250,15 @@ def _recipe(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhe
     if args.resume and args.output is None:
         raise RecipeError("--resume needs --output, the folder of the run to resume")
     nothing_there = args.resume == "auto" and not os.path.exists(args.output / CONFIG)
-    if not args.resume or nothing_there:
+    if not args.resume or (nothing_there and not of_job):
         recipe = recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere)
     else:
         begun_with = str(args.output / CONFIG)
-        stored = recipe_file.load(begun_with, recipe_folder, {})
-        recipe = recipe_file.load(args.recipe or begun_with, recipe_folder, overrides, resumed=stored)
-        check_resumable(stored, recipe)
+        stored = recipe_file.load(begun_with, recipe_folder, {}, elsewhere=bool(of_job), text=of_job)
+        name, text = (args.recipe, "") if args.recipe else (begun_with, of_job)
+        recipe = recipe_file.load(name, recipe_folder, overrides, resumed=stored, text=text)
+        if not of_job:  # else joining compares them, which lets hosts differ in their devices
+            check_resumable(stored, recipe)
     if args.topology and "topology" not in ALGORITHMS[recipe.algo].takes:
         raise RecipeError(f"--topology applies to {taking('topology')}: {recipe.algo} averages over all learners")
     return recipe

@@ -85,6 +85,7 @@ class ElasticTrainer(BaseTrainer):
         self.model.train()
         with suppress(_Stop), optimizer.checkpointing(self.folder / "checkpoints", save_every, omit_frozen=is_lora):
             self.step = self._logged = optimizer.steps_taken
+            self.learners.fixed_group.patient().by_first(lambda: run_folder.write_recipe(self.folder, recipe))
             if self.step < self.total_steps:  # the final evaluation of a shorter run came after its checkpoint
                 self._metrics = run_folder.final_metrics(self.folder, self.step) or self._metrics
             seed_everything(seed_for("learner", recipe.seed, self.learners.rank, *filter(None, [self.step])))

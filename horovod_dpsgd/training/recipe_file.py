@@ -20,7 +20,12 @@ STORED_KEYS = {"jitter", "stall_timeout", "diagnostics_hessian"}  # a run stores
 
 
 def load(
-    name_or_file: str, folder: Path, overrides: dict[str, Any], elsewhere: bool = False, resumed: Recipe | None = None
+    name_or_file: str,
+    folder: Path,
+    overrides: dict[str, Any],
+    elsewhere: bool = False,
+    resumed: Recipe | None = None,
+    text: str = "",
 ) -> Recipe:
     """Read the recipe `folder`/NAME.yaml, or a file, and apply `overrides` (mappings key by key).
 
@@ -32,17 +37,18 @@ def load(
 
     elsewhere: the recipe is for another machine, so what this one lacks does not matter. resumed: the recipe stored by
     the run to resume. Keys that a recipe in `folder` has gained since that run began are ignored.
+    text: the content of a file that only another host has.
 
     Raises RecipeError, in one line, for a file that is missing or not YAML, an unknown key, or an impossible value.
     """
     path = folder / f"{name_or_file}.yaml"
     if name_or_file.lower().endswith((".yaml", ".yml")) or (Path(name_or_file).is_file() and not path.exists()):
         path = Path(name_or_file)
-    if not path.exists():
+    if not text and not path.exists():
         known = ", ".join(sorted(p.stem for p in folder.glob("*.yaml")))
         raise RecipeError(f"recipe {name_or_file!r} cannot be read (No such file or directory); known here: {known}")
     try:
-        text = text_files.read(path)
+        text = text or text_files.read(path)
     except DataError as error:
         raise RecipeError(error) from error
     keys, lines = recipe_yaml.parse(text, str(path), TEXT_KEYS)

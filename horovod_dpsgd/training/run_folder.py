@@ -3,6 +3,7 @@
 import fcntl
 import json
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -40,8 +41,21 @@ def claim(folder: Path, resume: bool, job: str = "") -> None:
         _lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, folder)
         if job:
             write_whole(folder / JOB, job)
+    if was_elastic and not (folder / CONFIG).exists() and not any(folder.glob("checkpoints/*.pt")):
+        _remove_refused_start(folder, lock)
     if job:
         _lock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB, folder)
+
+
+def _remove_refused_start(folder: Path, lock: int) -> None:
+    """Remove the files of `write_start` from a folder in which nothing was trained: they may be of another model."""
+    try:
+        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:  # other learners of this job may be starting, and have just written them
+        return
+    (folder / frozen_base.FILE).unlink(missing_ok=True)
+    if (folder / model_folder.FOLDER / model_folder.LOADING).exists():
+        shutil.rmtree(folder / model_folder.FOLDER)
 
 
 @contextmanager
@@ -88,10 +102,15 @@ def final_metrics(folder: Path, step: int) -> list[dict[str, float]]:
 
 def write_start(folder: Path, recipe: Recipe, task: Task, model: nn.Module) -> None:
     with writing(folder):
-        write_whole(folder / CONFIG, recipe.text())
         model_folder.prepare(folder, task, model)
         if base := model_folder.base_weights(folder, model):
             frozen_base.write_once(folder, model, without=() if recipe.save_frozen else base)
+
+
+def write_recipe(folder: Path, recipe: Recipe) -> None:
+    """Call it once the job has admitted this learner. From then on the folder holds a run, with this recipe."""
+    with writing(folder):
+        write_whole(folder / CONFIG, recipe.text())
 
 
 def write_metrics(folder: Path, lines: list[dict[str, float]]) -> None:

@@ -76,7 +76,8 @@ def test_an_asynchronous_learner_reserves_no_more_memory_than_a_synchronous_one(
 @pytest.mark.parametrize(
     ("mistake", "status", "message"),
     [("torch.cuda.set_device(0)", -signal.SIGABRT, "has also opened GPU 0"),
-     ("with torch.cuda.stream(torch.cuda.Stream()): x.sum()", 1, "races with aten.ones")],
+     ("with torch.cuda.stream(torch.cuda.Stream()): x.sum()", 1, "races with aten.ones"),
+     ("x[torch.arange(2)] * torch.tensor(2); x + torch.ones(3)", 1, "same device: other of aten.add")],
 )  # fmt: skip
 def test_the_simulator_notices_mistakes(loaded_python, tmp_path, mistake, status, message):
     script = tmp_path / "script.py"

@@ -22,6 +22,10 @@ aten = torch.ops.aten
 CPU = torch.device("cpu")
 # These only manage memory, which PyTorch's CUDA code can do
 WITHOUT_KERNEL = {aten.empty, aten.empty_strided, aten.empty_like, aten.record_stream, aten.is_pinned}
+COPIES = {aten.copy_, aten._to_copy, aten._foreach_copy_}
+# The arguments that CUDA's operators accept on the CPU, besides tensors without dimensions that they only read
+MAY_BE_ON_CPU = {"lengths", "batch_sizes", "input_lengths", "target_lengths", "scalars"}
+INDEXING = {aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_}
 drain = ctypes.CDLL(None).simulated_drain
 drain.argtypes = [ctypes.c_void_p]
 
@@ -37,6 +41,17 @@ def on_cpu(tensor: Tensor) -> Tensor:
 def device_of_result(arguments: list, named: dict) -> torch.device:
     gpus = (value.device for value in arguments if isinstance(value, Tensor) and value.is_cuda)
     return named.get("device") or next(gpus, CPU)
+
+
+def check_devices(operator, args: tuple, kwargs: dict) -> None:
+    """Raises RuntimeError where CUDA refuses a mix of devices, which the CPU's operator would not notice."""
+    for index, parameter in enumerate(operator._schema.arguments):
+        if parameter.name in MAY_BE_ON_CPU or (parameter.name == "indices" and operator.overloadpacket in INDEXING):
+            continue
+        is_written = parameter.alias_info is not None and parameter.alias_info.is_write
+        for value in tree_leaves(args[index] if index < len(args) else kwargs.get(parameter.name)):
+            if isinstance(value, Tensor) and value.is_cpu and (value.dim() or is_written):
+                raise RuntimeError(f"Expected all tensors to be on the same device: {parameter.name} of {operator}")
 
 
 class ComputeOnCPU(TorchDispatchMode):
@@ -55,6 +70,8 @@ class ComputeOnCPU(TorchDispatchMode):
         if operator is aten._foreach_copy_.default:
             destinations, sources = ({t.dtype for t in tensors} for tensors in args[:2])
             assert len(destinations) == 1 or len(sources) > 1, "up to PyTorch 2.10 this writes all in the first dtype"
+        if device_of_result(arguments, {}).type == "cuda" and operator.overloadpacket not in COPIES:
+            check_devices(operator, args, kwargs)
         originals = {}
 
         def argument(value):

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 import torch
@@ -58,19 +59,33 @@ def test_the_survivors_evaluate_a_dead_learners_shard_and_continue_its_log(elast
 
 
 def test_every_disk_gets_the_whole_run_and_an_empty_one_resumes_from_the_other(loaded_python, tmp_path):
-    def train(disks, *more):
+    def train(disks, *options):
         words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=2", "--min-learners=2"]
-        words += [f"--meet={free_address()}", TRAIN, *SHORT, "--algo=adpsgd", "--resume=auto", *more]
+        words += [f"--meet={free_address()}", TRAIN, "--resume=auto", *options]
         hosts = [subprocess.Popen([*words, "--output", tmp_path / disk], env=environment()) for disk in disks]
         assert [host.wait(HUNG) for host in hosts] == [0, 0]
         return [runs.load(tmp_path / disk) for disk in disks]
 
-    before = train("ab")
+    before = train("ab", *SHORT, "--algo=adpsgd")
     assert train("ab") == before  # a run that has ended stays as it is
     old, new = train("bc", "--max-steps=30")
+    assert (old.folder / "config.yaml").read_text() == (new.folder / "config.yaml").read_text()
     assert list(old.curve("heldout_loss")[0]) == [10, 20, 30] and new.heldout_loss == old.heldout_loss
     assert new.curve("heldout_loss")[1][0] == before[0].curve("heldout_loss")[1][0]
     torch.testing.assert_close(exported(loaded_python, old.folder), exported(loaded_python, new.folder))
+
+
+def test_a_refused_host_leaves_no_recipe_behind(loaded_python, tmp_path):
+    words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=2", "--min-learners=2"]
+    words += [f"--meet={free_address()}", "--job=one"]
+    start = partial(subprocess.Popen, env=environment())
+    first = start([*words, "--first-place=0", TRAIN, *SHORT, "--output", tmp_path / "a"])
+    refused = start([*words, "--first-place=1", TRAIN, *SHORT, "--lr=0.123", "--output", tmp_path / "b"])
+    assert [first.wait(HUNG), refused.wait(HUNG)] == [0, 2]
+    assert (tmp_path / "a/config.yaml").exists() and not (tmp_path / "b/config.yaml").exists()
+    assert (tmp_path / "b/export").exists()
+    run_folder.claim(tmp_path / "b", False, "one")
+    assert not (tmp_path / "b/export").exists()
 
 
 def test_divergence_is_a_result(elastic, tmp_path):

@@ -21,8 +21,7 @@ from benchmarks.two_hosts.netns import on_host
 folder = Path(sys.argv[2])
 folder.mkdir(parents=True, exist_ok=True)
 run, log, events = folder / "it's a run", folder / "log", folder / "events"
-HOSTS = ["-H", "host1:1,host2:1", "--silence=4", f"--events={events}", "-x", "XDG_CACHE_HOME"]
-HOSTS += [f"-x{name}" for name in os.environ if name.startswith("HF_")]
+HOSTS = ["-H", "host1:1,host2:1", "--silence=4", f"--events={events}"]
 
 
 def start(*words):
@@ -68,7 +67,7 @@ def cut_power(while_off):
 def whole_life():
     train = ["benchmarks/cv/train.py", "--synthetic", "--batch-size=64", "--jitter=10", "--eval-every=50"]
     train += ["--algo=adpsgd", "--topology=matching", "--output", run]
-    command = start(*HOSTS, *train, "--max-steps=1000000")
+    command = start("-np", "2", *HOSTS, "-H", "localhost:1,host2:1", "python", *train, "--max-steps=1000000")
     until_more_steps()
     secret = Path(re.search(r"--secret-file (\S+)", log.read_text())[1])
     assert not secret.parent.stat().st_mode & 0o077
@@ -87,8 +86,9 @@ def whole_life():
     assert start("--attach", secret.parent.name).wait() == 143
 
     last = step() + 60  # a host that never answers does not keep the others from starting
-    command = start(*HOSTS, "-H", "host1,host2,host3,host4", *train, "--resume", "auto", f"--max-steps={last}")
-    assert command.wait() == 0 and "host3 is unreachable" in log.read_text(), log.read_text()
+    hosts = ["-H", "host1,host2,10.77.0.3,10.77.0.4"]
+    command = start(*HOSTS, *hosts, *train, "--resume", "auto", f"--max-steps={last}")
+    assert command.wait() == 0 and "has ended without 10.77.0.3" in log.read_text(), log.read_text()
     assert joins("host1")[-1] >= before and json.loads((run / "result.json").read_text())["steps"] == last
     evaluated = [line["step"] for line in lines(run / "metrics.jsonl") if "heldout_loss" in line]
     assert evaluated == [*range(50, last, 50), last]

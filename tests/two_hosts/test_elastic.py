@@ -8,7 +8,7 @@ import pytest
 from conftest import HUNG, REPOSITORY
 from support.hub import weights_or_skip
 
-from benchmarks.two_hosts.netns import run_on_host1, why_not
+from benchmarks.two_hosts.netns import run_on_host1, sshd, why_not
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
 
@@ -24,6 +24,11 @@ def scene(*arguments, program="elastic_scenes.py"):
 
 def test_one_command_trains_through_a_lost_host_and_a_lost_terminal(tmp_path):
     scene("whole-life", tmp_path, program="lost_host.py")
+
+
+@pytest.mark.skipif(not sshd(), reason="needs root and sshd")
+def test_a_new_host_key_is_accepted_and_mistakes_are_refused_in_the_words_of_ssh(tmp_path):
+    scene(tmp_path, program="first_contact.py")
 
 
 def test_after_a_partition_there_is_one_job(loaded_python, tmp_path, soak):

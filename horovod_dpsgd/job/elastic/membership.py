@@ -155,6 +155,24 @@ class Membership:
 
     # The job's state
 
+    def share_config(self, own: str) -> str:
+        """Publish and return the script's configuration. If it is empty, return another learner's, if one has any."""
+
+        def known() -> str:
+            return own or next((other.config for other in self._others() if other.config), "")
+
+        def why_wait() -> str | None:
+            if known() or self.network.training():
+                return None
+            if late := [status.place for status in self._placed() if status.config is None]:
+                return f"learner {late[0]} has not read its configuration"
+            return self._why_too_few() or self._why_not_connected()
+
+        with self.network.changed:
+            self.network.announce(config=own)
+            self._wait_while(why_wait)
+            return known()
+
     def early_mean(self, numbers: list[float]) -> list[float]:
         """Return a mean before the job has begun. The lowest place computes it; later learners get the same result."""
         network, means = self.network, list(self.network.status.means)

@@ -55,6 +55,7 @@ class Status(NamedTuple):
     receives: the progress of a long transfer, in words.
     distance: from the partner of its last average, relative to the weights. unaveraged: the seconds since then.
     means: the results of the means before the job began. offer: its numbers for the next of them.
+    config: how its script is configured, for learners that cannot know; "" if it does not know, None until it says.
     """
 
     born: int
@@ -88,6 +89,7 @@ class Status(NamedTuple):
     trained: int = 0
     is_unlinked: bool = False
     generation: int = 0
+    config: str | None = None
 
     def as_json(self, before: Status | None = None) -> dict[str, Any]:
         """Return the fields that differ from `before`, or else from their defaults."""
