@@ -153,7 +153,7 @@ class Run:
         """Return whether this learner's own state is fit for a checkpoint. Collective among its ranks."""
         return True
 
-    def saving(self) -> AbstractContextManager[None]:
+    def saving(self, is_final: bool = False) -> AbstractContextManager[None]:
         """Inside the block, means and reads of `is_first` are those of a checkpoint, and not the script's."""
         return nullcontext()
 

@@ -137,7 +137,7 @@ class _Call:
             "tensor": [len(tensor), str(tensor.dtype)],
             "counts": counts,
             "has_fast_links": has_fast_links,
-            "kind": [kind, network.is_saving],
+            "kind": [kind, network.saving_what],
             "site": 0 if index.calls else _call_site(),
         }
         self.members: dict[int, Any] = {}
@@ -164,7 +164,7 @@ class _Call:
         return False
 
     def _is_same_call(self, member: Any) -> bool:
-        """A late learner may still save a checkpoint while the others are in the script's own means.
+        """A late learner may still save a checkpoint while the others are in the script's means, or at its end.
 
         At the same step a script makes the same calls, if perhaps in different branches. At different steps the same
         index may stand for a loss on one learner, and for an accuracy on another.

@@ -45,7 +45,7 @@ class Network(Discovery):
     has_reunited: whether a link to a learner that trains was made while this one trained.
     was_suspended: whether this process was paused for so long that others may have dropped it.
     suspended_at: its step when that last happened.
-    is_saving: whether this learner's means are those of a checkpoint, and not the script's.
+    saving_what: which checkpoint this learner's means are for; empty if they are the script's.
     handlers: by a tag's first element, a function that gets such messages instead of the peer's inbox. It runs on the
         network's thread with `changed` held, so it may post an answer but must not wait. It reads the header with
         `malformed.field`, whose exception ends the link. Any other exception is raised in the training thread.
@@ -56,7 +56,8 @@ class Network(Discovery):
 
     def __init__(self, options: Options) -> None:
         super().__init__(options)
-        self.has_reunited = self.was_suspended = self.is_saving = False
+        self.has_reunited = self.was_suspended = False
+        self.saving_what = ""
         self._awake_at, self.suspended_at = time.clock_gettime(time.CLOCK_BOOTTIME), -math.inf
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
@@ -164,12 +165,12 @@ class Network(Discovery):
             self._last_active, self.stall_timeout = time.monotonic(), limit
 
     @contextmanager
-    def saving(self) -> Iterator[None]:
-        self.is_saving = True
+    def saving(self, is_final: bool = False) -> Iterator[None]:
+        self.saving_what = "final" if is_final else "periodic"
         try:
             yield
         finally:
-            self.is_saving = False
+            self.saving_what = ""
 
     @contextmanager
     def downloading(self, what: str, peers: Iterable[Peer], expected: float = 0) -> Iterator[None]:

@@ -85,7 +85,7 @@ class WriterRole:
         """Call it after a mean of the weights, and after the means of numbers that follow before the next step."""
         self._members, self._quorum = members, self._network.options.quorum
         self._others = self._network.training()
-        self._has_averaged |= is_of_weights and not self._network.is_saving
+        self._has_averaged |= is_of_weights and not self._network.saving_what
 
     def decide(self, may_write: bool = True) -> bool:
         """Apply the rule to the last step or mean, and the learners that are linked now. Returns the own role."""
@@ -101,7 +101,7 @@ class WriterRole:
 
     def note_read(self, is_first: bool) -> None:
         """Call it when the script reads `is_first`. The library repeats its own saves, so those reads do not count."""
-        if self._network.status.stage == Stage.TRAINING and not self._network.is_saving:
+        if self._network.status.stage == Stage.TRAINING and not self._network.saving_what:
             if self._has_averaged:
                 self._of_earlier_block, self._is_writing = {}, self._is_writing or is_first
             if not is_first:

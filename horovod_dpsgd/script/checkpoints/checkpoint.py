@@ -94,7 +94,7 @@ class Checkpoint:
                             self._folder.path)  # fmt: skip
             self._has_stopped_early = run.step < run.progress.last_step
             run.require_confirmation()
-            with run.saving():
+            with run.saving(is_final=True):
                 is_saved = self._save()
             if is_saved is None:
                 run.note_unsaved()

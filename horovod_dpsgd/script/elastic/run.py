@@ -168,8 +168,8 @@ class ElasticRun(Run):
         status = self._leader.call(lambda membership: membership.network.status)
         return status.stage == Stage.TRAINING and status.is_healthy and not status.missed_steps
 
-    def saving(self) -> AbstractContextManager[None]:
-        return self._membership.network.saving() if self._membership else nullcontext()
+    def saving(self, is_final: bool = False) -> AbstractContextManager[None]:
+        return self._membership.network.saving(is_final) if self._membership else nullcontext()
 
     def require_confirmation(self) -> None:
         self._leader.call(lambda membership: membership.lifecycle.require_confirmation())
