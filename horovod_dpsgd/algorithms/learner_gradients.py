@@ -4,7 +4,7 @@ Clipping and GradScaler then decide the same on all ranks. The script's Distribu
 there is one, overlapped with the backward pass. Whatever it leaves out is averaged when that pass ends.
 
 Ranks may be in different phases: one has run out of batches, or has skipped a step. So each of their collective
-operations begins with a tiny all-reduce of their `Status`. Ranks that are ahead repeat it until the others catch up.
+operations begins with a tiny all-reduce of their `RankStatus`. Ranks that are ahead repeat it until all catch up.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -35,7 +35,7 @@ class Phase(IntEnum):
     FORWARD, BACKWARD, STEP, UPDATE, JOIN = range(5)
 
 
-class Status(NamedTuple):
+class RankStatus(NamedTuple):
     """A rank's status, or the maximum of each field over all ranks. Negated fields give the minimum."""
 
     minus_phase: float
@@ -164,7 +164,7 @@ class LearnerGradients:
 
     # Synchronization
 
-    def synchronize(self, phase: Phase, optimizer: Optimizer | None = None, update: bool = True) -> Status:
+    def synchronize(self, phase: Phase, optimizer: Optimizer | None = None, update: bool = True) -> RankStatus:
         """Return when no rank is in an earlier phase, and the gradients of `optimizer` are averaged. Collective.
 
         In `Phase.JOIN` it returns as soon as other ranks begin a step, or all have joined.
@@ -186,14 +186,16 @@ class LearnerGradients:
         self._sync(Phase.BACKWARD, self._unaveraged(parameters_of(optimizer)))
         return self._loss
 
-    def optimizer_of(self, status: Status) -> Optimizer | None:
+    def optimizer_of(self, status: RankStatus) -> Optimizer | None:
         """Return the optimizer whose step the ranks take, or None."""
         return None if status.optimizer < 0 else list(self._models)[int(status.optimizer)]
 
-    def _sync(self, phase: Phase, local: set[int], optimizer: Optimizer | None = None, update: bool = True) -> Status:
+    def _sync(
+        self, phase: Phase, local: set[int], optimizer: Optimizer | None = None, update: bool = True
+    ) -> RankStatus:
         index, has_batch = list(self._models).index(optimizer) if optimizer else -1, not self._has_joined
         lr = float(optimizer.param_groups[0].get("lr") or 0) if optimizer and phase is Phase.UPDATE else 0
-        own = Status(
+        own = RankStatus(
             -phase, phase, index, is_stepping=has_batch and phase >= Phase.STEP, has_joined=self._has_joined,
             needs_average=bool(local) or phase is Phase.BACKWARD, skips_update=has_batch and not update,
             rank_with_batch=self.ranks.rank if has_batch else -1, minus_lr=-lr, lr=lr,
@@ -201,7 +203,7 @@ class LearnerGradients:
         while True:
             numbers = torch.tensor(own, dtype=torch.float64, device="cpu")
             self.wait(self._on_host.all_reduce(numbers, largest=True))
-            status = Status(*numbers.tolist())
+            status = RankStatus(*numbers.tolist())
             earliest = -status.minus_phase
             if earliest == Phase.BACKWARD and status.is_stepping:
                 raise CallError(

@@ -31,7 +31,7 @@ from functools import partial
 from pathlib import Path
 
 from horovod_dpsgd.elastic import end_watcher, hostfile, remote
-from horovod_dpsgd.elastic.learner import SIGNALS, Learner, divide_gpus
+from horovod_dpsgd.elastic.learner import SIGNALS, LearnerProcesses, divide_gpus
 from horovod_dpsgd.elastic.output import PROGRAM, say
 from horovod_dpsgd.elastic.plan import create_job
 from horovod_dpsgd.errors import MachineError, UserError
@@ -50,7 +50,7 @@ STOPPING = {signal.SIGTERM: signal.SIGTERM, signal.SIGINT: signal.SIGTERM, signa
 class Slot:
     """One learner on this host, and its replacements. restart_at: when the next one starts, while there is none."""
 
-    def __init__(self, start: Callable[[bool], Learner], needs_store: bool) -> None:
+    def __init__(self, start: Callable[[bool], LearnerProcesses], needs_store: bool) -> None:
         self._start, self.learner = start, start(needs_store)
         self._failures, self._pause = 0, 0.0
         self.restart_at: float | None = None
@@ -66,7 +66,7 @@ class Slot:
         learner, status = self.learner, self.learner.status
         is_young = time.monotonic() - learner.started < HEALTHY_AFTER
         self._failures = (self._failures if is_young else 0) + (status not in KILLED)
-        if status in (BAD_INPUT, options.CUT_OFF) or learner.has_obeyed() or self._failures > max_restarts:
+        if status in (BAD_INPUT, options.CUT_OFF) or learner.stopped_on_request() or self._failures > max_restarts:
             return None
         # Kills do not count as failures, so only a pause keeps a learner that never fits from restarting in a loop
         is_early = status in KILLED and is_young and not learner.record.get(records.HAS_TRAINED)
@@ -88,7 +88,7 @@ def main() -> int:
     path, size, slots = os.environ.pop(records.FILE_VARIABLE, "") or records.create_file(), args.ranks_per_learner, []
     for index, gpus in enumerate(args.gpus):
         ranks = [_environment(args, index, rank) | gpus for rank in range(size)]
-        slots.append(Slot(partial(Learner, args.command, ranks, path), needs_store=size > 1))
+        slots.append(Slot(partial(LearnerProcesses, args.command, ranks, path), needs_store=size > 1))
     if args.places > args.learners:
         end_watcher.start(records.Record.new(path), args.secret, args.silence)
     return supervise(slots, received, args)

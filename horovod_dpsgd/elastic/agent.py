@@ -3,8 +3,8 @@
 The launcher runs in a session of its own and writes to a log file, so it outlives the connection. The next agent finds
 it again by a locked state file, which afterwards holds its exit status.
 
-The standard input has a `Request` and then commands, as JSON lines. The standard output has a line that begins with
-`ATTACHED`, and then the log. The standard error has heartbeats. The exit status is the launcher's.
+The standard input has a `LaunchRequest` and then commands, as JSON lines. The standard output has a line that begins
+with `ATTACHED`, and then the log. The standard error has heartbeats. The exit status is the launcher's.
 """
 
 import fcntl
@@ -38,7 +38,7 @@ STARTING, TRAINING = b"\0", b"\1"  # the heartbeats, before and after a learner 
 SECRET, VARIABLES = "secret", "variables.json"  # in the job's folder on the host that has started it
 
 
-class Request(NamedTuple):
+class LaunchRequest(NamedTuple):
     """Tells an agent which launcher to attach to, and how to start it if it is not running.
 
     addresses: those of all hosts. position: this host's index among them. port: that of the rendezvous.
@@ -72,7 +72,7 @@ def delete_secrets(job: str) -> None:
 def main() -> int:
     if not (line := sys.stdin.readline()):  # a check that this host can run an agent
         return 0
-    request = Request(**json.loads(line))
+    request = LaunchRequest(**json.loads(line))
     try:
         (folder := job_folder(request.job)).mkdir(0o700, parents=True, exist_ok=True)
         state = os.open(folder / f"host-{request.position}.state", os.O_RDWR | os.O_CREAT, 0o600)
@@ -130,7 +130,7 @@ def _write(state: int, **values: object) -> None:
     os.pwrite(state, json.dumps(values).encode().ljust(STATE_BYTES), 0)
 
 
-def _start_detached(request: Request, state: int, log: Path) -> None:
+def _start_detached(request: LaunchRequest, state: int, log: Path) -> None:
     """Fork a process that runs the launcher and holds the lock. Returns when it has started."""
     command = [sys.executable, "-m", "horovod_dpsgd.elastic", *network_options(request), *request.arguments]
     started, starting = os.pipe()
@@ -157,7 +157,7 @@ def _start_detached(request: Request, state: int, log: Path) -> None:
     os._exit(0)
 
 
-def network_options(request: Request) -> list[str]:
+def network_options(request: LaunchRequest) -> list[str]:
     """Return the options by which this host's learners meet the others. Raises MachineError if it has no address.
 
     A name may mean something else on each host: Debian resolves a host's own to 127.0.1.1, and a cloud's public address

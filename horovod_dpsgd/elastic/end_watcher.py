@@ -25,9 +25,9 @@ async def _watch(record: records.Record, secret: str, silence: float) -> None:
     while not record.get(records.JOB_ENDED):
         await asyncio.sleep(RETRY)
         known = json.loads(record.latest(records.REMOTE_LEARNERS) or "[]")
-        for host, port, history in random.sample(known, len(known)):
+        for host, port, run_id in random.sample(known, len(known)):
             with suppress(OSError):  # that learner is lost, which the others report
-                async with request(Address(host, port), secret, wants="end", history=history) as handshake:
+                async with request(Address(host, port), secret, wants="end", run_id=run_id) as handshake:
                     while not record.get(records.JOB_ENDED):
                         if (await handshake.receive_within(silence)).get("has_ended"):
                             record.set(records.JOB_ENDED)

@@ -20,7 +20,7 @@ from horovod_dpsgd.system import launching
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
 
 
-class Learner:
+class LearnerProcesses:
     """Starts a learner, whose process group can be reached only from this host.
 
     ranks: the environment of each. records: the launcher's file, in which this learner gets a `record`.
@@ -57,7 +57,7 @@ class Learner:
         for rank in self._ranks:
             rank.send_signal(number)
 
-    def has_obeyed(self) -> bool:
+    def stopped_on_request(self) -> bool:
         """Return whether it was told to stop, or has exited as if by a signal after it was told to save."""
         return self.status > 128 if self._signals == {signal.SIGUSR1} else bool(self._signals)
 
@@ -71,7 +71,7 @@ class Learner:
         if (failed := [process for process in self._processes if process.poll()]) and not self.status:
             first = min(failed, key=lambda process: process.returncode == 1)  # 1 may follow from another rank's exit
             self.status, self.pid = first.returncode, first.pid
-        if all(rank.returncode is not None for rank in self._ranks) or (self.status and not self.has_obeyed()):
+        if all(rank.returncode is not None for rank in self._ranks) or (self.status and not self.stopped_on_request()):
             self.kill()  # at once, because other learners wait for this one
             return True
         return False

@@ -14,7 +14,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from horovod_dpsgd.elastic import ssh
-from horovod_dpsgd.elastic.agent import CONNECTION_LOST, SECRET, VARIABLES, Request, is_loopback, job_folder, resolve
+from horovod_dpsgd.elastic.agent import (
+    CONNECTION_LOST,
+    SECRET,
+    VARIABLES,
+    LaunchRequest,
+    is_loopback,
+    job_folder,
+    resolve,
+)
 from horovod_dpsgd.elastic.output import PROGRAM, say
 from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.elastic import options
@@ -60,7 +68,7 @@ def create_job(args: argparse.Namespace, port: int) -> str:
     addresses, hosts = _addresses(list(routes.values()), port), []
     for index, name in enumerate(slots):
         own = [f"--learners={learners[name]}", f"--first-place={sum(list(learners.values())[:index])}"]
-        request = Request(job, addresses, index, port, own + words, gpus if routes[name].is_local else {})
+        request = LaunchRequest(job, addresses, index, port, own + words, gpus if routes[name].is_local else {})
         hosts.append({"name": name, "learners": learners[name], "command": commands[name], "request": request})
     (folder := job_folder(job)).mkdir(0o700, parents=True)
     (folder / SECRET).write_text(variables["DPSGD_SECRET"])

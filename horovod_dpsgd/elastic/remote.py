@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from horovod_dpsgd.elastic import agent, ssh
-from horovod_dpsgd.elastic.agent import ATTACHED, CONNECTION_LOST, POLL_INTERVAL, PREEMPTED, Request, job_folder
+from horovod_dpsgd.elastic.agent import ATTACHED, CONNECTION_LOST, POLL_INTERVAL, PREEMPTED, LaunchRequest, job_folder
 from horovod_dpsgd.elastic.output import PROGRAM, say, write
 from horovod_dpsgd.elastic.plan import PLAN, SAME_PATHS
 from horovod_dpsgd.errors import UserError
@@ -37,7 +37,7 @@ class Host:
     """
 
     def __init__(self, name: str, learners: int, command: list[str], request: list[Any]) -> None:
-        self.name, self.learners, self._command, self.request = name, learners, command, Request(*request)
+        self.name, self.learners, self._command, self.request = name, learners, command, LaunchRequest(*request)
         self.process: Any = None
         self.is_attached = self.was_reached = self.has_begun = self._avoids_master = False
         self.problem: str | None = None

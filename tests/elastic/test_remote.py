@@ -269,5 +269,5 @@ def test_a_host_listens_where_it_reaches_the_others_whatever_its_name_means(monk
     monkeypatch.setattr(agent, "resolve", {"a": own, "b": "192.0.2.2", "localhost": "127.0.0.1"}.get)
     monkeypatch.setattr(agent.options, "own_address", lambda meet, _: {"b": "10.0.0.1"}[meet[0].host])
     monkeypatch.setattr(agent.options, "is_own", lambda address: address.startswith(("127.", "10.")))
-    request = agent.Request("job", ["localhost", "a", "b"], 1, 7, [], {})
+    request = agent.LaunchRequest("job", ["localhost", "a", "b"], 1, 7, [], {})
     assert agent.network_options(request) == ["--meet=b:7,10.0.0.1:7", *more]

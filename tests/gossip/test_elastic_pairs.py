@@ -250,7 +250,7 @@ def test_whole_copies_cross_a_slow_link_only_in_both_directions_at_once(monkeypa
 def test_a_malformed_message_is_blamed_on_its_sender(monkeypatch, header):
     one, other = Job(monkeypatch, 0, "none", [0.05, 0.05], two_sites(WHOLE)).living
     with pytest.raises(Malformed):
-        one.receive(other, Message(header | {"batches": [0, 0], "history": 0, "step": 0, "answered": None}))
+        one.receive(other, Message(header | {"batches": [0, 0], "run_id": 0, "step": 0, "answered": None}))
 
 
 def test_neighbours_average_while_they_wait_for_another_site(monkeypatch):

@@ -102,7 +102,7 @@ class Script:
         if is_last:
             self._reach("last mean")
         with optimizer.averaged():
-            run, step = self.membership.network.status.history, optimizer.steps_taken
+            run, step = self.membership.network.status.run_id, optimizer.steps_taken
             block = Block(run, step, self.process, self.model.counts.tolist())
             self.blocks += [block] * saves
             self._reach("last block" if is_last else "block")

@@ -83,7 +83,7 @@ class Wire:
 
 
 class SimulatedNetwork:
-    training, best_history, next_history = Network.training, Network.best_history, 0
+    training, best_run_id, next_run_id = Network.training, Network.best_run_id, 0
     has_reunited = was_suspended = False
 
     def __init__(self, job, status):

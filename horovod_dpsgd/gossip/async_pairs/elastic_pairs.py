@@ -30,7 +30,7 @@ from horovod_dpsgd.gossip.async_pairs.pair_protocol import (
     REQUEST,
     Header,
     PairProtocol,
-    Request,
+    PendingRequest,
     Sent,
 )  # fmt: skip
 from horovod_dpsgd.gossip.async_pairs.pending import PendingWeights
@@ -55,7 +55,7 @@ FIELDS: dict[str, dict[str, type]] = {  # that each kind of message must have
     ECHO: {"sent_at": float, "held": float, "bytes": int},
     **{kind: {"number": int} for kind in (ANSWER, ACCEPTANCE, RECEIPT, REMINDER)},
 }
-NEWS = {"batches": list[int], "history": int, "step": int, "answered": int | None}  # in every message
+NEWS = {"batches": list[int], "run_id": int, "step": int, "answered": int | None}  # in every message
 
 Process = tuple[int | None, int]  # a learner's place and start time, which outlast its links
 
@@ -288,8 +288,8 @@ class PairLinks(PairProtocol[Process]):
 
     def _about(self) -> Header:
         """Return what must be equal on both partners. After an unfreezing or a resume it differs for a while."""
-        history = self._network.status.history
-        return {"about": [self.parameters.numel, str(self.parameters.dtype), self._count.origin, history]}
+        run_id = self._network.status.run_id
+        return {"about": [self.parameters.numel, str(self.parameters.dtype), self._count.origin, run_id]}
 
     def _may_give(self) -> bool:
         """Return False if the weights may be outdated or broken."""
@@ -313,7 +313,7 @@ class PairLinks(PairProtocol[Process]):
 
     # Partners and links
 
-    def _awaited(self) -> dict[Process, Request]:
+    def _awaited(self) -> dict[Process, PendingRequest]:
         return {process: request for process, request in self._requests.items() if not self._peers[process].is_lost}
 
     def _process(self, peer: Peer) -> Process:
@@ -342,7 +342,7 @@ class PairLinks(PairProtocol[Process]):
             self._answers[partner] = header["number"], payload
         # The counts arrive sooner than the next heartbeat
         status = self._network.status
-        news: Header = {"batches": status.batches, "history": status.history, "step": self.next_step}
+        news: Header = {"batches": status.batches, "run_id": status.run_id, "step": self.next_step}
         news["answered"] = self._answers.get(partner, (None,))[0]
         header = header | news | {"tag": [PAIR]}
         # Behind weights the latency would seem long, and "auto" would choose messages that keep the queue full
@@ -353,7 +353,7 @@ class PairLinks(PairProtocol[Process]):
     def _request(self, partner: Process, header: Header) -> None:
         if header["coding"]["kind"] != SHARE and not self.coding.is_auto and (tier := self._tier(partner)):
             header = header | {"kind": INVITATION, "number": next(self._numbers)}
-            self._requests[partner] = Request(header, None, tier, time.monotonic())
+            self._requests[partner] = PendingRequest(header, None, tier, time.monotonic())
             self._send(partner, header)
         else:
             super()._request(partner, header)
@@ -381,7 +381,7 @@ class PairLinks(PairProtocol[Process]):
             field(header, name, kind)
         if "held" in header:
             field(header, "held", float)
-        if header["history"] == self._network.status.history:
+        if header["run_id"] == self._network.status.run_id:
             self._count.hear(header["batches"], self._network.status.step)
         self.next_step = max(self.next_step, header["step"])
         self._network.in_worker(partial(self._handle, peer, message, time.monotonic()))
@@ -415,7 +415,7 @@ class PairLinks(PairProtocol[Process]):
         if header["kind"] == ANSWER and len(payload):
             self._send(partner, {"kind": RECEIPT, "number": header["number"]})
 
-    def _follow_up(self, partner: Process, request: Request, payload: Tensor) -> None:
+    def _follow_up(self, partner: Process, request: PendingRequest, payload: Tensor) -> None:
         """Repeat what a share of "auto" could not average, or send the next one at once if this learner is new."""
         coding = request.header["coding"]
         may_ask = self._may_give() and not (self._is_settling or self._probes[partner])

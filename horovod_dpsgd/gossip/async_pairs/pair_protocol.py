@@ -40,7 +40,7 @@ class Sent(NamedTuple):
 
 
 @dataclass
-class Request:
+class PendingRequest:
     """A request whose answer is awaited. message: this learner's, or None if the answer is no longer wanted."""
 
     header: Header
@@ -61,7 +61,7 @@ class PairProtocol(ABC, Generic[Partner]):
     def __init__(self, parameters: FlatParameters, coding: PairCoding) -> None:
         self.parameters, self.coding = parameters, coding
         self.skipped = 0
-        self._requests: dict[Partner, Request] = {}
+        self._requests: dict[Partner, PendingRequest] = {}
         self._links: defaultdict[Partner, LinkRate] = defaultdict(LinkRate)
         self._probes: Counter[Partner] = Counter()  # whose echoes are awaited
 
@@ -73,7 +73,7 @@ class PairProtocol(ABC, Generic[Partner]):
     def _encode(self, header: Header) -> Sent | None:
         """Return x_j as the message of this request, or None if it cannot be given now."""
 
-    def _awaited(self) -> dict[Partner, Request]:
+    def _awaited(self) -> dict[Partner, PendingRequest]:
         return self._requests
 
     def _tier(self, partner: Partner) -> int:
@@ -120,7 +120,7 @@ class PairProtocol(ABC, Generic[Partner]):
         start = time.monotonic()
         if message := self._encode(header):
             now = time.monotonic()
-            self._requests[partner] = Request(header, message, self._tier(partner), now, now - start)
+            self._requests[partner] = PendingRequest(header, message, self._tier(partner), now, now - start)
             self._send(partner, header, message.payload)
 
     def _receive(self, partner: Partner, header: Header, payload: Tensor, arrived_at: float) -> None:

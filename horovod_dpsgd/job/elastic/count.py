@@ -51,10 +51,10 @@ class BatchCount:
     def hear_all(self, step: int) -> int:
         """Merge the counts in the others' statuses, and return the highest step that one of them has reached."""
         with self._network.changed:
-            before, history = self._merged, self._network.status.history
-            peers = [peer for peer in self._network.peers.values() if peer.status.history == history]
+            before, run_id = self._merged, self._network.status.run_id
+            peers = [peer for peer in self._network.peers.values() if peer.status.run_id == run_id]
             for peer in {*before, *peers}:  # one that has ended since has a count, too
-                if peer.status.history == history and peer.status.batches is not before.get(peer):
+                if peer.status.run_id == run_id and peer.status.batches is not before.get(peer):
                     self.hear(peer.status.batches, step)
             tables = ((peer, peer.status.batches) for peer in peers)
             self._merged = {peer: table if table and table[0] <= step else () for peer, table in tables}

@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 from horovod_dpsgd.job.elastic import records
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.options import CUT_OFF
-from horovod_dpsgd.job.elastic.peer import Outcome, Peer, Stage
+from horovod_dpsgd.job.elastic.peer import JobOutcome, Peer, Stage
 from horovod_dpsgd.job.elastic.probes import Probes
 from horovod_dpsgd.job.elastic.timeouts import HEARTBEAT
 from horovod_dpsgd.job.elastic.writer import Candidate, WriterRole
@@ -53,7 +53,8 @@ class Lifecycle:
         self.writer, self.probes, self._record = WriterRole(network), Probes(network), network.record
         self.signals: DeferredSignals | None = None
         self._known: dict[int, Peer] = {}  # by place, the last learner that has trained there with this one
-        self._is_failing = self._is_aborted = self._has_state = False
+        self._exit_status: Any = None  # that the script has passed to `sys.exit`
+        self._is_aborted = self._has_state = False
 
     def watch_exit(self) -> None:
         """Record the status that the script passes to `sys.exit`.
@@ -65,7 +66,7 @@ class Lifecycle:
 
         def noting_exit(status: Any = None) -> NoReturn:
             if threading.current_thread() is threading.main_thread():
-                self._is_failing = status not in (None, 0)
+                self._exit_status = status
             plain_exit(status)
 
         sys.exit = noting_exit
@@ -81,12 +82,12 @@ class Lifecycle:
         if not self._has_state:  # before this, the launcher stops a learner whose peers never come
             self._has_state = True
             self._record.set(records.HAS_STATE)
-        self._is_failing = False  # the script has caught its SystemExit
+        self._exit_status = None  # the script has caught its SystemExit
         self.writer.note_step()
         self.writer.decide(may_write=not self._has_first_finished())
 
     def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
-        self._is_failing = False
+        self._exit_status = None
         self.writer.note_mean(members, is_of_weights)
         self.writer.decide(may_write=not self._has_first_finished())
 
@@ -95,7 +96,7 @@ class Lifecycle:
         local = self._record.of_all(records.FOUND_JOB)
         remote = [peer for peer in training.values() if records.Record(peer.status.record).id not in local]
         if chosen := random.SystemRandom().sample(remote, min(len(remote), WATCHED)):
-            self._record.set(records.REMOTE_LEARNERS, json.dumps([[*p.address, p.status.history] for p in chosen]))
+            self._record.set(records.REMOTE_LEARNERS, json.dumps([[*p.address, p.status.run_id] for p in chosen]))
         if remote and not self._options.done and len(training) + 1 > self.earlier_size():
             self._record.set(records.JOB_SIZE, len(training) + 1)
 
@@ -112,7 +113,7 @@ class Lifecycle:
 
         may_wait: whether to wait for the quorum. If not, a learner without it is not first.
         """
-        may_write = not (self._is_aborted or self.better_history()) and (may_wait or self._has_quorum())
+        may_write = not (self._is_aborted or self.better_run_id()) and (may_wait or self._has_quorum())
         if may_write:
             self.check()
         is_first = self.writer.decide(may_write and not self._has_first_finished())
@@ -124,10 +125,10 @@ class Lifecycle:
         if not self.writer.wait_for_confirmation():
             self._abort(f"{LOST_WRITER}, so the steps since the last checkpoint are repeated", RESTART)
 
-    def better_history(self) -> int:
-        """Return the history whose state this learner has to take over, or 0 if it keeps its own."""
-        best = self._network.best_history(margin=self._network.tolerances.history_lead * self._options.places)
-        return 0 if best == self._network.status.history else best
+    def better_run_id(self) -> int:
+        """Return the ID of the run whose state this learner has to take over, or 0 if it keeps its own."""
+        best = self._network.best_run_id(margin=self._network.tolerances.run_lead * self._options.places)
+        return 0 if best == self._network.status.run_id else best
 
     def _finished(self) -> list[Peer]:
         return [peer for peer in self._known.values() if peer.status.stage >= Stage.FINISHED]
@@ -170,7 +171,7 @@ class Lifecycle:
             self._abort("it is told to end, and cannot save a checkpoint now", 128 + number)
 
     def exit_if_job_failed(self) -> None:
-        if self._network.status.outcome == Outcome.FAILED:
+        if self._network.status.outcome == JobOutcome.FAILED:
             self._abort(JOB_FAILED)
 
     def _count_linked(self) -> int:
@@ -198,7 +199,7 @@ class Lifecycle:
 
     def is_done(self) -> bool:
         """Return whether another learner or the supervisor reports that the job has ended."""
-        has_succeeded = self._network.status.outcome == Outcome.SUCCEEDED
+        has_succeeded = self._network.status.outcome == JobOutcome.SUCCEEDED
         has_succeeded |= "0" in self._record.of_all(records.EXIT_STATUS).values()
         has_succeeded |= bool(self._record.latest(records.JOB_ENDED))
         return has_succeeded or (self._options.done is not None and os.path.exists(self._options.done))
@@ -228,7 +229,10 @@ class Lifecycle:
         """At exit: announce the end to the others, and fail unless the job's result is written."""
         network = self._network
         was_stopped = self._record.get(records.EXIT_STATUS)  # by a signal to the launcher
-        if self._is_failing or self._is_aborted or was_stopped:
+        is_by_signal = isinstance(self._exit_status, int) and self._exit_status > 128
+        if self._exit_status and not (is_by_signal or self._is_aborted or was_stopped):
+            self.fail(SystemExit(self._exit_status))
+        if self._exit_status or self._is_aborted or was_stopped:
             return  # to the others this is a death
         if network.status.stage >= Stage.JOINING and (problem := self._finish()):
             self._exit(problem)
@@ -239,7 +243,7 @@ class Lifecycle:
     def fail(self, error: BaseException) -> None:
         """At exit after an exception: if the previous writer has raised the same, no further one would succeed."""
         if self.writer.note_error(error):
-            self._network.announce(outcome=Outcome.FAILED)
+            self._network.announce(outcome=JobOutcome.FAILED)
             self._exit(f"the previous first learner has raised the same {type(error).__name__}, so the job fails")
         elif self._network.status.is_first:
             self._let_others_hear()
@@ -253,7 +257,7 @@ class Lifecycle:
         self._let_others_hear()
         sys.stdout.flush()
         # An exit handler has no other way to change the status
-        os._exit(BAD_INPUT if self._network.status.outcome == Outcome.FAILED else RESTART)
+        os._exit(BAD_INPUT if self._network.status.outcome == JobOutcome.FAILED else RESTART)
 
     def _finish(self) -> str | None:
         """Wait for the job's outcome, or until others are so far ahead that they will fail. Returns any problem."""
@@ -272,7 +276,7 @@ class Lifecycle:
         if own.is_first and (problem := self._decide_outcome(training)):
             return problem
         self._wait_at_end(self._deciding)
-        if network.status.outcome == Outcome.FAILED:
+        if network.status.outcome == JobOutcome.FAILED:
             return JOB_FAILED
         return None if self.is_done() else LOST_WRITER
 
@@ -284,15 +288,15 @@ class Lifecycle:
         if not self.writer.wait_for_confirmation():
             return LOST_WRITER
         if self.writer.has_lost_earlier_block():  # a checkpoint may have followed, so a resume would not repeat it
-            self._network.announce(outcome=Outcome.FAILED)
+            self._network.announce(outcome=JobOutcome.FAILED)
             return "the first learner was lost in the last averaged() block. Save the model after the last step, too"
-        self._network.announce(outcome=Outcome.SUCCEEDED)
+        self._network.announce(outcome=JobOutcome.SUCCEEDED)
         return None
 
     def _deciding(self) -> list[Peer]:
         """Return the learners that may still announce the outcome."""
         own, peers = self._network.status, self._network.peers.values()
-        return [p for p in peers if p.status.is_first and p.status.history == own.history and not own.outcome]
+        return [p for p in peers if p.status.is_first and p.status.run_id == own.run_id and not own.outcome]
 
     def _wait_at_end(self, awaited: Callable[[], list[Peer]]) -> None:
         """It has no time limit, since a script may upload its model. Learners that were just lost may return."""

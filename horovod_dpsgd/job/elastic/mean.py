@@ -56,7 +56,7 @@ class MeanIndex(NamedTuple):
         return last._replace(metrics=last.metrics + 1)
 
 
-class Mean(NamedTuple):
+class MeanResult(NamedTuple):
     """The result of `mean`.
 
     tensor: the mean [n] of the learners at `places`. If there are none, it is this learner's own tensor.
@@ -79,7 +79,7 @@ def mean(
     sizes: Sequence[int] = (),
     follows: Sequence[int] | None = None,
     has_fast_links: bool = False,
-) -> Mean:
+) -> MeanResult:
     """Average with the learners that make the same call after the same step.
 
     flatten: returns a new floating-point tensor [n] in host memory, which is overwritten. Called for each attempt.
@@ -103,7 +103,7 @@ def mean(
     advance(network, MEAN, [*index, ATTEMPTS + 2])
     if absent := sorted(expected - call.members.keys()):
         log.warning("learner %d, step %d: this mean is without learners %s", call.place, network.status.step, absent)
-    return Mean(call.tensor, call.counted, members)
+    return MeanResult(call.tensor, call.counted, members)
 
 
 def traffic(nbytes: float, learners: int) -> float:

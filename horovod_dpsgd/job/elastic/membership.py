@@ -5,7 +5,7 @@ is ahead of the job, all resume from that. Otherwise the job's step is the media
 After a network partition, learners behind that step fetch a state like new ones, and those ahead of it wait. So no
 learner's step decreases, and one that continued alone does not make the others skip steps.
 
-Learners that begin the job without having found its survivors have another *history*. Different histories never
+Learners that begin the job without having found its survivors form another *run*, with its own ID. Two runs never
 average: the learners of the one with less training take over the other's state, like new ones.
 """
 
@@ -85,8 +85,8 @@ class Membership:
         """Raise MachineError if this learner must give up its place, which looked free during a partition."""
         own = self.network.status
         for other in (other for other in self._others() if other.place == own.place):
-            if own.history and other.history not in (0, own.history):
-                if self.lifecycle.better_history() == other.history:
+            if own.run_id and other.run_id not in (0, own.run_id):
+                if self.lifecycle.better_run_id() == other.run_id:
                     raise MachineError(f"a learner with more training has place {own.place}, too: start this one again")
             elif other.born < own.born:
                 raise MachineError(f"an older learner has place {own.place}, too: start this one again")
@@ -204,7 +204,7 @@ class Membership:
     def wait_for_job(self, step: int) -> bool:
         """Return True when a state can be fetched, or False if this learner is to begin. step: of its checkpoint."""
         self._note_joined()
-        self.network.announce(stage=Stage.READY, step=step, history=0)
+        self.network.announce(stage=Stage.READY, step=step, run_id=0)
         earlier_size, since = self.lifecycle.earlier_size(), time.monotonic()
 
         def why_wait() -> str | None:
@@ -215,7 +215,7 @@ class Membership:
         with self.network.changed:
             self._wait_while(why_wait)
             is_running = bool(self.network.training())
-            self.network.note(history=self.network.best_history() if is_running else time.time_ns())
+            self.network.note(run_id=self.network.best_run_id() if is_running else time.time_ns())
         if not is_running and self.lifecycle.is_replacement():
             log.warning("learner %d finds no running job, and begins it again at step %d", self.place, step)
         return is_running
@@ -295,22 +295,22 @@ class Membership:
         """Return whether another learner has resumed from a checkpoint that is ahead of this one."""
         return self._resumed() > self.network.status.step
 
-    def follow_better_history(self) -> bool:
-        """Return whether learners of another history have trained more. They are the donors until the next step."""
-        self.network.next_history = self.lifecycle.better_history()
-        if self.network.next_history:
+    def follow_better_run(self) -> bool:
+        """Return whether learners of another run have trained more. They are the donors until the next step."""
+        self.network.next_run_id = self.lifecycle.better_run_id()
+        if self.network.next_run_id:
             log.warning("learner %d has found learners with more training: it takes their state", self.place)
-        return bool(self.network.next_history)
+        return bool(self.network.next_run_id)
 
     def note_state_taken(self) -> None:
-        """Call it before loading a whole state. The batch counts of the previous history no longer apply."""
-        if self.network.next_history:
-            self.network.note(history=self.network.next_history, batches=(), resumed=0, generation=0)
+        """Call it before loading a whole state. The batch counts of the previous run no longer apply."""
+        if self.network.next_run_id:
+            self.network.note(run_id=self.network.next_run_id, batches=(), resumed=0, generation=0)
 
     def begin_step(self, step: int) -> None:
         """Take part in `step`, and no more in the means before it."""
         with self.network.changed:
-            self.network.next_history = 0
+            self.network.next_run_id = 0
             advance(self.network, MEAN, self.mean_index(step + 1))
             if self.network.status.stage != Stage.TRAINING:
                 self._train_from(step)
@@ -333,7 +333,7 @@ class Membership:
                 return False
             network.has_reunited = False
             # Joining learners count too. Otherwise the result would depend on which learner notices first
-            related = [status for status in self._placed() if status.history == network.status.history]
+            related = [status for status in self._placed() if status.run_id == network.status.run_id]
             steps = sorted(status.step for status in related if status.stage >= Stage.JOINING)
             return steps[len(steps) // 2] > network.status.step + lag
 

@@ -180,7 +180,7 @@ class Discovery(ABC):
             await handshake.send(self._report())
             return None
         if greeting.get("wants") == "end":
-            return handshake if greeting.get("history") == self.status.history else None
+            return handshake if greeting.get("run_id") == self.status.run_id else None
         with decoding("a greeting"):
             client, called = _address(greeting["learners"][0]), _address(greeting["called"])
         if greeting.get("wants") == "urgent":

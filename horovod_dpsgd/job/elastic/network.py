@@ -28,7 +28,7 @@ from horovod_dpsgd.job.elastic.monitoring import (
     report,
 )
 from horovod_dpsgd.job.elastic.options import Options
-from horovod_dpsgd.job.elastic.peer import Outbox, Outcome, Peer, Stage, Status
+from horovod_dpsgd.job.elastic.peer import JobOutcome, Outbox, Peer, Stage, Status
 from horovod_dpsgd.job.elastic.timeouts import HEARTBEAT, RECONNECTION, WARM_UP, Tolerances
 from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
 
@@ -51,7 +51,7 @@ class Network(Discovery):
         `malformed.field`, whose exception ends the link. Any other exception is raised in the training thread.
     spare: receive buffers for reuse. Receiving into new memory would cost a page fault for every page.
     stall_timeout: seconds for which this learner may keep others waiting (0: forever).
-    next_history: while this learner fetches the state of another history, that history; otherwise 0.
+    next_run_id: while this learner fetches the state of another run, that run's ID; otherwise 0.
     """
 
     def __init__(self, options: Options) -> None:
@@ -62,7 +62,7 @@ class Network(Discovery):
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
         self.stall_timeout, self.events = 0.0, EventLog(options.job)
-        self.next_history, self.tolerances = 0, Tolerances()
+        self.next_run_id, self.tolerances = 0, Tolerances()
         self._others_progress = ProgressOfOthers()
         self._failure: BaseException | None = None
         self._last_active = time.monotonic()
@@ -77,19 +77,19 @@ class Network(Discovery):
     def training(self) -> dict[int, Peer]:
         """Return the other learners that train with this one, by place. Of two at one place the older counts."""
         with self.changed:
-            history = self.next_history or self.status.history or self.best_history()
-            peers = [peer for peer in self.peers.values() if peer.trains and peer.status.history == history]
+            run_id = self.next_run_id or self.status.run_id or self.best_run_id()
+            peers = [peer for peer in self.peers.values() if peer.trains and peer.status.run_id == run_id]
             peers.sort(key=lambda peer: -peer.status.born)
             return {peer.status.place: peer for peer in peers if peer.status.place is not None}
 
-    def best_history(self, margin: int = 0) -> int:
-        """Return the history with the most training, or the oldest that is within `margin` batches of it."""
+    def best_run_id(self, margin: int = 0) -> int:
+        """Return the ID of the run with the most training, or of the oldest within `margin` batches of it."""
         with self.changed:
             statuses = [peer.status for peer in self.peers.values() if peer.trains]
-            if self.status.history:
+            if self.status.run_id:
                 statuses.append(self.status)
         most = max((status.trained for status in statuses), default=0)
-        return min((status.history for status in statuses if status.trained + margin >= most), default=0)
+        return min((status.run_id for status in statuses if status.trained + margin >= most), default=0)
 
     def may_reconnect(self) -> bool:
         """Return whether a learner was lost so recently that its connections may only have been reset."""
@@ -316,7 +316,7 @@ class Network(Discovery):
             while not has_left:
                 await asyncio.sleep(HEARTBEAT)
                 has_left = self.status.stage == Stage.ENDED
-                news = {"has_ended": self.status.outcome == Outcome.SUCCEEDED}
+                news = {"has_ended": self.status.outcome == JobOutcome.SUCCEEDED}
                 await asyncio.wait_for(launcher.send(news), self.options.silence)
         except asyncio.TimeoutError:
             log.debug("a launcher has stopped reading its heartbeats")
@@ -332,7 +332,7 @@ class Network(Discovery):
         if not 0 < self.stall_timeout < idle:
             return
         waited = max((status.waited for status in [*others, *self._finished_ahead()]), default=0.0)
-        if own.stage == Stage.JOINING and own.outcome == Outcome.SUCCEEDED:
+        if own.stage == Stage.JOINING and own.outcome == JobOutcome.SUCCEEDED:
             reason, status = "the job has ended during its first batch", 0
         elif own.stage == Stage.JOINING and idle > WARM_UP * self.stall_timeout:
             reason, status = f"its first batch has taken {idle:.0f} s", 1

@@ -28,7 +28,7 @@ class Stage(IntEnum):
     ENDED = 5  # the others disconnect
 
 
-class Outcome(IntEnum):
+class JobOutcome(IntEnum):
     """How the job has ended. The first learner decides it, and every learner that hears it passes it on."""
 
     OPEN = 0
@@ -52,7 +52,7 @@ class Status(NamedTuple):
     compute: the median seconds of its steps, without waiting.
     is_first, is_healthy: see `writer` and `health`. record: the name of its `records.Record`.
     writer_error: the step and a checksum of the last exception in writing. The checksum is 0 after a later success.
-    history: the time at which its group started training, which serves as the group's ID. A partition keeps it.
+    run_id: the time at which its group started training. A partition keeps it.
     trained: the number of batches that its state was trained on, by all learners.
     generation: 1 if it has begun the job, or else one more than that of any learner it has joined. 0 until it trains.
     is_unlinked: whether it has waited in vain for a link to some learner. Others then take their places first.
@@ -94,11 +94,11 @@ class Status(NamedTuple):
     means: Sequence[list[float]] = ()
     offer: list[float] | None = None
     link_kbits: Sequence[int] = ()
-    history: int = 0
+    run_id: int = 0
     trained: int = 0
     is_unlinked: bool = False
     generation: int = 0
-    outcome: int = Outcome.OPEN
+    outcome: int = JobOutcome.OPEN
     writer_error: Sequence[int] = ()
     config: str | None = None
 
@@ -201,7 +201,7 @@ class Peer:
 
         with_tables: whether to update `batches` and `link_kbits` too, which have an entry for every place.
         """
-        if not with_tables and (known := self._outbox.status) and known.history == status.history:
+        if not with_tables and (known := self._outbox.status) and known.run_id == status.run_id:
             status = status._replace(batches=known.batches, link_kbits=known.link_kbits)
         else:
             self.tables_sent_at = time.monotonic()

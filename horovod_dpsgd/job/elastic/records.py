@@ -20,7 +20,7 @@ FOUND_JOB, HAS_STATE, HAS_TRAINED, FINISHED = "found-job", "has-state", "has-tra
 JOB_NAME = "job-name"
 WRITER_ERROR = "writer-error"  # see `Status`
 JOB_SIZE = "job-size"  # only if the job has other launchers, and so can end without this one's knowing
-REMOTE_LEARNERS = "remote-learners"  # the addresses and histories of a few learners of those launchers, as JSON
+REMOTE_LEARNERS = "remote-learners"  # the addresses and run IDs of a few learners of those launchers, as JSON
 # The keys that the launcher sets
 EXIT_STATUS, JOB_ENDED = "exit-status", "job-ended"
 MIN_LEARNERS = "min-learners"  # with -H it replaces the option, and follows the hosts that can be reached

@@ -35,18 +35,18 @@ class Tolerances(NamedTuple):
     """By how many steps learners may differ.
 
     overrun: beyond the step at which another has ended, as in a script that stops by the clock.
-    history_lead: by which a younger history must be ahead to prevail. Heartbeats take time, so without this margin two
+    run_lead: by which a younger run must be ahead to prevail. Heartbeats take time, so without this margin two
         groups that began together would each see itself ahead.
     donor_spread: between the learners that share the sending of coded weights.
     absence: that the job may take while a learner does not average, before its weights are outdated.
     """
 
     overrun: int = 0
-    history_lead: int = 0
+    run_lead: int = 0
     donor_spread: int = 0
     absence: int = 0
 
     @classmethod
     def of(cls, local_steps: int) -> "Tolerances":
         steps = STALE * local_steps
-        return cls(overrun=steps, history_lead=steps, donor_spread=steps, absence=steps)
+        return cls(overrun=steps, run_lead=steps, donor_spread=steps, absence=steps)

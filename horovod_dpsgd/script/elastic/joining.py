@@ -40,7 +40,7 @@ MAX_REFRESHES = 3
 MAX_DONORS = 4  # that divide the coded weights among them, since training keeps each one's link busy
 
 
-class Learner(Protocol):
+class JoiningRun(Protocol):
     """What joining needs of an `ElasticRun`, which describes these members."""
 
     algorithm: Decentralized
@@ -62,7 +62,7 @@ class Joining:
     stale: `STALE` in steps. refresh_part: what brings the weights up to date over a fast link.
     """
 
-    def __init__(self, learner: Learner, leader: Leader, refresh_part: str) -> None:
+    def __init__(self, learner: JoiningRun, leader: Leader, refresh_part: str) -> None:
         self._learner, self._leader, self._ranks, self._algorithm = learner, leader, leader.ranks, learner.algorithm
         self.stale, self._current = (count * self._algorithm.topology.local_steps for count in (STALE, CURRENT))
         self._refresh_part = refresh_part

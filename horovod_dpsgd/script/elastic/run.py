@@ -270,7 +270,7 @@ class ElasticRun(Run):
         network = membership.network
         membership.check_place()
         membership.lifecycle.check()
-        if membership.follow_better_history():
+        if membership.follow_better_run():
             return Repair.FETCH_STATE
         if not (network.status.is_healthy or any(peer.status.is_healthy for peer in network.training().values())):
             return Repair.ACCEPT_WEIGHTS

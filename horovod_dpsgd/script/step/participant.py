@@ -33,7 +33,7 @@ from horovod_dpsgd.script.state.state_sync import StateSync, broadcast_state, ca
 from horovod_dpsgd.script.step.loaded_weights import WeightLoadDetector
 from horovod_dpsgd.script.step.publishing import PublishTiming
 from horovod_dpsgd.script.step.skipped_steps import AloneInStep, SkipDetector
-from horovod_dpsgd.script.step.uneven_inputs import Joining
+from horovod_dpsgd.script.step.uneven_inputs import UnevenInputs
 from horovod_dpsgd.system import interrupts, processes
 
 open_in: defaultdict[Group, list[Participant]] = defaultdict(list)  # by job, in the same order on all learners
@@ -65,11 +65,11 @@ class Participant:
         self.skips = SkipDetector(algorithm, is_enabled=replica.size == 1 or not processes.is_elastic())
         is_in_training = any(other.state_sync.weights_may_differ for other in self.of_model())
         self.state_sync: StateSync = StateSync(algorithm, is_in_training, ranks)
-        self.joining = Joining(algorithm.learners, partial(_steps_begun, algorithm.model, job))
+        self.uneven_inputs = UnevenInputs(algorithm.learners, partial(_steps_begun, algorithm.model, job))
         self.callers = StateDictCallers(algorithm.learners.fixed_group)
         is_first = not self.of_model()
         self.usage.may_warn &= is_first  # one warning for a model is enough
-        self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.joining.refuse, is_first, job.rank)
+        self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.uneven_inputs.refuse, is_first, job.rank)
         self.observers: list[StepObserver] = list(self.checks.observers)
         if isinstance(algorithm, DPSGD) and (algorithm.settings.outer or algorithm.settings.mixing_delay):
             self.observers.insert(0, WeightLoadDetector(algorithm))  # these keep weights from the start of a round
@@ -189,7 +189,7 @@ class Participant:
                 stack.enter_context(self.replica.gradients.joined())
                 self._follow_own_ranks(together)
             self.agree()
-            for most in self.joining.join():
+            for most in self.uneven_inputs.join():
                 behind = [pair for pair in zip(together, most, strict=True) if pair[0].algorithm.step < pair[1]]
                 due = min(behind, key=lambda pair: pair[0]._fraction_done(pair[1]))[0]
                 # A learner's ranks may learn of the steps of several optimizers in different orders
@@ -361,7 +361,7 @@ class Participant:
                 observer.finish()
             if together:
                 self.algorithm.close()
-                for part in (self.joining, self.timing, self.callers, self.skips.reports):
+                for part in (self.uneven_inputs, self.timing, self.callers, self.skips.reports):
                     part.close()
                 for observer in self.observers:
                     observer.close()
@@ -383,7 +383,7 @@ def attend(job: Group, is_waiting: bool = True) -> None:
     """Answer learners that have no batches, or ask about a step. Each waits in the mailbox of one optimizer."""
     interrupts.deliver()
     for participant in open_in[job]:
-        participant.joining.attend(is_waiting)
+        participant.uneven_inputs.attend(is_waiting)
         if is_waiting:
             participant.skips.attend()
 

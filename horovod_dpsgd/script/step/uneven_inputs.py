@@ -16,7 +16,7 @@ from horovod_dpsgd.job.waiting import PeerLost
 READ_EVERY = 0.5
 
 
-class Joining:
+class UnevenInputs:
     """The messages between learners that have joined and those that still train. Creating one is collective.
 
     begun: returns how many steps this learner has begun, with each optimizer.

@@ -21,7 +21,7 @@ class Learner:
 
     announce = set_status = note
     training = Network.training
-    trains, next_history, best_history = True, 0, Network.best_history
+    trains, next_run_id, best_run_id = True, 0, Network.best_run_id
 
     def wait_for(self, done, describe, late):
         """The others hear of a request only now."""

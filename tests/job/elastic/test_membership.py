@@ -19,7 +19,7 @@ from horovod_dpsgd.job.elastic.health import Health, Survey, survey
 from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 from horovod_dpsgd.job.elastic.mean import mean
 from horovod_dpsgd.job.elastic.membership import Membership
-from horovod_dpsgd.job.elastic.peer import Outcome, Stage
+from horovod_dpsgd.job.elastic.peer import JobOutcome, Stage
 from horovod_dpsgd.job.elastic.timeouts import Tolerances
 from horovod_dpsgd.job.signals import DeferredSignals
 
@@ -229,7 +229,7 @@ def test_a_replacement_with_a_checkpoint_waits_unless_its_launcher_has_heard_of_
         own.close()
         until(lambda: other._launchers and not other.peers)
         if has_finished:
-            other.announce(stage=Stage.FINISHED, outcome=Outcome.SUCCEEDED)
+            other.announce(stage=Stage.FINISHED, outcome=JobOutcome.SUCCEEDED)
             other.leave()
     with Networks(2) as networks:
         waiting = in_thread(lambda: Membership(networks.add()).wait_for_job(25))
@@ -270,16 +270,16 @@ def test_a_leader_below_the_quorum_is_not_first_and_cannot_succeed():
 
 
 @pytest.mark.parametrize(("trained", "winner"), [((500, 3), 0), ((3, 500), 1), ((500, 510), 0)])
-def test_the_history_with_more_training_prevails_and_the_older_one_in_a_tie(trained, winner):
+def test_the_run_with_more_training_prevails_and_the_older_one_in_a_tie(trained, winner):
     with Networks(2).add_training(2) as networks:
         for place, network in enumerate(networks):
-            network.announce(history=place + 1, trained=trained[place])
-        until(lambda: all(peer.status.history for network in networks for peer in network.peers.values()))
+            network.announce(run_id=place + 1, trained=trained[place])
+        until(lambda: all(peer.status.run_id for network in networks for peer in network.peers.values()))
         for place, lifecycle in enumerate(map(Lifecycle, networks)):
             networks[place].tolerances = Tolerances.of(local_steps=1)
             lifecycle.note_step()
             assert not networks[place].training() and lifecycle.is_first() == (place == winner)
-            assert lifecycle.better_history() == (0 if place == winner else winner + 1)
+            assert lifecycle.better_run_id() == (0 if place == winner else winner + 1)
 
 
 def test_records_and_tls_work_with_the_python_of_conda(monkeypatch):
