@@ -27,11 +27,16 @@ os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")  # several jobs run a
 os.environ.setdefault("OMPI_MCA_btl", "^ofi")  # ofi sleeps for a second in every MPI_Init, and finds no network
 
 REPOSITORY = Path(__file__).resolve().parents[1]
-PROGRAMS = REPOSITORY / "tests" / "programs"
 
 HUNG = 600.0  # seconds after which a job counts as hung; many, because the machine may be busy
 
 Job = Callable[..., subprocess.CompletedProcess[str]]
+
+
+def find_program(name: str) -> Path:
+    """A script that learners run. It is in the folder `programs` beside the tests of its subject."""
+    (path,) = (REPOSITORY / "tests").glob(f"**/programs/{name}")
+    return path
 
 
 def pytest_addoption(parser):

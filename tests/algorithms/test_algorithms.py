@@ -1,8 +1,8 @@
-"""Each algorithm in an MPI job agrees with a reference in one process. The comparisons are in tests/programs."""
+"""Each algorithm in an MPI job agrees with a reference in one process. The comparisons are in programs/."""
 
 import pytest
 import torch
-from conftest import PROGRAMS, placements
+from conftest import find_program, placements
 
 from horovod_dpsgd.errors import MachineError
 
@@ -29,38 +29,38 @@ def test_ssgd_on_a_gpu_wants_a_horovod_that_was_built_for_it(monkeypatch):
 
 @placements
 def test_dpsgd_matches_equation_2(mpirun, placements):
-    done = mpirun(len(placements[0]), PROGRAMS / "dpsgd_matches_reference.py", "--nodes", *placements)
+    done = mpirun(len(placements[0]), find_program("dpsgd_matches_reference.py"), "--nodes", *placements)
     assert done.stdout.count("equal") == 8 * len(placements)
 
 
 def test_dpsgd_matches_equation_2_without_mpi(torchrun):
-    assert torchrun(3, PROGRAMS / "dpsgd_matches_reference.py").stdout.count("equal") == 8
+    assert torchrun(3, find_program("dpsgd_matches_reference.py")).stdout.count("equal") == 8
 
 
 def test_variants_of_dpsgd_match_their_equations(mpirun):
-    assert mpirun(4, PROGRAMS / "variants_match_reference.py", "--nodes", "0011").stdout.count("equal") == 15
+    assert mpirun(4, find_program("variants_match_reference.py"), "--nodes", "0011").stdout.count("equal") == 15
 
 
 @pytest.mark.parametrize("placements", [["0"], ["000", "011"]], ids="-".join)
 def test_dpsgd_mixes_moments_as_the_weights(mpirun, placements):
-    done = mpirun(len(placements[0]), PROGRAMS / "moments_match_reference.py", "--nodes", *placements)
+    done = mpirun(len(placements[0]), find_program("moments_match_reference.py"), "--nodes", *placements)
     assert done.stdout.count("equal") == 8 * len(placements)
 
 
 @pytest.mark.parametrize("n", [1, 5])
 def test_ssgd_matches_single_process_and_complete_dpsgd(mpirun, n):
     pytest.importorskip("horovod")
-    assert "equal" in mpirun(n, PROGRAMS / "ssgd_matches_single_process.py").stdout
+    assert "equal" in mpirun(n, find_program("ssgd_matches_single_process.py")).stdout
 
 
 @placements
 def test_adpsgd_keeps_the_mean_to_the_last_bit(mpirun, placements):
-    done = mpirun(len(placements[0]), PROGRAMS / "adpsgd_keeps_the_mean.py", 12, 10_000, "--nodes", *placements)
+    done = mpirun(len(placements[0]), find_program("adpsgd_keeps_the_mean.py"), 12, 10_000, "--nodes", *placements)
     assert done.stdout.count("exact") == len(placements)
 
 
 @pytest.mark.parametrize("nodes", ["000", "0011"])
 def test_adpsgd_averages_long_vectors_as_a_whole(mpirun, nodes):
     """The vectors are long enough to detect two learners that average with a third one at the same time."""
-    done = mpirun(len(nodes), PROGRAMS / "adpsgd_keeps_the_mean.py", 12, 2_000_000, "--nodes", nodes)
+    done = mpirun(len(nodes), find_program("adpsgd_keeps_the_mean.py"), 12, 2_000_000, "--nodes", nodes)
     assert "exact" in done.stdout

@@ -1,11 +1,11 @@
 """Learners of several ranks (`ranks_per_learner`)."""
 
 import pytest
-from conftest import PROGRAMS
+from conftest import find_program
 
 from horovod_dpsgd.job import subgroups
 
-PROGRAM = PROGRAMS / "several_ranks.py"
+PROGRAM = find_program("several_ranks.py")
 
 
 @pytest.mark.mpi
@@ -25,7 +25,7 @@ def test_frameworks_clip_the_mean_gradient_of_a_learner(torchrun, tmp_path, soak
         pytest.skip("only with --soak; platforms/test_simulated_gpu.py has a short form")
     pytest.importorskip("accelerate")
     pytest.importorskip("lightning")
-    done = torchrun(4, PROGRAMS / "several_ranks_in_frameworks.py", tmp_path)
+    done = torchrun(4, find_program("several_ranks_in_frameworks.py"), tmp_path)
     assert done.stdout.count("passed") == 3
 
 

@@ -6,7 +6,7 @@ import math
 
 import pytest
 import torch
-from conftest import PROGRAMS, python_with_pytorch, run, slow
+from conftest import find_program, python_with_pytorch, run, slow
 from torch import nn, optim
 
 from horovod_dpsgd.algorithms.rescaling import Rescaler, partners, profiles
@@ -196,7 +196,7 @@ def test_profiles_add_less_than_a_tenth_to_compressed_weights_and_every_tensor_h
 
 
 def in_a_job(request, launcher, what):
-    words = [str(PROGRAMS / "like_ddp.py"), json.dumps({"asynchronous": "asynchronous" in launcher}), what]
+    words = [str(find_program("like_ddp.py")), json.dumps({"asynchronous": "asynchronous" in launcher}), what]
     if launcher.startswith("elastic"):
         command = [python_with_pytorch(), "-m", "horovod_dpsgd.elastic", "--learners", "4", "--min-learners", "4"]
         return json.loads(run([*command, *words], 600, 0).stdout)

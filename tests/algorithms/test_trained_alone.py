@@ -2,15 +2,14 @@
 
 import json
 import logging
-from pathlib import Path
 
 import pytest
 import torch
-from conftest import HUNG, run
+from conftest import HUNG, find_program, run
 
 from horovod_dpsgd.algorithms.trained_alone import MIN_STEPS, TrainedAlone
 
-PROGRAM = Path(__file__).with_name("sharp_quadratic.py")
+PROGRAM = find_program("sharp_quadratic.py")
 SHARP, WARNING = 1.9, "has trained alone"
 
 

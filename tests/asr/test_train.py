@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from conftest import PROGRAMS, REPOSITORY
+from conftest import REPOSITORY, find_program
 from support.speech import write_prepared
 
 TRAIN = REPOSITORY / "benchmarks" / "asr" / "train.py"
@@ -15,7 +15,7 @@ SMALL = ["--set", "model_options={layers: 1, cells: 8, bottleneck: null, states:
 @pytest.mark.mpi
 def test_every_algorithm_trains_and_a_resumed_run_equals_the_uninterrupted_one(mpirun, tmp_path):
     write_prepared(tmp_path / "prepared", lengths=(210, 430, 64), silence=[0])
-    done = mpirun(2, PROGRAMS / "speech_trains.py", tmp_path / "prepared", tmp_path)
+    done = mpirun(2, find_program("speech_trains.py"), tmp_path / "prepared", tmp_path)
     assert done.stdout.count(": trained") == 4
     assert "resumed: equal" in done.stdout
 

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import torch
 import torchvision
-from conftest import PROGRAMS
+from conftest import find_program
 from torch import nn
 from torch.nn import functional as F
 from torchvision.models.densenet import DenseNet
@@ -571,5 +571,5 @@ def test_large_images_are_for_torchvision_s_network_of_that_name():
 
 @pytest.mark.mpi
 def test_every_model_takes_steps(mpirun, tmp_path, soak):
-    out = mpirun(2, PROGRAMS / "all_models_train.py", tmp_path, *(["all"] if soak else [])).stdout
+    out = mpirun(2, find_program("all_models_train.py"), tmp_path, *(["all"] if soak else [])).stdout
     assert out.count(": trained") == (len(models.NAMES) - 2 if soak else 3) + 2  # see all_models_train.py

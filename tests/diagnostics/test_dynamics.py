@@ -17,7 +17,7 @@ from contextlib import contextmanager
 
 import pytest
 import torch
-from conftest import PROGRAMS
+from conftest import find_program
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support import known_landscapes
@@ -451,4 +451,4 @@ def test_the_full_gradient_is_of_what_is_trained_on(learners, tmp_path, samples,
 @pytest.mark.mpi
 @pytest.mark.parametrize("n", [1, 4])
 def test_dynamics_match_single_process(mpirun, n):
-    assert "equal" in mpirun(n, PROGRAMS / "dynamics_match_single_process.py").stdout
+    assert "equal" in mpirun(n, find_program("dynamics_match_single_process.py")).stdout

@@ -11,7 +11,7 @@ from contextlib import suppress
 import numpy as np
 import psutil
 import pytest
-from conftest import HUNG, PROGRAMS, run
+from conftest import HUNG, find_program, run
 from support.elastic_jobs import Job
 
 from horovod_dpsgd.elastic.__main__ import free_address
@@ -40,7 +40,7 @@ def pids(everyone):
     ids=["rescaled", "coded", "all ways of mixing"],
 )
 def test_without_faults_it_computes_what_a_fixed_group_does(loaded_python, torchrun, keywords):
-    script = [str(PROGRAMS / "elastic_or_fixed.py"), json.dumps(keywords)]
+    script = [str(find_program("elastic_or_fixed.py")), json.dumps(keywords)]
     jobs = run([loaded_python, *COMMAND, "--learners", "3", *script], HUNG, 0), torchrun(3, *script)
     elastic, fixed = (sorted(map(json.loads, re.findall("result (.*)", done.stdout))) for done in jobs)
     assert [numbers[:2] for numbers in elastic] == [[0, 15], [1, 15], [2, 15]]
@@ -150,7 +150,7 @@ def test_who_is_let_in_and_where_learners_listen(job, loaded_python):
 
 
 def test_what_cannot_work_says_so(loaded_python):
-    done = run([loaded_python, *COMMAND, "--learners", "1", str(PROGRAMS / "elastic_refusals.py")], HUNG, 0)
+    done = run([loaded_python, *COMMAND, "--learners", "1", str(find_program("elastic_refusals.py"))], HUNG, 0)
     assert "register_state(scheduler)" in done.stderr
 
 

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 import torch
-from conftest import REPOSITORY
+from conftest import find_program
 from support.elastic_jobs import PATIENCE, Job
 from support.elastic_networks import SECRET
 
@@ -18,7 +18,7 @@ from horovod_dpsgd.system import launching
 
 pytestmark = pytest.mark.mpi
 
-PROGRAM = REPOSITORY / "tests/programs" / "elastic_host.py"
+PROGRAM = find_program("elastic_host.py")
 
 
 class Host:

@@ -7,7 +7,7 @@ from collections import Counter
 from itertools import accumulate
 
 import pytest
-from conftest import HUNG, PROGRAMS, run, slow
+from conftest import HUNG, find_program, run, slow
 from safetensors.torch import load_file
 
 pytest.importorskip("transformers")
@@ -19,7 +19,7 @@ WEIGHTS = [0, *accumulate(0.2 * (1 - step / 24) for step in range(24))]
 
 def train(python, name, folder, learners=2, status=0, **settings):
     """Returns the weight of the saved model, the noted steps, and the messages."""
-    words = ["--learners", learners, "--max-restarts", 0, PROGRAMS / "preempted_frameworks.py", name, folder]
+    words = ["--learners", learners, "--max-restarts", 0, find_program("preempted_frameworks.py"), name, folder]
     (folder / "steps").write_text("")
     done = run([python, "-m", "horovod_dpsgd.elastic", *map(str, words), json.dumps(settings)], HUNG, status)
     steps = [json.loads(line) for line in (folder / "steps").read_text().splitlines()]
@@ -74,7 +74,7 @@ def test_local_checkpoints_resume_each_learner_without_a_mean(
     loaded_python, torchrun, tmp_path, name, disks, is_elastic
 ):
     def weights():
-        script = [str(PROGRAMS / "local_frameworks.py"), name, str(tmp_path), disks, "10"]
+        script = [str(find_program("local_frameworks.py")), name, str(tmp_path), disks, "10"]
         words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2", "--max-restarts=0", *script]
         done = run(words, HUNG, 2) if is_elastic else torchrun(2, *script, status=1)
         assert "a mean was taken" not in done.stderr

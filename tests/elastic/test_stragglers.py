@@ -5,7 +5,7 @@ from importlib.util import find_spec
 
 import pytest
 import torch
-from conftest import HUNG, PROGRAMS, run
+from conftest import HUNG, find_program, run
 from safetensors.torch import load_file
 
 from horovod_dpsgd.elastic.__main__ import free_address
@@ -16,7 +16,8 @@ pytestmark = pytest.mark.mpi
 def elastic(python, learners, places, script, *arguments, restarts=0, options=()):
     options = [*options, *f"--learners {learners} --places {places} --max-restarts {restarts}".split()]
     options += ["--meet", str(free_address())]
-    return run([python, "-m", "horovod_dpsgd.elastic", *options, str(PROGRAMS / script), *map(str, arguments)], HUNG, 0)
+    words = map(str, [find_program(script), *arguments])
+    return run([python, "-m", "horovod_dpsgd.elastic", *options, *words], HUNG, 0)
 
 
 def written(folder, *places):

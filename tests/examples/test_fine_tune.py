@@ -5,7 +5,7 @@ from importlib.util import find_spec
 
 import pytest
 import torch
-from conftest import PROGRAMS
+from conftest import find_program
 from safetensors.torch import load_file
 from support.hub import weights_or_skip
 
@@ -16,7 +16,7 @@ def test_the_loss_falls_and_the_saved_adapter_is_the_learners_mean(torchrun, tmp
     weights_or_skip("distilbert/distilgpt2")
     (tmp_path / "text").write_text("".join(f"Whale {number} sails north. " for number in range(30)))
     options = "--steps=3", "--block-size=8", f"--output={tmp_path}"
-    done = torchrun(2, PROGRAMS / "fine_tune_recorded.py", tmp_path / "text", *options)
+    done = torchrun(2, find_program("fine_tune_recorded.py"), tmp_path / "text", *options)
     ((before, after),) = re.findall(r"held-out loss (\S+) before, (\S+) after", done.stdout)
     assert float(after) < float(before)
     one, other = (torch.load(tmp_path / f"own-{rank}.pt") for rank in range(2))

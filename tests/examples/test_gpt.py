@@ -4,11 +4,10 @@ import json
 import random
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
 import torch
-from conftest import HUNG, PROGRAMS, REPOSITORY, environment
+from conftest import HUNG, REPOSITORY, environment, find_program
 from support.elastic_jobs import Job
 
 from horovod_dpsgd.elastic.__main__ import free_address
@@ -19,7 +18,7 @@ pytestmark = [pytest.mark.mpi, pytest.mark.skipif(not hasattr(torch.optim, "Muon
 def train(python, folder, steps):
     """Returns the output so far, and for each place the notes of its processes, in the order in which they began."""
     words = [python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=2", "--min-learners=2"]
-    words += [f"--meet={free_address()}", PROGRAMS / "gpt_with_faults.py", REPOSITORY / "LICENSE"]
+    words += [f"--meet={free_address()}", find_program("gpt_with_faults.py"), REPOSITORY / "LICENSE"]
     words += [f"--steps={steps}", "--every=10", "--folder=run"]
     with Job(python, folder) as job, open(folder / "log", "a") as log:
         job.commands += [subprocess.Popen(words, cwd=folder, stdout=log, stderr=log, env=environment()) for _ in "ab"]
@@ -45,7 +44,7 @@ def test_all_hosts_finish_with_the_best_model_and_read_on(loaded_python, tmp_pat
 
 def test_a_resume_on_more_learners_repeats_no_sample_and_gets_no_warning(loaded_python, tmp_path, soak):
     (tmp_path / "text").write_bytes(bytes(random.Random(0).choices(range(97, 123), k=32 * 2500)))
-    script, output = [Path(__file__).with_name("gpt_noting_samples.py"), "text", "--folder=run"], ""
+    script, output = [find_program("gpt_noting_samples.py"), "text", "--folder=run"], ""
     first = 2 if soak else 1
     for learners, steps in (first, 5), (first + 1, 10):
         words = [loaded_python, "-m", "horovod_dpsgd.elastic", f"--learners={learners}", *script]

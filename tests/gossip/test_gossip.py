@@ -1,39 +1,39 @@
 """Exchanges between learners give each its row of the matrix, and no weights that are torn or stale."""
 
 import pytest
-from conftest import PROGRAMS, slow
+from conftest import find_program, slow
 
 pytestmark = pytest.mark.mpi
 
 
 @pytest.mark.parametrize("placements", [["0"], ["000", "012"], ["0011"], slow(["0000"]), slow(["00122"])], ids="-".join)
 def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, placements):
-    done = mpirun(len(placements[0]), PROGRAMS / "mixing_keeps_the_mean.py", "--nodes", *placements)
+    done = mpirun(len(placements[0]), find_program("mixing_keeps_the_mean.py"), "--nodes", *placements)
     assert done.stdout.count("kept") == len(placements)
 
 
 def test_the_same_holds_under_torchrun(torchrun):
-    done = torchrun(3, PROGRAMS / "mixing_keeps_the_mean.py", "--nodes", "000", "011")
+    done = torchrun(3, find_program("mixing_keeps_the_mean.py"), "--nodes", "000", "011")
     assert done.stdout.count("kept") == 2
     assert done.stderr.count("weights are exchanged by messages") == 1, done.stderr
 
 
 def test_shared_memory_without_mpi_is_private_and_leaves_nothing(torchrun):
-    assert torchrun(2, PROGRAMS / "shared_files.py").stdout.count("right") == 2
+    assert torchrun(2, find_program("shared_files.py")).stdout.count("right") == 2
 
 
 @pytest.mark.parametrize("nodes", ["0", "000", "01", "00122"])
 def test_bytes_are_those_of_the_matrix_and_the_nodes(mpirun, nodes):
-    assert "counted" in mpirun(len(nodes), PROGRAMS / "bytes_are_counted.py", "--nodes", nodes).stdout
+    assert "counted" in mpirun(len(nodes), find_program("bytes_are_counted.py"), "--nodes", nodes).stdout
 
 
 def test_locks_are_neither_lost_nor_shared(mpirun):
-    assert "kept" in mpirun(3, PROGRAMS / "locks_are_kept.py", 20_000).stdout
+    assert "kept" in mpirun(3, find_program("locks_are_kept.py"), 20_000).stdout
 
 
 @pytest.mark.slow
 def test_windows_may_be_larger_than_32_bits_can_say(mpirun):
-    assert "right" in mpirun(2, PROGRAMS / "large_window.py").stdout
+    assert "right" in mpirun(2, find_program("large_window.py")).stdout
 
 
 @pytest.fixture
@@ -41,7 +41,8 @@ def no_torn_reads(mpirun, soak):
     """no_torn_reads(n, exchanges, ...): runs so many exchanges, or `longer` times as many with --soak."""
 
     def job(n, exchanges, *arguments, longer=10):
-        done = mpirun(n, PROGRAMS / "no_torn_reads.py", exchanges * (longer if soak else 1), *arguments, timeout=3600)
+        count = exchanges * (longer if soak else 1)
+        done = mpirun(n, find_program("no_torn_reads.py"), count, *arguments, timeout=3600)
         assert "none torn or stale" in done.stdout
 
     return job
@@ -62,7 +63,8 @@ def test_exchanges_of_32_mb_in_place_are_never_torn(no_torn_reads, n, topology):
 
 
 def test_exchanges_in_place_are_never_torn_or_stale_without_mpi(torchrun, soak):
-    done = torchrun(3, PROGRAMS / "no_torn_reads.py", 300_000 if soak else 1500, "random-ring", 100_003, timeout=3600)
+    exchanges = 300_000 if soak else 1500
+    done = torchrun(3, find_program("no_torn_reads.py"), exchanges, "random-ring", 100_003, timeout=3600)
     assert "none torn or stale" in done.stdout
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from conftest import PROGRAMS, slow
+from conftest import find_program, slow
 
 from horovod_dpsgd.gossip.transports.one_sided import INVITATION, TESTED_LIBRARIES, OneSidedMessages
 
@@ -13,7 +13,7 @@ from horovod_dpsgd.gossip.transports.one_sided import INVITATION, TESTED_LIBRARI
 @pytest.mark.mpi
 @pytest.mark.parametrize("placements", [["001"], slow(["01"]), slow(["00122", "01010"])], ids="-".join)
 def test_results_equal_those_of_messages(mpirun, placements):
-    done = mpirun(len(placements[0]), PROGRAMS / "transports_agree.py", "--nodes", *placements)
+    done = mpirun(len(placements[0]), find_program("transports_agree.py"), "--nodes", *placements)
     assert done.stdout.count("the transports agree") == len(placements)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from conftest import PROGRAMS, REPOSITORY, environment, python_with_pytorch
+from conftest import REPOSITORY, environment, find_program, python_with_pytorch
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -96,7 +96,7 @@ def test_any_script_is_judged(headroom, loaded_python, monkeypatch, tmp_path, ca
     """The rate that it has learns, and one a million times as large does not."""
     monkeypatch.setattr(sys, "executable", loaded_python)
     options = ("--steps", 40, "--seeds", 1, "--factor", 1e6, "--rungs", 1)
-    script = (PROGRAMS / "tried_script.py", "--", "0.125", "wrapped")
+    script = (find_program("tried_script.py"), "--", "0.125", "wrapped")
     assert headroom("--launcher", shlex.join(mpirun(2)), *options, *script) == 0
     said = " ".join(capsys.readouterr().out.split())
     assert "0.125 (125000 fails) 0.125 (125000 fails)" in said
@@ -184,7 +184,7 @@ def test_an_installed_package_leaves_the_python_path_alone(monkeypatch, tmp_path
 def test_a_failing_script_shows_its_traceback(headroom, loaded_python, capsys, tmp_path):
     torchrun = f"{loaded_python} -m torch.distributed.run --standalone --nproc-per-node 2 --no-python {loaded_python}"
     with pytest.raises(SystemExit):
-        headroom("--launcher", torchrun, PROGRAMS / "tried_script.py", "--", "0.125", "fails")
+        headroom("--launcher", torchrun, find_program("tried_script.py"), "--", "0.125", "fails")
     first, place, *_, error, _ = capsys.readouterr().err.splitlines()
     assert first.startswith("Traceback") and "tried_script.py" in place and error == "KeyError: 'no such label'"
     (log,) = tmp_path.glob("runs/headroom/*.log")

@@ -4,18 +4,18 @@ import json
 import re
 
 import pytest
-from conftest import HUNG, PROGRAMS, run
+from conftest import HUNG, find_program, run
 
 from horovod_dpsgd.headroom.spec import LINE, TrialSpec
 
-SCRIPT, RUNNER = PROGRAMS / "tried_script.py", "horovod_dpsgd.headroom.runner"
+SCRIPT, RUNNER = find_program("tried_script.py"), "horovod_dpsgd.headroom.runner"
 
 
 @pytest.mark.mpi
 def test_a_word_makes_a_script_train_by_equation_1(mpirun, torchrun):
     """PyTorch averages the gradients of models under DDP; all others are averaged by what connects the learners."""
-    assert mpirun(2, PROGRAMS / "ssgd_in_scripts.py").stdout.count("equals eq. 1") == 4
-    assert torchrun(3, PROGRAMS / "ssgd_in_scripts.py").stdout.count("equals eq. 1") == 7
+    assert mpirun(2, find_program("ssgd_in_scripts.py")).stdout.count("equals eq. 1") == 4
+    assert torchrun(3, find_program("ssgd_in_scripts.py")).stdout.count("equals eq. 1") == 7
 
 
 def seen(done):

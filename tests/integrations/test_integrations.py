@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 import torch
-from conftest import PROGRAMS, REPOSITORY
+from conftest import REPOSITORY, find_program
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.integrations import process_group, warn_if_older
@@ -28,7 +28,7 @@ def check_the_example_learned(done) -> None:
 @pytest.mark.mpi
 def test_transformers_trainer(mpirun, tmp_path):
     pytest.importorskip("accelerate")
-    done = mpirun(2, PROGRAMS / "framework_transformers.py", tmp_path)
+    done = mpirun(2, find_program("framework_transformers.py"), tmp_path)
     check_the_example_learned(done)
     assert done.stdout.count("train_runtime") == 8, "only learner 0 logs the example and seven more runs"
     checkpoints = {f"checkpoint-{step}" for step in (2, 4, 6, 8, 9)}
@@ -39,7 +39,7 @@ def test_transformers_trainer(mpirun, tmp_path):
 @pytest.mark.mpi
 def test_accelerate(mpirun, tmp_path):
     pytest.importorskip("accelerate")
-    done = mpirun(2, PROGRAMS / "framework_accelerate.py", tmp_path)
+    done = mpirun(2, find_program("framework_accelerate.py"), tmp_path)
     check_the_example_learned(done)
     assert files(tmp_path / "model") == {"model.safetensors"}
 
@@ -47,7 +47,7 @@ def test_accelerate(mpirun, tmp_path):
 @pytest.mark.mpi
 def test_lightning(mpirun, tmp_path):
     pytest.importorskip("lightning")
-    done = mpirun(2, PROGRAMS / "framework_lightning.py", tmp_path)
+    done = mpirun(2, find_program("framework_lightning.py"), tmp_path)
     check_the_example_learned(done)
     names = {"epoch=0.ckpt", "epoch=1.ckpt", "epoch=2.ckpt"}
     assert files(tmp_path / "whole" / "checkpoints") == names | {f"learner_1/{name}" for name in names} | {"last.ckpt"}

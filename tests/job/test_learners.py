@@ -6,12 +6,12 @@ import subprocess
 import sys
 
 import pytest
-from conftest import HUNG, PROGRAMS, environment, run
+from conftest import HUNG, environment, find_program, run
 
 
 @pytest.mark.mpi
 def test_learners_go_on_after_another_thread_has_ended_mpi(mpirun):
-    done = mpirun(2, PROGRAMS / "mpi_ends_early.py")
+    done = mpirun(2, find_program("mpi_ends_early.py"))
     assert done.stdout.count("went on") == 2
     assert "OSC UCX" not in done.stderr, "Open MPI reports a missing device if mpi4py is imported first"
 
@@ -91,6 +91,6 @@ def test_worker_processes_know_their_learner_and_connect_to_nobody(request, tmp_
 @pytest.mark.mpi
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_multiprocessing_may_start_learners(loaded_python, tmp_path, method):
-    program = PROGRAMS / "started_by_multiprocessing.py"
+    program = find_program("started_by_multiprocessing.py")
     done = run([loaded_python, str(program), method, str(tmp_path / "store")], HUNG, 0)
     assert all(line in done.stdout for line in ("0 of 1: 1.0", "0 of 2: 1.5", "1 of 2: 1.5")), done.stdout

@@ -4,7 +4,7 @@ import re
 import sys
 
 import pytest
-from conftest import HUNG, PROGRAMS, run
+from conftest import HUNG, find_program, run
 
 from benchmarks import mpi
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.mpi
 def test_an_exception_on_one_learner_ends_the_job(loaded_python):
     """The learner that fails is a child of the launcher. The others only wait, so they may be forks."""
     python = f'[ "${{OMPI_COMM_WORLD_RANK:-$PMI_RANK}}" = 1 ] && exec {sys.executable} "$@"; exec {loaded_python} "$@"'
-    learner = ["sh", "-c", python, "sh", str(PROGRAMS / "failing_learner.py"), "exception", "300", "complete"]
+    learner = ["sh", "-c", python, "sh", str(find_program("failing_learner.py")), "exception", "300", "complete"]
     done = run([*mpi.mpirun(3), *learner], HUNG, None)
     assert done.returncode != 0
     assert "learner 1 ends the job: ArithmeticError: this learner is meant to fail" in done.stderr
@@ -41,14 +41,14 @@ def test_the_reason_is_also_seen_beside_a_process_group_of_pytorch(mpirun, tmp_p
 
 
 def test_a_learner_that_stops_is_named_and_ends_the_job_after_the_stall_timeout(mpirun):
-    done = mpirun(3, PROGRAMS / "failing_learner.py", "stop", 3, "complete", status=None)
+    done = mpirun(3, find_program("failing_learner.py"), "stop", 3, "complete", status=None)
     assert done.returncode != 0
     assert re.search(r"learner [02], step 6: .* learner 1 are of step 5; gave up after 3 s", done.stderr), done.stderr
     assert "trained to the end" not in done.stdout
 
 
 def test_a_learner_that_leaves_early_is_named_and_ends_the_job_at_once(mpirun):
-    done = mpirun(3, PROGRAMS / "failing_learner.py", "leave", 300, "ring", status=None)
+    done = mpirun(3, find_program("failing_learner.py"), "leave", 300, "ring", status=None)
     assert done.returncode != 0
     assert re.search(r"learner 1 has left after 5 steps, but learner [02] .* step 7", done.stderr), done.stderr
     assert "trained to the end" not in done.stdout
@@ -56,7 +56,7 @@ def test_a_learner_that_leaves_early_is_named_and_ends_the_job_at_once(mpirun):
 
 def test_a_learner_that_stops_under_ssgd_ends_the_job_after_the_stall_timeout(mpirun):
     pytest.importorskip("horovod")
-    done = mpirun(2, PROGRAMS / "failing_learner.py", "stop", 4, "ssgd", status=None)
+    done = mpirun(2, find_program("failing_learner.py"), "stop", 4, "ssgd", status=None)
     assert done.returncode != 0
     assert "trained to the end" not in done.stdout
     assert re.search(r"stalled|[Ss]tall", done.stdout + done.stderr), done.stderr

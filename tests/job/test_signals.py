@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from conftest import PROGRAMS
+from conftest import find_program
 
 from horovod_dpsgd.job.signals import SIGNALS, Asked, Requests
 
@@ -74,4 +74,4 @@ def test_a_checkpoint_is_asked_for_when_there_was_none_for_long(monkeypatch):
 @pytest.mark.mpi
 @pytest.mark.parametrize("n", [2, 3, 5])
 def test_all_learners_act_at_the_same_step(mpirun, n):
-    assert "asked together" in mpirun(n, PROGRAMS / "asked_together.py").stdout
+    assert "asked together" in mpirun(n, find_program("asked_together.py")).stdout

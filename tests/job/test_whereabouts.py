@@ -7,7 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from conftest import PROGRAMS
+from conftest import find_program
 
 from horovod_dpsgd.job import waiting, whereabouts
 from horovod_dpsgd.job.groups import Mailbox
@@ -143,13 +143,13 @@ def test_learners_of_a_job_tell_each_other_where_they_wait(mpirun, tmp_path):
 
 @pytest.mark.mpi
 def test_calls_of_different_kinds_are_an_error_on_all_learners(mpirun):
-    assert mpirun(2, PROGRAMS / "calls_differ.py").stdout.count("went on") == 2
+    assert mpirun(2, find_program("calls_differ.py")).stdout.count("went on") == 2
 
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("status", [0, 1])
 def test_a_learner_that_waits_for_one_whose_script_has_ended_ends_the_job(mpirun, status):
-    done = mpirun(3, PROGRAMS / "calls_differ.py", status, status=None, timeout=60)
+    done = mpirun(3, find_program("calls_differ.py"), status, status=None, timeout=60)
     assert done.returncode == 1
     assert "learner 0 is in averaged(), learners 1 and 2 in close()" in done.stderr, done.stderr
     assert "evaluated" not in done.stdout
@@ -192,7 +192,7 @@ def test_averaged_may_take_any_time_but_all_have_to_enter_it(request, launcher):
     ],
 )
 def test_a_job_that_cannot_go_on_after_a_skip_names_it_without_a_timeout(request, launcher, way, skip):
-    done = request.getfixturevalue(launcher)(2, PROGRAMS / "skips_too_much.py", way, status=1)
+    done = request.getfixturevalue(launcher)(2, find_program("skips_too_much.py"), way, status=1)
     error = next(line for line in done.stderr.splitlines() if "ends the job" in line)
     assert f"rank 1 {skip}" in error and "p.grad = None" in error
     assert ("join()" in error) == skip.startswith("may"), "only a skip that was seen rules out uneven inputs"

@@ -8,8 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from conftest import HUNG, PROGRAMS, REPOSITORY, python_with_pytorch, run
-from programs.runtime_of_another_topology import Alternating
+from conftest import HUNG, REPOSITORY, find_program, python_with_pytorch, run
 
 from benchmarks.runtime import __main__ as command
 from benchmarks.runtime import (
@@ -31,6 +30,7 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import TOPOLOGIES
+from measurements.programs.runtime_of_another_topology import Alternating
 
 RAW = REPOSITORY / "results" / "runtime" / "raw" / "comm"
 MB = 1e6
@@ -272,7 +272,7 @@ def test_tables_go_on_without_what_a_new_topology_lacks(tmp_path, monkeypatch):
 
 def test_a_new_topology_can_be_predicted(tmp_path):
     words = f"predict --measurements {RAW} --compute 0.3 --learners 2,64 --link 25gbit --topology alternating"
-    program = [python_with_pytorch(), str(PROGRAMS / "runtime_of_another_topology.py")]
+    program = [python_with_pytorch(), str(find_program("runtime_of_another_topology.py"))]
     assert "| DPSGD, alternating |" in run([*program, *words.split(), "--output", str(tmp_path)], HUNG, 0).stdout
 
 

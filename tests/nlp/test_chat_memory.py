@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from conftest import PROGRAMS, REPOSITORY, environment
+from conftest import REPOSITORY, environment, find_program
 from support.hub import weights_or_skip
 
 from nlp.test_dialogues import write
@@ -35,6 +35,6 @@ def test_the_peak_memory_is_no_more_than_trls(tmp_path):
         write(data / f"{name}.jsonl", [{"prompt": prompt, "completion": answer} for prompt in prompts])
     command = [REPOSITORY / "benchmarks/nlp/train.py", "--recipe=fine-tune-chat", f"--data-dir={data}"]
     ours = peak_megabytes(*command, f"--batch-size={BATCH}", f"--max-steps={STEPS}", f"--output={tmp_path}/ours")
-    theirs = peak_megabytes(PROGRAMS / "trl_fine_tunes.py", MODEL, data, tmp_path / "trl", BATCH, STEPS)
+    theirs = peak_megabytes(find_program("trl_fine_tunes.py"), MODEL, data, tmp_path / "trl", BATCH, STEPS)
     print(f"{ours:.0f} MiB, and {theirs:.0f} MiB with TRL")
     assert ours <= theirs

@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 import torch
-from conftest import PROGRAMS, REPOSITORY
+from conftest import REPOSITORY, find_program
 from support.sample_text import write
 
 pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("cache")]
@@ -29,12 +29,12 @@ def small(tmp_path) -> list:
 
 def test_every_form_of_model_trains_by_every_algorithm(mpirun, tmp_path):
     pytest.importorskip("transformers")
-    done = mpirun(2, PROGRAMS / "all_language_models_train.py", tmp_path)
+    done = mpirun(2, find_program("all_language_models_train.py"), tmp_path)
     assert done.stdout.count("trained") == 3 * 4
 
 
 def test_blocks_in_sequential_order_are_each_taken_once_an_epoch_and_resumed(mpirun, tmp_path):
-    done = mpirun(2, PROGRAMS / "blocks_in_order.py", tmp_path)
+    done = mpirun(2, find_program("blocks_in_order.py"), tmp_path)
     assert done.stdout.split() == ["dpsgd", "resumed", "adpsgd"]
 
 

@@ -3,13 +3,13 @@
 import re
 
 import pytest
-from conftest import PROGRAMS, REPOSITORY, slow
+from conftest import REPOSITORY, find_program, slow
 
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("when", ["after", "before"])
 def test_a_script_for_ddp_trains_by_dpsgd(torchrun, when):
-    assert "3 learners equal eq. 2" in torchrun(3, PROGRAMS / "ddp_script.py", when).stdout
+    assert "3 learners equal eq. 2" in torchrun(3, find_program("ddp_script.py"), when).stdout
 
 
 @pytest.mark.mpi

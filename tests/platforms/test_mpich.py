@@ -7,7 +7,7 @@ import subprocess
 import time
 
 import pytest
-from conftest import HUNG, MPICH, PROGRAMS, REPOSITORY, environment, mpi_library, python_with_pytorch, run, slow
+from conftest import HUNG, MPICH, REPOSITORY, environment, find_program, mpi_library, python_with_pytorch, run, slow
 
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 
@@ -36,27 +36,27 @@ def test_it_is_mpich(mpich):
 
 
 def test_dpsgd_matches_equation_2(mpich):
-    assert "equal" in mpich(3, PROGRAMS / "dpsgd_matches_reference.py").stdout
+    assert "equal" in mpich(3, find_program("dpsgd_matches_reference.py")).stdout
 
 
 def test_adpsgd_keeps_the_mean_to_the_last_bit(mpich):
-    mpich(3, PROGRAMS / "adpsgd_keeps_the_mean.py", 60, 1031)
+    mpich(3, find_program("adpsgd_keeps_the_mean.py"), 60, 1031)
 
 
 def test_locks_are_neither_lost_nor_shared(mpich, soak):
-    assert "kept" in mpich(2, PROGRAMS / "locks_are_kept.py", 300_000 if soak else 30_000).stdout
+    assert "kept" in mpich(2, find_program("locks_are_kept.py"), 300_000 if soak else 30_000).stdout
 
 
 def test_exchanges_are_never_torn_or_stale(mpich):
-    assert "none torn or stale" in mpich(2, PROGRAMS / "no_torn_reads.py", 2000, "matching", 1031).stdout
+    assert "none torn or stale" in mpich(2, find_program("no_torn_reads.py"), 2000, "matching", 1031).stdout
 
 
 def test_learners_go_on_after_another_thread_has_ended_mpi(mpich):
-    assert mpich(2, PROGRAMS / "mpi_ends_early.py").stdout.count("went on") == 2
+    assert mpich(2, find_program("mpi_ends_early.py")).stdout.count("went on") == 2
 
 
 def test_a_learner_that_stops_is_named(mpich):
-    done = mpich(3, PROGRAMS / "failing_learner.py", "stop", 3, "complete", status=None)
+    done = mpich(3, find_program("failing_learner.py"), "stop", 3, "complete", status=None)
     assert done.returncode != 0
     assert "the last weights from learner 1 are of step 5; gave up after 3 s" in done.stderr
 
@@ -101,7 +101,7 @@ def test_sigterm_to_mpirun_saves_and_ends(tmp_path):
 )
 def test_dpsgd_between_two_hosts(program, verdict, times):
     launch = [str(MPICH / "bin/mpirun"), "-np", "4", "-ppn", "2", "-hosts", "host1,host2"]
-    learner = [python_with_pytorch("TESTS_MPICH"), str(PROGRAMS / program[0]), *program[1:]]
+    learner = [python_with_pytorch("TESTS_MPICH"), str(find_program(program[0])), *program[1:]]
     done = run_on_host1([*launch, *learner], timeout=HUNG, env=ENVIRONMENT)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     assert done.stdout.count(verdict) == times

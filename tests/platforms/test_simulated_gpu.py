@@ -7,13 +7,14 @@ import signal
 
 import pytest
 import simulated_gpu
-from conftest import HUNG, PROGRAMS, REPOSITORY, python_with_pytorch, run
+from conftest import HUNG, REPOSITORY, find_program, python_with_pytorch, run
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(bool(simulated_gpu.why_not()), reason=simulated_gpu.why_not() or "")]
 
 COMPUTING = ("-m", "simulated_gpu.kernels")
 KERNELS = simulated_gpu.HERE / "kernels.py"
-SCENES = (*COMPUTING, PROGRAMS / "gpu" / "scenes.py")
+GPU_PROGRAMS = find_program("gpu")
+SCENES = (*COMPUTING, GPU_PROGRAMS / "scenes.py")
 
 
 @pytest.fixture
@@ -55,7 +56,7 @@ def test_a_restarted_job_does_not_find_the_old_address_of_nccl(torchrun):
 
 
 def test_what_a_step_costs(torchrun):
-    costs = {row["case"]: row for row in map(json.loads, torchrun(2, PROGRAMS / "gpu/costs.py").stdout.splitlines())}
+    costs = {row["case"]: row for row in map(json.loads, torchrun(2, GPU_PROGRAMS / "costs.py").stdout.splitlines())}
     for case, peak in {"float32": 2.25, "GradScaler": 2.25, "bfloat16": 2.25, "compressed": 1.25}.items():
         cost = costs[case]
         assert cost["communicators"] == cost["nccl_kernels"] == 1, cost
@@ -69,7 +70,7 @@ def test_what_a_step_costs(torchrun):
 
 
 def test_an_asynchronous_learner_reserves_no_more_memory_than_a_synchronous_one(loaded_python):
-    printed = run([loaded_python, str(PROGRAMS / "gpu/coding_memory.py")], HUNG, 0).stdout
+    printed = run([loaded_python, str(GPU_PROGRAMS / "coding_memory.py")], HUNG, 0).stdout
     assert 1 < max(map(float, printed.split())) <= 2.2
 
 
@@ -87,7 +88,7 @@ def test_the_simulator_notices_mistakes(loaded_python, tmp_path, mistake, status
 
 def test_weights_are_staged_through_main_memory_under_mpirun(mpirun):
     options = ("--device", "cuda", "--nodes", "001")
-    assert "kept" in mpirun(3, *COMPUTING, PROGRAMS / "mixing_keeps_the_mean.py", *options).stdout
+    assert "kept" in mpirun(3, *COMPUTING, find_program("mixing_keeps_the_mean.py"), *options).stdout
 
 
 def test_the_doctor_names_the_way_and_the_memory(torchrun):
@@ -110,7 +111,7 @@ def test_the_training_program_gives_the_loss_of_cpus(torchrun, tmp_path, algo):
 def test_frameworks_train_also_with_fewer_gpus_than_ranks(torchrun, tmp_path, device, gpus):
     pytest.importorskip("accelerate")
     pytest.importorskip("lightning")
-    done = torchrun(2, *COMPUTING, PROGRAMS / "gpu/frameworks.py", device, tmp_path, env={"SIMULATED_GPUS": gpus})
+    done = torchrun(2, *COMPUTING, GPU_PROGRAMS / "frameworks.py", device, tmp_path, env={"SIMULATED_GPUS": gpus})
     assert done.stdout.count("ended") == 2
 
 
@@ -136,7 +137,7 @@ def test_asynchronous_learners_of_two_ranks_keep_their_mean_and_approach_it(load
 
 @pytest.mark.parametrize("mode", ["64, asynchronous", "64, two ranks", "64, FSDP2, asynchronous"])
 def test_only_messages_reach_the_host_in_an_elastic_step(loaded_python, mode):
-    program = runpy.run_path(str(path := PROGRAMS / "gpu/elastic_costs.py"))
+    program = runpy.run_path(str(path := GPU_PROGRAMS / "elastic_costs.py"))
     done = elastic(loaded_python, program["MODES"][mode][0], path, mode, "--size=tiny", "--seconds=0.1", "--steps=5")
     for costs in program["by_learner"](done.stdout):
         assert 0 < costs["to_host"] <= 0.05 and costs["waits"] <= 4, costs
@@ -144,4 +145,4 @@ def test_only_messages_reach_the_host_in_an_elastic_step(loaded_python, mode):
 
 def test_a_newcomer_gets_coded_weights_from_a_gpu(loaded_python, tmp_path):
     keywords = '{"asynchronous": true, "compression": 64}'
-    elastic(loaded_python, 1, KERNELS, PROGRAMS / "elastic_quadratic.py", tmp_path, "newcomer", keywords, "cuda")
+    elastic(loaded_python, 1, KERNELS, find_program("elastic_quadratic.py"), tmp_path, "newcomer", keywords, "cuda")

@@ -6,7 +6,7 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from conftest import HUNG, PROGRAMS, REPOSITORY, environment, slow
+from conftest import HUNG, REPOSITORY, environment, find_program, slow
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState
 
 from horovod_dpsgd.algorithms.gradients_ddp import FIRST_COMPRESSED, ByDDP
@@ -44,7 +44,7 @@ def test_a_learner_that_ends_is_named_and_ends_the_job(torchrun, tmp_path, end, 
 
 
 def test_calls_of_different_kinds_are_an_error_without_mpi_too(torchrun):
-    assert torchrun(2, PROGRAMS / "calls_differ.py").stdout.count("went on") == 2
+    assert torchrun(2, find_program("calls_differ.py")).stdout.count("went on") == 2
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_a_single_learner_needs_no_mpi_library():
 
 @pytest.mark.parametrize("group", ["none", "ddp"])
 def test_a_job_goes_on_after_a_restart(torchrun, tmp_path, group):
-    assert torchrun(2, PROGRAMS / "restarted.py", tmp_path, group, restarts=1).stdout.count("6 steps") == 2
+    assert torchrun(2, find_program("restarted.py"), tmp_path, group, restarts=1).stdout.count("6 steps") == 2
 
 
 def test_one_process_is_told_that_it_averages_with_nobody(torchrun):
@@ -113,4 +113,4 @@ def test_a_script_may_end_while_its_weights_are_on_their_way(torchrun):
 
 @pytest.mark.parametrize("case", ["unused", "own", "sum", "sum, then own"])
 def test_a_script_has_a_default_group_without_making_one(torchrun, case):
-    assert torchrun(2, PROGRAMS / "default_group.py", case).stdout.count("mean 0.5") == 2
+    assert torchrun(2, find_program("default_group.py"), case).stdout.count("mean 0.5") == 2

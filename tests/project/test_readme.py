@@ -5,12 +5,12 @@ import subprocess
 
 import pytest
 import torch
-from conftest import HUNG, PROGRAMS, environment
+from conftest import HUNG, environment, find_program
 
 
 @pytest.mark.mpi
 def test_the_script_trains_through_a_straggler_and_a_death(loaded_python, tmp_path):
-    words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=4", PROGRAMS / "readme_with_faults.py"]
+    words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=4", find_program("readme_with_faults.py")]
     done = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=HUNG)
     assert done.returncode == 0 and (tmp_path / "back").exists(), done.stderr
     assert re.findall(r"step (\d+): loss", done.stdout) == ["100", "200", "300", "400"]

@@ -4,7 +4,7 @@ import copy
 
 import pytest
 import torch
-from conftest import PROGRAMS
+from conftest import find_program
 
 from horovod_dpsgd.algorithms.masters import Masters
 from horovod_dpsgd.pytorch.combined import CombinedOptimizer
@@ -62,4 +62,4 @@ def test_lists_that_cannot_work_are_refused():
 
 @pytest.mark.mpi
 def test_a_list_trains_and_resumes_as_separate_wrappers_do(torchrun, tmp_path):
-    torchrun(2, PROGRAMS / "several_optimizers.py", tmp_path)
+    torchrun(2, find_program("several_optimizers.py"), tmp_path)

@@ -6,10 +6,10 @@ from collections import Counter
 
 import pytest
 import torch
-from conftest import HUNG, PROGRAMS, run
+from conftest import HUNG, find_program, run
 
 pytestmark = pytest.mark.mpi
-SCRIPT = str(PROGRAMS / "checkpointed.py")
+SCRIPT = str(find_program("checkpointed.py"))
 
 
 def saved(folder):
@@ -57,7 +57,7 @@ def test_a_signal_has_its_usual_effect_after_the_save(loaded_python, tmp_path):
 
 
 def test_slow_disks_threads_handlers_and_registered_objects(loaded_python, tmp_path):
-    said = run([loaded_python, str(PROGRAMS / "checkpointed_alone.py"), str(tmp_path)], HUNG, 0).stderr
+    said = run([loaded_python, str(find_program("checkpointed_alone.py")), str(tmp_path)], HUNG, 0).stderr
     assert "only in the main thread" in said and said.count("nothing was trained") == 1
 
 

@@ -5,7 +5,7 @@ import json
 import re
 
 import pytest
-from conftest import PROGRAMS, REPOSITORY, slow
+from conftest import REPOSITORY, find_program, slow
 
 
 @pytest.mark.mpi
@@ -14,14 +14,14 @@ from conftest import PROGRAMS, REPOSITORY, slow
     [("0", "matching"), ("000", "matching"), ("012", "matching"), ("011", "matching"), ("0011", "hierarchical")],
 )
 def test_decentralized_optimizer_in_a_script_of_ones_own(mpirun, nodes, topology):
-    done = mpirun(len(nodes), PROGRAMS / "drop_in.py", "--nodes", nodes, "--topology", topology)
+    done = mpirun(len(nodes), find_program("drop_in.py"), "--nodes", nodes, "--topology", topology)
     assert "drop-in works" in done.stdout
 
 
 # Each check is a test of its own. One job of learners runs all that are selected.
 CHECKS = [
     f"{file.stem}.{name}"
-    for file in sorted((PROGRAMS / "ordinary").glob("*.py"))
+    for file in sorted(find_program("ordinary").glob("*.py"))
     for name in re.findall(r"^def check_(\w+)", file.read_text(), re.MULTILINE)
 ]
 JOBS = {
@@ -66,7 +66,7 @@ def test_a_wrapped_model_stays_an_ordinary_model(request, shared_folder, check, 
 
             def run(checks):
                 (folder / "passed").write_text("")
-                done = launch(n, PROGRAMS / "ordinary_model.py", folder / "passed", *checks, *options, status=None)
+                done = launch(n, find_program("ordinary_model.py"), folder / "passed", *checks, *options, status=None)
                 return done, (folder / "passed").read_text().splitlines()
 
             outcomes.write_text(json.dumps(reasons_of_failures(selected, run)))

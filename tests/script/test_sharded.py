@@ -4,14 +4,14 @@ import re
 
 import pytest
 import torch
-from conftest import PROGRAMS, REPOSITORY
+from conftest import REPOSITORY, find_program
 
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.6", reason="sharded models need PyTorch 2.6")
 
 
 @pytest.mark.mpi
 def test_replicas_of_a_sharded_model_train_by_equation_2(torchrun):
-    assert torchrun(4, PROGRAMS / "sharded_matches_reference.py").stdout.count("equal") == 4
+    assert torchrun(4, find_program("sharded_matches_reference.py")).stdout.count("equal") == 4
 
 
 @pytest.mark.mpi

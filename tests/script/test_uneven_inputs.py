@@ -1,4 +1,4 @@
-"""When a learner reads the messages of learners without batches. tests/programs/ordinary/joining.py has whole jobs."""
+"""When a learner reads the messages of learners without batches. programs/ordinary/joining.py has whole jobs."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -22,7 +22,7 @@ def mailbox():
 
 
 def joining_with(mailbox, steps):
-    return uneven_inputs.Joining(Mock(**{"group.mailbox.return_value": mailbox}), lambda: list(steps))
+    return uneven_inputs.UnevenInputs(Mock(**{"group.mailbox.return_value": mailbox}), lambda: list(steps))
 
 
 def test_steps_read_the_mailbox_only_now_and_then(clock, mailbox):

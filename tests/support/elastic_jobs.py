@@ -1,4 +1,4 @@
-"""Starts, watches and harms elastic jobs of programs/elastic_learner.py."""
+"""Starts, watches and harms elastic jobs of elastic/programs/elastic_learner.py."""
 
 import json
 import os
@@ -9,7 +9,7 @@ from pathlib import Path
 from horovod_dpsgd.system import launching
 from horovod_dpsgd.system.files import write_whole
 
-LEARNER = Path(__file__).parents[1] / "programs" / "elastic_learner.py"
+LEARNER = Path(__file__).parents[1] / "elastic/programs/elastic_learner.py"
 PATIENCE = 180  # seconds
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from conftest import HUNG, PROGRAMS, REPOSITORY, environment, mpi_library, slow
+from conftest import HUNG, REPOSITORY, environment, find_program, mpi_library, slow
 
 from benchmarks import mpi
 from horovod_dpsgd import export
@@ -415,7 +415,7 @@ def test_another_number_of_learners_goes_on_from_the_mean(mpirun, tmp_path):
     """One learner resumes a run of three. Its first step is plain SGD on the whole batch, from their mean weights."""
     run = [*KINDS["dpsgd"], *SHORT, "--lr", 0.2, "--checkpoint-every", 8, "--output", tmp_path]
     mpirun(3, TRAIN, *run, "--max-steps", 8)
-    assert "the same mean" in mpirun(2, PROGRAMS / "mean_in_parts.py", tmp_path / "checkpoints/step-00000008").stdout
+    assert "the same mean" in mpirun(2, find_program("mean_in_parts.py"), tmp_path / "checkpoints/step-00000008").stdout
     refused = mpirun(1, TRAIN, "--max-steps", 9, "--output", tmp_path, "--resume", status=2)
     assert "saved by 3 learners, but this job has 1: --resume-average" in refused.stderr
     alone = mpirun(1, TRAIN, "--max-steps", 9, "--output", tmp_path, "--resume", "--resume-average")

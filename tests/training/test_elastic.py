@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 import torch
-from conftest import HUNG, PROGRAMS, REPOSITORY, environment, error_line, run
+from conftest import HUNG, REPOSITORY, environment, error_line, find_program, run
 
 from benchmarks.paper.landscape.solutions import open_runs
 from horovod_dpsgd.elastic.__main__ import free_address
@@ -56,7 +56,7 @@ def test_without_faults_the_model_is_that_of_a_fixed_group(elastic, torchrun, lo
 
 def test_the_survivors_evaluate_a_dead_learners_shard_and_continue_its_log(elastic, tmp_path):
     elastic("--learners=3", TRAIN, *SHORT, "--output", tmp_path / "calm")
-    program = PROGRAMS / "train_dies_in_evaluation.py"
+    program = find_program("train_dies_in_evaluation.py")
     done = elastic("--learners=3", program, *SHORT, "--output", tmp_path / "hit", status=7)
     calm, hit = (runs.load(tmp_path / name) for name in ("calm", "hit"))
     assert hit.curve("heldout_loss")[1][0] == pytest.approx(calm.curve("heldout_loss")[1][0], rel=1e-9)

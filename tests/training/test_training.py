@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
-from conftest import PROGRAMS, REPOSITORY, slow
+from conftest import REPOSITORY, find_program, slow
 
 from horovod_dpsgd import training
 from horovod_dpsgd.terminal import command_line
@@ -91,7 +91,7 @@ def test_adpsgd_takes_every_part_of_every_batch_once_and_goes_on_from_a_checkpoi
 
 
 def test_a_resumed_run_draws_the_same_augmentations(mpirun, tmp_path):
-    assert "equal" in mpirun(2, PROGRAMS / "resume_with_augmentation.py", tmp_path).stdout
+    assert "equal" in mpirun(2, find_program("resume_with_augmentation.py"), tmp_path).stdout
 
 
 def test_a_run_is_resumed_by_its_own_recipe_and_by_no_other(mpirun, tmp_path):
@@ -120,11 +120,11 @@ def test_clipping_autocast_and_a_slow_learner_run_in_the_loop(mpirun, tmp_path):
 
 
 def test_no_model_is_evaluated_twice(mpirun, tmp_path):
-    assert "as often as needed" in mpirun(2, PROGRAMS / "evaluations.py", tmp_path).stdout
+    assert "as often as needed" in mpirun(2, find_program("evaluations.py"), tmp_path).stdout
 
 
 def test_a_batch_in_parts_makes_the_same_run(mpirun, tmp_path):
-    assert mpirun(2, PROGRAMS / "accumulation_matches.py", tmp_path).stdout.count("equal") == 3
+    assert mpirun(2, find_program("accumulation_matches.py"), tmp_path).stdout.count("equal") == 3
 
 
 def test_all_learners_together_see_the_same_data_whatever_their_number(mpirun, tmp_path):
@@ -233,5 +233,5 @@ def test_a_folder_that_holds_a_run_is_not_overwritten(mpirun, tmp_path):
 
 def test_a_model_that_one_learner_cannot_make_is_one_line_and_status_2(mpirun, tmp_path):
     options = ["--synthetic", "--max-steps", 2, "--batch-size", 300, "--output", tmp_path]
-    done = mpirun(3, PROGRAMS / "one_model_fails.py", *options, status=2)
+    done = mpirun(3, find_program("one_model_fails.py"), *options, status=2)
     assert done.stderr.count("the file of weights is damaged here") == 1, done.stderr

@@ -73,7 +73,8 @@ def fine_tune(job, steps):
     os.environ["HF_HUB_OFFLINE"] = "1"  # these hosts reach no hub, and each request would be retried
     (text := job.folder / "text").write_text("".join(f"Whale {number} sails north. " for number in range(300)))
     options = [f"--steps={steps}", "--block-size=8", f"--output={job.folder}", "--asynchronous", "--compression=64"]
-    job.script = lambda: ["tests/programs/elastic_victim.py", job.folder, "examples/fine_tune.py", text, *options]
+    victim = "tests/script/elastic/programs/elastic_victim.py"
+    job.script = lambda: [victim, job.folder, "examples/fine_tune.py", text, *options]
     for before in [], host2():
         job.start(*MEET, "--places", 2, "--learners", 1, "--ranks-per-learner", 2, "--min-learners", 2, before=before)
     assert [command.wait(5 * PATIENCE) for command in job.commands] == [0, 0], job.log

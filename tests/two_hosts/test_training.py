@@ -6,7 +6,7 @@ import shutil
 import sys
 
 import pytest
-from conftest import HUNG, PROGRAMS, REPOSITORY, mpi_library
+from conftest import HUNG, REPOSITORY, find_program, mpi_library
 
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 from two_hosts.test_launchers import mpirun_hosts
@@ -36,7 +36,7 @@ def test_every_algorithm_trains_on_both_hosts(loaded_python, tmp_path, soak, opt
 
 
 def test_dpsgd_between_hosts_matches_equation_2(loaded_python):
-    program = str(PROGRAMS / "dpsgd_matches_reference.py")
+    program = str(find_program("dpsgd_matches_reference.py"))
     done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), loaded_python, program], timeout=HUNG)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     assert done.stdout.count("equal") == 8
@@ -52,7 +52,7 @@ def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
 
 
 def test_one_sided_results_equal_those_of_messages(loaded_python):
-    program = str(PROGRAMS / "transports_agree.py")
+    program = str(find_program("transports_agree.py"))
     done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), loaded_python, program], timeout=HUNG)
     assert "the transports agree" in done.stdout, done.stdout[-3000:] + done.stderr[-3000:]
 
@@ -68,7 +68,7 @@ def test_a_one_sided_exchange_holds_only_its_message_and_its_inbox(loaded_python
 @pytest.mark.skipif("HYDRA" in mpi_library(), reason=f"{mpi_library()}: the option is Open MPI's")
 def test_a_job_whose_window_is_refused_sends_messages(loaded_python):
     launch = ["mpirun", "-np", "2", *mpirun_hosts(1), "--mca", "osc", "sm"]  # only windows in shared memory
-    program = [str(PROGRAMS / "no_torn_reads.py"), "40", "matching", "1031"]
+    program = [str(find_program("no_torn_reads.py")), "40", "matching", "1031"]
     done = run_on_host1([*launch, loaded_python, *program], timeout=HUNG)
     assert done.returncode == 0 and "by MPI messages, none torn or stale" in done.stdout, done.stderr[-3000:]
     assert done.stderr.count("weights are sent as messages, because MPI refuses a window") == 1
@@ -79,14 +79,14 @@ def test_a_job_whose_window_is_refused_sends_messages(loaded_python):
     [("random-ring", 2000, 1031), ("matching", 80, 500_003), ("complete", 80, 500_003)],
 )
 def test_exchanges_between_hosts_are_never_torn_or_stale(loaded_python, soak, topology, exchanges, numel):
-    program = [str(PROGRAMS / "no_torn_reads.py"), str(exchanges * (10 if soak else 1)), topology, str(numel)]
+    program = [str(find_program("no_torn_reads.py")), str(exchanges * (10 if soak else 1)), topology, str(numel)]
     done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), loaded_python, *program], timeout=3600)
     output = f"{mpi_library()}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
     assert "one-sided MPI, none torn or stale" in done.stdout, output
 
 
 def test_a_learner_that_stops_on_another_host_is_named(loaded_python):
-    program = [str(PROGRAMS / "failing_learner.py"), "stop", "15", "matching"]  # 15 s are enough for the start
+    program = [str(find_program("failing_learner.py")), "stop", "15", "matching"]  # 15 s are enough for the start
     done = run_on_host1(["mpirun", "-np", "2", *mpirun_hosts(1), loaded_python, *program], timeout=HUNG)
     assert done.returncode != 0
     assert re.search(r"learner 0, step \d: nothing new from learner 1 on host2; gave up after 15 s", done.stderr), (

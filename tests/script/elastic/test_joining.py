@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 import torch
-from conftest import HUNG, PROGRAMS, environment, run, slow
+from conftest import HUNG, environment, find_program, run, slow
 
 pytestmark = pytest.mark.mpi
 SYNCHRONOUS, ASYNCHRONOUS = {"compression": 64}, {"asynchronous": True, "compression": "auto"}
@@ -15,7 +15,7 @@ SYNCHRONOUS, ASYNCHRONOUS = {"compression": 64}, {"asynchronous": True, "compres
 
 def command(python, learners, ranks, program, *arguments):
     options = f"--learners {learners} --ranks-per-learner {ranks} --max-restarts 0".split()
-    return [python, "-m", "horovod_dpsgd.elastic", *options, str(PROGRAMS / program), *map(str, arguments)]
+    return [python, "-m", "horovod_dpsgd.elastic", *options, str(find_program(program)), *map(str, arguments)]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import runpy
 
 import pytest
 import torch
-from conftest import HUNG, PROGRAMS, REPOSITORY, run
+from conftest import HUNG, REPOSITORY, find_program, run
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.testing import assert_close
@@ -14,7 +14,7 @@ from torch.testing import assert_close
 pytestmark = pytest.mark.mpi
 needs_fsdp = pytest.mark.skipif(torch.__version__ < "2.6", reason="sharded models need PyTorch 2.6")
 
-PROGRAM = PROGRAMS / "elastic_ranks.py"
+PROGRAM = find_program("elastic_ranks.py")
 
 
 def command(python, learners, ranks, *words):
@@ -100,7 +100,7 @@ def test_ranks_agree_through_a_death_and_a_preemption(loaded_python, tmp_path, s
 
 
 def test_what_scripts_do_between_steps(loaded_python, tmp_path):
-    done = run(command(loaded_python, 2, 2, PROGRAMS / "elastic_ranks_calls.py", tmp_path), HUNG, 0)
+    done = run(command(loaded_python, 2, 2, find_program("elastic_ranks_calls.py"), tmp_path), HUNG, 0)
     assert done.stdout == "passed\n" * 4 and done.stderr.count("learners drift apart in base:") == 1
 
 
@@ -126,6 +126,6 @@ def test_the_sharded_example_ends_at_its_loss_after_the_death_of_a_rank(loaded_p
         (loss,) = re.findall(r"loss ([\d.]+), accuracy", done.stdout)
         return float(loss)
 
-    disturbed = last_loss(PROGRAMS / "elastic_victim.py", tmp_path)
+    disturbed = last_loss(find_program("elastic_victim.py"), tmp_path)
     assert (tmp_path / "back").exists()
     assert disturbed == pytest.approx(last_loss(), abs=0.005)  # it begins at 2.4

@@ -1,7 +1,7 @@
 """Each habit of a DDP script that fails in an elastic job gets one warning, and a correct script gets none."""
 
 import pytest
-from conftest import HUNG, PROGRAMS, run
+from conftest import HUNG, find_program, run
 
 WARNINGS = {
     "own-steps": "optimizer.intervals(",
@@ -19,7 +19,7 @@ WARNINGS = {
 )
 def test_just_the_habits_of_the_script_are_named(loaded_python, ranks, habits):
     launcher = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2", f"--ranks-per-learner={ranks}"]
-    log = run([*launcher, "--max-restarts=0", str(PROGRAMS / "ddp_habits.py"), *habits.split()], HUNG, 0).stderr
+    log = run([*launcher, "--max-restarts=0", str(find_program("ddp_habits.py")), *habits.split()], HUNG, 0).stderr
     expected = {name: (name in habits) * (2 if name == "scheduler" else 1) for name in WARNINGS}  # by each learner
     assert {name: log.count(text) for name, text in WARNINGS.items()} == expected
     assert habits or not log

@@ -1,0 +1,91 @@
+"""Mistakes are named, and what is no mistake passes in silence."""
+
+from __future__ import annotations
+
+import copy
+import io
+from contextlib import nullcontext
+
+import pytest
+import torch
+from ordinary.common import learners, train, warnings, wrap
+from torch import nn
+
+import horovod_dpsgd as dpsgd
+from tests.support import problems
+
+
+def check_wrong_arguments_are_named() -> None:
+    model = problems.model()
+    optimizer = wrap(model)
+    with pytest.raises(TypeError, match="an optimizer and a model, in this order, not Net and SGD"):
+        dpsgd.DecentralizedOptimizer(model, optimizer.optimizer)
+    with pytest.raises(ValueError, match="a DecentralizedOptimizer already"):
+        dpsgd.DecentralizedOptimizer(optimizer, model)
+    with pytest.raises(ValueError, match="local_steps is a whole number, 1 or more, not '4'"):
+        wrap(model, local_steps="4")
+    with pytest.raises(ValueError, match="lazy layers without weights: run a forward pass"):
+        wrap(nn.LazyLinear(3))
+    with pytest.raises(TypeError, match="not object: give it the tensors"), optimizer.averaged(object()):
+        pass
+    optimizer.close()
+
+
+@torch.no_grad()
+def evaluate(model: nn.Module) -> None:
+    model.eval()(problems.batch(0, 0)[0])
+    model.train()
+
+
+def save(model: nn.Module) -> None:
+    file = io.BytesIO()
+    torch.save(model.state_dict(), file)
+    file.seek(0)
+    copy.deepcopy(model).load_state_dict(torch.load(file, weights_only=True))
+
+
+def check_a_forgotten_averaged_is_named_once() -> None:
+    for use, every, inside, expected in (
+        (evaluate, 4, False, ["evaluated"]),
+        (save, 4, False, ["saved"]),
+        (evaluate, 4, True, []),
+        (save, 4, True, []),
+        (evaluate, 1, False, []),  # a teacher's pass
+        (lambda model: copy.deepcopy(model.state_dict()), 4, False, []),  # for a target network
+    ):
+        model = problems.model()
+        optimizer = wrap(model)
+        with warnings() as lines:
+            use(model)  # learners are still equal
+            for step in range(1, 9):
+                train(model, optimizer, step)
+                if step % every == 0:
+                    with optimizer.averaged() if inside else nullcontext():
+                        use(model)
+            optimizer.close()
+        assert [line.split()[3] for line in lines] == expected * (learners.rank == 0), lines
+
+
+def check_equal_schedules_are_not_taken_for_different_ones() -> None:
+    for options in ({}, {"local_steps": 3, "mixing_delay": 2}, {"mix_after_update": True}):
+        model = problems.model()
+        optimizer = wrap(model, **options)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+        with warnings() as lines:
+            for step in range(18):
+                train(model, optimizer, step)
+                scheduler.step()
+        assert not lines, (options, lines)
+        optimizer.close()
+
+
+def check_a_state_that_is_mixed_from_several_learners_is_named() -> None:
+    model = problems.model()
+    optimizer = dpsgd.DecentralizedOptimizer(torch.optim.Adam(model.parameters()), model)
+    train(model, optimizer, 0)
+    state = optimizer.state_dict()
+    state["state"][0]["exp_avg"] = learners.broadcast(state["state"][0]["exp_avg"])
+    with warnings() as lines:
+        optimizer.load_state_dict(state)
+    assert ["mixes the states of learners" in line for line in lines] == [True] * (learners.rank > 0)
+    optimizer.close()

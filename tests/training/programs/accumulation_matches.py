@@ -1,0 +1,75 @@
+"""Gradient accumulation: a batch computed in parts gives the same run, up to rounding, as the whole batch at once.
+
+usage: accumulation_matches.py FOLDER
+"""
+
+import shutil
+import sys
+from pathlib import Path
+
+import torch
+
+from horovod_dpsgd.training.loop import Trainer
+from horovod_dpsgd.training.recipe import Recipe
+from horovod_dpsgd.training.task import Score, Task
+from tests.support import problems
+
+CLIP_NORM = 0.35  # clips some gradients; the others would show a wrong scale
+
+learners = problems.start()
+folder = Path(sys.argv[1])
+
+
+class Regression(Task):
+    """Classifies random vectors. The parts of a batch hold different samples, so a wrongly weighted part shows."""
+
+    samples, classes, data = 64, 3, "random numbers"
+
+    def __init__(self):
+        self.inputs = torch.randn(64, 6, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
+
+    def make_model(self):
+        return torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Tanh(), torch.nn.Linear(8, 3)).double()
+
+    def train_batches(self, indices):
+        for chosen in indices:
+            yield self.inputs[chosen], chosen % 3
+
+    def shard_batches(self, part, shard, shards):
+        yield self.inputs[:2], torch.zeros(2, dtype=torch.long)
+
+    def loss(self, model, batch):
+        return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    def score(self, model, batch):
+        return Score(float(self.loss(model, batch)), 0.0, len(batch[0]))
+
+
+def train(algo: str, parts: int) -> tuple[torch.Tensor, list[float]]:
+    keys = {"algo": algo, "noise_std": 0.01 if algo == "ssgd-star" else 0.0, "accumulate": parts}
+    recipe = Recipe(
+        task="regression", model="two layers", lr=0.1, batch_size=32, max_steps=10, checkpoint_every=0, log_every=1,
+        clip_norm=CLIP_NORM, **keys,
+    )  # fmt: skip
+    run = folder / "run"
+    run.mkdir(exist_ok=True)
+    learners.barrier()
+    trainer = Trainer(recipe, Regression(), learners, run)
+    trainer._save_checkpoint = trainer._log_interval
+    losses: list[float] = []
+    trainer.log.metrics = lambda step, values: losses.append(values.get("train_loss", 0.0))
+    trainer.train()
+    trainer.close()
+    learners.barrier()
+    if learners.rank == 0:
+        shutil.rmtree(run)
+    learners.barrier()
+    return problems.flat(trainer.model).clone(), losses
+
+
+for algo in ("ssgd", "ssgd-star", "dpsgd"):
+    (whole, whole_losses), (parts, parts_losses) = train(algo, 1), train(algo, 4)
+    torch.testing.assert_close(parts, whole, rtol=0, atol=1e-12)
+    torch.testing.assert_close(parts_losses, whole_losses, rtol=0, atol=1e-12)
+    if learners.rank == 0:
+        print(f"{algo}: equal")
