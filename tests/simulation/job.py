@@ -166,8 +166,8 @@ class Job(logging.Handler):
         if fault.delay:
             sleep(fault.delay)
         first = [each for each in self.training() if each.membership.network.status.is_first]
-        at_place = [each for each in self.training() if each.membership.place == fault.victim]
-        if not (victims := {"same": [script], "first": first, "any": self.living()}.get(fault.victim, at_place)):
+        on_host = [each for each in self.living() if self.hosts.index(each.process.host) == fault.victim]
+        if not (victims := {"same": [script], "first": first, "any": self.living()}.get(fault.victim, on_host)):
             return
         victim = scheduler.random.choice(victims)
         process, host, until = victim.process, victim.process.host, now() + fault.seconds

@@ -27,7 +27,8 @@ TARGETS_AFTER_A_FAULT = ("join", "first batch")  # only an earlier fault makes a
 class Fault:
     """It strikes `delay` seconds after any learner has reached `point` for the `count`th time.
 
-    victim: "same" for that learner, "first" for the first learner, "any", or a place. seconds: for which it lasts.
+    victim: "same" for that learner, "first" for the first learner, "any", or a host's number.
+    seconds: for which it lasts.
     """
 
     kind: str

@@ -4,14 +4,14 @@ import torch
 
 from horovod_dpsgd.gossip.async_pairs.elastic_pairs import PairLinks
 from horovod_dpsgd.job.elastic import mean, writer
+from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 from horovod_dpsgd.job.elastic.mesh import Discovery
-from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.script.elastic.run import ElasticRun
 from horovod_dpsgd.script.step.participant import Participant
 
 
-def wait_for_the_dead():
-    Network._drop_silent = lambda _: None
+def never_announce_success():
+    Lifecycle._decide_outcome = lambda *_: None
 
 
 def trust_the_writer():
@@ -61,7 +61,7 @@ def call_only_the_hosts_of_meet():
 
 # By invariant: the bug, and a job in which it shows
 BUGS = {
-    "job_ends": (wait_for_the_dead, "hosts_return_in_any_order_when_that_of_meet_is_gone"),
+    "job_ends": (never_announce_success, "a_reset_at_the_end_fails_nobody"),
     "success_means_saved": (trust_the_writer, "a_lost_last_block_is_repeated_from_the_checkpoint_before_it"),
     "one_writer": (ignore_the_majority, "the_majority_writes_if_the_first_learner_has_averaged_alone"),
     "equal_means": (keep_the_own_piece, "a_reset_at_the_end_fails_nobody"),

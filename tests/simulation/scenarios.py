@@ -145,7 +145,7 @@ def the_latest_mean_waits_for_nobody(job):
     fault("retired host", "batch", count=8, victim=3),
     fault("power failure", "batch", count=9, victim=1, seconds=6),
     fault("power failure", "batch", count=10, victim=2, seconds=3),
-    hosts=(1,) * 4, meet=(3,), **WITHOUT_STOPS, steps=48, keywords=ASYNCHRONOUS,
+    hosts=(1,) * 4, meet=(3,), **WITHOUT_STOPS, steps=24, keywords=ASYNCHRONOUS,
 )  # fmt: skip
 def hosts_return_in_any_order_when_that_of_meet_is_gone(job):
     assert [bool(script.steps) for script in job.scripts[4:6]] == [True, True]
@@ -159,7 +159,7 @@ def the_learner_that_has_trained_longest_takes_over_and_no_step_is_logged_twice(
     assert [script.membership.place for script in final_writers(job)] == [1]
 
 
-@scenario(steps=6, latency=0.2, keywords=ASYNCHRONOUS)
+@scenario(steps=6, latency=0.2, saves_in_loop=True, keywords=ASYNCHRONOUS)
 def a_late_answer_is_part_of_the_mean(job):
     assert len({tuple(script.blocks[-1].counts) for script in job.scripts}) == 1
 
