@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.mpi import mpirun
-from benchmarks.paper.launch import REPOSITORY, Job, Place, run_all
+from benchmarks.paper.launch import REPOSITORY, Job, Workspace, run_all
 from horovod_dpsgd.headroom import answer
 from horovod_dpsgd.headroom.jobs import ALGORITHMS, SearchOptions
 from horovod_dpsgd.headroom.judgement import is_stable, of_recipe
@@ -46,7 +46,7 @@ def check(name: str, data_dir: str, folder: Path, seeds: int) -> list[list[str]]
     search = Search(probe)
     answer.give(search)
     limits = sorted({rung for b in search.boundaries.values() for rung in (b.stable, b.fails) if rung is not None})
-    place = Place(folder / f"{name}-full", tuple(launcher), data, together=seeds)
+    place = Workspace(folder / f"{name}-full", tuple(launcher), data, together=seeds)
     reference = [rung - 1 for rung in limits[:1] if rung - 1 in probe.ladder]
     rows = []
     for algo in ALGORITHMS:

@@ -73,14 +73,14 @@ def _reproduce(name: str, experiment: Experiment, arguments: argparse.Namespace)
         folder, jobs = f"{name}-demo", list(experiment.demo)
     else:
         jobs = experiment.jobs(arguments.scale, range(arguments.seeds or SEEDS))
-    place = _place(folder, arguments)
+    workspace = _workspace(folder, arguments)
     if arguments.dry_run:
-        launch.print_all(jobs, place)
+        launch.print_all(jobs, workspace)
         return
-    loaded = launch.those_there(jobs, place) if arguments.report_only else launch.run_all(jobs, place)
+    loaded = launch.load_existing(jobs, workspace) if arguments.report_only else launch.run_all(jobs, workspace)
     if not (loaded.runs or loaded.measured):
-        raise UserError(f"no run of {name} has a result in {arguments.keep or place.folder}")
-    output = arguments.results or (place.folder if arguments.demo else REPOSITORY / "results" / results)
+        raise UserError(f"no run of {name} has a result in {arguments.keep or workspace.folder}")
+    output = arguments.results or (workspace.folder if arguments.demo else REPOSITORY / "results" / results)
     output.mkdir(parents=True, exist_ok=True)
     text = experiment.report(arguments.scale, loaded, output)
     print(f"\n{text}\n\nWritten to {output}")
@@ -91,10 +91,12 @@ def _reproduce(name: str, experiment: Experiment, arguments: argparse.Namespace)
         (output / f"{name}.csv").write_text(experiment.csv(arguments.scale, loaded.runs))
 
 
-def _place(folder: str, arguments: argparse.Namespace) -> launch.Place:
+def _workspace(folder: str, arguments: argparse.Namespace) -> launch.Workspace:
     data = ("--data-dir", str(arguments.data_dir)) if arguments.data_dir else ()
     launcher = () if arguments.report_only else _launcher(arguments.launcher)
-    return launch.Place(arguments.runs / folder, launcher, (*data, *arguments.more), arguments.keep, arguments.together)
+    return launch.Workspace(
+        arguments.runs / folder, launcher, (*data, *arguments.more), arguments.keep, arguments.together
+    )
 
 
 def _launcher(command: str | None) -> tuple[str, ...]:

@@ -30,7 +30,7 @@ import torch
 from benchmarks.asr import alignment, features
 from benchmarks.asr.alignment import Aligner
 from benchmarks.asr.commands import WHOLE
-from benchmarks.asr.corpora import Spoken
+from benchmarks.asr.corpora import RecordedUtterance
 from benchmarks.asr.features import MELS
 from benchmarks.asr.prepared import SENONES, Manifest
 from benchmarks.asr.writing import PartWriter, PreparedWriter, UnusableUtterance, Utterance, check_free
@@ -43,6 +43,7 @@ MAX_MISMATCH = 2  # frames between the lengths of features and alignment, which 
 UNREADABLE = "audio that cannot be read"  # retried on resume: a program or a permission may have been missing
 MIN_VARIANCE = 1e-6  # so that a constant feature is not divided by about 0
 STREAMS = {"logmel": MELS, "logmel-delta": MELS, "logmel-delta-delta": MELS}
+Parts = dict[str, list[RecordedUtterance]]  # "train" and "heldout"
 
 
 @dataclass(frozen=True)
@@ -101,7 +102,7 @@ class Piece:
 _aligner = cache(Aligner)  # one in each process
 
 
-def measure(spoken: Spoken, settings: Settings) -> tuple[np.ndarray, alignment.Alignment]:
+def measure(spoken: RecordedUtterance, settings: Settings) -> tuple[np.ndarray, alignment.Alignment]:
     """Return log-mel features [T, 40] and T states. Raises UnusableUtterance, and DataError for a damaged file."""
     if spoken.audio is None:
         raise UnusableUtterance("no audio")
@@ -117,7 +118,7 @@ def measure(spoken: Spoken, settings: Settings) -> tuple[np.ndarray, alignment.A
     return frames[:length], alignment.Alignment(states[:length], silence[:length])
 
 
-def make_piece(path: Path, utterances: list[Spoken], settings: Settings) -> None:
+def make_piece(path: Path, utterances: list[RecordedUtterance], settings: Settings) -> None:
     piece = Piece(np.empty((0, MELS), np.float32), np.empty(0, np.int32), np.empty(0, bool))
     for spoken in utterances:
         try:
@@ -145,10 +146,10 @@ def make_piece(path: Path, utterances: list[Spoken], settings: Settings) -> None
 # ---- all utterances ----
 
 
-def make_pieces(folder: Path, parts: dict[str, list[Spoken]], settings: Settings, processes: int) -> dict[str, list]:
+def make_pieces(folder: Path, parts: Parts, settings: Settings, processes: int) -> dict[str, list]:
     """Return the files of each part's pieces. Those that do not exist are computed first."""
     files: dict[str, list[Path]] = {name: [] for name in parts}
-    missing: list[tuple[Path, list[Spoken]]] = []
+    missing: list[tuple[Path, list[RecordedUtterance]]] = []
     for name, utterances in parts.items():
         for start in range(0, len(utterances), PIECE):
             path, work = folder / f"{name}-{start:08}.npz", utterances[start : start + PIECE]
@@ -165,7 +166,7 @@ def make_pieces(folder: Path, parts: dict[str, list[Spoken]], settings: Settings
     return files
 
 
-def _work(missing: list[tuple[Path, list[Spoken]]], settings: Settings, processes: int) -> Iterator[int]:
+def _work(missing: list[tuple[Path, list[RecordedUtterance]]], settings: Settings, processes: int) -> Iterator[int]:
     """Compute the missing pieces, and yield the number of utterances of each when it is done."""
     if processes <= 1:
         for path, utterances in missing:
@@ -189,9 +190,7 @@ def _work(missing: list[tuple[Path, list[Spoken]]], settings: Settings, processe
 # ---- the prepared form ----
 
 
-def prepare(
-    output: Path, parts: dict[str, list[Spoken]], settings: Settings, processes: int, title: str, frame_type: str
-) -> Manifest:
+def prepare(output: Path, parts: Parts, settings: Settings, processes: int, title: str, frame_type: str) -> Manifest:
     """Prepare both parts, and return the manifest. An interrupted call is continued if files and settings are the same.
 
     Raises DataError if the folder holds pieces of other files or settings, or if no utterance can be used.
@@ -253,7 +252,7 @@ def without_silent_ends(silence: np.ndarray, frames: int | None) -> slice:
     return slice(max(speech[0] - frames, 0), speech[-1] + 1 + frames)
 
 
-def _check_same(folder: Path, parts: dict[str, list[Spoken]], settings: Settings) -> None:
+def _check_same(folder: Path, parts: dict[str, list[RecordedUtterance]], settings: Settings) -> None:
     """Raise DataError if the folder has pieces of other files or settings."""
     key = hashlib.sha256(repr((PIECE, settings.rate, version("pocketsphinx"))).encode())
     if settings.lexicon:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from benchmarks.asr import pipelines
-from benchmarks.asr.kaldi_tables import located
+from benchmarks.asr.kaldi_tables import resolve_path
 
 ARCHIVE = re.compile(r"(.+\.ark):(\d+)$")
 STANDARD = "-"  # for standard input and output
@@ -67,7 +67,9 @@ def _resolve_argument(word: str, folder: Path) -> str:
 
 def _in_archive(name: str, folder: Path) -> tuple[Path, Excerpt]:
     match = ARCHIVE.match(name)
-    return (located(match[1], folder), Excerpt(offset=int(match[2]))) if match else (located(name, folder), WHOLE)
+    if match:
+        return resolve_path(match[1], folder), Excerpt(offset=int(match[2]))
+    return resolve_path(name, folder), WHOLE
 
 
 # ---- emulation of the usual commands ----

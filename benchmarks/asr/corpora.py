@@ -17,7 +17,7 @@ from pathlib import Path
 
 from benchmarks.asr import commands
 from benchmarks.asr.commands import WHOLE, Excerpt
-from benchmarks.asr.kaldi_tables import one_form, read_table
+from benchmarks.asr.kaldi_tables import normalize_name, read_table
 from benchmarks.litter import is_litter
 from horovod_dpsgd.errors import DataError
 
@@ -32,7 +32,7 @@ LAYOUTS = "a file text (Kaldi style), *.trans.txt (LibriSpeech), or validation_l
 
 
 @dataclass(frozen=True)
-class Spoken:
+class RecordedUtterance:
     """A recorded utterance: speaker, words, the audio file (None: there is none), and the excerpt of it."""
 
     name: str
@@ -42,7 +42,7 @@ class Spoken:
     excerpt: Excerpt = field(default=WHOLE, repr=False)
 
 
-def find(train: Path, heldout: Path | None, fraction: float | None) -> dict[str, list[Spoken]]:
+def find(train: Path, heldout: Path | None, fraction: float | None) -> dict[str, list[RecordedUtterance]]:
     """Return the utterances of both parts: of two folders, or of one folder with a fraction of its speakers held out.
 
     Speech Commands has its own split, whose test set is in neither part. Raises DataError if a folder has an unknown
@@ -66,7 +66,7 @@ def find(train: Path, heldout: Path | None, fraction: float | None) -> dict[str,
     return parts
 
 
-def check_audio(parts: dict[str, list[Spoken]]) -> None:
+def check_audio(parts: dict[str, list[RecordedUtterance]]) -> None:
     """Raise DataError if no utterance of a part has its audio file, before any work is done."""
     for name, part in parts.items():
         if not any(spoken.audio and spoken.audio.exists() for spoken in part):
@@ -78,7 +78,7 @@ def check_audio(parts: dict[str, list[Spoken]]) -> None:
             raise DataError(f"none of the {len(part):,} utterances of the {name} part has its file: {where}")
 
 
-def read(folder: Path) -> list[Spoken]:
+def read(folder: Path) -> list[RecordedUtterance]:
     """Return the utterances of a folder in any of the layouts. Raises DataError for an unknown layout."""
     if not folder.is_dir():
         raise DataError(f"{folder} is not a folder")
@@ -91,23 +91,23 @@ def read(folder: Path) -> list[Spoken]:
     raise DataError(f"{folder} has an unknown layout: it should hold {LAYOUTS}")
 
 
-def kaldi_style(folder: Path) -> list[Spoken]:
+def kaldi_style(folder: Path) -> list[RecordedUtterance]:
     transcripts = read_table(folder / "text")
     recordings = _recordings(folder)
     speakers = {name: name for name in transcripts}
     if (folder / "segments").exists():
         segments = read_table(folder / "segments")
-        speakers |= {name: one_form(line.split()[0]) for name, line in segments.items() if line}
+        speakers |= {name: normalize_name(line.split()[0]) for name, line in segments.items() if line}
         recordings = {name: _segment(name, line, recordings, folder) for name, line in segments.items()}
     if (folder / "utt2spk").exists():
-        speakers = {name: one_form(speaker) for name, speaker in read_table(folder / "utt2spk").items()}
+        speakers = {name: normalize_name(speaker) for name, speaker in read_table(folder / "utt2spk").items()}
         if missing := [name for name in transcripts if not speakers.get(name)]:
             others = f", nor for {len(missing) - 1} others" if missing[1:] else ""
             raise DataError(f"{folder / 'utt2spk'} has no speaker for {missing[0]}{others}")
     unlisted = transcripts.keys() - recordings.keys()
     sounds = recordings | {name: (folder / name, WHOLE) for name in unlisted if (folder / name).is_file()}
     return [
-        Spoken(name, speakers[name], _words(text), *sounds.get(name, NONE))
+        RecordedUtterance(name, speakers[name], _words(text), *sounds.get(name, NONE))
         for name, text in sorted(transcripts.items())
     ]
 
@@ -124,7 +124,7 @@ def _segment(name: str, line: str, recordings: dict[str, Sound], folder: Path) -
     except ValueError as error:
         where = f"{folder / 'segments'}: {name} {line}"
         raise DataError(f"{where}: UTTERANCE RECORDING BEGIN END is expected, in seconds") from error
-    file, excerpt = recordings.get(one_form(recording), NONE)
+    file, excerpt = recordings.get(normalize_name(recording), NONE)
     return file, replace(
         excerpt, begin=times[0], end=times[1] if times[1] >= 0 else None, channel=chosen or excerpt.channel
     )
@@ -154,7 +154,9 @@ def _audio_files(folder: Path) -> dict[str, Sound]:
         files = [path for pattern in ("*", "audio/*") for path in _below(folder, pattern)]
         kinds = ([path for path in files if path.suffix.lower() in suffixes] for suffixes in (OTHER_AUDIO, AUDIO))
         # A transcript may name the file itself
-        return {one_form(name): (path, WHOLE) for paths in kinds for path in paths for name in (path.name, path.stem)}
+        return {
+            normalize_name(name): (path, WHOLE) for paths in kinds for path in paths for name in (path.name, path.stem)
+        }
     sounds: dict[str, Sound] = {}
     for name, entry in read_table(folder / "wav.scp").items():
         try:
@@ -164,29 +166,30 @@ def _audio_files(folder: Path) -> dict[str, Sound]:
     return sounds
 
 
-def librispeech(folder: Path) -> list[Spoken]:
+def librispeech(folder: Path) -> list[RecordedUtterance]:
     utterances = []
     for transcripts in sorted(_below(folder, "**/*.trans.txt")):
         for name, text in read_table(transcripts).items():
             files = (transcripts.parent / f"{name}{suffix}" for suffix in (".flac", *sorted(AUDIO)))
             audio = next((file for file in files if file.exists()), None)
-            utterances.append(Spoken(name, name.partition("-")[0], _words(text), audio))
+            utterances.append(RecordedUtterance(name, name.partition("-")[0], _words(text), audio))
     return utterances
 
 
-def speech_commands(folder: Path) -> dict[str, list[Spoken]]:
+def speech_commands(folder: Path) -> dict[str, list[RecordedUtterance]]:
     heldout, testing = (read_table(folder / file).keys() for file in ("validation_list.txt", "testing_list.txt"))
-    parts: dict[str, list[Spoken]] = {"train": [], "heldout": []}
+    parts: dict[str, list[RecordedUtterance]] = {"train": [], "heldout": []}
     for audio in sorted(_below(folder, "**/*_nohash_*.wav")):
         name, word = f"{audio.parent.name}/{audio.name}", audio.parent.name
         if name not in testing:
             speaker = audio.name.partition("_nohash_")[0]
-            parts["heldout" if name in heldout else "train"].append(Spoken(name, speaker, (word.lower(),), audio))
+            part = "heldout" if name in heldout else "train"
+            parts[part].append(RecordedUtterance(name, speaker, (word.lower(),), audio))
     return parts
 
 
 def _words(text: str) -> tuple[str, ...]:
-    return tuple(one_form(text).lower().split())
+    return tuple(normalize_name(text).lower().split())
 
 
 def _below(folder: Path, pattern: str) -> Iterator[Path]:

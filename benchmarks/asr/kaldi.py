@@ -31,7 +31,7 @@ import numpy as np
 
 from benchmarks.asr import pipelines
 from benchmarks.asr.features import normalized, with_deltas
-from benchmarks.asr.kaldi_tables import located, one_form, read_table
+from benchmarks.asr.kaldi_tables import normalize_name, read_table, resolve_path
 from benchmarks.asr.writing import PartWriter, UnusableUtterance, Utterance
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.system import text_files
@@ -44,7 +44,7 @@ UNREADABLE = (
     OSError, ValueError, AssertionError, KeyError, IndexError, EOFError, RuntimeError, TypeError,
     struct.error, zlib.error,
 )  # fmt: skip
-PLACE = re.compile(r"(?::(\d+))?(\[[\d:, ]*\])?$")  # of an array in an archive: byte offset, and range of rows
+OFFSET_AND_ROWS = re.compile(r"(?::(\d+))?(\[[\d:, ]*\])?$")  # where an array is in an archive
 BINARY, MAX_NAME_BYTES = b" \0B", 2**12  # what follows the name of an array that is not written as text
 TRANSITIONS = re.compile(r"ali\.\d+(\.gz)?")  # Kaldi's names for alignments of transition-ids, not of pdf-ids
 
@@ -129,8 +129,8 @@ class Table(UserDict):
             entry = self.data[key]
             if pipelines.is_command(entry):
                 return _array(io.BytesIO(pipelines.output(pipelines.parse(entry))))
-            archive, offset, rows, _ = PLACE.split(entry, maxsplit=1)
-            with open(archive if os.path.exists(archive) else located(archive, self.path.parent), "rb") as file:
+            archive, offset, rows, _ = OFFSET_AND_ROWS.split(entry, maxsplit=1)
+            with open(archive if os.path.exists(archive) else resolve_path(archive, self.path.parent), "rb") as file:
                 file.seek(int(offset or 0))
                 return _array(file, rows or "")
         except UNREADABLE as error:
@@ -149,7 +149,8 @@ class KaldiPart:
         if period and not (period.isdecimal() and int(period)):
             raise RecipeError(f"--ivectors {ivectors}: FILE or FILE:PERIOD is expected, in frames")
         self.tables = [Table(folder / stream.file) for stream in streams]
-        self.speakers = {name: one_form(speaker) for name, speaker in read_table(folder / "utt2spk").items() if speaker}
+        speakers = read_table(folder / "utt2spk")
+        self.speakers = {name: normalize_name(speaker) for name, speaker in speakers.items() if speaker}
         self.statistics = [
             _statistics(folder / stream.cmvn, self.speakers.values()) if stream.cmvn else None for stream in streams
         ]
@@ -276,11 +277,11 @@ def _archive(path: Path) -> Iterator[tuple[str, np.ndarray]]:
         if BINARY in content.read(MAX_NAME_BYTES):
             content.seek(0)
             while name := kaldiio.matio.read_token(content):
-                yield one_form(name), _array(content)
+                yield normalize_name(name), _array(content)
             return
     for line in filter(str.strip, text_files.lines(path)):
         name, *numbers = line.split()
-        yield one_form(name), np.array([number for number in numbers if number not in "[]"], np.int32)
+        yield normalize_name(name), np.array([number for number in numbers if number not in "[]"], np.int32)
 
 
 def _array(file: BinaryIO, rows: str = "") -> np.ndarray:

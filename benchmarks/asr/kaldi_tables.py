@@ -15,7 +15,7 @@ def read_table(path: Path) -> dict[str, str]:
     table: dict[str, str] = {}
     for number, line in enumerate(text_files.lines(path), 1):
         name, *rest = line.split(maxsplit=1) or [""]
-        name = one_form(name)
+        name = normalize_name(name)
         if name in table:
             raise DataError(f"{path}, line {number}: there is a line for {name} already")
         if name:
@@ -23,12 +23,12 @@ def read_table(path: Path) -> dict[str, str]:
     return table
 
 
-def one_form(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Return a name in Unicode form NFC, so that names compare equal: macOS stores accented letters decomposed."""
     return unicodedata.normalize("NFC", name)
 
 
-def located(file: str, folder: Path) -> Path:
+def resolve_path(file: str, folder: Path) -> Path:
     """Return the path of a file that a table in `folder` names.
 
     It may be relative to that folder, to the working directory, as in Kaldi, or to a folder above, as in corpora whose
@@ -37,12 +37,12 @@ def located(file: str, folder: Path) -> Path:
     plain = file.replace("\\", "/")  # from Windows
     forms = (unicodedata.normalize(form, plain) for form in ("NFC", "NFD"))  # the table's may not be that of the disk
     for form in dict.fromkeys((file, *forms)):
-        for place in [""] if os.path.isabs(form) else _places(folder, os.getcwd()):
+        for place in [""] if os.path.isabs(form) else _search_folders(folder, os.getcwd()):
             if os.path.exists(path := os.path.join(place, form)):  # Path objects are slow for a million lines
                 return Path(path)
     return folder / file
 
 
 @cache
-def _places(folder: Path, working_directory: str) -> list[str]:
+def _search_folders(folder: Path, working_directory: str) -> list[str]:
     return [str(folder), "", *map(str, Path(working_directory, folder).parents)]

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
-from benchmarks.asr.kaldi_tables import one_form
+from benchmarks.asr.kaldi_tables import normalize_name
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 
@@ -26,7 +26,7 @@ NUMBERED = re.compile(r"\(\d+\)$")
 STRESS_AND_POSITION = re.compile(r"[0-2]?(_[BEIS])?$")
 APOSTROPHES = str.maketrans("\u2019\u2018\u02bc\u00b4`", "'''''")
 NON_SPEECH_MARK = re.compile(r"[][<>{}]")  # as in [noise] and <unk>
-PRONOUNCED = "&%@#§"
+SPOKEN_SYMBOLS = "&%@#§"
 
 Lexicon = dict[str, tuple[str, ...]]
 
@@ -51,7 +51,7 @@ def read_lexicon(path: Path) -> Lexicon:
         if unknown or not phones:
             problem = f"the phone {unknown[0]}, which is not one of CMUdict's" if unknown else "no phones"
             raise DataError(f"{path}, line {number}: {word} has {problem}; WORD PHONE PHONE... is expected, as GO G OW")
-        word = NUMBERED.sub("", one_form(word).lower()).translate(APOSTROPHES)
+        word = NUMBERED.sub("", normalize_name(word).lower()).translate(APOSTROPHES)
         lexicon[word] = tuple(dict.fromkeys((*lexicon.get(word, ()), " ".join(plain))))
     if not lexicon:
         raise DataError(f"{path} has no words; WORD PHONE PHONE... is expected in each line, as GO G OW")
@@ -85,7 +85,7 @@ def _plain(phone: str) -> str:
 
 
 def _is_punctuation(character: str) -> bool:
-    return unicodedata.category(character).startswith("P") and character not in PRONOUNCED
+    return unicodedata.category(character).startswith("P") and character not in SPOKEN_SYMBOLS
 
 
 def _is_number(text: str) -> bool:

@@ -14,7 +14,7 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import write_whole
 
 SHARD_BYTES = 2**32  # of frames, at most: few files, but none too large to copy
-SPECIFICS = re.compile(r"\S*[/.\d]\S*")  # paths and numbers: ignored when messages are grouped by cause
+PATHS_AND_NUMBERS = re.compile(r"\S*[/.\d]\S*")  # paths and numbers: ignored when messages are grouped by cause
 
 
 class Utterance(NamedTuple):
@@ -83,8 +83,8 @@ class PartWriter:
         """Describe the most frequent reason for skipping an utterance, with the first such utterance as an example."""
         ((reason, _),) = self._reasons.most_common(1)
         rows = [(name, why) for name, why in self.skipped if why.startswith(reason)]
-        causes = Counter(SPECIFICS.sub("", why) for _, why in rows)
-        name, why = max(rows, key=lambda row: causes[SPECIFICS.sub("", row[1])])
+        causes = Counter(PATHS_AND_NUMBERS.sub("", why) for _, why in rows)
+        name, why = max(rows, key=lambda row: causes[PATHS_AND_NUMBERS.sub("", row[1])])
         return f"most often as {name}: {why.removeprefix(f'{reason}: ')} ({self.folder}/skipped.tsv lists all)"
 
     def finish(self, states: int) -> PartSummary:

@@ -53,7 +53,7 @@ WITHOUT_MPI = {"dpsgd-gloo": "dpsgd", "ssgd-gloo": "ssgd"}
 PEER = "decent-dp"
 OTHERS = {"ddp": DDPSteps, PEER: PeerSteps}  # without this library
 ALGOS = (*COMPARED, SCRIPT, RESCALED, *WITHOUT_MPI, *OTHERS)
-NEEDED = {"ssgd": ("horovod", "Horovod"), PEER: ("decent_dp", PEER)}  # module to import, and its package's name
+REQUIRED_PACKAGES = {"ssgd": ("horovod", "Horovod"), PEER: ("decent_dp", PEER)}  # the module, and its name in messages
 DPSGD = ("dpsgd", "dpsgd-gloo", SCRIPT, RESCALED)
 COPIES = 5  # of the weights for each row: weights, gradients, momentum, and two published
 
@@ -112,7 +112,8 @@ def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, o
     # the local steps during, before and after it.
     share = args.budget / (1 + len(together) + 4 * len(threaded))
     took = max(learners.gather(measure.Stopwatch(learners).once(local, calls=1, lead=1)))
-    warm_up, calls = fitting(int(share / took), args.num_warmup_batches, args.num_batches_per_iter, args.local_steps)
+    max_steps = int(share / took)
+    warm_up, calls = fit_to_budget(max_steps, args.num_warmup_batches, args.num_batches_per_iter, args.local_steps)
     output.progress(f"a step of {args.model} took {duration(took)}: rounds of {calls} steps")
 
     def in_rounds(steps: dict[str, Steps]) -> dict[str, measure.Times]:
@@ -147,11 +148,11 @@ def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, o
 
 def _why_missing(algo: str) -> str | None:
     """Return why an algorithm cannot be measured here, or None."""
-    module, name = NEEDED.get(algo, ("torch", ""))
+    module, name = REQUIRED_PACKAGES.get(algo, ("torch", ""))
     return None if importlib.util.find_spec(module) else f"{name} is not installed"
 
 
-def fitting(steps: int, warm_up: int, calls: int, local_steps: int) -> tuple[int, int]:
+def fit_to_budget(steps: int, warm_up: int, calls: int, local_steps: int) -> tuple[int, int]:
     """Return the steps of the warm-up and of a round, shortened if the warm-up and three rounds exceed `steps`."""
     if warm_up + measure.MIN_ROUNDS * calls <= steps:
         return warm_up, calls

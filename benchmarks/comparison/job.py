@@ -41,7 +41,7 @@ class Job:
     """The processes of a run. Each learner has a launcher of its own, as on a cluster."""
 
     def __init__(self, run: Run, task: LanguageTask, initial: Tensor, folder: str, log: IO[str]) -> None:
-        self.run, self.progress = run, learner.Progress(run, initial)
+        self.run, self.progress = run, learner.SharedProgress(run, initial)
         self._task, self._folder, self._log, self._secret = task, Path(folder), log, secrets.token_hex()
         self._server, self._port = ForkServer(self._folder / "socket", self._main, log), free_address().port
         self._hosts = (f"host{n}" if run.hosts else "127.0.0.1" for n in range(1, hosts_of(run) + 1))
@@ -77,7 +77,7 @@ class Job:
         words = [*(on_host(host) if run.hosts else []), *words, *script]
         self._launchers[index] = host, subprocess.Popen(words, env=env, stdout=self._log, stderr=self._log)
 
-    def strike(self, kind: str, index: int) -> None:
+    def inject_fault(self, kind: str, index: int) -> None:
         """End a learner, which its launcher restarts. A preempted one gets SIGTERM, and the time to save.
 
         A silent one loses its link first, and its launcher too, and a spare host takes over.
@@ -204,7 +204,7 @@ def _watch(job: Job) -> tuple[dict[str, Any], list[Tensor]]:
         if now > run.seconds + 4 * TIMEOUT:
             raise MachineError(f"the final model was not saved after {now:.0f} s")
         if faults and now >= faults[0][0]:
-            job.strike(*faults.pop(0)[1:])
+            job.inject_fault(*faults.pop(0)[1:])
         is_final = run.is_whole_job and len(times) == SNAPSHOTS  # then the saved model counts, whenever it is there
         if now >= len(times) * run.seconds / SNAPSHOTS and (progress.end[0] or not is_final):
             weights = progress.weights[0].clone() if is_final else job.snapshot()

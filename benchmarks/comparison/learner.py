@@ -9,8 +9,8 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from benchmarks.comparison.methods import Learner, Step, by_ddp, by_dpsgd, by_torchft
-from benchmarks.comparison.plan import OF_TORCHFT, PEERS, Run
+from benchmarks.comparison.methods import Step, TrainingState, by_ddp, by_dpsgd, by_torchft
+from benchmarks.comparison.plan import BASELINES, OF_TORCHFT, Run
 from benchmarks.nlp.language_task import LanguageTask
 from horovod_dpsgd.training import recipe_file
 
@@ -20,7 +20,7 @@ EVALUATIONS = (0.2, 0.85)  # as fractions of the time. No method is recovering f
 EVALUATION_BATCHES = 5  # as long as an evaluation takes
 
 
-class Progress:
+class SharedProgress:
     """Memory that the learners share with the process that measures them, with a row for each learner."""
 
     def __init__(self, run: Run, initial: Tensor) -> None:
@@ -78,7 +78,7 @@ def network(task: LanguageTask, weights: Tensor) -> nn.Module:
     return model
 
 
-def learn(run: Run, index: int, task: LanguageTask, progress: Progress, folder: Path) -> None:
+def learn(run: Run, index: int, task: LanguageTask, progress: SharedProgress, folder: Path) -> None:
     """Train, and wait until the process is killed. index: of the learner, which a replacement inherits."""
 
     def passed() -> float:
@@ -87,11 +87,11 @@ def learn(run: Run, index: int, task: LanguageTask, progress: Progress, folder: 
 
     model, warmup = network(task, progress.initial), run.settings["warmup"]
     adamw = torch.optim.AdamW(model.parameters(), run.settings["lr"], (BETA_1, run.settings["beta_2"]), fused=True)
-    method = by_torchft if run.method in OF_TORCHFT else by_ddp if run.method in PEERS else by_dpsgd
+    method = by_torchft if run.method in OF_TORCHFT else by_ddp if run.method in BASELINES else by_dpsgd
     evaluations = len(EVALUATIONS)  # so that a replacement skips those that were due before it had joined
     if run.is_whole_job:
         progress.wait_for_start(index)
-    for step in method(run, Learner(index, model, adamw, folder, lambda: run.is_whole_job and passed() >= 1)):
+    for step in method(run, TrainingState(index, model, adamw, folder, lambda: run.is_whole_job and passed() >= 1)):
         progress.batches[index], progress.pids[index] = step.batches, os.getpid()
         if run.batch_seconds:  # else the time of a step is measured, and the copy would count
             progress.publish(index, model)
@@ -114,14 +114,14 @@ def learn(run: Run, index: int, task: LanguageTask, progress: Progress, folder: 
     signal.pause()
 
 
-def _wait_for_replicas(progress: Progress) -> None:
+def _wait_for_replicas(progress: SharedProgress) -> None:
     """Do for torchft what --min-learners does, or its first replica would train alone and then heal all others."""
     while not progress.pids.all():
         time.sleep(0.01)
     time.sleep(0.3)  # until their heartbeats have reached the lighthouse
 
 
-def _compute_gradients(run: Run, index: int, task: LanguageTask, progress: Progress, step: Step) -> None:
+def _compute_gradients(run: Run, index: int, task: LanguageTask, progress: SharedProgress, step: Step) -> None:
     """Run a batch, and sleep for the rest of the time that a GPU would take."""
     began, shares = time.monotonic(), run.shares()
     seconds = run.batch_seconds * shares[index] / run.speeds[index]

@@ -36,7 +36,7 @@ class Step(NamedTuple):
     evaluating: Callable[[], AbstractContextManager[Any]] = nullcontext
 
 
-class Learner(NamedTuple):
+class TrainingState(NamedTuple):
     """What a method trains. rank: a replacement inherits it. is_over: whether it is time for the final save."""
 
     rank: int
@@ -53,7 +53,7 @@ class Learner(NamedTuple):
         self.adamw.load_state_dict(state["optimizer"])
 
 
-def by_dpsgd(run: Run, learner: Learner) -> Iterator[Step]:
+def by_dpsgd(run: Run, learner: TrainingState) -> Iterator[Step]:
     model, disk = learner.model, learner.folder / os.environ["COMPARISON_HOST"]
     options: dict[str, Any] = {"asynchronous": True, "compression": "auto"} if run.method == "dpsgd" else {}
     options |= {"rescale_updates": True, "local_checkpoints": True}
@@ -64,7 +64,7 @@ def by_dpsgd(run: Run, learner: Learner) -> Iterator[Step]:
     model.load_state_dict(torch.load(max(disk.glob("checkpoint-*.pt")))["model"])
 
 
-def by_ddp(run: Run, learner: Learner) -> Iterator[Step]:
+def by_ddp(run: Run, learner: TrainingState) -> Iterator[Step]:
     distributed.init_process_group("gloo")
     # Only now, because the ranks may take longer to start
     distributed.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT))
@@ -83,7 +83,7 @@ def by_ddp(run: Run, learner: Learner) -> Iterator[Step]:
         yield Step(step * sum(run.shares()), module, learner.adamw)
 
 
-def by_torchft(run: Run, learner: Learner) -> Iterator[Step]:
+def by_torchft(run: Run, learner: TrainingState) -> Iterator[Step]:
     import torchft
     from torchft.local_sgd import DiLoCo
 
@@ -130,7 +130,7 @@ def by_torchft(run: Run, learner: Learner) -> Iterator[Step]:
             yield Step(committed(), model, optimizer, average_gradients)
 
 
-def _saving(learner: Learner, every: int, path: Path, state: Callable[[], Any], first: int = 0) -> Iterator[int]:
+def _saving(learner: TrainingState, every: int, path: Path, state: Callable[[], Any], first: int = 0) -> Iterator[int]:
     """Yield a peer's step numbers. Saves every so many steps (0: never), on SIGTERM, and at the end.
 
     Only learner 0 ends. If another saw the time run out a step sooner, learner 0 would wait for it in an all-reduce.

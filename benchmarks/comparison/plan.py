@@ -44,8 +44,13 @@ class Run:
         return [(at, kind, 1 + (self.seed + n) % others) for n, (at, kind) in enumerate(sorted(faults))]
 
     def shares(self) -> list[float]:
-        """Return the part of a batch that each learner takes. A peer shrinks a straggler's, so that nobody waits."""
-        return [max(1, round(self.batch * speed)) / self.batch if self.method in PEERS else 1 for speed in self.speeds]
+        """Return the part of a batch that each learner takes.
+
+        The baselines give the straggler a smaller batch, so that nobody waits for it.
+        """
+        if self.method not in BASELINES:
+            return [1] * len(self.speeds)
+        return [max(1, round(self.batch * speed)) / self.batch for speed in self.speeds]
 
 
 STRAGGLER, SLOW_LINK = (1, 1, 1, 0.5), "4mbit+25ms"
@@ -89,8 +94,8 @@ TUNED: dict[tuple[str, str], dict[str, float]] = {
 # These use the settings of a method that computes the same update, or nearly so
 TUNED_AS = {"torchft": "ddp", "elastic": "dpsgd", "torchrun": "dpsgd", "mpirun": "dpsgd"}
 ELASTIC, OF_TORCHFT = ("dpsgd", "elastic"), ("torchft", "diloco")
-PEERS = ("ddp", "powersgd", *OF_TORCHFT)
-METHODS = ("dpsgd", *PEERS)
+BASELINES = ("ddp", "powersgd", *OF_TORCHFT)
+METHODS = ("dpsgd", *BASELINES)
 NAMES = {
     "dpsgd": "DPSGD",
     "ddp": "DDP with restarts",

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from itertools import pairwise
 
-from benchmarks.nlp.layouts import ABOUT, abridged
+from benchmarks.nlp.layouts import DOCUMENTATION, abridged
 from horovod_dpsgd.errors import DataError
 
 MISSING = ("NA", "N/A", "n/a", "NULL", "null")  # R, Excel and SQL; an option, because NA is also North America
@@ -75,7 +75,7 @@ def class_warnings(counts: Counter[str]) -> Iterator[str]:
         "are words among numeric labels": words if len(words) < len(names) else [],
         "look like real-valued scores": names if _are_scores(names) else [],
         "have very few samples": [name for name in names if 4 * counts[name] ** 2 < largest],
-        "may be files about the data set": [name for name in words if ABOUT.fullmatch(name)],
+        "may be files about the data set": [name for name in words if DOCUMENTATION.fullmatch(name)],
     }
     for reason, some in suspects.items():
         if some:

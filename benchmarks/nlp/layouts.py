@@ -33,7 +33,7 @@ END = re.compile(rf"({'|'.join(map(re.escape, KINDS))})$", re.IGNORECASE)
 SHARD = re.compile(r"(?P<set>.*?)(?P<number>\d+)-of-(?P<all>\d+)(-[\da-f]+)?\.")  # older names also have a checksum
 NUMBERED = r"([-_.]?\d+(-of-\d+)?(-[\da-f]+)?)?"  # an optional shard number, as in c4-train.00000-of-01024
 COPY = re.compile(r"( \(\d+\)| - copy( \(\d+\))?| copy( \d+)?)(?=\.)", re.IGNORECASE)  # names of second downloads
-ABOUT = re.compile(r"(read.?me|licen[cs]e|copying|citation|changelog)\b", re.IGNORECASE)  # texts about a data set
+DOCUMENTATION = re.compile(r"(read.?me|licen[cs]e|copying|citation|changelog)\b", re.IGNORECASE)  # of a data set
 ADDRESS = re.compile(r"(\S+\s+)?((\w+://|www\.)\S+|\S*/\S+\.\w{2,5})(\s+\S+)?")  # a URL or a file path
 NUMBERS = re.compile(r"[-\d.,;\[\]]+")
 INSPECTED = 100  # lines read to detect files that hold only URLs, paths or numbers
@@ -44,7 +44,11 @@ LISTED = 20  # names in the list of the files that a run has read
 
 
 def training_part(
-    data: Path, names: Sequence[str], expected: str, about: re.Pattern[str] = ABOUT, preferred: Collection[str] = KINDS
+    data: Path,
+    names: Sequence[str],
+    expected: str,
+    about: re.Pattern[str] = DOCUMENTATION,
+    preferred: Collection[str] = KINDS,
 ) -> tuple[Path, Text]:
     """Return the folder of the data, and the files named train in it. Otherwise, return the only file with data.
 
@@ -57,7 +61,7 @@ def training_part(
     held_out = {path for part in ("valid", "test") if (text := find(data, part)) for path in text.paths}
     files = [path for path in _entries(data) or [data] if path.is_file() and path not in held_out]
     texts = each_file(files, preferred) or [Text((path,)) for path in files]
-    texts = [text for text in texts if data.is_file() or text.reader or not ABOUT.match(text.paths[0].name)]
+    texts = [text for text in texts if data.is_file() or text.reader or not DOCUMENTATION.match(text.paths[0].name)]
     if len(texts) != 1:
         choice = "Of several files, name one train (as train.csv or train.txt), or pass it as --data-dir"
         raise DataError(f"--data-dir {data} holds no text to train on, but {contents(data)}: {expected}. {choice}")
@@ -102,7 +106,7 @@ def contents(folder: Path) -> str:
     return abridged([entry.name for entry in _entries(folder)]) or "nothing"
 
 
-def find(folder: Path, part: str, about: re.Pattern[str] = ABOUT) -> Text | None:
+def find(folder: Path, part: str, about: re.Pattern[str] = DOCUMENTATION) -> Text | None:
     """Return a part of the text in this folder, or in a folder data in it. about: names of files to leave out.
 
     Raises DataError if the files may be those of several texts, or of one text several times.

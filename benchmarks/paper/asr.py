@@ -18,12 +18,12 @@ TABLE_2 = by_batch([SWB300, SWB2000], (2048, 4096, 8192), base=256)
 TABLE_2_CPU = by_batch([READ_SPEECH], (64, 128, 256), base=32)
 # No table of limits: in so few steps small learning rates learn little too. And a run can get half of the best run's
 # improvement without learning any phonetics, since much of the loss does not depend on it.
-LADDER = partial(tables.ladder, LOSS, "rate", limits=False)
+SWEEP_REPORT = partial(tables.sweep_report, LOSS, "rate", limits=False)
 
 
 def _with_epochs(outcomes: Outcomes) -> Iterator[str]:
     """Report the epochs of each batch too: with equal steps smaller batches see less data."""
-    yield from LADDER(outcomes)
+    yield from SWEEP_REPORT(outcomes)
     epochs = {dict(cell.row)["batch"]: runs[-1].number("epochs") for cell, runs in outcomes.done.items()}
     yield "Epochs: " + ", ".join(f"{number:.2g} at a batch of {batch}" for batch, number in epochs.items()) + "."
 
@@ -38,7 +38,7 @@ EXPERIMENTS = [
     Experiment("figure-10", "asr", "1 h", "speech: loss by step, Table 2's runs", partial(tables.curves, LOSS),
                cpu=TABLE_2_CPU, paper=TABLE_2),
     # At the linearly scaled rate, a half, a quarter and an eighth of it
-    Experiment("table-4", "asr", "2.5 h", "speech: learning rate, largest batch", LADDER,
+    Experiment("table-4", "asr", "2.5 h", "speech: learning rate, largest batch", SWEEP_REPORT,
                cpu=by_rate([READ_SPEECH], 256, (8, 4, 2, 1)),
                paper=by_rate([SWB300], 4096, (16, 8, 4, 2)) + by_rate([SWB300, SWB2000], 8192, (32, 16, 8, 4))),
 ]  # fmt: skip

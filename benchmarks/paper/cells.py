@@ -74,7 +74,7 @@ class Cell:
 
     row: headings and entries of the table's row, such as (("batch", "512"), ("rate", "16x")).
     arguments: command-line arguments for the row's settings, and any others.
-    called: the name of the run folders; by default made from network, row and method.
+    folder_name: the name of the run folders; by default made from network, row and method.
     baseline: whether this is a reference run, which is not part of the sweep.
     hosts, link: see `Job`.
     """
@@ -84,7 +84,7 @@ class Cell:
     learners: int
     row: tuple[tuple[str, str], ...] = ()
     arguments: tuple[str, ...] = ()
-    called: str = ""
+    folder_name: str = ""
     baseline: bool = False
     hosts: int = 1
     link: str = ""
@@ -92,7 +92,7 @@ class Cell:
     @property
     def name(self) -> str:
         entries = "-".join(SHORT.get(heading, heading) + entry for heading, entry in self.row)
-        return self.called or f"{file_name(self.net.label)}-{entries}-{file_name(self.method.label)}"
+        return self.folder_name or f"{file_name(self.net.label)}-{entries}-{file_name(self.method.label)}"
 
     @property
     def place(self) -> str:
@@ -100,13 +100,13 @@ class Cell:
         return ", ".join(map(" ".join, self.row))
 
     @property
-    def rung(self) -> str:
+    def swept_value(self) -> str:
         """The last entry of the row, which is what an experiment varies: "16x"."""
         return self.row[-1][1]
 
     @property
     def x(self) -> float:
-        return float(self.rung.removesuffix("x"))
+        return float(self.swept_value.removesuffix("x"))
 
     def plus(self, *arguments: str) -> Cell:
         return replace(self, arguments=(*self.arguments, *arguments))

@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 
 from benchmarks.paper import published
 from benchmarks.paper.cells import Cell, Method, Net
-from benchmarks.paper.launch import Job, Loaded, without_seed
+from benchmarks.paper.launch import Job, JobResults, without_seed
 from benchmarks.timing.output import csv_text
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run
@@ -26,7 +26,7 @@ RESULTS = (  # the columns of a CSV that all experiments have
 class Outcomes:
     """What a report is made of. runs: those of each cell, maybe none. file: for the figure, without its suffix."""
 
-    def __init__(self, cells: Iterable[Cell], loaded: Loaded, file: Path) -> None:
+    def __init__(self, cells: Iterable[Cell], loaded: JobResults, file: Path) -> None:
         self.loaded, self.file = loaded, file
         self.runs = {cell: [run for run in loaded.runs if without_seed(run) == cell.name] for cell in cells}
         self.done = {cell: runs for cell, runs in self.runs.items() if runs}
@@ -95,7 +95,7 @@ class Experiment:
     def jobs(self, scale: Scale, seeds: Sequence[int]) -> list[Job]:
         return self.plan(self.cells(scale), scale, seeds)
 
-    def report(self, scale: Scale, loaded: Loaded, folder: Path) -> str:
+    def report(self, scale: Scale, loaded: JobResults, folder: Path) -> str:
         """Write the figures to a folder, and return the tables as Markdown."""
         paragraphs = self.paragraphs(Outcomes(self.cells(scale), loaded, folder / self.name))
         return "\n\n".join(filter(None, [*paragraphs, published.text(self.name)]))
@@ -104,8 +104,7 @@ class Experiment:
         """Return the numbers behind the report: a line for each run, and for each known number of the paper."""
         cells = {cell.name: cell for cell in self.cells(scale)}
         ours = [
-            {"source": run.folder.name, **self.about(cells[without_seed(run)], run), **_results(run)}
-            for run in runs
+            {"source": run.folder.name, **self.about(cells[without_seed(run)], run), **_results(run)} for run in runs
         ]
         return csv_text([*ours, *({"source": "paper", **line} for line in published.numbers(self.name))])
 

@@ -18,9 +18,9 @@ from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.terminal.command_line import OneLineParser
 
-LEARNED = 20.0  # percent of held-out errors. Runs that fail are near 90
+MAX_ERROR_PERCENT = 20.0  # percent of held-out errors. Runs that fail are near 90
 DEEP = Net("mlp", "cv", "mnist-deep", ("--checkpoint-every", "0"))
-CELLS = [Cell(DEEP, method, 8, called=method.style) for method in BOTH]
+CELLS = [Cell(DEEP, method, 8, folder_name=method.style) for method in BOTH]
 
 
 class Seed(NamedTuple):
@@ -37,7 +37,7 @@ def _compared(by_algo: Mapping[str, Sequence[Seed]]) -> tuple[str, Figure]:
     figure, grid = figures.panels(len(by_algo), figures.SMALL)
     rows = []
     for axes, (algo, seeds) in zip(grid, by_algo.items(), strict=True):
-        color, learned = figures.STYLES[algo]["color"], sum(seed.error < LEARNED for seed in seeds)
+        color, learned = figures.STYLES[algo]["color"], sum(seed.error < MAX_ERROR_PERCENT for seed in seeds)
         for seed in seeds:
             axes.plot(seed.steps, seed.losses, color=color, linewidth=1.2, alpha=0.7)
             if seed.stopped:

@@ -20,7 +20,7 @@ from benchmarks.paper.experiment import Experiment, Outcomes, Scale, by_result, 
 from benchmarks.paper.landscape import drawing
 from benchmarks.paper.landscape.spectra import Density, Eigenvalues, probes
 from benchmarks.paper.landscape.surfaces import Contour, Curvature
-from benchmarks.paper.launch import Job, Loaded
+from benchmarks.paper.launch import Job, JobResults
 from benchmarks.paper.measurement import of_landscape
 from benchmarks.paper.points import Point
 from horovod_dpsgd.errors import UserError
@@ -47,14 +47,14 @@ OPTIONS = {  # of `landscape.py`, for each kind of picture
 # Steps with which periods of training end. On CIFAR-10: the end of the warm-up, and the first cut of the rate.
 PERIODS = {mnist.MLP: mnist.PERIODS, cv.PLAIN: (27, 144), cv.EFFICIENTNET: (60, 960)}
 EQUATION_5 = settings("diagnostics_hessian=true")
-OF_HESSIAN = ("eigenvalues", "density", "curvature")
+HESSIAN_KINDS = ("eigenvalues", "density", "curvature")
 NUMBERS = {  # of each kind of picture: what computes its numbers, and those that tables show
     "contour": (Contour.numbers, ["loss at the solution", "median loss at the rim"]),
     "eigenvalues": (Eigenvalues.numbers, ["largest eigenvalue", "smallest", "abs(min/max)", "trace"]),
     "density": (Density.numbers, ["% above 0.01 of largest"]),
     "curvature": (Curvature.numbers, ["least abs(min/max)", "median abs(min/max)", "largest abs(min/max)"]),
 }
-NAMING = ("step", "x", "y", "of", "probe")  # keys that tell a run's points apart
+POINT_KEYS = ("step", "x", "y", "of", "probe")  # keys that tell a run's points apart
 RATE = {"alpha_e / peak alpha": periods.of_peak_rate("effective_lr")}
 NOISE = {**periods.NOISE_RATIOS, "right side of eq. 5 / Delta(2)": periods.ratio("noise_2_hessian", "noise_2")}
 
@@ -86,42 +86,42 @@ THEOREM_1 = (
 class MeasuredRuns:
     """The runs that were measured for all of these kinds of pictures. Raises UserError if there is none."""
 
-    def __init__(self, loaded: Loaded, *whats: str) -> None:
+    def __init__(self, loaded: JobResults, *kinds: str) -> None:
         self._measured = loaded.measured
-        self.runs = [run for run in loaded.runs if all(self.of(run, what) for what in whats)]
+        self.runs = [run for run in loaded.runs if all(self.of(run, kind) for kind in kinds)]
         if not self.runs:
-            raise UserError(f"no run has been measured yet: {', '.join(whats)}")
+            raise UserError(f"no run has been measured yet: {', '.join(kinds)}")
         self.groups = [(group[0].label, group) for group in by_settings(self.runs)]
         self.labels = {run.folder.name: (run.label, run.result["algo"]) for run in self.runs}
 
-    def first_of_each(self, what: str) -> dict[str, list[Point]]:
+    def first_of_each(self, kind: str) -> dict[str, list[Point]]:
         """Return the points of each algorithm's first seed."""
-        return {label: self.of(group[0], what) for label, group in self.groups}
+        return {label: self.of(group[0], kind) for label, group in self.groups}
 
-    def of(self, run: Run, what: str) -> list[Point]:
+    def of(self, run: Run, kind: str) -> list[Point]:
         """Return the points of a run. Measurements of the same point count once: the newest is first in its file."""
         points: dict[str, Point] = {}
         for measured in self._measured:
-            for point in measured.points if measured.name == what else []:
+            for point in measured.points if measured.name == kind else []:
                 if point["run"] == run.folder.name:
-                    points.setdefault(repr([point.get(key) for key in NAMING]), point)
+                    points.setdefault(repr([point.get(key) for key in POINT_KEYS]), point)
         return list(points.values())
 
-    def samples(self, *whats: str) -> str:
+    def samples(self, *kinds: str) -> str:
         """Return a sentence with the number of training samples of each kind of measurement."""
-        numbers = {measured.name: measured.setup["samples"] for measured in self._measured if measured.name in whats}
+        numbers = {measured.name: measured.setup["samples"] for measured in self._measured if measured.name in kinds}
         if len(set(numbers.values())) == 1:
             return f"Measured on {next(iter(numbers.values())):,} training samples, not augmented."
-        return "Training samples, not augmented: " + ", ".join(f"{what} {n:,}" for what, n in numbers.items()) + "."
+        return "Training samples, not augmented: " + ", ".join(f"{kind} {n:,}" for kind, n in numbers.items()) + "."
 
-    def table(self, *whats: str) -> str:
+    def table(self, *kinds: str) -> str:
         """Return a table with a line for each algorithm: median and range over seeds."""
         rows = []
         for label, group in self.groups:
             row = {"algorithm": label, "runs": len(group), "held-out error %": tables.errors(group)}
-            for what in whats:
-                numbers_of, headings = NUMBERS[what]
-                numbers = [numbers_of(self.of(run, what)) for run in group]
+            for kind in kinds:
+                numbers_of, headings = NUMBERS[kind]
+                numbers = [numbers_of(self.of(run, kind)) for run in group]
                 row |= {key: table.median_and_range([values[key] for values in numbers], 3, "g") for key in headings}
             rows.append(row)
         return markdown(rows)
@@ -135,8 +135,8 @@ def _contours(outcomes: Outcomes) -> Iterator[str]:
 
 
 def _hessian(outcomes: Outcomes) -> Iterator[str]:
-    measured = MeasuredRuns(outcomes.loaded, *OF_HESSIAN)
-    yield f"{SPECTRA} {measured.samples(*OF_HESSIAN)}"
+    measured = MeasuredRuns(outcomes.loaded, *HESSIAN_KINDS)
+    yield f"{SPECTRA} {measured.samples(*HESSIAN_KINDS)}"
     yield measured.table("eigenvalues", "density")
     top = {run.folder.name: measured.of(run, "eigenvalues")[0]["top"] for run in measured.runs}
     yield outcomes.shown(drawing.eigenvalues(top, measured.labels), "the largest eigenvalues", "-eigenvalues")
@@ -176,14 +176,14 @@ def _smoothing_table(measured: MeasuredRuns) -> str:
     return table.markdown(header, rows)
 
 
-def _jobs(data: str, whats: Sequence[str], cells: Sequence[Cell], scale: Scale, seeds: Sequence[int]) -> list[Job]:
+def _jobs(data: str, kinds: Sequence[str], cells: Sequence[Cell], scale: Scale, seeds: Sequence[int]) -> list[Job]:
     """Return the runs of each seed, followed by their measurements."""
     jobs: list[Job] = []
     for seed in seeds:
         jobs += (runs := tuple(cell.job(seed) for cell in cells))
-        for what in whats:
-            options = OPTIONS[data].get(what, "").split()
-            jobs.append(of_landscape(data.lower(), what, seed, runs, LEARNERS[scale], *options))
+        for kind in kinds:
+            options = OPTIONS[data].get(kind, "").split()
+            jobs.append(of_landscape(data.lower(), kind, seed, runs, LEARNERS[scale], *options))
     return jobs
 
 
@@ -194,22 +194,23 @@ def _diagnosed(net: Net, batch: int, often: str) -> list[Cell]:
     return [by_ssgd, by_dpsgd.plus(*EQUATION_5)]
 
 
-ENDED = [mnist.BY_SSGD, mnist.BY_NOISE[mnist.BEST_NOISE], mnist.BY_DPSGD]
-ALONG = [mnist.BY_SSGD, replace(mnist.BY_DPSGD, called="dpsgd-hessian").plus(*EQUATION_5, "--diagnostics-every", "25")]
+FINAL_RUNS = [mnist.BY_SSGD, mnist.BY_NOISE[mnist.BEST_NOISE], mnist.BY_DPSGD]
+WITH_HESSIAN = replace(mnist.BY_DPSGD, folder_name="dpsgd-hessian").plus(*EQUATION_5, "--diagnostics-every", "25")
+TRAJECTORY_RUNS = [mnist.BY_SSGD, WITH_HESSIAN]
 IMAGES_CPU = _diagnosed(cv.PLAIN, 1024, "--checkpoint-every 18 --diagnostics-every 18 --diagnostics-samples 1000")
 IMAGES = _diagnosed(cv.EFFICIENTNET, 8192, "--checkpoint-every 240 --diagnostics-every 60 --diagnostics-samples 4096")
 _study = partial(Experiment, results="landscape", about=by_result)
 EXPERIMENTS = [
     _study("landscape", "figure-2", "20 min", "MNIST: contours of the loss around solutions",
-           _contours, ENDED, plan=partial(_jobs, "MNIST", ["contour"])),
+           _contours, FINAL_RUNS, plan=partial(_jobs, "MNIST", ["contour"])),
     _study("hessian", "figure-2", "30 min", "MNIST: eigenvalues, trace, density, map",
-           _hessian, ENDED, plan=partial(_jobs, "MNIST", OF_HESSIAN)),
+           _hessian, FINAL_RUNS, plan=partial(_jobs, "MNIST", HESSIAN_KINDS)),
     _study("progression", "figure-2", "30 min", "MNIST: eq. 5, effective rate, smoothing by step",
-           _progression, ALONG, plan=partial(_jobs, "MNIST", ["smoothing"])),
+           _progression, TRAJECTORY_RUNS, plan=partial(_jobs, "MNIST", ["smoothing"])),
     _study("landscape-cifar10", "landscape-cifar10", "1 h", "CIFAR-10: contours of the loss around solutions",
            _contours, IMAGES_CPU, IMAGES, plan=partial(_jobs, "CIFAR-10", ["contour"])),
     _study("hessian-cifar10", "landscape-cifar10", "40 min", "CIFAR-10: eigenvalues, trace, density, map",
-           _hessian, IMAGES_CPU, IMAGES, plan=partial(_jobs, "CIFAR-10", OF_HESSIAN)),
+           _hessian, IMAGES_CPU, IMAGES, plan=partial(_jobs, "CIFAR-10", HESSIAN_KINDS)),
     _study("progression-cifar10", "landscape-cifar10", "30 min", "CIFAR-10: eq. 5, effective rate, smoothing by step",
            _progression, IMAGES_CPU, IMAGES, plan=partial(_jobs, "CIFAR-10", ["smoothing"])),
 ]  # fmt: skip

@@ -38,7 +38,7 @@ AS_TORCHRUN = (
 
 
 @dataclass(frozen=True)
-class Place:
+class Workspace:
     """Where and how jobs run.
 
     folder: the parent of the run folders. launcher: the command before `python`, with {np} for the number of learners.
@@ -54,7 +54,7 @@ class Place:
 
 
 @dataclass(frozen=True)
-class Loaded:
+class JobResults:
     """The results of jobs: training runs, and measurements."""
 
     runs: Sequence[Run]
@@ -83,41 +83,41 @@ class Job:
     ended: str = RESULT
     inputs: tuple[Job, ...] = ()
 
-    def interpreter(self, place: Place) -> list[str]:
+    def interpreter(self, workspace: Workspace) -> list[str]:
         """Return the part of the command before the script."""
         if self.hosts == 1:
-            argv, rendezvous = [word.replace("{np}", str(self.learners)) for word in place.launcher], "127.0.0.1,lo"
+            argv, rendezvous = [word.replace("{np}", str(self.learners)) for word in workspace.launcher], "127.0.0.1,lo"
         else:
             argv, rendezvous = netns.mpirun(self.learners, self.link, self.hosts), "10.77.0.1,eth0"
         return [*argv, *(() if self.uses_mpi else ("sh", "-c", AS_TORCHRUN, rendezvous)), sys.executable]
 
-    def impossible(self, place: Place) -> str | None:
+    def skip_reason(self, workspace: Workspace) -> str | None:
         """Return why the job cannot run on this machine or with its inputs; None if it can."""
         return netns.why_not() if self.hosts > 1 else None
 
-    def argv(self, place: Place) -> list[str]:
+    def argv(self, workspace: Workspace) -> list[str]:
         """Return the script's arguments."""
-        return [*self.arguments, *place.more, "--output", str(place.folder / self.name)]
+        return [*self.arguments, *workspace.more, "--output", str(workspace.folder / self.name)]
 
-    def resuming(self, place: Place) -> list[str]:
+    def resume_argv(self, workspace: Workspace) -> list[str]:
         """Return the arguments that start the job, or resume it if it was interrupted."""
-        return [*self.argv(place), "--resume", "auto"]
+        return [*self.argv(workspace), "--resume", "auto"]
 
-    def found(self, place: Place) -> Path | None:
+    def found(self, workspace: Workspace) -> Path | None:
         """Return the folder with the files that reports need, or None if the job has no result."""
-        folder = place.folder / self.name
+        folder = workspace.folder / self.name
         if (folder / self.files[-1]).exists():
             return folder
-        kept = place.keep / self.name if place.keep else None
+        kept = workspace.keep / self.name if workspace.keep else None
         return kept if kept and archive.has(kept / self.files[-1]) else None
 
-    def has_checkpoint(self, place: Place) -> bool:
-        return bool(checkpoint.folders(place.folder / self.name / "checkpoints"))
+    def has_checkpoint(self, workspace: Workspace) -> bool:
+        return bool(checkpoint.folders(workspace.folder / self.name / "checkpoints"))
 
-    def load(self, folder: Path, place: Place) -> Run | Points:
+    def load(self, folder: Path, workspace: Workspace) -> Run | Points:
         """Read the result. Raises UserError if it was made with other settings."""
         run = runs.load(folder)
-        check_made_by(run, self.script, self.learners, self.argv(place))
+        check_same_settings(run, self.script, self.learners, self.argv(workspace))
         return run
 
 
@@ -126,7 +126,7 @@ def without_seed(run: Run) -> str:
     return re.sub(r"-seed\d+$", "", run.folder.name)
 
 
-def check_made_by(run: Run, script: str, learners: int, argv: Sequence[str]) -> None:
+def check_same_settings(run: Run, script: str, learners: int, argv: Sequence[str]) -> None:
     """Raise UserError if a finished run has different settings than this command would use."""
     recipe = recipe_of(argv, (REPOSITORY / script).parent / "recipes")
     # a recipe names a topology even where the algorithm has none
@@ -153,87 +153,88 @@ def check_same_data(loaded: Iterable[Run]) -> None:
             )
 
 
-def print_all(jobs: list[Job], place: Place) -> None:
+def print_all(jobs: list[Job], workspace: Workspace) -> None:
     for job in jobs:
-        print(shlex.join([*job.interpreter(place), str(REPOSITORY / job.script), *job.argv(place)]))
+        print(shlex.join([*job.interpreter(workspace), str(REPOSITORY / job.script), *job.argv(workspace)]))
 
 
-def run_all(jobs: list[Job], place: Place) -> Loaded:
+def run_all(jobs: list[Job], workspace: Workspace) -> JobResults:
     """Run the jobs that have no result yet, and return all results.
 
     Runs are repeated, with their measurements, if a job needs their checkpoints and these are missing. If a job fails,
     those that need it are left out, and the program ends after the others. Raises UserError if a result was made with
     other settings.
     """
-    _load_all(jobs, place)  # complain of unusable results before spending hours on others
-    missing = [job for job in jobs if any(run.found(place) is None for run in (job, *job.inputs))]
+    _load_all(jobs, workspace)  # complain of unusable results before spending hours on others
+    missing = [job for job in jobs if any(run.found(workspace) is None for run in (job, *job.inputs))]
     print(f"{len(jobs)} runs, of which {len(jobs) - len(missing)} have a result", flush=True)
-    lost = {run for job in missing for run in job.inputs if not run.has_checkpoint(place)}
+    lost = {run for job in missing for run in job.inputs if not run.has_checkpoint(workspace)}
     to_do = [job for job in jobs if job in missing or lost & {job, *job.inputs}]
     failed: list[Job] = []
-    for (script, interpreter), similar in itertools.groupby(to_do, lambda job: (job.script, job.interpreter(place))):
-        group = [job for job in similar if not set(failed) & set(job.inputs) and not _impossible(job, place)]
+    by_launch = itertools.groupby(to_do, lambda job: (job.script, job.interpreter(workspace)))
+    for (script, interpreter), similar in by_launch:
+        group = [job for job in similar if not set(failed) & set(job.inputs) and not _is_skipped(job, workspace)]
         while group:
-            broken = _run(group[: place.together], interpreter, script, place)
+            broken = _run(group[: workspace.together], interpreter, script, workspace)
             failed += [broken] if broken else []
-            group = group[group.index(broken) + 1 if broken else place.together :]
-    _keep([job for job in jobs if job.found(place) is not None], place)
+            group = group[group.index(broken) + 1 if broken else workspace.together :]
+    _keep([job for job in jobs if job.found(workspace) is not None], workspace)
     if failed:
         names = ", ".join(job.name for job in failed)
         sys.exit(f"failed, see above: {names} (repeat the command to retry, or report without them: --report-only)")
-    return _load_all(jobs, place)
+    return _load_all(jobs, workspace)
 
 
-def _impossible(job: Job, place: Place) -> bool:
-    reason = job.impossible(place)
+def _is_skipped(job: Job, workspace: Workspace) -> bool:
+    reason = job.skip_reason(workspace)
     if reason:
         print(f"{job.name}: left out, {reason}", flush=True)
     return reason is not None
 
 
-def those_there(jobs: list[Job], place: Place) -> Loaded:
+def load_existing(jobs: list[Job], workspace: Workspace) -> JobResults:
     """Return the results that exist, and run nothing. Raises UserError if one was made with other settings."""
-    loaded = _load_all(jobs, place)
+    loaded = _load_all(jobs, workspace)
     print(f"{len(jobs)} runs, of which {len(loaded.runs) + len(loaded.measured)} have a result", flush=True)
     return loaded
 
 
-def _load_all(jobs: Iterable[Job], place: Place) -> Loaded:
-    loaded = [job.load(folder, place) for job in jobs if (folder := job.found(place)) is not None]
+def _load_all(jobs: Iterable[Job], workspace: Workspace) -> JobResults:
+    loaded = [job.load(folder, workspace) for job in jobs if (folder := job.found(workspace)) is not None]
     runs = [result for result in loaded if isinstance(result, Run)]
     check_same_data(runs)
-    return Loaded(runs, [result for result in loaded if isinstance(result, Points)])
+    return JobResults(runs, [result for result in loaded if isinstance(result, Points)])
 
 
-def _run(jobs: list[Job], interpreter: list[str], script: str, place: Place) -> Job | None:
+def _run(jobs: list[Job], interpreter: list[str], script: str, workspace: Workspace) -> Job | None:
     """Run jobs in one launch. Return the one that failed, after which none has run, or None.
 
     Ends the program after bad input, which other jobs would have too, and after an interruption by the user.
     """
-    argv = [job.resuming(place) for job in jobs]
+    argv = [job.resume_argv(workspace) for job in jobs]
     if len(jobs) == 1:
         command = [*interpreter, str(REPOSITORY / script), *argv[0]]
     else:
-        place.folder.mkdir(parents=True, exist_ok=True)
-        file = place.folder / f"together-{os.getpid()}.jsonl"
+        workspace.folder.mkdir(parents=True, exist_ok=True)
+        file = workspace.folder / f"together-{os.getpid()}.jsonl"
         file.write_text("".join(json.dumps(arguments) + "\n" for arguments in argv))
         command = [*interpreter, str(SEVERAL), str(REPOSITORY / script), str(file)]
     for job in jobs:  # a file of an earlier launch must not count for this one
-        (place.folder / job.name / job.ended).unlink(missing_ok=True)
+        (workspace.folder / job.name / job.ended).unlink(missing_ok=True)
     names = ", ".join(job.name for job in jobs)
     print(f"{names}: {shlex.join(command)}", flush=True)
     status = subprocess.run(command, env=environment(), preexec_fn=end_with_parent, check=False).returncode
     if status in (BAD_INPUT, INTERRUPTED_STATUS):
         sys.exit(f"{names} ended with status {status}; the reason is above")
-    done = [job for job in jobs if not status or (place.folder / job.name / job.ended).exists()]
-    _keep(done, place, anew=True)
+    done = [job for job in jobs if not status or (workspace.folder / job.name / job.ended).exists()]
+    _keep(done, workspace, overwrite=True)
     return next((job for job in jobs if job not in done), jobs[-1]) if status else None
 
 
-def _keep(jobs: Iterable[Job], place: Place, anew: bool = False) -> None:
-    """Copy the files that reports need to `place.keep`. anew: overwrite existing copies."""
-    if place.keep is None:
+def _keep(jobs: Iterable[Job], workspace: Workspace, overwrite: bool = False) -> None:
+    """Copy the files that reports need to `workspace.keep`. overwrite: also replace existing copies."""
+    if workspace.keep is None:
         return
-    missing = [job for job in jobs if anew or not archive.has(place.keep / job.name / job.files[-1])]
+    missing = [job for job in jobs if overwrite or not archive.has(workspace.keep / job.name / job.files[-1])]
     names = [f"{job.name}/{file}" for job in missing for file in job.files]  # in order: see `Job.files`
-    keeping.put(place.keep, {name: place.folder / name for name in names})
+    keeping.put(workspace.keep, {name: workspace.folder / name for name in names})

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from benchmarks.paper import points
-from benchmarks.paper.launch import Job, Place
+from benchmarks.paper.launch import Job, Workspace
 from benchmarks.paper.points import Points
 from horovod_dpsgd.report import archive
 
@@ -14,41 +14,41 @@ class Measurement(Job):
     Its only file that reports need is that of the points. Its `inputs` are the runs to measure.
     """
 
-    def argv(self, place: Place) -> list[str]:
+    def argv(self, workspace: Workspace) -> list[str]:
         """Return the script's arguments. Those for training runs are left out: data and device are in their recipes."""
-        folders = [str(place.folder / run.name) for run in self.inputs]
-        return [*folders, *self.arguments, "--output", str(place.folder / self.name)]
+        folders = [str(workspace.folder / run.name) for run in self.inputs]
+        return [*folders, *self.arguments, "--output", str(workspace.folder / self.name)]
 
-    def resuming(self, place: Place) -> list[str]:
-        return self.argv(place)
+    def resume_argv(self, workspace: Workspace) -> list[str]:
+        return self.argv(workspace)
 
-    def impossible(self, place: Place) -> str | None:
-        lost = [run.name for run in self.inputs if run.found(place) and not run.has_checkpoint(place)]
+    def skip_reason(self, workspace: Workspace) -> str | None:
+        lost = [run.name for run in self.inputs if run.found(workspace) and not run.has_checkpoint(workspace)]
         return f"{' and '.join(lost)} ended before the first checkpoint" if lost else None
 
-    def found(self, place: Place) -> Path | None:
+    def found(self, workspace: Workspace) -> Path | None:
         """Return the folder with all points, or None.
 
         Points that are older than a run belong to an earlier one. Kept points are complete, and belong to the runs that
         are kept with them.
         """
-        trained = max((_time(place.folder / run.name / run.files[-1]) for run in self.inputs), default=0)
-        folder = place.folder / self.name
+        trained = max((_time(workspace.folder / run.name / run.files[-1]) for run in self.inputs), default=0)
+        folder = workspace.folder / self.name
         if (folder / self.ended).exists() and _time(folder / self.ended) >= trained:
             return folder
-        if place.keep is None or not all(_is_kept(run, place) for run in self.inputs):
+        if workspace.keep is None or not all(_is_kept(run, workspace) for run in self.inputs):
             return None
-        kept = place.keep / self.name
+        kept = workspace.keep / self.name
         return kept if archive.has(kept / self.files[-1]) else None
 
-    def load(self, folder: Path, place: Place) -> Points:
+    def load(self, folder: Path, workspace: Workspace) -> Points:
         return points.load(folder / self.files[-1])
 
 
-def _is_kept(run: Job, place: Place) -> bool:
-    """Return whether the run in `place.keep` is the newest: `place.folder` has no different result."""
-    assert place.keep is not None
-    file, kept = (folder / run.name / run.files[-1] for folder in (place.folder, place.keep))
+def _is_kept(run: Job, workspace: Workspace) -> bool:
+    """Return whether the run in `workspace.keep` is the newest: `workspace.folder` has no different result."""
+    assert workspace.keep is not None
+    file, kept = (folder / run.name / run.files[-1] for folder in (workspace.folder, workspace.keep))
     return not file.exists() or (archive.has(kept) and file.read_bytes() == archive.read(kept))
 
 

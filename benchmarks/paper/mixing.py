@@ -32,12 +32,12 @@ from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run, grouped
 
 MNIST = Net("MLP, MNIST", "cv", "mnist")
-AFTER = "mix_after_update=true"
+MIX_AFTER_UPDATE = "mix_after_update=true"
 PAIRS = dpsgd("DPSGD, pairs", "topology=matching")
-PAIRS_AFTER = dpsgd("DPSGD, pairs, mixed after the update", "topology=matching", AFTER)
+PAIRS_AFTER = dpsgd("DPSGD, pairs, mixed after the update", "topology=matching", MIX_AFTER_UPDATE)
 COMPLETE = dpsgd("DPSGD, complete", "topology=complete")
-COMPLETE_AFTER = dpsgd("DPSGD, complete, mixed after the update", "topology=complete", AFTER)
-OUTER = ("local_steps=10", AFTER, "outer_lr=0.7", "outer_momentum=0.5")
+COMPLETE_AFTER = dpsgd("DPSGD, complete, mixed after the update", "topology=complete", MIX_AFTER_UPDATE)
+OUTER = ("local_steps=10", MIX_AFTER_UPDATE, "outer_lr=0.7", "outer_momentum=0.5")
 CAUSES = (SSGD, COMPLETE_AFTER, COMPLETE, PAIRS_AFTER, PAIRS)
 LOWER_RATES = tuple(Method(f"SSGD, rate {lr}", (*SSGD.arguments, "--lr", lr), "ssgd") for lr in ("0.003", "0.0015"))
 
@@ -58,7 +58,7 @@ def _variants(usual: Method, after: Method) -> tuple[Method, ...]:
 
 def _digits(rates: Sequence[str], methods: Sequence[Method]) -> list[Cell]:
     return [
-        Cell(MNIST, way, 5, (("rate", lr),), ("--lr", lr, "--eval-every", "375")) for lr in rates for way in methods
+        Cell(MNIST, each, 5, (("rate", lr),), ("--lr", lr, "--eval-every", "375")) for lr in rates for each in methods
     ]
 
 

@@ -50,7 +50,7 @@ WAITING = (
 
 def _kept(name: str, method: Method, *diagnostics: str) -> Cell:
     """Return runs that keep their checkpoints for later measurements: they cost little here."""
-    return Cell(MLP, method, LEARNERS, called=name).plus("--checkpoint-every", "100", "--keep", "0", *diagnostics)
+    return Cell(MLP, method, LEARNERS, folder_name=name).plus("--checkpoint-every", "100", "--keep", "0", *diagnostics)
 
 
 BY_SSGD, BY_DPSGD = _kept("ssgd", SSGD, "--diagnostics"), _kept("dpsgd", COMPLETE, "--diagnostics")
@@ -97,11 +97,11 @@ def _ends(runs: Sequence[Run]) -> Line:
 def _of_variant(cell: Cell, runs: Sequence[Run]) -> Line:
     worst = [float(np.max(run.curve("train_loss_max")[1][-30:])) for run in runs]
     return {
-        "recipe": cell.rung,
+        "recipe": cell.swept_value,
         "algorithm": runs[0].algorithm,
         **_ends(runs),
         "worst loss of the last 300 steps": table.median_and_range(worst),
-        "dead ReLU units %": "-" if cell.rung == "tanh" else dead_units.median_percent(runs),
+        "dead ReLU units %": "-" if cell.swept_value == "tanh" else dead_units.median_percent(runs),
     }
 
 
@@ -127,5 +127,5 @@ EXPERIMENTS = [
                [_variant(variant, method) for variant in VARIANTS for method in (SSGD, COMPLETE)]),
     Experiment("mnist-adpsgd", "mnist-adpsgd", "20 min", "MNIST: AD-PSGD beside DPSGD, also with a slow learner",
                lambda outcomes: [outcomes.table(_of_waiting)],
-               [Cell(MLP, method, LEARNERS, called=file_name(method.label)) for method in WAITING]),
+               [Cell(MLP, method, LEARNERS, folder_name=file_name(method.label)) for method in WAITING]),
 ]  # fmt: skip

@@ -24,7 +24,7 @@ WIKITEXT_ONES = Net(f"{WIKITEXT.label}, gains 1", "nlp", "wikitext103", settings
 WARMUPS, WARMUPS_CPU = (250, 100, 75, 50, 25, 15), (100, 50, 25, 10, 5)
 MOMENTS = (DPSGD, dpsgd("DPSGD, moments mixed", "mix_moments=true", style="dpsgd-mixed-moments"))
 NOISY = with_noise(1e-4, 1e-3, 1e-2, 0.1)
-LADDER = partial(tables.ladder, LOSS, "warm-up")
+SWEEP_REPORT = partial(tables.sweep_report, LOSS, "warm-up")
 
 
 def _in_one_panel(outcomes: Outcomes) -> Iterator[str]:
@@ -40,11 +40,11 @@ EXPERIMENTS = [
     Experiment("figure-3", "nlp", "20 min", "language: loss at short warm-ups", _in_one_panel,
                cpu=by_warmup([NOVELS], [25]) + by_warmup([NOVELS], [10], [DPSGD]),
                paper=by_warmup([WIKITEXT], [75]) + by_warmup([WIKITEXT], [25], [DPSGD])),
-    Experiment("table-5", "nlp", "1 h", "language: length of warm-up", LADDER,
+    Experiment("table-5", "nlp", "1 h", "language: length of warm-up", SWEEP_REPORT,
                cpu=by_warmup([NOVELS], WARMUPS_CPU), paper=by_warmup([WIKITEXT], WARMUPS)),
-    Experiment("layer-norm-init", "nlp", "1.5 h", "language: warm-up, LayerNorm gains drawn or 1", LADDER,
+    Experiment("layer-norm-init", "nlp", "1.5 h", "language: warm-up, LayerNorm gains drawn or 1", SWEEP_REPORT,
                cpu=by_warmup([NOVELS, NOVELS_DRAWN], WARMUPS_CPU), paper=by_warmup([WIKITEXT, WIKITEXT_ONES], WARMUPS)),
     # Where SSGD fails, down to where, at the paper's scale, DPSGD fails too
-    Experiment("mixed-moments", "nlp", "20 min", "language: DPSGD, Adam's moments local or mixed", LADDER,
+    Experiment("mixed-moments", "nlp", "20 min", "language: DPSGD, Adam's moments local or mixed", SWEEP_REPORT,
                cpu=by_warmup([NOVELS], (25, 10, 5), MOMENTS), paper=by_warmup([WIKITEXT], (75, 25, 15), MOMENTS)),
 ]  # fmt: skip

@@ -9,7 +9,7 @@ from functools import partial
 from benchmarks.paper import tables
 from benchmarks.paper.cells import BOTH, SSGD, Cell, Net, settings
 from benchmarks.paper.experiment import Experiment
-from benchmarks.paper.slow_links import Goal
+from benchmarks.paper.slow_links import SlowLinkTask
 from benchmarks.paper.tables import ACCURACY, LOSS
 
 LEARNERS = 4
@@ -35,14 +35,14 @@ def _by_rate(net: Net, usual: float, usual_for_lora: float) -> list[Cell]:
     ]
 
 
-LADDER = partial(tables.ladder, limits=False)
-SLOW = Goal(_lora(GPT2, "--max-steps", "60"), ("0.004", "0.002"), {"DDP": "0.002"})
+SWEEP_REPORT = partial(tables.sweep_report, limits=False)
+SLOW = SlowLinkTask(_lora(GPT2, "--max-steps", "60"), ("0.004", "0.002"), {"DDP": "0.002"})
 EXPERIMENTS = [
     Experiment("pretrained-gpt2", "pretrained", "40 min", "fine-tuning: distilgpt2 on novels",
-               partial(LADDER, LOSS, "rate"), _by_rate(GPT2, 5e-5, 5e-4)),
+               partial(SWEEP_REPORT, LOSS, "rate"), _by_rate(GPT2, 5e-5, 5e-4)),
     Experiment("pretrained-resnet", "pretrained", "40 min", "fine-tuning: ResNet-18 on CIFAR-10",
-               partial(LADDER, ACCURACY, "rate"), _by_rate(RESNET, 1e-3, 1e-3)),
+               partial(SWEEP_REPORT, ACCURACY, "rate"), _by_rate(RESNET, 1e-3, 1e-3)),
     Experiment("pretrained-encoder", "pretrained", "40 min", "fine-tuning: MiniLM tells novels apart",
-               partial(LADDER, ACCURACY, "rate"), _by_rate(ENCODER, 5e-5, 5e-4)),
+               partial(SWEEP_REPORT, ACCURACY, "rate"), _by_rate(ENCODER, 5e-5, 5e-4)),
     SLOW.experiment("slow-links-gpt2", "pretrained"),
 ]  # fmt: skip

@@ -7,7 +7,7 @@ import yaml
 
 ENTRIES: dict[str, dict[str, Any]] = yaml.safe_load(Path(__file__).with_suffix(".yaml").read_text())
 # Headings of columns that name a row, and the same columns in a CSV.
-PLACE = {"batch": "batch", "rate": "rate", "alpha": "lr", "method": "method"}
+KEY_COLUMNS = {"batch": "batch", "rate": "rate", "alpha": "lr", "method": "method"}
 
 
 def text(experiment: str) -> str:
@@ -21,10 +21,10 @@ def numbers(experiment: str) -> list[dict[str, object]]:
     lines = list(entry.get("lines", []))
     for row in rows[2:]:
         cells = {heading: cell for heading, cell in zip(rows[0], row, strict=True) if cell}
-        place = {name: cells.pop(heading).partition(" ")[0] for heading, name in PLACE.items() if heading in cells}
+        keys = {name: cells.pop(heading).partition(" ")[0] for heading, name in KEY_COLUMNS.items() if heading in cells}
         for heading, cell in cells.items():
             number = {"heldout_loss": float(cell)}
             if entry.get("measure") == "accuracy":
                 number = {"heldout_error_percent": round(100 - float(cell), 3)}
-            lines.append({entry.get("across", "network"): heading, **place, **entry.get("common", {}), **number})
+            lines.append({entry.get("across", "network"): heading, **keys, **entry.get("common", {}), **number})
     return lines

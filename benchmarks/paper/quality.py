@@ -47,7 +47,7 @@ def _paired(outcomes: Outcomes) -> Iterator[str]:
         return {
             "task": cell.net.label,
             "method": cell.method.label,
-            "learning rate": cell.rung,
+            "learning rate": cell.swept_value,
             "held-out loss": median_and_range([run.heldout_loss for run in runs], 3),
             "above DDP": f"{statistics.fmean(gaps):+.3f}{error}" if any(gaps) else "",
             "by seed": ", ".join(f"{run.heldout_loss:.2f}" for run in runs),

@@ -10,7 +10,7 @@ from benchmarks.paper import pretrained
 from benchmarks.paper.cells import SSGD, Cell, Method, Net, dpsgd
 from benchmarks.paper.experiment import Experiment, Scale
 from benchmarks.paper.launch import Job
-from benchmarks.paper.pretrained import LADDER, LEARNERS, ONLY_THE_RESULT
+from benchmarks.paper.pretrained import LEARNERS, ONLY_THE_RESULT, SWEEP_REPORT
 from benchmarks.paper.tables import ACCURACY, LOSS, Measure
 
 RESCALED = dpsgd("DPSGD, rescaled", "rescale_updates=true", style="ssgd-star")
@@ -27,7 +27,7 @@ def _experiment(name: str, net: Net, usual: float, measure: Measure, *more: tupl
         Cell(net, method, LEARNERS, (("rate", f"{factor}x"),), ("--lr", f"{factor * usual:g}", *ONLY_THE_RESULT))
         for method, factor in ((RESCALED, 1), *more, (RESCALED, 16))
     ]
-    report = partial(LADDER, measure, "rate")
+    report = partial(SWEEP_REPORT, measure, "rate")
     return Experiment(name, "rescaling", "30 min", f"rescale_updates: {net.label}", report, cells, plan=_cell_by_cell)
 
 

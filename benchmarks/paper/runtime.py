@@ -65,7 +65,7 @@ def setting(net: Net, learners: int, link: str = "", disturbed: str = "") -> lis
     argv = ("--log-every", "5", *DISTURBED[disturbed])
     common = Cell(net, SSGD, learners, row, argv, hosts=2 if link else 1, link=link)
     return [
-        replace(common, method=method, called=f"{host}-n{learners}-{name}-{disturbed}".rstrip("-"))
+        replace(common, method=method, folder_name=f"{host}-n{learners}-{name}-{disturbed}".rstrip("-"))
         for name, method in METHODS.items()
         if not left_out.get(name)
     ]
@@ -95,8 +95,9 @@ def _beside_ssgd(outcomes: Outcomes, cell: Cell) -> list[float]:
 def _figure(outcomes: Outcomes) -> Figure:
     """Draw the speed relative to SSGD by the number of learners on one host, and by the link between two."""
     panels: dict[str, dict[Cell, str]] = {}  # the place of each cell on the x axis, by title
-    for cell in sorted(outcomes.done, key=lambda cell: bool(cell.rung)):  # disturbed settings come last
-        varied, learners = "\n".join(filter(None, [cell.link, LABELS.get(cell.rung)])), f"{cell.learners} learners"
+    for cell in sorted(outcomes.done, key=lambda cell: bool(cell.swept_value)):  # disturbed settings come last
+        varied = "\n".join(filter(None, [cell.link, LABELS.get(cell.swept_value)]))
+        learners = f"{cell.learners} learners"
         title = ("two emulated hosts" if cell.link else "one host") + (f", {learners}" if varied else "")
         panels.setdefault(title, {})[cell] = varied or learners
     figure, grid = figures.panels(len(panels), figures.SMALL)
@@ -106,7 +107,7 @@ def _figure(outcomes: Outcomes) -> Figure:
             ratios = {x: _beside_ssgd(outcomes, cell) for cell, x in places.items() if cell.method == method}
             medians = {x: float(np.median(values)) for x, values in ratios.items() if values}
             style = looks[method.label] | {"marker": marker, "markersize": 5}
-            if any(cell.rung for cell in places):  # these have no order, so no line connects them
+            if any(cell.swept_value for cell in places):  # these have no order, so no line connects them
                 style["linestyle"] = "none"
             if medians:
                 axes.plot(list(medians), list(medians.values()), label=method.label, **style)
@@ -124,7 +125,7 @@ def _report(outcomes: Outcomes) -> Iterator[str]:
         return {
             "place": dict(cell.row)["place"],
             "learners": f"{cell.learners}{crowded}",
-            "disturbed": cell.rung or "-",
+            "disturbed": cell.swept_value or "-",
             "algorithm": cell.method.label,
             "runs": len(runs),
             "samples/s": table.median_and_range([run.number("samples_per_second") for run in runs], 0),

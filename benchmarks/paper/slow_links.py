@@ -18,15 +18,15 @@ from benchmarks.paper.cells import SSGD, Cell, Method, Net, dpsgd, file_name, se
 from benchmarks.paper.experiment import Experiment, Outcomes, Scale, markdown
 from benchmarks.paper.launch import Job
 from benchmarks.paper.measurement import Measurement
-from benchmarks.paper.mixing import AFTER
+from benchmarks.paper.mixing import MIX_AFTER_UPDATE
 from benchmarks.paper.points import Point
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run
 
 LEARNERS = 4
 LINKS = {"20mbit": "20 Mbit/s", "2mbit+50ms": "2 Mbit/s, 50 ms"}
-SELDOM = ("local_steps=10", "compression=bfloat16")
-LOCAL = ("topology=complete", *SELDOM, AFTER)
+EVERY_TENTH_STEP = ("local_steps=10", "compression=bfloat16")
+LOCAL = ("topology=complete", *EVERY_TENTH_STEP, MIX_AFTER_UPDATE)
 RESCALED = "rescale_updates=true"
 
 
@@ -38,7 +38,7 @@ DDP = _ddp("DDP")
 WHOLE = (DDP, _ddp("DDP, bfloat16", "compression=bfloat16"), dpsgd("DPSGD, rescaled", RESCALED))
 COMPRESSED = dpsgd("DPSGD, compression=64", RESCALED, "compression=64")
 FEW_BYTES = (
-    dpsgd("DPSGD, 10 local steps", *SELDOM),
+    dpsgd("DPSGD, 10 local steps", *EVERY_TENTH_STEP),
     dpsgd("local SGD", *LOCAL),
     dpsgd("DiLoCo", *LOCAL, "outer_lr=0.7", "outer_momentum=0.5"),
     _ddp("DDP, PowerSGD", "power_sgd_rank=2"),
@@ -52,11 +52,11 @@ Row = tuple[Cell, list[Run]]
 class LinkCosts(Measurement):
     """A run of link_costs.py."""
 
-    argv, impossible = Job.argv, Job.impossible
+    argv, skip_reason = Job.argv, Job.skip_reason
 
 
 @dataclass(frozen=True)
-class Goal:
+class SlowLinkTask:
     """A task and its learning rates.
 
     The first seed tries all `rates`. The other seeds use the better one: `others[method]`, or else the first.
@@ -169,8 +169,10 @@ def _draw(axes: Axes, method: Method, marker: str, x: list[float], losses: list[
 
 
 VGG11 = replace(cv.PLAIN, options=settings("data_options.channels_last=true"))
-GOALS = {
-    "cifar10": Goal(VGG11, ("0.025", "0.05"), {}),
-    "novels": Goal(nlp.NOVELS, ("0.003", "0.006"), dict.fromkeys(AT_THE_HIGHER_RATE, "0.006"), 800, 16, tuple(LINKS)),
+TASKS = {
+    "cifar10": SlowLinkTask(VGG11, ("0.025", "0.05"), {}),
+    "novels": SlowLinkTask(
+        nlp.NOVELS, ("0.003", "0.006"), dict.fromkeys(AT_THE_HIGHER_RATE, "0.006"), 800, 16, tuple(LINKS)
+    ),
 }
-EXPERIMENTS = [goal.experiment(f"slow-links-{task}", "slow-links") for task, goal in GOALS.items()]
+EXPERIMENTS = [task.experiment(f"slow-links-{name}", "slow-links") for name, task in TASKS.items()]

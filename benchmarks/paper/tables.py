@@ -128,8 +128,8 @@ def _limit(cells: dict[Cell, list[Run]], harder_upwards: bool, measure: Measure,
         if not cells[cell]:
             return stable or "-"
         if any(run.result["diverged"] or measure.learned(run) < least for run in cells[cell]):
-            return f"{stable or 'none'} (not {cell.rung})"
-        stable = cell.rung
+            return f"{stable or 'none'} (not {cell.swept_value})"
+        stable = cell.swept_value
     return f"{stable}, the last tried" if stable else "-"
 
 
@@ -141,7 +141,7 @@ def figure(outcomes: Outcomes, measure: Measure, xlabel: str) -> Figure:
             points = {cell.x: list(map(measure.of, runs)) for cell, runs in outcomes.of(net, method).items() if runs}
             if points:
                 draw_runs(axes, points, method.label, figures.STYLES[method.style])
-        name_places(axes, {cell.x: cell.rung for cell in outcomes.of(net)})
+        name_places(axes, {cell.x: cell.swept_value for cell in outcomes.of(net)})
         axes.set(xlabel=xlabel, ylabel=measure.name)
         axes.set_title(figures.wrapped(net.label), fontsize="medium")
         if measure.more_is_better:
@@ -170,7 +170,7 @@ def draw_runs(axes: Axes, values: Mapping[float, Sequence[float]], label: str, s
         axes.plot([x] * len(values[x]), values[x], ".", color=style["color"], markersize=5)
 
 
-def ladder(measure: Measure, over: str, outcomes: Outcomes, limits: bool = True) -> Iterator[str]:
+def sweep_report(measure: Measure, over: str, outcomes: Outcomes, limits: bool = True) -> Iterator[str]:
     """Report results over "rate", "batch size" or "warm-up". limits: also say up to where each method works."""
     is_rate = over != "warm-up"
     yield from (measure.heading, results_table(outcomes, measure))

@@ -22,7 +22,7 @@ from benchmarks.runtime import documents, fit, mixing_speed, plots, validate
 from benchmarks.runtime import predict as predicting
 from benchmarks.runtime.costs import Cost
 from benchmarks.runtime.fit import FittedCluster
-from benchmarks.runtime.step_times import OTHER_WAYS, WAYS
+from benchmarks.runtime.step_times import METHODS, OTHER_METHODS
 from benchmarks.timing import shared_options
 from benchmarks.timing.output import Lines, csv_text
 from benchmarks.timing.shared_options import bits_per_second
@@ -33,8 +33,9 @@ from horovod_dpsgd.topology import TOPOLOGIES
 
 PROGRAM = "python -m benchmarks.runtime"
 MAX_LEARNERS = 2**20
-DELAYED, STEPS_AFTER = (64, 4.0), (1, 2, 3, 4, 6, 8, 12, 20)
-JITTERS, JITTERED = (0.1, 0.5, 1.0), (2, 4, 16, 64, 256, 1024, 4096)
+DELAY_LEARNERS, DELAY_STEPS = 64, 4.0
+STEPS_AFTER = (1, 2, 3, 4, 6, 8, 12, 20)
+JITTERS, JITTER_LEARNERS = (0.1, 0.5, 1.0), (2, 4, 16, 64, 256, 1024, 4096)
 
 
 def main() -> None:
@@ -49,11 +50,11 @@ def main() -> None:
 def _predict(args: argparse.Namespace) -> None:
     fitted, link = _cluster(_read(args.measurements), args)
     heading = predicting.heading(args.compute, args.model_bytes, link)
-    ways = (*WAYS, *(way for way in OTHER_WAYS if way.method in args.topology))
-    predictions = predicting.predict(fitted.cluster, ways, args.compute, args.model_bytes, args.learners)
+    methods = (*METHODS, *(method for method in OTHER_METHODS if method.pattern in args.topology))
+    predictions = predicting.predict(fitted.cluster, methods, args.compute, args.model_bytes, args.learners)
     parts = [f"# Predicted: {heading}", predicting.markdown(predictions)]
     if args.jitter:
-        late = predicting.predict(fitted.cluster, ways, args.compute, args.model_bytes, args.learners, args.jitter)
+        late = predicting.predict(fitted.cluster, methods, args.compute, args.model_bytes, args.learners, args.jitter)
         parts += [f"## With random delays of {100 * args.jitter:g}% on average", predicting.markdown(late)]
         predictions += late
     parts += ["## Parameters of the model", predicting.numbers(fitted), LIMITS]
@@ -110,13 +111,12 @@ def _mixing(args: argparse.Namespace) -> None:
 
 
 def _delays(args: argparse.Namespace) -> None:
-    n, late = DELAYED
     topologies = ["matching", "ring", "complete"]
-    parts = ["# Delays and waiting", JITTER, documents.jitter(JITTERS, JITTERED, topologies)]
+    parts = ["# Delays and waiting", JITTER, documents.jitter(JITTERS, JITTER_LEARNERS, topologies)]
     if rows := [row for lines in _read(args.measurements or []) for row in lines.rows if "even_seconds" in row]:
         parts += ["## Compared with real learners", WAITING, documents.measured_waiting(rows)]
-    parts += [f"## One of {n} learners is {late:g} computations late, once", DELAY]
-    parts.append(documents.delay(n, late, STEPS_AFTER))
+    parts += [f"## One of {DELAY_LEARNERS} learners is delayed once by {DELAY_STEPS:g} steps", DELAY]
+    parts.append(documents.delay(DELAY_LEARNERS, DELAY_STEPS, STEPS_AFTER))
     _publish(args.output / "delays.md", parts)
 
 
@@ -164,9 +164,8 @@ def _parser() -> RaisingParser:
     p.add_argument("--link", metavar="NAME_OR_RATE", help="a measured link, or a bandwidth such as 25gbit")
     p.add_argument("--latency", type=amount, default=2e-5, metavar="SECONDS", help="of the link (%(default)s)")
     p.add_argument("--jitter", type=amount, default=0.0, metavar="SIGMA", help="random delays, as in train.py")
-    p.add_argument(
-        "--topology", choices=[way.method for way in OTHER_WAYS], nargs="+", default=[], help="further topologies"
-    )
+    topologies = [method.pattern for method in OTHER_METHODS]
+    p.add_argument("--topology", choices=topologies, nargs="+", default=[], help="further topologies")
     p.add_argument("--spare-core", action="store_true", help="assume that communication does not slow computation")
     _command(commands, "validate", _validate, "compare the model with every measurement")
     p = _command(commands, "mixing", _mixing, "spectral gap and consensus of each topology", needs_data=False)

@@ -13,18 +13,18 @@ import numpy as np
 
 from benchmarks.comm.methods import GOSSIP, HOROVOD, MPI_ALL_REDUCE
 from benchmarks.runtime.costs import ALL_REDUCES, Cost, traffic
-from benchmarks.runtime.step_times import BACKWARD, Cluster, Shared
+from benchmarks.runtime.step_times import BACKWARD, Cluster, NodeCost
 from benchmarks.timing.models import parameter_bytes
 from benchmarks.timing.output import Lines, Row
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system import text_files
 
 ROUNDS = 12  # iterations of `least_squares`
-EXPONENTS = np.arange(0.5, 3.01, 0.125)  # candidates for `Shared.exponent`
+EXPONENTS = np.arange(0.5, 3.01, 0.125)  # candidates for `NodeCost.exponent`
 BETWEEN, STEPS_BETWEEN = "exchange-two-hosts", "step-two-hosts"  # prefixes of the names of measurements between nodes
-IN_ALL_REDUCE = 2.0  # messages in sequence, for two learners
+ALL_REDUCE_MESSAGES = 2.0  # messages in sequence, for two learners
 NO_LINK = Cost(0.0, 0.0)
-LINK, THREAD, DRIVING = "a link", "Horovod's thread", "CPU cost of messages"  # keys of `FittedCluster.sources`
+LINK, THREAD, CPU_COST = "a link", "Horovod's thread", "CPU cost of messages"  # keys of `FittedCluster.sources`
 
 
 @dataclass
@@ -43,8 +43,8 @@ class FittedCluster:
 
     def assume_spare_core(self) -> None:
         """Assume that computation and communication use different processors, as with GPUs."""
-        self.cluster = replace(self.cluster, driving=0.0, background=1.0, overlap=1.0)
-        self.sources = {what: of for what, of in self.sources.items() if what not in (THREAD, DRIVING)}
+        self.cluster = replace(self.cluster, cpu_seconds_per_byte=0.0, background=1.0, overlap=1.0)
+        self.sources = {what: of for what, of in self.sources.items() if what not in (THREAD, CPU_COST)}
         self.assumed.append("a spare core: messages and Horovod's thread do not slow down computation")
 
 
@@ -80,7 +80,7 @@ def _not_negative(x: np.ndarray, y: np.ndarray) -> np.ndarray:
     return np.asarray(min(alone, key=lambda a: float(np.sum((x @ a - y) ** 2))))
 
 
-def on_one_node(rows: Sequence[Row], cores: int) -> Shared:
+def on_one_node(rows: Sequence[Row], cores: int) -> NodeCost:
     """Fit the cost of what all learners of a node do at the same time to rows of one method of exchange.py.
 
     All exponents are tried, and for an all-reduce all shapes.
@@ -94,7 +94,7 @@ def on_one_node(rows: Sequence[Row], cores: int) -> Shared:
             first, second = per_core**exponent * counts[:, 0], per_core * counts[:, 1] * nbytes
             start, per_byte = least_squares(first, second, times)
             deviation = np.sum(np.log(np.maximum(start * first + per_byte * second, 1e-12) / times) ** 2)
-            fits.append((deviation, Shared(Cost(start, per_byte), float(exponent), shape)))
+            fits.append((deviation, NodeCost(Cost(start, per_byte), float(exponent), shape)))
     return min(fits, key=lambda fit: fit[0])[1]
 
 
@@ -134,7 +134,7 @@ def cluster(measured: Sequence[Lines], per_node: int, link: str | None = None, n
         sources[LINK] = remote.name
     fitted = FittedCluster(cluster, sources, assumed)
     _fit_thread(fitted, measured)
-    _fit_driving(fitted, measured, remote.name.removeprefix(BETWEEN) if remote else "")
+    _fit_cpu_cost(fitted, measured, remote.name.removeprefix(BETWEEN) if remote else "")
     return fitted
 
 
@@ -146,10 +146,10 @@ def _fit_link(cluster: Cluster, remote: Lines) -> None:
     gossip, horovod, mpi = (rows_of([remote], method) for method in (GOSSIP, HOROVOD, MPI_ALL_REDUCE))
     if not gossip or not (horovod or mpi):
         raise UserError(f"{remote.name} has no {GOSSIP} by matchings, or no all-reduce")
-    reducing = between_two(horovod or mpi, IN_ALL_REDUCE)
-    message = min(reducing.start, between_two(mpi, IN_ALL_REDUCE).start) if mpi else reducing.start
+    reducing = between_two(horovod or mpi, ALL_REDUCE_MESSAGES)
+    message = min(reducing.start, between_two(mpi, ALL_REDUCE_MESSAGES).start) if mpi else reducing.start
     cluster.link, cluster.link_all_reduce = between_two(gossip), Cost(message, reducing.per_byte)
-    cluster.agreement = IN_ALL_REDUCE * (reducing.start - message)
+    cluster.agreement = ALL_REDUCE_MESSAGES * (reducing.start - message)
 
 
 def _between(exchanges: Sequence[Lines], link: str | None) -> Lines | None:
@@ -188,8 +188,8 @@ def _fit_thread(fitted: FittedCluster, measured: Sequence[Lines]) -> None:
     fitted.sources[THREAD] = f"{len(ours)} rows of step-*"
 
 
-def _fit_driving(fitted: FittedCluster, measured: Sequence[Lines], link: str) -> None:
-    """Fit `driving` to steps of DPSGD over the same link.
+def _fit_cpu_cost(fitted: FittedCluster, measured: Sequence[Lines], link: str) -> None:
+    """Fit `cpu_seconds_per_byte` to steps of DPSGD over the same link.
 
     It is the step time minus that of a local step, and minus the communication that the learner waited for.
     """
@@ -200,7 +200,7 @@ def _fit_driving(fitted: FittedCluster, measured: Sequence[Lines], link: str) ->
         if row["algo"] == "dpsgd" and "local_alone" in row
     ]
     if lost:
-        fitted.cluster.driving = float(np.median(lost))
-        fitted.sources[DRIVING] = f"{STEPS_BETWEEN}{link}"
+        fitted.cluster.cpu_seconds_per_byte = float(np.median(lost))
+        fitted.sources[CPU_COST] = f"{STEPS_BETWEEN}{link}"
     else:
         fitted.assumed.append("messages cost no CPU time: that was not measured over this link")

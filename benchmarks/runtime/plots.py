@@ -11,7 +11,7 @@ from matplotlib.ticker import NullLocator
 
 from benchmarks.runtime import mixing_speed
 from benchmarks.runtime.predict import Prediction
-from benchmarks.runtime.step_times import OTHER_WAYS, WAYS
+from benchmarks.runtime.step_times import METHODS, OTHER_METHODS
 from benchmarks.runtime.validate import ComparedTime
 from horovod_dpsgd.report.figures import plt
 from horovod_dpsgd.report.runs import grouped
@@ -37,7 +37,7 @@ KINDS = {  # a word in the name of a group (the first match counts): its name in
     "Horovod": "all-reduces",
     "MPI": "other exchanges of two",
 }
-STYLES = {way.name: style for way, style in zip((*WAYS, *OTHER_WAYS), cycle(LINE_STYLES), strict=False)}
+STYLES = {method.name: style for method, style in zip((*METHODS, *OTHER_METHODS), cycle(LINE_STYLES), strict=False)}
 
 
 def scaling(predictions: Sequence[Prediction], title: str) -> Figure:

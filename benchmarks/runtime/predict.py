@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from benchmarks.runtime.costs import Cost
 from benchmarks.runtime.fit import FittedCluster
-from benchmarks.runtime.step_times import Cluster, Way, averages_done, step_seconds
+from benchmarks.runtime.step_times import Cluster, Method, averages_done, step_seconds
 from benchmarks.timing.output import duration, size_name
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import grouped
@@ -25,17 +25,22 @@ class Prediction:
 
 
 def predict(
-    cluster: Cluster, ways: Sequence[Way], compute: float, nbytes: int, learners: Sequence[int], jitter: float = 0.0
+    cluster: Cluster,
+    methods: Sequence[Method],
+    compute: float,
+    nbytes: int,
+    learners: Sequence[int],
+    jitter: float = 0.0,
 ) -> list[Prediction]:
-    """Return a prediction for every way and number of learners, in this order. See `step_seconds` for the arguments."""
+    """Return a prediction for every method and number of learners, in this order. Arguments: see `step_seconds`."""
     predictions = []
     alone = compute * (1 + jitter)
-    for way in ways:
+    for method in methods:
         for n in learners:
-            seconds = step_seconds(cluster, way, compute, nbytes, n, jitter)
+            seconds = step_seconds(cluster, method, compute, nbytes, n, jitter)
             nodes = -(-n // cluster.per_node)
-            averages = averages_done(cluster, way, seconds, nbytes, n)
-            predictions.append(Prediction(way.name, n, nodes, jitter, seconds, alone / seconds, averages))
+            averages = averages_done(cluster, method, seconds, nbytes, n)
+            predictions.append(Prediction(method.name, n, nodes, jitter, seconds, alone / seconds, averages))
     return predictions
 
 
@@ -65,7 +70,7 @@ def numbers(fitted: FittedCluster) -> str:
         ["exchange between nodes", _cost(c.link)],
         ["all-reduce between nodes, for each message and byte", _cost(c.link_all_reduce)],
         ["all-reduce negotiation", duration(c.agreement)],
-        ["CPU cost of messages", f"{GB * c.driving:.2f} s per GB sent or received"],
+        ["CPU cost of messages", f"{GB * c.cpu_seconds_per_byte:.2f} s per GB sent or received"],
         ["computation while Horovod's thread runs", f"{c.background:.2f} times as long"],
         ["share of an all-reduce that overlaps with the backward pass", f"{100 * c.overlap:.0f}%"],
     ]

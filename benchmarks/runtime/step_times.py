@@ -21,11 +21,11 @@ BACKWARD = 2 / 3  # share of a step's computation, as a backward pass has twice 
 NAMES = {"ssgd": "SSGD", "dpsgd": "DPSGD", "adpsgd": "AD-PSGD"}
 # Averaging by `hierarchical` inside a node takes this multiple of the time with one partner. With two partners
 # it takes twice as long. Both were measured with 44 MB and 4 learners: results/runtime/raw/exchange-*
-WITH_NODE = 1.5
+HIERARCHICAL_FACTOR = 1.5
 
 
 @dataclass(frozen=True)
-class Shared:
+class NodeCost:
     """The cost of work that all learners of a node do at the same time, if each has its own core.
 
     With r learners per core the time per byte is r times as long, and the start-up time r^exponent times: a learner
@@ -54,19 +54,19 @@ class Cluster:
     link: from a node to the others, in both directions at once, as this library's exchange uses it.
     link_all_reduce: the same link as an all-reduce uses it.
     agreement: seconds before an all-reduce begins, in which Horovod negotiates which gradients are ready.
-    driving: seconds of computation lost per byte that a learner sends to another node, or receives from one.
+    cpu_seconds_per_byte: computation lost for each byte that a learner sends to another node, or receives from one.
     background: factor by which Horovod's thread slows down computation.
     overlap: share of an all-reduce that the backward pass can hide.
     """
 
     per_node: int
     cores: int
-    mixing: Shared
-    node_all_reduce: Shared
+    mixing: NodeCost
+    node_all_reduce: NodeCost
     link: Cost
     link_all_reduce: Cost
     agreement: float = 0.0
-    driving: float = 0.0
+    cpu_seconds_per_byte: float = 0.0
     background: float = 1.0
     overlap: float = 1.0
 
@@ -78,7 +78,7 @@ class Cluster:
         """
         times = 1.0
         if topology == Hierarchical.name and n <= self.per_node:
-            times = WITH_NODE
+            times = HIERARCHICAL_FACTOR
         elif topology not in (Hierarchical.name, Complete.name):
             partners = link_loads(topology, n, per_node=1)  # for each phase
             times = max(1.0, fmean(partners))
@@ -101,62 +101,63 @@ class Cluster:
             return [self.all_reduce_seconds(nbytes, n, "ring")] if n > self.per_node else [0.0]
         return [self.link.seconds(load * nbytes) if load else 0.0 for load in link_loads(topology, n, self.per_node)]
 
-    def driving_seconds(self, topology: str, nbytes: float, n: int) -> float:
+    def message_cpu_seconds(self, topology: str, nbytes: float, n: int) -> float:
         """Return the CPU time that a learner spends on messages, per step on average."""
         sent_and_received = 2 * nbytes * fmean(link_loads(topology, n, self.per_node))
-        return self.driving * sent_and_received / min(n, self.per_node)
+        return self.cpu_seconds_per_byte * sent_and_received / min(n, self.per_node)
 
 
 @dataclass(frozen=True)
-class Way:
+class Method:
     """An algorithm and how it communicates: by the shape of an all-reduce, or by a topology."""
 
     algo: str
-    method: str
+    pattern: str
 
     @property
     def name(self) -> str:
         """Return the name for tables: "SSGD, ring all-reduce", "DPSGD, matching"."""
-        return f"{NAMES[self.algo]}, {self.method}" + (" all-reduce" if self.algo == "ssgd" else "")
+        return f"{NAMES[self.algo]}, {self.pattern}" + (" all-reduce" if self.algo == "ssgd" else "")
 
 
-WAYS = (
-    Way("ssgd", "ring"),
-    Way("ssgd", "tree"),
-    Way("dpsgd", Matching.name),
-    Way("dpsgd", Ring.name),
-    Way("dpsgd", Hierarchical.name),
-    Way("adpsgd", Matching.name),
+METHODS = (
+    Method("ssgd", "ring"),
+    Method("ssgd", "tree"),
+    Method("dpsgd", Matching.name),
+    Method("dpsgd", Ring.name),
+    Method("dpsgd", Hierarchical.name),
+    Method("adpsgd", Matching.name),
 )
-OTHER_WAYS = tuple(way for name in TOPOLOGIES if (way := Way("dpsgd", name)) not in WAYS)  # shown only if requested
+# Shown only if requested
+OTHER_METHODS = tuple(method for name in TOPOLOGIES if (method := Method("dpsgd", name)) not in METHODS)
 
 
-def step_seconds(cluster: Cluster, way: Way, compute: float, nbytes: float, n: int, jitter: float = 0.0) -> float:
+def step_seconds(cluster: Cluster, method: Method, compute: float, nbytes: float, n: int, jitter: float = 0.0) -> float:
     """Return the mean seconds per step of n learners.
 
     compute: seconds of a step without communication and jitter; jitter: mean random delay, in units of `compute`.
     """
     if n == 1:
         return compute * (1 + jitter)
-    if way.algo == "ssgd":
-        computing, all_reduce = compute * cluster.background, cluster.all_reduce_seconds(nbytes, n, way.method)
+    if method.algo == "ssgd":
+        computing, all_reduce = compute * cluster.background, cluster.all_reduce_seconds(nbytes, n, method.pattern)
         exposed = max((1 - cluster.overlap) * all_reduce, all_reduce - BACKWARD * computing)
         return computing + jitter * compute * idling.harmonic(n) + exposed
-    mix, driving = cluster.mix_seconds(way.method, nbytes, n), cluster.driving_seconds(way.method, nbytes, n)
-    if way.algo == "adpsgd":
+    mix, cpu = cluster.mix_seconds(method.pattern, nbytes, n), cluster.message_cpu_seconds(method.pattern, nbytes, n)
+    if method.algo == "adpsgd":
         alone = compute * (1 + jitter) + mix
-        return alone + driving * averages_done(cluster, way, alone, nbytes, n)
-    phases = [Times(compute + driving, transfer, mix) for transfer in cluster.transfers(way.method, nbytes, n)]
+        return alone + cpu * averages_done(cluster, method, alone, nbytes, n)
+    phases = [Times(compute + cpu, transfer, mix) for transfer in cluster.transfers(method.pattern, nbytes, n)]
     if jitter == 0:
         return fmean(max(times.compute, times.transfer) + mix for times in phases)
-    sigma = jitter * compute / (compute + driving)
-    return fmean(idling.mean_step(way.method, n, sigma, times, min(n, cluster.per_node)) for times in phases)
+    sigma = jitter * compute / (compute + cpu)
+    return fmean(idling.mean_step(method.pattern, n, sigma, times, min(n, cluster.per_node)) for times in phases)
 
 
-def averages_done(cluster: Cluster, way: Way, seconds: float, nbytes: float, n: int) -> float:
+def averages_done(cluster: Cluster, method: Method, seconds: float, nbytes: float, n: int) -> float:
     """Return the share of its averages that AD-PSGD does in steps of this duration.
 
     It skips averages when the network is slower than the steps. The share is 1 for algorithms that wait.
     """
-    transfers = cluster.transfers(way.method, nbytes, n) if way.algo == "adpsgd" and n > 1 else [0.0]
+    transfers = cluster.transfers(method.pattern, nbytes, n) if method.algo == "adpsgd" and n > 1 else [0.0]
     return fmean(min(1.0, seconds / transfer) if transfer else 1.0 for transfer in transfers)

@@ -12,13 +12,17 @@ from dataclasses import dataclass, replace
 from itertools import product
 
 from benchmarks.runtime import fit
-from benchmarks.runtime.step_times import Way, step_seconds
+from benchmarks.runtime.step_times import Method, step_seconds
 from benchmarks.timing.models import parameter_bytes
 from benchmarks.timing.output import Lines, Row
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report.runs import grouped
 
-WAY_OF = {"dpsgd": Way("dpsgd", "matching"), "adpsgd": Way("adpsgd", "matching"), "ssgd": Way("ssgd", "ring")}
+METHOD_OF = {
+    "dpsgd": Method("dpsgd", "matching"),
+    "adpsgd": Method("adpsgd", "matching"),
+    "ssgd": Method("ssgd", "ring"),
+}
 
 
 @dataclass(frozen=True)
@@ -87,20 +91,21 @@ def _steps(lines: Lines, measured: Sequence[Lines]) -> Iterator[ComparedTime]:
     cluster = fit.cluster(measured, per_node, link, need_link=lines.between_nodes).cluster
     place = "two nodes" if lines.between_nodes else "one node"
     with_idle_thread = replace(cluster, background=1.0)  # the local step beside it already includes that cost
-    with_free_driving = replace(with_idle_thread, driving=0.0)  # its cost is not exposed communication
+    with_free_messages = replace(with_idle_thread, cpu_seconds_per_byte=0.0)  # its cost is not exposed communication
     for row in lines.rows:
-        if row["algo"] not in WAY_OF or row["learners"] < 2 or "local_beside" not in row:  # measured without --compare
+        is_compared = "local_beside" in row  # measured with --compare
+        if row["algo"] not in METHOD_OF or row["learners"] < 2 or not is_compared:
             continue
-        way, nbytes, n = WAY_OF[row["algo"]], parameter_bytes(row["model"]), row["learners"]
-        if row.get("topology", way.method) != way.method or row.get("compression", "none") != "none":
+        method, nbytes, n = METHOD_OF[row["algo"]], parameter_bytes(row["model"]), row["learners"]
+        if row.get("topology", method.pattern) != method.pattern or row.get("compression", "none") != "none":
             continue
-        beside = step_seconds(with_idle_thread, way, row["local_beside"], nbytes, n)
-        alone = step_seconds(cluster, way, row["local_alone"], nbytes, n)
+        beside = step_seconds(with_idle_thread, method, row["local_beside"], nbytes, n)
+        alone = step_seconds(cluster, method, row["local_alone"], nbytes, n)
         ssgd = row["algo"] == "ssgd"
         known = ssgd or lines.between_nodes  # the cluster was fitted to such steps
         name = f"{row['algo']} step of {row['model']}"
         basis = "exchange-*" + (", and these steps" if known else "")
-        exposed = step_seconds(with_free_driving, way, row["local_beside"], nbytes, n) - row["local_beside"]
+        exposed = step_seconds(with_free_messages, method, row["local_beside"], nbytes, n) - row["local_beside"]
         for part, seconds, predicted, was_fitted in (
             ("exposed communication alone", row["exposed"], exposed, ssgd),
             ("from the local step beside", row["seconds"], beside, known),

@@ -31,7 +31,7 @@ from horovod_dpsgd.training import recipe_file
 from horovod_dpsgd.training.recipe import Recipe
 
 PROGRAM = "python -m benchmarks.stacked"
-Chosen = dict[str, str]  # values of the varied keys
+Variant = dict[str, str]  # values of the varied keys
 
 
 @exit_on_user_error(PROGRAM)
@@ -56,7 +56,7 @@ def _open(path: Path) -> TextIO:
         raise UserError(f"cannot write to {path}: {error.strerror}") from error
 
 
-def train(stack: Sequence[tuple[Recipe, Chosen]], learners: int, file: TextIO) -> None:
+def train(stack: Sequence[tuple[Recipe, Variant]], learners: int, file: TextIO) -> None:
     first, _ = stack[0]
     # Averaged gradients equal those of one learner with the whole batch
     together = 1 if first.algo == "ssgd" else learners
@@ -100,7 +100,7 @@ def arguments() -> argparse.Namespace:
     return p.parse_args()
 
 
-def varied(args: argparse.Namespace) -> Iterator[tuple[Recipe, Chosen]]:
+def varied(args: argparse.Namespace) -> Iterator[tuple[Recipe, Variant]]:
     """Yield all recipes, each with its varied values; seeds vary fastest. Raises RecipeError."""
     choices: dict[str, list[str]] = {}
     for word in args.vary:
@@ -124,12 +124,13 @@ def varied(args: argparse.Namespace) -> Iterator[tuple[Recipe, Chosen]]:
         yield recipe_file.load(args.recipe, Path(), overrides), chosen
 
 
-def stacks(wanted: Sequence[tuple[Recipe, Chosen]], at_once: int) -> Iterator[list[tuple[Recipe, Chosen]]]:
+def stacks(wanted: Sequence[tuple[Recipe, Variant]], at_once: int) -> Iterator[list[tuple[Recipe, Variant]]]:
     """Yield groups of at most `at_once` runs that can be stacked."""
 
-    def shape(run: tuple[Recipe, Chosen]) -> str:
+    def shape(run: tuple[Recipe, Variant]) -> str:
         recipe, _ = run
-        return f"{recipe.algo == 'ssgd'} {yaml.safe_dump(recipe.model_dump(mode='json', exclude=training.FREE))}"
+        shared = recipe.model_dump(mode="json", exclude=training.PER_RUN_KEYS)
+        return f"{recipe.algo == 'ssgd'} {yaml.safe_dump(shared)}"
 
     for _, group in groupby(sorted(wanted, key=shape), key=shape):
         together = list(group)

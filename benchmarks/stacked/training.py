@@ -28,7 +28,7 @@ BY_MATRICES = ("local_steps", "mixing_strength", "mix_after_update")  # all othe
 EAGER_STEPS = 2  # before a step is captured, as libraries initialize themselves in the first steps
 CLIP_EPSILON = 1e-6  # torch.nn.utils.clip_grad_norm_'s
 # Recipe keys in which runs of one stack may differ.
-FREE = {
+PER_RUN_KEYS = {
     *mixing.DEFAULTS, "algo", "topology", "noise_std", "mix_moments", "mixing_strength_end", "optimizer", "nesterov",
     "lr", "base_lr", "momentum", "weight_decay", "betas", "clip_norm", "seed", "warmup", "warmup_epochs", "warmup_from",
     "decay", "decay_epochs", "decay_gamma", "rescale_updates",
@@ -122,7 +122,7 @@ class StackedRun:
 
 
 def train(recipes: Sequence[Recipe], task: Task, learners: int) -> list[StackedRun]:
-    """Train R runs in one stack, step by step together. Their recipes differ only in the keys of `FREE`."""
+    """Train R runs in one stack, step by step together. Their recipes differ only in the keys of `PER_RUN_KEYS`."""
     first = recipes[0]
     networks = Networks(task, first.device)
     weights = torch.stack([networks.initial(recipe.seed).repeat(learners, 1) for recipe in recipes])

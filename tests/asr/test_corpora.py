@@ -13,7 +13,7 @@ import soundfile
 from support.speech import NFC, NFD, SENTENCES, write, write_kaldi_style
 
 from benchmarks.asr import corpora, features
-from benchmarks.asr.corpora import Spoken
+from benchmarks.asr.corpora import RecordedUtterance
 from benchmarks.asr.kaldi_tables import read_table
 from horovod_dpsgd.errors import DataError
 
@@ -240,7 +240,7 @@ def test_kaldi_style_folders(tmp_path):
     (tmp_path / "audio" / "b1.ogg").unlink()
     found = {spoken.name: spoken for spoken in corpora.read(tmp_path)}
     assert list(found) == sorted(SENTENCES)
-    assert found["a1"] == Spoken("a1", "a", ("go", "forward"), tmp_path / "audio" / "a1.ogg")
+    assert found["a1"] == RecordedUtterance("a1", "a", ("go", "forward"), tmp_path / "audio" / "a1.ogg")
     assert found["b1"].audio is None
 
 
@@ -248,7 +248,7 @@ def test_kaldi_style_folders(tmp_path):
 def test_wav_scp_leads_to_files(tmp_path, entry):
     (tmp_path / "text").write_text("u1 HELLO\n")
     (tmp_path / "wav.scp").write_text(f"u1 {entry}\n")
-    assert corpora.read(tmp_path) == [Spoken("u1", "u1", ("hello",), tmp_path / "elsewhere" / "x 1.flac")]
+    assert corpora.read(tmp_path) == [RecordedUtterance("u1", "u1", ("hello",), tmp_path / "elsewhere" / "x 1.flac")]
 
 
 def test_librispeech_as_torchaudio_keeps_it(tmp_path):
@@ -257,8 +257,8 @@ def test_librispeech_as_torchaudio_keeps_it(tmp_path):
     (chapter / "84-121123.trans.txt").write_text("84-121123-0000 GO ON\n84-121123-0001 STOP\n")
     (chapter / "84-121123-0000.flac").touch()
     assert corpora.read(tmp_path) == [
-        Spoken("84-121123-0000", "84", ("go", "on"), chapter / "84-121123-0000.flac"),
-        Spoken("84-121123-0001", "84", ("stop",), None),
+        RecordedUtterance("84-121123-0000", "84", ("go", "on"), chapter / "84-121123-0000.flac"),
+        RecordedUtterance("84-121123-0001", "84", ("stop",), None),
     ]
 
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from benchmarks import headroom_check
 from benchmarks.mpi import mpirun
-from benchmarks.paper.launch import Loaded
+from benchmarks.paper.launch import JobResults
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import __main__ as command
 from horovod_dpsgd.headroom import answer, jobs, judgement, undo
@@ -270,7 +270,9 @@ def test_full_runs_that_end_otherwise_are_misses(monkeypatch, tmp_path):
 
     def full(jobs, _place):
         ends = {"lr0.5": 1.0, "lr4": 2.3, "dpsgd-lr2-seed1": 1.8}
-        return Loaded([run([2.0, 1.6, next((e for part, e in ends.items() if part in job.name), 1.6)]) for job in jobs])
+        return JobResults(
+            [run([2.0, 1.6, next((e for part, e in ends.items() if part in job.name), 1.6)]) for job in jobs]
+        )
 
     monkeypatch.setattr(headroom_check, "Search", search)
     monkeypatch.setattr(answer, "give", lambda _search: None)

@@ -225,7 +225,7 @@ def test_steps_of_every_algorithm_are_compared_with_local_ones_within_the_budget
     ("steps", "local_steps", "fitted"), [(40, 1, (10, 10)), (39, 1, (9, 9)), (39, 5, (5, 5)), (0, 2, (2, 2))]
 )
 def test_rounds_are_shortened_to_the_budget_by_whole_exchanges(steps, local_steps, fitted):
-    assert step_overhead.fitting(steps, 10, 10, local_steps) == fitted
+    assert step_overhead.fit_to_budget(steps, 10, 10, local_steps) == fitted
 
 
 @pytest.mark.mpi

@@ -25,7 +25,7 @@ from benchmarks.runtime import (
 )
 from benchmarks.runtime.costs import Cost
 from benchmarks.runtime.idling import Times
-from benchmarks.runtime.step_times import Cluster, Shared, Way, step_seconds
+from benchmarks.runtime.step_times import Cluster, Method, NodeCost, step_seconds
 from horovod_dpsgd import topology
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job.connecting import connect
@@ -35,12 +35,13 @@ from horovod_dpsgd.topology import TOPOLOGIES
 RAW = REPOSITORY / "results" / "runtime" / "raw" / "comm"
 MB = 1e6
 IDEAL = Cluster(
-    1, 1, Shared(Cost(0.0, 1e-10)), Shared(Cost(0.0, 1e-10), shape="ring"), Cost(1e-5, 1e-8), Cost(1e-5, 1e-8)
+    1, 1, NodeCost(Cost(0.0, 1e-10)), NodeCost(Cost(0.0, 1e-10), shape="ring"), Cost(1e-5, 1e-8), Cost(1e-5, 1e-8)
 )
 SLOWED = Cluster(
-    per_node=2, cores=1, mixing=Shared(Cost(0.025, 2e-9), 2.0), node_all_reduce=Shared(Cost(0.05, 1e-9), 2.0, "tree"),
+    per_node=2, cores=1, mixing=NodeCost(Cost(0.025, 2e-9), 2.0),
+    node_all_reduce=NodeCost(Cost(0.05, 1e-9), 2.0, "tree"),
     link=Cost(0.2, 1e-8), link_all_reduce=Cost(0.1, 8e-9),
-    agreement=0.5, driving=1e-9, background=1.5, overlap=0.25,
+    agreement=0.5, cpu_seconds_per_byte=1e-9, background=1.5, overlap=0.25,
 )  # fmt: skip
 names = pytest.mark.parametrize("name", TOPOLOGIES)
 
@@ -92,13 +93,13 @@ def test_nothing_crosses_a_node_that_holds_all_and_unknown_topologies_are_named(
 
 
 def test_a_step_is_what_computing_and_moving_take_whichever_is_longer():
-    size, way = 100 * MB, Way("dpsgd", "matching")
+    size, method = 100 * MB, Method("dpsgd", "matching")
     mix = 1e-10 * size
-    assert step_seconds(IDEAL, way, 5.0, size, 64) == pytest.approx(5.0 + mix)
-    assert step_seconds(IDEAL, way, 0.1, size, 64) == pytest.approx(1e-5 + 1.0 + mix)
-    assert step_seconds(IDEAL, Way("adpsgd", "matching"), 0.1, size, 64) == pytest.approx(0.1 + mix)
+    assert step_seconds(IDEAL, method, 5.0, size, 64) == pytest.approx(5.0 + mix)
+    assert step_seconds(IDEAL, method, 0.1, size, 64) == pytest.approx(1e-5 + 1.0 + mix)
+    assert step_seconds(IDEAL, Method("adpsgd", "matching"), 0.1, size, 64) == pytest.approx(0.1 + mix)
     exposed = 2 * 63 * 1e-5 + 2 * 63 / 64 - 2 / 3 * 0.1  # the ring all-reduce beyond the backward pass
-    assert step_seconds(IDEAL, Way("ssgd", "ring"), 0.1, size, 64) == pytest.approx(0.1 + exposed)
+    assert step_seconds(IDEAL, Method("ssgd", "ring"), 0.1, size, 64) == pytest.approx(0.1 + exposed)
 
 
 def test_all_that_slows_steps_is_counted():
@@ -108,7 +109,7 @@ def test_all_that_slows_steps_is_counted():
     """
 
     def seconds(algo, by, compute, n=4):
-        return step_seconds(SLOWED, Way(algo, by), compute, 75 * MB, n)
+        return step_seconds(SLOWED, Method(algo, by), compute, 75 * MB, n)
 
     begin, average = 4 * 0.025, 2 * 0.15  # two learners share a core
     assert seconds("dpsgd", "matching", 2.0) == pytest.approx(2.0 + 0.1 + begin + average)
@@ -124,8 +125,8 @@ def test_all_that_slows_steps_is_counted():
 
 
 def test_random_delays_are_waited_for_and_are_no_loss_of_efficiency_where_one_alone_has_them():
-    ways = [Way("ssgd", "ring"), Way("dpsgd", "matching"), Way("adpsgd", "matching")]
-    found = predict.predict(SLOWED, ways, 2.0, 75 * 10**6, (1, 4), jitter=0.5)
+    methods = [Method("ssgd", "ring"), Method("dpsgd", "matching"), Method("adpsgd", "matching")]
+    found = predict.predict(SLOWED, methods, 2.0, 75 * 10**6, (1, 4), jitter=0.5)
     slowest = 1 + 1 / 2 + 1 / 3 + 1 / 4
     partners = idling.mean_step("matching", 4, 1.0 / 2.1, Times(2.1, transfer=1.2, mix=0.4), per_node=2)
     expected = [3.0, 4.5 + slowest, 3.0, partners, 3.0, 3.0 + 0.1 + 0.4]
@@ -133,28 +134,28 @@ def test_random_delays_are_waited_for_and_are_no_loss_of_efficiency_where_one_al
     assert [each.efficiency for each in found] == pytest.approx([3.0 / seconds for seconds in expected])
 
 
-@pytest.mark.parametrize("way", step_times.WAYS, ids=lambda way: way.name)
-def test_one_learner_alone_waits_for_nobody(way):
-    assert step_seconds(IDEAL, way, 0.25, MB, 1) == 0.25
-    assert step_seconds(IDEAL, way, 0.25, MB, 1, jitter=0.2) == pytest.approx(0.3)
+@pytest.mark.parametrize("method", step_times.METHODS, ids=lambda method: method.name)
+def test_one_learner_alone_waits_for_nobody(method):
+    assert step_seconds(IDEAL, method, 0.25, MB, 1) == 0.25
+    assert step_seconds(IDEAL, method, 0.25, MB, 1, jitter=0.2) == pytest.approx(0.3)
 
 
 def test_pairs_cost_the_same_however_many_learners_and_rings_of_messages_do_not():
-    ways = Way("dpsgd", "matching"), Way("ssgd", "ring")
-    pair, ring = ([step_seconds(IDEAL, way, 0.1, MB, n) for n in (2, 64, 4096)] for way in ways)
+    methods = Method("dpsgd", "matching"), Method("ssgd", "ring")
+    pair, ring = ([step_seconds(IDEAL, method, 0.1, MB, n) for n in (2, 64, 4096)] for method in methods)
     assert pair[0] == pytest.approx(pair[1]) == pytest.approx(pair[2])
     assert ring[2] > ring[0] + 4000 * 1e-5 - 0.1
 
 
 def test_a_network_slower_than_the_steps_has_averages_skipped():
-    way = Way("adpsgd", "matching")
-    assert step_times.averages_done(IDEAL, way, 2.0, 100 * MB, 64) == 1
-    assert step_times.averages_done(IDEAL, way, 0.25, 100 * MB, 64) == pytest.approx(0.25, rel=1e-3)
-    assert step_times.averages_done(IDEAL, Way("dpsgd", "matching"), 0.25, 100 * MB, 64) == 1
+    method = Method("adpsgd", "matching")
+    assert step_times.averages_done(IDEAL, method, 2.0, 100 * MB, 64) == 1
+    assert step_times.averages_done(IDEAL, method, 0.25, 100 * MB, 64) == pytest.approx(0.25, rel=1e-3)
+    assert step_times.averages_done(IDEAL, Method("dpsgd", "matching"), 0.25, 100 * MB, 64) == 1
 
 
 def test_learners_that_share_a_core_take_turns():
-    shared = Shared(Cost(1e-4, 1e-9), exponent=1.5)
+    shared = NodeCost(Cost(1e-4, 1e-9), exponent=1.5)
     assert shared.crowded(2, 2) == Cost(1e-4, 1e-9)
     assert shared.crowded(8, 2).start == pytest.approx(8e-4)
     assert shared.crowded(8, 2).per_byte == pytest.approx(4e-9)
@@ -242,8 +243,8 @@ def test_thousands_of_learners_need_no_matrix():
 def test_a_new_topology_is_worked_out_from_its_partners(monkeypatch):
     monkeypatch.setitem(TOPOLOGIES, "alternating", Alternating)
     assert costs.link_loads("alternating", 8, 2) == [0.0, 2.0]
-    way, matching = Way("dpsgd", "alternating"), Way("dpsgd", "matching")
-    assert step_seconds(IDEAL, way, 0.1, MB, 1024) == step_seconds(IDEAL, matching, 0.1, MB, 1024)  # also one partner
+    method, matching = Method("dpsgd", "alternating"), Method("dpsgd", "matching")
+    assert step_seconds(IDEAL, method, 0.1, MB, 1024) == step_seconds(IDEAL, matching, 0.1, MB, 1024)  # one partner
     waits = idling.mean_step("alternating", 16, 0.5, Times(1.0))
     assert 1.5 < waits < idling.slowest_of(16, 0.5)
     assert mixing_speed.contraction("alternating", 8) == pytest.approx(Alternating(8).consensus_contraction())
@@ -333,7 +334,8 @@ def test_what_communication_takes_from_computation_is_fitted_on_steps_and_messag
     between = lines_of([driven], "step-two-hosts-1gbit", bench="step_overhead", nodes=2)
     found = fit.cluster([inside, away, lines_of([step], bench="step_overhead"), between], per_node=1).cluster
     assert (found.background, found.overlap) == pytest.approx((1.4, 0.25))
-    assert found.driving == pytest.approx(0.3 / (2 * fit.parameter_bytes("resnet18")))  # for each byte sent or received
+    sent_and_received = 2 * fit.parameter_bytes("resnet18")
+    assert found.cpu_seconds_per_byte == pytest.approx(0.3 / sent_and_received)
     assert found.agreement == pytest.approx(2 * 4e-4)
 
 
@@ -384,7 +386,7 @@ def test_a_prediction_is_a_table_a_csv_and_a_plot(tmp_path, monkeypatch, capsys)
     command.main()
     assert "assumed: a link of 25gbit" in capsys.readouterr().out
     rows = (tmp_path / "prediction.csv").read_text().splitlines()
-    assert len(rows) == 1 + 2 * 2 * len(step_times.WAYS)
+    assert len(rows) == 1 + 2 * 2 * len(step_times.METHODS)
     assert rows[0] == "algorithm,learners,nodes,jitter,step_seconds,efficiency,averages"
     for file in ("prediction.png", "prediction.svg"):
         assert (tmp_path / file).stat().st_size > 10_000
@@ -399,8 +401,8 @@ def test_learners_are_powers_of_two_or_named():
 
 def test_predictions_of_one_learner_more_or_less_than_a_node_agree():
     """Several nodes are never faster than one. The exception is `hierarchical`, which then averages during the step."""
-    ways = [way for way in step_times.WAYS if way.method != "hierarchical"]
-    inside, across = (predict.predict(replace(IDEAL, per_node=n, cores=8), ways, 0.1, 10**7, (4, 8)) for n in (8, 4))
+    methods = [method for method in step_times.METHODS if method.pattern != "hierarchical"]
+    inside, across = (predict.predict(replace(IDEAL, per_node=n, cores=8), methods, 0.1, 10**7, (4, 8)) for n in (8, 4))
     assert all(a.step_seconds <= b.step_seconds + 1e-12 for a, b in zip(inside, across, strict=True))
 
 

@@ -53,7 +53,7 @@ def started(monkeypatch):
 
 
 def test_measurements_come_after_their_runs_and_are_kept(started, tmp_path):
-    place = launch.Place(tmp_path / "runs", ("start",), keep=tmp_path / "kept")
+    place = launch.Workspace(tmp_path / "runs", ("start",), keep=tmp_path / "kept")
     loaded = launch.run_all(JOBS, place)
     assert started == ["ssgd-seed0", "dpsgd-seed0", "mnist-contour-seed0"]
     assert [type(each) for each in (*loaded.runs, *loaded.measured)] == [Run, Run, Points]
@@ -64,9 +64,9 @@ def test_measurements_come_after_their_runs_and_are_kept(started, tmp_path):
 
 def test_what_is_kept_is_enough_and_what_is_missing_needs_checkpoints_again(started, tmp_path):
     kept = tmp_path / "kept"
-    launch.run_all(JOBS, launch.Place(tmp_path / "runs", ("start",), keep=kept))
+    launch.run_all(JOBS, launch.Workspace(tmp_path / "runs", ("start",), keep=kept))
     started.clear()
-    elsewhere = launch.Place(tmp_path / "other", ("start",), keep=kept)
+    elsewhere = launch.Workspace(tmp_path / "other", ("start",), keep=kept)
     launch.run_all(JOBS, elsewhere)
     assert started == []
     (kept / "mnist-contour-seed0/contour.jsonl").unlink()
@@ -78,14 +78,14 @@ def test_pictures_of_runs_that_are_trained_anew_are_made_anew(started, tmp_path)
     """One of two kept pictures is missing, and so are the checkpoints."""
     kept = tmp_path / "kept"
     jobs = [*JOBS, of_landscape("mnist", "density", 0, tuple(RUNS), 2)]
-    launch.run_all(jobs, launch.Place(tmp_path / "runs", ("start",), keep=kept))
+    launch.run_all(jobs, launch.Workspace(tmp_path / "runs", ("start",), keep=kept))
     (kept / "mnist-density-seed0/density.jsonl").unlink()
-    loaded = launch.run_all(jobs, launch.Place(tmp_path / "other", ("start",), keep=kept))
+    loaded = launch.run_all(jobs, launch.Workspace(tmp_path / "other", ("start",), keep=kept))
     assert [each.name for each in loaded.measured] == ["contour", "density"]
 
 
 def test_points_that_are_not_all_there_are_gone_on_with(started, tmp_path):
-    place = launch.Place(tmp_path, ("start",))
+    place = launch.Workspace(tmp_path, ("start",))
     launch.run_all(JOBS, place)
     (tmp_path / "mnist-contour-seed0/contour.svg").unlink()  # as after an interruption
     started.clear()
@@ -94,7 +94,7 @@ def test_points_that_are_not_all_there_are_gone_on_with(started, tmp_path):
 
 
 def test_what_is_measured_of_a_run_that_is_trained_anew_is_measured_anew(started, tmp_path):
-    place = launch.Place(tmp_path, ("start",))
+    place = launch.Workspace(tmp_path, ("start",))
     launch.run_all(JOBS, place)
     (tmp_path / "dpsgd-seed0/result.json").unlink()
     started.clear()
@@ -157,7 +157,7 @@ def loaded(whats, kinds=ALGORITHMS, seeds=(0, 1, 2)):
             found = [point for run in of_seed for point in points_of(what, run, 1 + seed)]
             stale = [point | {"checkpoint": "old", "loss": 99.0, "top": [99.0]} for point in found]  # of earlier runs
             measured.append(Points(what, {"samples": 2000}, [*found, *stale]))
-    return launch.Loaded(runs, measured)
+    return launch.JobResults(runs, measured)
 
 
 def report(name, seen, folder):
@@ -177,7 +177,7 @@ def test_contours_are_told_as_medians_over_seeds(tmp_path):
 
 def test_runs_that_have_not_been_measured_yet_are_left_out(tmp_path):
     two, more = loaded(["contour"], ["ssgd", "dpsgd"]), loaded([], ["ssgd-star"])
-    rows = report("landscape", launch.Loaded([*two.runs, *more.runs], two.measured), tmp_path)
+    rows = report("landscape", launch.JobResults([*two.runs, *more.runs], two.measured), tmp_path)
     assert [row[0] for row in rows[2:]] == ["SSGD", "DPSGD, complete"]
     with pytest.raises(UserError, match="no run has been measured yet: eigenvalues, density, curvature"):
         report("hessian", two, tmp_path)

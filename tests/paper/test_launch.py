@@ -24,7 +24,7 @@ def test_jobs_with_a_result_are_not_run_again_and_interrupted_ones_are_resumed(t
     jobs = [job(name) for name in ("done", "kept", "new")]
     for folder in ("runs/done", "keep/kept"):
         write_asked(tmp_path / folder)
-    place = launch.Place(tmp_path / "runs", ("start", "{np}", "times"), ("--log-every", "7"), tmp_path / "keep")
+    place = launch.Workspace(tmp_path / "runs", ("start", "{np}", "times"), ("--log-every", "7"), tmp_path / "keep")
     loaded = launch.run_all(jobs, place)
     assert [run.folder.name for run in loaded.runs] == ["done", "kept", "new"]
     assert [name_of(command) for command in started] == ["new"]
@@ -35,7 +35,7 @@ def test_jobs_with_a_result_are_not_run_again_and_interrupted_ones_are_resumed(t
         assert runs.load(tmp_path / "keep" / name).result == runs.load(tmp_path / "runs" / name).result
 
 
-@pytest.mark.parametrize("collect", [launch.run_all, launch.those_there])
+@pytest.mark.parametrize("collect", [launch.run_all, launch.load_existing])
 @pytest.mark.parametrize(
     ("other", "difference"),
     [
@@ -47,10 +47,10 @@ def test_jobs_with_a_result_are_not_run_again_and_interrupted_ones_are_resumed(t
 def test_a_run_of_other_settings_is_not_taken_for_the_one_that_is_asked_for(tmp_path, collect, other, difference):
     write_asked(tmp_path / "run")
     with pytest.raises(UserError, match=f"the run in {tmp_path}/run was made with .*{difference}: give the same"):
-        collect([other], launch.Place(tmp_path, ("false",)))
+        collect([other], launch.Workspace(tmp_path, ("false",)))
 
 
-@pytest.mark.parametrize("collect", [launch.run_all, launch.those_there])
+@pytest.mark.parametrize("collect", [launch.run_all, launch.load_existing])
 @pytest.mark.parametrize(
     "more",
     [
@@ -61,13 +61,13 @@ def test_a_run_of_other_settings_is_not_taken_for_the_one_that_is_asked_for(tmp_
 )
 def test_a_run_may_differ_in_what_shapes_no_result(tmp_path, collect, more):
     write_asked(tmp_path / "run")
-    assert len(collect([job("run")], launch.Place(tmp_path, ("false",), more)).runs) == 1
+    assert len(collect([job("run")], launch.Workspace(tmp_path, ("false",), more)).runs) == 1
 
 
 def test_the_topology_of_a_recipe_is_not_that_of_ssgd(tmp_path):
     write_asked(tmp_path / "run", algo="ssgd")
     words = (*ASKED, "--algo", "ssgd", "--set", "topology=ring")
-    assert len(launch.those_there([job("run", words=words)], launch.Place(tmp_path, ())).runs) == 1
+    assert len(launch.load_existing([job("run", words=words)], launch.Workspace(tmp_path, ())).runs) == 1
 
 
 def name_of(command):
@@ -78,4 +78,4 @@ def name_of(command):
 def test_bad_input_and_a_wish_to_end_end_the_queue(status, tmp_path):
     launcher = (sys.executable, "-c", f"raise SystemExit({status})")
     with pytest.raises(SystemExit, match=f"^first ended with status {status}; the reason is above"):
-        launch.run_all([job("first"), job("second")], launch.Place(tmp_path, launcher))
+        launch.run_all([job("first"), job("second")], launch.Workspace(tmp_path, launcher))

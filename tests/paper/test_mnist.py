@@ -17,9 +17,9 @@ def test_figure_2_takes_the_noise_with_the_lowest_median_error(tmp_path):
         loaded += [
             write_run(tmp_path / f"n{std}-{seed}", "ssgd-star", seed, error, std) for seed, error in enumerate(errors)
         ]
-    without_noise = EXPERIMENTS["figure-2"].report("cpu", launch.Loaded(loaded[:2]), tmp_path / "out")
+    without_noise = EXPERIMENTS["figure-2"].report("cpu", launch.JobResults(loaded[:2]), tmp_path / "out")
     assert "SSGD*" not in without_noise
-    text = EXPERIMENTS["figure-2"].report("cpu", launch.Loaded(loaded), tmp_path / "out")
+    text = EXPERIMENTS["figure-2"].report("cpu", launch.JobResults(loaded), tmp_path / "out")
     first_table, whole_grid = text.split("SSGD*, the whole grid of noise:")
     assert "SSGD* (std 0.05)" in first_table
     assert "SSGD* (std 0.01)" not in first_table
@@ -32,7 +32,7 @@ def test_figure_4_tells_noise_by_periods(tmp_path):
     noises = ((1, 3.0), (61, 4.0), (101, 6.0), (701, 1.0), (901, 2.0))
     lines = [{"step": step, "noise": noise, "noise_2": noise / 2, **rest} for step, noise in noises]
     loaded = [dataclasses.replace(write_run(tmp_path / f"d{seed}", seed=seed), metrics=lines[seed:]) for seed in (0, 2)]
-    text = EXPERIMENTS["figure-4"].report("cpu", launch.Loaded(loaded), tmp_path)
+    text = EXPERIMENTS["figure-4"].report("cpu", launch.JobResults(loaded), tmp_path)
     rows = [[cell.strip() for cell in line.strip("| ").split("|")] for line in text.splitlines() if "|" in line]
     header, _, noise, _, noise_2, ratio, total, rate, _ = rows
     assert header == ["quantity", "steps 1 - 60", "steps 61 - 200", "steps 201 - 500", "steps 501 - 700", "later"]

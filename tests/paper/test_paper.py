@@ -35,7 +35,7 @@ SCALES = ("cpu", "paper")
 
 
 EXPERIMENTS = reproduce.EXPERIMENTS
-PLACE = launch.Place(Path("runs"), ("mpirun", "-np", "{np}"), ("--data-dir", "somewhere"))
+PLACE = launch.Workspace(Path("runs"), ("mpirun", "-np", "{np}"), ("--data-dir", "somewhere"))
 
 
 @pytest.mark.parametrize("scale", SCALES)
@@ -174,7 +174,7 @@ def outcomes(tmp_path):
             for seed in (0, 1):
                 lost = cell.method == SSGD and cell.x >= 16 and (seed == 0 or cell.x == 32)
                 loaded.append(write_run(tmp_path, cell, seed, None if lost else 40.0 + seed, lost))
-    return Outcomes(cells, launch.Loaded(loaded), tmp_path)
+    return Outcomes(cells, launch.JobResults(loaded), tmp_path)
 
 
 def test_the_table_shows_medians_ranges_and_collapses(outcomes):
@@ -193,7 +193,7 @@ def test_the_largest_stable_rate_is_below_the_first_collapse(tmp_path):
     rows = [
         cells_of(line)
         for line in tables.limits_table(
-            Outcomes(of_plain, launch.Loaded(loaded), tmp_path), tables.ACCURACY
+            Outcomes(of_plain, launch.JobResults(loaded), tmp_path), tables.ACCURACY
         ).splitlines()
     ]
     assert rows[2:] == [[cv.PLAIN.label, "8x (not 16x)", "32x, the last tried"]]  # SSGD did not collapse at 32x
@@ -205,7 +205,7 @@ def test_a_run_that_learns_little_has_failed_too(tmp_path):
     errors = {8: 40.0, 16: 64.0, 32: 66.0}
     loaded = [write_run(tmp_path, cell, 0, errors.get(cell.x, 50.0)) for cell in cells if cell.method == SSGD]
     row = cells_of(
-        tables.limits_table(Outcomes(cells, launch.Loaded(loaded), tmp_path), tables.ACCURACY).splitlines()[2]
+        tables.limits_table(Outcomes(cells, launch.JobResults(loaded), tmp_path), tables.ACCURACY).splitlines()[2]
     )
     assert row == [cv.PLAIN.label, "16x (not 32x)", "-"]
 
@@ -223,7 +223,7 @@ def test_the_stored_runs_give_the_stored_report(name, reproduced, tmp_path):
 
 def test_the_stored_runs_over_a_slow_link_give_the_stored_table(tmp_path):
     experiment, stored = EXPERIMENTS["slow-links-novels"], REPOSITORY / "results/slow-links"
-    loaded = launch.those_there(experiment.jobs("cpu", range(3)), launch.Place(tmp_path, (), keep=stored / "raw"))
+    loaded = launch.load_existing(experiment.jobs("cpu", range(3)), launch.Workspace(tmp_path, (), keep=stored / "raw"))
     table = experiment.report("cpu", loaded, tmp_path)
     assert "| DiLoCo " in table and (stored / "slow-links-novels.md").read_text().startswith(table)
 
@@ -232,7 +232,7 @@ def test_the_stored_runs_of_fine_tuning_are_those_of_todays_recipes(tmp_path):
     name = "pretrained-encoder"
     experiment, stored = EXPERIMENTS[name], REPOSITORY / "results/pretrained"
     jobs = experiment.jobs("cpu", range(3))
-    loaded = launch.those_there(jobs, launch.Place(tmp_path, (), ("--amp",), keep=stored / "raw"))
+    loaded = launch.load_existing(jobs, launch.Workspace(tmp_path, (), ("--amp",), keep=stored / "raw"))
     assert len(loaded.runs) == len(jobs)
     assert (stored / f"{name}.md").read_text().startswith(experiment.report("cpu", loaded, tmp_path))
 
@@ -243,7 +243,7 @@ def test_the_stored_runs_of_fine_tuning_are_those_of_todays_recipes(tmp_path):
 def test_ways_of_mixing_are_compared_by_loss_and_bytes(task, heading, place, tmp_path):
     cells = EXPERIMENTS[f"mixing-{task}"].cpu
     loaded = [write_run(tmp_path, cell, seed, 30.0 + seed) for cell in cells for seed in (0, 1)]
-    text = EXPERIMENTS[f"mixing-{task}"].report("cpu", launch.Loaded(loaded), tmp_path)
+    text = EXPERIMENTS[f"mixing-{task}"].report("cpu", launch.JobResults(loaded), tmp_path)
     header, _, *rows = [cells_of(line) for line in text.splitlines() if line.startswith("|")]
     assert header[0] == heading
     assert rows[0] == [place, "SSGD", "2", "1.50 (1.50 - 1.50)", "1.00 (1.00 - 1.00)", "1.00 (1.00 - 1.00)", "200"]
@@ -253,7 +253,7 @@ def test_ways_of_mixing_are_compared_by_loss_and_bytes(task, heading, place, tmp
 def test_possible_causes_are_compared_on_each_network_that_has_runs(tmp_path):
     cells = [cell for cell in EXPERIMENTS["mechanism"].cpu if cell.net.recipe == "cifar10-cpu"]
     text = EXPERIMENTS["mechanism"].report(
-        "cpu", launch.Loaded([write_run(tmp_path, cell, 0, 30.0) for cell in cells]), tmp_path
+        "cpu", launch.JobResults([write_run(tmp_path, cell, 0, 30.0) for cell in cells]), tmp_path
     )
     rows = [cells_of(line) for line in text.splitlines() if line.startswith("|")][2:]
     assert rows[0] == [cv.PLAIN.label, "batch 1024, rate 16x", "SSGD", "1", "1.00"]
@@ -347,7 +347,7 @@ def test_variants_on_mnist_have_a_row_and_a_line_of_the_same_name(name, names, n
     run = write_run(tmp_path, EXPERIMENTS[name].cpu[-1], 0, 3.0)
     run.result.update(consensus_distance=0.5, staleness={"0": 1, "5": 3}, steps_by_learner=[10, 70])
     run.metrics.append({"step": 30, "train_loss_max": 0.7})
-    text = EXPERIMENTS[name].report("cpu", launch.Loaded([run]), tmp_path)
+    text = EXPERIMENTS[name].report("cpu", launch.JobResults([run]), tmp_path)
     assert cells_of(text.splitlines()[2]) == [*names, "1", "0", "3.00", *numbers]
     assert f',mlp,"{names[0]}",' in EXPERIMENTS[name].csv("cpu", [run])
 
@@ -355,7 +355,7 @@ def test_variants_on_mnist_have_a_row_and_a_line_of_the_same_name(name, names, n
 def test_shorter_warm_ups_are_harder(tmp_path):
     cells = [cell for cell in EXPERIMENTS["table-5"].cpu if cell.method == SSGD]
     loaded = [write_run(tmp_path, cell, 0, 40.0, cell.x == 10) for cell in cells]
-    outcomes = Outcomes(cells, launch.Loaded(loaded), tmp_path)
+    outcomes = Outcomes(cells, launch.JobResults(loaded), tmp_path)
     assert (
         cells_of(tables.limits_table(outcomes, tables.LOSS, harder_upwards=False).splitlines()[2])[1] == "25 (not 10)"
     )
@@ -446,13 +446,13 @@ def test_seeds_on_other_data_make_no_median(tmp_path):
 def test_pictures_that_are_kept_are_of_the_runs_that_are_kept(tmp_path):
     run = launch.Job("run", "train.py", 1, ())
     picture = measurement.of_landscape("here", "contour", 0, (run,), 1)
-    place = launch.Place(tmp_path / "runs", ("mpirun",), keep=tmp_path / "keep")
+    place = launch.Workspace(tmp_path / "runs", ("mpirun",), keep=tmp_path / "keep")
     for file in ("keep/run/result.json", "keep/here-contour-seed0/contour.jsonl", "runs/run/result.json"):
         assert (picture.found(place) is not None) == (file == "runs/run/result.json")
         (tmp_path / file).parent.mkdir(parents=True)
         (tmp_path / file).write_text("{}")
     assert picture.found(place) == tmp_path / "keep/here-contour-seed0"
-    assert picture.impossible(place) == "run ended before the first checkpoint"
+    assert picture.skip_reason(place) == "run ended before the first checkpoint"
     (tmp_path / "runs/run/result.json").write_text('{"another": 1}')
     assert picture.found(place) is None
 
@@ -465,7 +465,7 @@ class Touch(launch.Job):
         folder = place.folder / self.name
         return folder if (folder / "done").exists() else None
 
-    def resuming(self, place):
+    def resume_argv(self, place):
         return [str(place.folder / self.name)]
 
     def load(self, folder, place):
@@ -484,7 +484,7 @@ def test_a_run_that_fails_holds_up_no_other(tmp_path, together):
     )
     jobs = [Touch(name, str(script), 1, (), files=("points",), ended="done") for name in ("a", "bad", "c", "d", "e")]
     with pytest.raises(SystemExit, match="failed, see above: bad "):
-        launch.run_all(jobs, launch.Place(tmp_path / "runs", (), keep=tmp_path / "keep", together=together))
+        launch.run_all(jobs, launch.Workspace(tmp_path / "runs", (), keep=tmp_path / "keep", together=together))
     assert sorted(path.name for path in (tmp_path / "keep").iterdir()) == ["a", "c", "d", "e"]
 
 
@@ -507,8 +507,8 @@ def test_several_runs_in_one_launch_are_those_of_launches_of_their_own(loaded_py
     algorithms = {"ssgd": "ssgd", "dpsgd": "dpsgd", "adpsgd": "adpsgd", "ssgd again": "ssgd"}
     jobs = [launch.Job(name, "benchmarks/cv/train.py", 2, ("--algo", of, *common)) for name, of in algorithms.items()]
     launcher = tuple(mpirun("{np}"))
-    together = launch.run_all(jobs, launch.Place(tmp_path / "together", launcher, together=4)).runs
-    alone = launch.run_all(jobs[1:2], launch.Place(tmp_path / "alone", launcher)).runs
+    together = launch.run_all(jobs, launch.Workspace(tmp_path / "together", launcher, together=4)).runs
+    alone = launch.run_all(jobs[1:2], launch.Workspace(tmp_path / "alone", launcher)).runs
     assert [run.result["algo"] for run in together] == list(algorithms.values())
     assert together[3].result["heldout"] == together[0].result["heldout"]
     assert together[1].result["heldout"] == alone[0].result["heldout"]

@@ -13,12 +13,12 @@ from conftest import REPOSITORY
 
 from benchmarks.paper import launch, runtime
 from benchmarks.paper.catalogue import EXPERIMENTS
-from benchmarks.paper.launch import Loaded, Place
+from benchmarks.paper.launch import JobResults, Workspace
 from benchmarks.paper.runtime import METHODS
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.training.cli import recipe_of
 
-PLACE = Place(Path("runs"), ("mpirun", "-np", "{np}"))
+PLACE = Workspace(Path("runs"), ("mpirun", "-np", "{np}"))
 RUNTIME = EXPERIMENTS["runtime"]
 CELLS = {cell.name: cell for cell in RUNTIME.cpu}
 
@@ -74,7 +74,7 @@ def test_an_algorithm_is_compared_with_ssgd_of_the_same_place_and_seed(tmp_path)
     }
     loaded = [write_run(tmp_path, job, speeds[m][seed], {50: 0.2}) for (m, seed), job in jobs.items()]
     loaded.append(write_run(tmp_path, CELLS["one-host-n4-ssgd"].job(0), 1.0, {50: 0.2}))  # in another place
-    text = RUNTIME.report("cpu", Loaded(loaded), tmp_path)
+    text = RUNTIME.report("cpu", JobResults(loaded), tmp_path)
     (row,) = [[cell.strip() for cell in line.split("|")] for line in text.splitlines() if "DPSGD, ring" in line]
     assert row[1] == "two emulated hosts, link of 1gbit"
     assert row[5:9] == ["3", "1600 (1500 - 9000)", "1.75 (1.50 - 2.00)", "6.2 (1.1 - 6.7)"]
@@ -93,7 +93,7 @@ def test_runs_that_this_machine_cannot_make_are_left_out_and_said(tmp_path, monk
 
     monkeypatch.setattr(launch.subprocess, "run", start)
     here, away = (CELLS[f"{place}-n2-ssgd"].job(0) for place in ("one-host", "two-hosts-400mbit"))
-    found = launch.run_all([away, here], Place(tmp_path / "runs", ("start",), keep=tmp_path / "kept"))
+    found = launch.run_all([away, here], Workspace(tmp_path / "runs", ("start",), keep=tmp_path / "kept"))
     assert len(started) == len(found.runs) == 1
     assert f"{away.name}: left out, no namespaces here" in capsys.readouterr().out
     assert [folder.name for folder in (tmp_path / "kept").iterdir()] == [here.name]

@@ -91,12 +91,12 @@ def test_a_folder_of_runs_is_read_as_its_archive_is(packed, tmp_path, monkeypatc
 def test_runs_are_added_as_they_end_and_unpack_to_the_folder(keep, packed, tmp_path):
     for name in ("new", "newer"):
         write_asked(tmp_path / "runs" / name)
-        launch.run_all([job(name)], launch.Place(tmp_path / "runs", ("false",), keep=tmp_path / keep))
+        launch.run_all([job(name)], launch.Workspace(tmp_path / "runs", ("false",), keep=tmp_path / keep))
     expected = {f"kept/{run}/{file}" for run in ("dpsgd", "new", "newer", "ssgd") for file in job("").files}
     assert set(names_in(tmp_path / "kept.zip")) == expected
     assert not (tmp_path / "kept").exists()
     shutil.rmtree(tmp_path / "runs")
-    found = launch.run_all([job("new")], launch.Place(tmp_path / "runs", ("false",), keep=tmp_path / keep))
+    found = launch.run_all([job("new")], launch.Workspace(tmp_path / "runs", ("false",), keep=tmp_path / keep))
     assert [run.folder.name for run in found.runs] == ["new"]
     shutil.unpack_archive(tmp_path / "kept.zip", tmp_path)
     (tmp_path / "kept.zip").unlink()
@@ -105,7 +105,7 @@ def test_runs_are_added_as_they_end_and_unpack_to_the_folder(keep, packed, tmp_p
 
 def test_a_new_archive_is_begun_where_one_is_named(tmp_path):
     write_asked(tmp_path / "runs/run")
-    launch.run_all([job("run")], launch.Place(tmp_path / "runs", ("false",), keep=tmp_path / "new/kept.zip"))
+    launch.run_all([job("run")], launch.Workspace(tmp_path / "runs", ("false",), keep=tmp_path / "new/kept.zip"))
     assert names_in(tmp_path / "new/kept.zip") == ["kept/run/metrics.jsonl", "kept/run/result.json"]
 
 
@@ -179,7 +179,7 @@ def test_pictures_are_read_from_an_archive(tmp_path):
         (tmp_path / "made" / file).parent.mkdir(parents=True)
         (tmp_path / "made" / file).write_text('{"setup": {"samples": 7}}\n')
         keeping.put(tmp_path / "keep.zip", {file: tmp_path / "made" / file})
-    place = launch.Place(tmp_path / "runs", ("mpirun",), keep=tmp_path / "keep")
+    place = launch.Workspace(tmp_path / "runs", ("mpirun",), keep=tmp_path / "keep")
     found = picture.found(place)
     assert found == tmp_path / "keep/here-contour-seed0"
     assert picture.load(found, place) == points.Points("contour", {"samples": 7}, [])

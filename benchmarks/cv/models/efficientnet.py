@@ -4,9 +4,9 @@
 directly on the 320 channels, without the 1x1 convolution to 1280. The first block has the expansion factor 1, and so no
 expansion. Its 1,088 parameters are there but not applied, as in kuangliu/pytorch-cifar.
 
-`efficientnet_b0_2019` (2,912,089 parameters, 11.11 MiB) is a form that was public in May 2019. It may be the one on
-which the paper that this project reproduces saw SSGD diverge: we remember 11.11 MB from its table, but this is not
-confirmed. It is a different network. All kernels are 3x3, ReLU replaces swish, squeeze-and-excitation follows the
+`efficientnet_b0_2019` (2,912,089 parameters, 11.11 MiB) is a form that was public in May 2019. It is a different
+network. The paper that this project reproduces saw SSGD diverge on an EfficientNet-B0, but its variant is unknown, and
+may be this one. All kernels are 3x3, ReLU replaces swish, squeeze-and-excitation follows the
 block, and the first block has a 1x1 expansion although its factor is 1. The strides reduce a 32 x 32 image to 1 x 1, so
 that the last BatchNorm sees one value of each image.
 """
