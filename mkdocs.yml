@@ -8,33 +8,41 @@ exclude_docs: __pycache__/
 
 nav:
   - Overview: README.md
+  - Getting started:
+      - Tutorial: docs/tutorial.md
+      - Concepts: docs/concepts.md
+      - Choosing the options: docs/choosing.md
+      - Would DPSGD help?: docs/headroom.md
+      - Examples: examples/README.md
   - Your own script:
       - From DDP to DPSGD: docs/ddp.md
       - Using DecentralizedOptimizer: docs/library.md
+      - Trainer, accelerate, Lightning: docs/frameworks.md
       - Checkpoints: docs/checkpoints.md
       - Adam and the learning rate: docs/rescaling.md
-      - Compression for slow links: docs/compression.md
-      - Trainer, accelerate, Lightning: docs/frameworks.md
+  - Clusters:
       - Learners of several ranks: docs/hosts.md
-      - Examples: examples/README.md
-      - API reference: docs/reference.md
-  - Choosing:
-      - Algorithms and topologies: docs/choosing.md
-      - Would DPSGD help?: docs/headroom.md
-      - Results: results/README.md
-  - Clusters and faults:
+      - Compression for slow links: docs/compression.md
+      - Stragglers: docs/stragglers.md
       - MPI and GPUs: docs/cluster.md
+  - Fault tolerance:
       - Elastic jobs: docs/elastic.md
       - Elastic jobs on a cluster: docs/elastic-cluster.md
       - The secret and encryption: docs/elastic-security.md
-      - Stragglers: docs/stragglers.md
+      - Guarantees: docs/guarantees.md
   - Training commands:
       - Recipes, data and runs: docs/training.md
-      - Recipe keys: docs/recipe-keys.md
       - Fine-tuning: docs/fine-tuning.md
+  - Troubleshooting: docs/troubleshooting.md
+  - Reference:
+      - API: docs/reference.md
+      - Exit statuses, signals and monitoring: docs/commands.md
+      - Recipe keys: docs/recipe-keys.md
+      - Special cases: docs/special-cases.md
+      - Side effects: docs/side-effects.md
+  - Results: results/README.md
   - Project:
       - How it works: docs/how-it-works.md
-      - Side effects: docs/side-effects.md
       - Contributing: CONTRIBUTING.md
       - Changelog: CHANGELOG.md
 

@@ -91,6 +91,28 @@ def test_the_reference_describes_every_argument():
     assert entries and not missing, "\n".join(missing)
 
 
+def strings_in(source: Path) -> list[str]:
+    """The strings of a module without its docstrings. In an f-string, ... replaces each value."""
+    nodes = list(ast.walk(ast.parse(source.read_text())))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    plain = [node.value for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+    formatted = [
+        "".join(part.value if isinstance(part, ast.Constant) else "..." for part in node.values)
+        for node in nodes
+        if isinstance(node, ast.JoinedStr)
+    ]
+    return [text for text in plain + formatted if isinstance(text, str)]
+
+
+def test_the_source_has_every_message_that_troubleshooting_quotes():
+    first_column = re.findall(r"^\|.*?\|", prose(REPOSITORY / "docs/troubleshooting.md"), re.MULTILINE)
+    quoted = re.findall(r"`(.*?)`", "".join(first_column))
+    strings = [text for source in (REPOSITORY / "horovod_dpsgd").rglob("*.py") for text in strings_in(source)]
+    patterns = {message: re.compile(".+".join(map(re.escape, message.split("...")))) for message in quoted}
+    missing = [message for message, pattern in patterns.items() if not any(map(pattern.search, strings))]
+    assert quoted and not missing, "\n".join(missing)
+
+
 def test_the_changelog_begins_with_this_version():
     assert re.findall(r"^## (\S+)", prose(REPOSITORY / "CHANGELOG.md"), re.MULTILINE)[0] == __version__
 

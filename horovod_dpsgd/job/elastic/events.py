@@ -1,4 +1,4 @@
-"""Append a learner's events to the file DPSGD_EVENTS as JSON lines, for monitoring. docs/elastic.md has the schema."""
+"""Append a learner's events to the file DPSGD_EVENTS as JSON lines, for monitoring. docs/commands.md has the keys."""
 
 import json
 import logging

@@ -96,7 +96,7 @@ class DownloadMonitor:
 
 
 def report(statuses: dict[Address, Status], empty_places: list[int]) -> dict[str, Any]:
-    """Return what `horovod-dpsgd status --json` prints. docs/elastic-cluster.md has the schema."""
+    """Return what `horovod-dpsgd status --json` prints. docs/commands.md has the schema."""
     all_batches = sum(status.batch_speed for status in statuses.values())
     learners = [
         {

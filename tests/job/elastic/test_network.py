@@ -398,7 +398,7 @@ def test_a_changed_byte_ends_the_link(caplog, is_urgent):
 @pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "beside a busy thread"])
 @pytest.mark.parametrize("encrypt", [False, True])
 def test_the_cost_of_a_gigabyte(soak, encrypt, is_busy):
-    """With --soak -s it prints the figures of docs/elastic-security.md."""
+    """With --soak -s it prints the figures of results/elastic/README.md."""
     payload, count = torch.randint(256, (2**26 if soak else 2**21,), dtype=torch.uint8), 16
     with Networks(2, encrypt=encrypt).add_training(1) as job:
         job.add_training(1, listen="127.0.0.2")

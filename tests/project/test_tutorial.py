@@ -1,0 +1,97 @@
+"""The commands of docs/tutorial.md work, and print what the page shows."""
+
+import re
+import shlex
+import signal
+import subprocess
+import time
+from contextlib import contextmanager
+
+import pytest
+from conftest import HUNG, REPOSITORY, environment
+
+from horovod_dpsgd import console
+from horovod_dpsgd.elastic.__main__ import free_address
+
+PAGE = (REPOSITORY / "docs/tutorial.md").read_text()
+# The script is slow only while the test has to interfere: after the first evaluation, until the job is stopped
+PAUSE = 'time.sleep(0.3 if step > 205 and not os.path.exists("stopped") else 0)'
+
+
+def commands_and_outputs() -> list[tuple[str, str]]:
+    sessions = "".join(re.findall(r"```console\n(.*?)```", PAGE, re.DOTALL))
+    return re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", sessions, re.MULTILINE)
+
+
+def wording(output: str) -> set[str]:
+    """Returns the lines without what differs between runs, such as numbers and host names."""
+    output = re.sub(r"(is lost:|last checkpoint:).*", r"\1", output)
+    output = re.sub(r".* training .*", "the row of a training learner", output)
+    return {" ".join(line.split()) for line in re.sub(r"[\d.]*\d", "N", output).splitlines()}
+
+
+class Terminals:
+    """Runs the page's commands in a folder, with a free port, and with a Python that has PyTorch loaded."""
+
+    def __init__(self, folder, python):
+        self._folder, self._python, self._address, self._log = folder, python, str(free_address()), folder / "log"
+
+    def _start(self, command, output):
+        command = command.replace("127.0.0.1:29400", self._address)
+        program, *arguments = shlex.split(command)
+        if program == "horovod-dpsgd":
+            words = [self._python, *console.program(arguments)]
+        elif program == "python":
+            words = [self._python, *arguments]
+        else:
+            words = ["bash", "-c", command]
+        return subprocess.Popen(words, cwd=self._folder, env=environment(), stdout=output, stderr=output, text=True)
+
+    def run(self, command, shown=""):
+        """Runs a command to its end, and checks that it prints the lines `shown`. Returns all that it prints."""
+        with self._start(command, subprocess.PIPE) as process:
+            try:
+                printed = "".join(process.communicate(timeout=HUNG))
+            finally:
+                process.kill()
+        assert process.returncode == 0 and wording(shown) <= wording(printed), printed
+        return printed
+
+    @contextmanager
+    def running(self, command):
+        with self._log.open("w") as log, self._start(command, log) as self._job:
+            try:
+                yield self._job
+            finally:
+                self._job.kill()
+
+    def wait_for(self, shown):
+        """Waits until the running command has printed the lines `shown`. Returns all that it has printed."""
+        deadline = time.monotonic() + HUNG
+        while not wording(shown) <= wording(printed := self._log.read_text()):
+            assert self._job.poll() is None and time.monotonic() < deadline, printed
+            time.sleep(0.05)
+        return printed
+
+
+@pytest.mark.mpi
+def test_the_tutorial_trains_through_a_kill_and_a_restart(loaded_python, tmp_path):
+    (script,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+    (tmp_path / "train.py").write_text(script.replace("time.sleep(0.1)", PAUSE))
+    secret, (start, at_start), status, (kill, after_kill), resume, export, load = commands_and_outputs()
+    terminals = Terminals(tmp_path, loaded_python)
+
+    terminals.run(*secret)
+    with terminals.running(start) as job:
+        process = re.search(r"learner 1 is process (\d+)", terminals.wait_for(at_start))[1]
+        terminals.run(*status)
+        terminals.run(re.sub(r"\d+$", process, kill))
+        terminals.wait_for(after_kill)
+        job.send_signal(signal.SIGINT)
+        assert job.wait(HUNG) == 128 + signal.SIGINT
+
+    (tmp_path / "stopped").touch()
+    accuracies = dict(re.findall(r"step (\d+): accuracy ([\d.]+)%", terminals.run(*resume)))
+    assert "200" not in accuracies and float(accuracies["1200"]) > 95
+    assert "after step 1200" in terminals.run(*export)
+    assert terminals.run(*load) == load[1]
