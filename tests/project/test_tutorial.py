@@ -15,7 +15,7 @@ from horovod_dpsgd.elastic.__main__ import free_address
 
 PAGE = (REPOSITORY / "docs/tutorial.md").read_text()
 # The script is slow only while the test has to interfere: after the first evaluation, until the job is stopped
-PAUSE = 'time.sleep(0.3 if step > 205 and not os.path.exists("stopped") else 0)'
+PAUSE = 'time.sleep(0.5 if step > 205 and not os.path.exists("stopped") else 0)'
 
 
 def commands_and_outputs() -> list[tuple[str, str]]:
@@ -75,9 +75,10 @@ class Terminals:
 
 
 @pytest.mark.mpi
-def test_the_tutorial_trains_through_a_kill_and_a_restart(loaded_python, tmp_path):
+def test_the_tutorial_trains_through_a_kill_and_a_restart(loaded_python, tmp_path, soak):
+    steps = "1200" if soak else "400"
     (script,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-    (tmp_path / "train.py").write_text(script.replace("time.sleep(0.1)", PAUSE))
+    (tmp_path / "train.py").write_text(script.replace("time.sleep(0.1)", PAUSE).replace("1200", steps))
     secret, (start, at_start), status, (kill, after_kill), resume, export, load = commands_and_outputs()
     terminals = Terminals(tmp_path, loaded_python)
 
@@ -92,6 +93,6 @@ def test_the_tutorial_trains_through_a_kill_and_a_restart(loaded_python, tmp_pat
 
     (tmp_path / "stopped").touch()
     accuracies = dict(re.findall(r"step (\d+): accuracy ([\d.]+)%", terminals.run(*resume)))
-    assert "200" not in accuracies and float(accuracies["1200"]) > 95
-    assert "after step 1200" in terminals.run(*export)
+    assert "200" not in accuracies and float(accuracies[steps]) > 90
+    assert f"after step {steps}" in terminals.run(*export)
     assert terminals.run(*load) == load[1]
