@@ -70,6 +70,7 @@ extra_css: [docs/site.css]
 
 markdown_extensions:
   - admonition
+  - sane_lists  # a numbered list keeps its first number
   - pymdownx.highlight
   - pymdownx.superfences
   - toc:
