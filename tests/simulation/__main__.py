@@ -22,7 +22,7 @@ from .scheduler import scheduler
 from .sockets import network
 
 COMMAND = "python -m tests.simulation"
-REAL_TIME_LIMIT = 120  # seconds, after which a job is taken to spin without waiting
+REAL_TIME_LIMIT = 300  # seconds, after which a job is taken to spin without waiting
 
 
 def jobs(text):

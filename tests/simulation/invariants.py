@@ -7,11 +7,13 @@ import torch
 
 from horovod_dpsgd.errors import MachineError
 
+from .job import SLOWDOWN
 from .scheduler import now
 from .script import ScriptError
 
 SETBACK = 8  # steps of training that a learner's weights may lose to a partner's
-REJOIN_SECONDS = 8.0  # in which a new learner has to take its first step in a running job
+# A new learner has this long to connect, and this many of the slowest learner's steps: each answers one request
+CONNECTING_SECONDS, JOINING_STEPS = 4.0, 5
 SPLITS = {"partition", "reset", "suspension", "hang"}  # after these a learner may have trained apart, or not at all
 
 
@@ -104,12 +106,13 @@ def joining_sets_nothing_back(job):
 
 def healthy_hosts_train(job):
     """A new learner that the job can reach takes a step soon, unless the job has ended by then."""
+    limit = CONNECTING_SECONDS + JOINING_STEPS * SLOWDOWN * max(job.plan.step_seconds)
     for script in job.scripts:
         since = max(script.started_at, job.faults_end_at)
         until = script.steps[0][0] if script.steps else script.process.ended_at or now()
         for other in job.scripts:
             times = [time for time, *_ in other.steps if since <= time <= until]
-            if times and times[-1] - times[0] > REJOIN_SECONDS:
+            if times and times[-1] - times[0] > limit:
                 yield f"process {script.process.pid} is left out, while others train for {times[-1] - times[0]:.0f} s"
                 break
 

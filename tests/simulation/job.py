@@ -5,9 +5,11 @@ import shutil
 import signal
 import sys
 from collections import Counter, defaultdict
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 from horovod_dpsgd.elastic import __main__ as launcher
 from horovod_dpsgd.elastic.agent import PREEMPTED
@@ -110,13 +112,12 @@ class Job(logging.Handler):
 
     def run(self):
         system.enter(self)
-        logging.getLogger().addHandler(self)
+        self._own_process = current()
         network.latency, network.bytes_per_second = self.plan.latency, self.plan.bytes_per_second
-        launcher.POLL_INTERVAL = POLL_INTERVAL
-        self._observe_library()
-        for supervisor in (supervisors := [Thread(host.supervise).start() for host in self.hosts]):
-            while supervisor.is_alive() and now() < self.faults_end_at + TIME_LIMIT:
-                supervisor.join(1)
+        with self._observing_library(), patch.object(launcher, "POLL_INTERVAL", POLL_INTERVAL):
+            for supervisor in (supervisors := [Thread(host.supervise).start() for host in self.hosts]):
+                while supervisor.is_alive() and now() < self.faults_end_at + TIME_LIMIT:
+                    supervisor.join(1)
         self.has_ended = not any(supervisor.is_alive() for supervisor in supervisors)
 
     # The state of the job
@@ -209,25 +210,26 @@ class Job(logging.Handler):
 
     # Observing the library
 
-    def _observe_library(self):
-        self._own_process = current()
-        system.replace([(folder.write_state, partial(self._write_checkpoint, folder.write_state))])
-        mean.Round, agreeing_members = self._round_of_mean, mean._Call.agreeing_members
-
-        def note_result(call):
+    @contextmanager
+    def _observing_library(self):
+        def note_result(call, real=mean._Call.agreeing_members):
             members = frozenset(member["born"] for member in call.members.values())
             self.means[call.index, members] += [call.tensor.clone()] * bool(call.counted)
-            return agreeing_members(call)
+            return real(call)
 
-        mean._Call.agreeing_members = note_result
-        fetch = Membership.fetch
-
-        def fetch_after_fault(membership, *arguments, **keywords):
+        def fetch(membership, *arguments, real=Membership.fetch, **keywords):
             if any(script.steps for script in self.scripts):
                 self.reach("join")
-            return fetch(membership, *arguments, **keywords)
+            return real(membership, *arguments, **keywords)
 
-        Membership.fetch = fetch_after_fault
+        with (
+            patch.object(logging.getLogger(), "handlers", [self]),
+            patch.object(folder, "write_state", partial(self._write_checkpoint, folder.write_state)),
+            patch.object(mean, "Round", self._round_of_mean),
+            patch.object(mean._Call, "agreeing_members", note_result),
+            patch.object(Membership, "fetch", fetch),
+        ):
+            yield
 
     def _round_of_mean(self, network, kind, index, messages):
         self.reach("mean")
