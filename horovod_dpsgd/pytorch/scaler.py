@@ -30,7 +30,8 @@ def check_not_unscaled(optimizer: object, inner: Iterable[object]) -> None:
     for frame, _ in traceback.walk_stack(inspect.currentframe()) if "found_inf" in vars(optimizer) else ():
         if frame.f_code.co_name == "step" and isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
             states = private(scaler, "_per_optimizer_states", "notice gradients that are unscaled twice")
-            if any(id(each) in states for each in inner):
+            stepped = frame.f_locals.get("optimizer")  # it is an inner one if that forwards its step to the wrapper
+            if any(id(each) in states for each in inner if each is not stepped):
                 raise RuntimeError(
                     "scaler.unscale_() was given a wrapped optimizer, so its gradients would be unscaled twice. Call "
                     "`scaler.unscale_(optimizer)` once, with the DecentralizedOptimizer"
