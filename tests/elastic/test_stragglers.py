@@ -16,7 +16,7 @@ pytestmark = pytest.mark.mpi
 def elastic(python, learners, places, script, *arguments, restarts=0, options=()):
     options = [*options, *f"--learners {learners} --places {places} --max-restarts {restarts}".split()]
     options += ["--meet", str(free_address())]
-    words = map(str, [find_program(script), *arguments])
+    words = map(str, [find_program(script) if isinstance(script, str) else script, *arguments])
     return run([python, "-m", "horovod_dpsgd.elastic", *options, *words], HUNG, 0)
 
 
