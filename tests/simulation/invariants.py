@@ -11,7 +11,7 @@ from .job import SLOWDOWN
 from .scheduler import now
 from .script import ScriptError
 
-SETBACK = 8  # steps of training that a learner's weights may lose to a partner's
+SETBACK = 8  # steps of training that a new learner's weights may lack: they age on their way
 # A new learner has this long to connect, and this many of the slowest learner's steps: each answers one request
 CONNECTING_SECONDS, JOINING_STEPS = 4.0, 5
 SPLITS = {"partition", "reset", "suspension", "hang"}  # after these a learner may have trained apart, or not at all
@@ -94,14 +94,13 @@ def nothing_goes_back(job):
 
 
 def joining_sets_nothing_back(job):
-    """A learner that joins does not undo the training of the others."""
-    if len(job.scripts) > job.plan.places and not job.struck & SPLITS:
-        for script in job.scripts:
-            training = [steps for _, _, steps in script.steps]
-            for best, steps in zip(itertools.accumulate(training, max), training, strict=True):
-                if steps < best - SETBACK:
-                    yield f"process {script.process.pid} falls from {best:.0f} steps of training to {steps:.0f}"
-                    break
+    """A new learner averages with weights that are about as good as those of the learner that is furthest behind."""
+    for newcomer in (script for script in job.scripts if script.steps and not job.struck & SPLITS):
+        joined_at, _, own = newcomer.steps[0]
+        living = [script for script in job.scripts if (script.process.ended_at or now()) > joined_at]
+        earlier = ([training for time, _, training in script.steps if time < joined_at] for script in living)
+        if own < (least := min((each[-1] for each in earlier if each), default=0)) - SETBACK:
+            yield f"process {newcomer.process.pid} joins with {own:.0f} steps of training, and others have {least:.0f}"
 
 
 def healthy_hosts_train(job):
