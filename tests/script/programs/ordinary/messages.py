@@ -31,6 +31,17 @@ def check_wrong_arguments_are_named() -> None:
     optimizer.close()
 
 
+def check_the_latest_mean_waits_for_nobody_and_keeps_names_apart() -> None:
+    optimizer = wrap(problems.model())
+    if learners.rank == 0:
+        assert optimizer.latest_mean("rank", 0) == 0, "the others have not called it yet"
+    learners.barrier()
+    optimizer.latest_mean("other", 100)
+    expected = (learners.size - 1) / 2
+    learners.wait_until(lambda: optimizer.latest_mean("rank", torch.tensor(learners.rank)) == expected, "a latest mean")
+    optimizer.close()
+
+
 @torch.no_grad()
 def evaluate(model: nn.Module) -> None:
     model.eval()(problems.batch(0, 0)[0])
