@@ -40,6 +40,6 @@ def test_a_planted_bug_breaks_its_invariant(loaded_python, invariant):
 
 
 def test_a_replay_repeats_every_packet(loaded_python):
-    after_others = run([loaded_python, *COMMAND, "0-3", "--verbose"], HUNG, 0).stdout.splitlines()
+    after_others = run([loaded_python, *COMMAND, "4", "3", "--verbose"], HUNG, 0).stdout.splitlines()
     alone = run([sys.executable, *COMMAND, "3", "--verbose"], HUNG, 0, env={"PYTHONHASHSEED": "7"}).stdout.splitlines()
     assert "the checksum of all packets" in alone[-2] and alone[-2] == after_others[-2]

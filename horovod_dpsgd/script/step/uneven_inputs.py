@@ -92,3 +92,6 @@ class UnevenInputs:
             self._announced[rank] = steps
             if has_joined:
                 self._joined[rank] = steps
+
+
+Joining = UnevenInputs  # its released name

@@ -10,7 +10,7 @@ from ordinary.common import RATE, expect_from_averaging, learners, mixed, train,
 from torch import nn
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.script.step.uneven_inputs import Joining
+from horovod_dpsgd.script.step.uneven_inputs import UnevenInputs
 from tests.support import problems
 
 
@@ -91,7 +91,7 @@ def check_a_forward_pass_without_a_step_may_come_before_join() -> None:
 
 def check_a_learner_may_join_again_while_another_still_averages() -> None:
     """Its next epoch has no batches. Learner 1 is slow, and answers messages meanwhile."""
-    joining, steps = Joining(replace(learners, stall_timeout=20), lambda: [steps]), 0
+    joining, steps = UnevenInputs(replace(learners, stall_timeout=20), lambda: [steps]), 0
 
     def average() -> None:
         nonlocal steps
