@@ -46,3 +46,6 @@ def resolve_path(file: str, folder: Path) -> Path:
 @cache
 def _search_folders(folder: Path, working_directory: str) -> list[str]:
     return [str(folder), "", *map(str, Path(working_directory, folder).parents)]
+
+
+one_form, located = normalize_name, resolve_path  # their released names
