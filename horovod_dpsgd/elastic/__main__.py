@@ -120,12 +120,13 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
                 slots.remove(slot)
                 has_finished |= bool(record.get(records.FINISHED))  # not after os._exit(0)
                 continue
-            plan = None if is_done else slot.replace(args.max_restarts)
+            has_own_failure = status > 0 and bool(record.get(records.FINISHED))  # after `raise SystemExit(1)`
+            plan = None if is_done or has_own_failure else slot.replace(args.max_restarts)
             how = f"by signal {-status}" if status < 0 else f"with status {status}"
             say(f"process {pid} ended {how}: {plan or 'it is not replaced'}")
             if not plan:
                 slots.remove(slot)
-                if status == BAD_INPUT or not has_finished:  # else the result is written, and it is not needed
+                if status == BAD_INPUT or has_own_failure or not has_finished:  # else the job did not need it
                     failure = status if status > 0 else 128 - status
         are_too_few = 0 < len(slots) < needed and not is_done
         if are_too_few and not any(slot.learner.record.get(records.HAS_STATE) for slot in slots):

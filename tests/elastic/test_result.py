@@ -115,17 +115,29 @@ with optimizer.checkpointing("run", every=200):
             optimizer.step()
         with optimizer.averaged():
             if optimizer.is_first:
-                torch.save(model.state_dict(), "missing/model.pt")
+                {in_block}
+if optimizer.is_first:
+    {at_end}
 """
 
 
-def test_a_script_that_cannot_save_fails_the_job(loaded_python, tmp_path):
-    (tmp_path / "train.py").write_text(README_SCRIPT)
+@pytest.mark.parametrize(
+    ("in_block", "at_end", "error"),
+    [
+        ("torch.save(model.state_dict(), 'missing/model.pt')", "pass", "RuntimeError"),
+        ("raise SystemExit('cannot save')", "pass", "SystemExit"),
+        ("pass", "raise SystemExit('cannot save')", None),
+    ],
+)
+def test_a_script_that_cannot_save_fails_the_job(loaded_python, tmp_path, in_block, at_end, error):
+    (tmp_path / "train.py").write_text(README_SCRIPT.format(in_block=in_block, at_end=at_end))
     words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2", "train.py"]
     options = {"cwd": tmp_path, "env": launching.environment(), "timeout": PATIENCE}
     done = subprocess.run(words, capture_output=True, text=True, check=False, **options)
-    assert done.returncode == 2 and "has raised the same RuntimeError" in done.stderr
-    assert not list(tmp_path.glob("run/checkpoint-*.pt")), "a second attempt would not save the model"
+    assert done.returncode == (2 if error else 1), done.stderr
+    if error:
+        assert f"has raised the same {error}" in done.stderr
+        assert not list(tmp_path.glob("run/checkpoint-*.pt")), "a second attempt would not save the model"
 
 
 def test_a_learner_that_fails_is_replaced_and_one_that_ends_early_fails_the_job(job):

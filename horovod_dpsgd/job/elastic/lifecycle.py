@@ -66,10 +66,14 @@ class Lifecycle:
 
         def noting_exit(status: Any = None) -> NoReturn:
             if threading.current_thread() is threading.main_thread():
-                self._exit_status = status
+                self.note_exit(status)
             plain_exit(status)
 
         sys.exit = noting_exit
+
+    def note_exit(self, status: Any) -> None:
+        """Call it for a SystemExit of the script. The next step or mean shows that the script has caught it."""
+        self._exit_status = status
 
     # Who writes
 

@@ -113,7 +113,12 @@ class ElasticRun(Run):
         start = time.monotonic()
         with self._averaged(others), self._membership.network.busy() if self._membership else nullcontext():
             self._mean_seconds = time.monotonic() - start
-            yield
+            try:
+                yield
+            except SystemExit as exit_:  # `exit(1)` bypasses `sys.exit`, and must not pass for a finished save
+                if self._membership:
+                    self._membership.lifecycle.note_exit(exit_.code)
+                raise
 
     def _averaged(self, others: tuple[mean.Weights, ...]) -> AbstractContextManager[None]:
         return super().averaged(*others)
