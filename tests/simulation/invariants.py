@@ -95,7 +95,8 @@ def nothing_goes_back(job):
 
 def joining_sets_nothing_back(job):
     """A new learner averages with weights that are about as good as those of the learner that is furthest behind."""
-    for newcomer in (script for script in job.scripts if script.steps and not job.struck & SPLITS):
+    joined = [script for script in job.scripts if script.steps and script.membership.network.status.generation > 1]
+    for newcomer in () if job.struck & SPLITS else joined:
         joined_at, _, own = newcomer.steps[0]
         living = [script for script in job.scripts if (script.process.ended_at or now()) > joined_at]
         earlier = ([training for time, _, training in script.steps if time < joined_at] for script in living)
