@@ -100,7 +100,7 @@ def a_reset_at_the_end_fails_nobody(job):
 
 @scenario(fault("hang", "last block", seconds=30))
 def a_long_last_block_is_waited_for_with_a_warning(job):
-    assert not restarts(job) and has_said(job, "has finished, but not learner 0")
+    assert not restarts(job) and has_said(job, "has finished, and waits for learner 0")
 
 
 KILL, HANG = fault("kill", "batch", count=4), fault("hang", "first batch", victim="same", seconds=90)

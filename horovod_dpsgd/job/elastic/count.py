@@ -6,7 +6,6 @@ from itertools import zip_longest
 from horovod_dpsgd.job.elastic.mean import MeanIndex
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
-from horovod_dpsgd.job.elastic.swap import MEAN
 
 
 class BatchCount:
@@ -107,7 +106,7 @@ class BatchCount:
         """
         own, indices = self._network.status, []
         for status in (own, *(peer.status for peer in self._network.training().values())):
-            last = MeanIndex(*status.sent.get(MEAN, [])[: len(MeanIndex._fields)])
+            last = MeanIndex.last(status)
             is_over = status is own or status.step < step
             if last.calls:
                 indices.append(MeanIndex(stop=last.stop + is_over))

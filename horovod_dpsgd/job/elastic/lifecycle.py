@@ -43,8 +43,9 @@ class LeftOver(SystemExit):
 
 
 class Lifecycle:
-    """Decides whether this learner writes results, may keep training, and ends the job when it exits.
+    """Decides whether this learner may keep training, and what its exit means for the job.
 
+    writer: follows who is first. This class withholds that role from a learner that is cut off or left over.
     signals: those that the script defers until its next checkpoint.
     """
 
@@ -87,7 +88,7 @@ class Lifecycle:
             self._has_state = True
             self._record.set(records.HAS_STATE)
         self._exit_status = None  # the script has caught its SystemExit
-        self.writer.note_step()
+        self.writer.note_step(training)
         self.writer.decide(may_write=not self._has_first_finished())
 
     def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
@@ -253,8 +254,7 @@ class Lifecycle:
             self._let_others_hear()
 
     def _let_others_hear(self) -> None:
-        """An exit may lose the last messages, so wait for a round trip."""
-        self.probes.arrives(0, list(self._network.peers.copy().values()))
+        self.probes.flush(self._network.peers.copy().values())
 
     def _exit(self, problem: str) -> NoReturn:
         log.error("learner %d fails: %s", self._network.status.place, problem)
@@ -303,10 +303,14 @@ class Lifecycle:
         return [p for p in peers if p.status.is_first and p.status.run_id == own.run_id and not own.outcome]
 
     def _wait_at_end(self, awaited: Callable[[], list[Peer]]) -> None:
-        """It has no time limit, since a script may upload its model. Learners that were just lost may return."""
+        """Wait until no learner is `awaited`, and none that was just lost can still reconnect.
+
+        There is no time limit, because a script may upload its model after the last step.
+        """
         network = self._network
 
         def describe() -> str:
-            return f"learner {network.status.place} has finished, but not {', '.join(map(str, awaited())) or 'all'}"
+            others = ", ".join(map(str, awaited())) or "a learner that may reconnect"
+            return f"learner {network.status.place} has finished, and waits for {others}"
 
         network.wait_for(lambda: not (awaited() or network.may_reconnect()), describe, late=awaited)

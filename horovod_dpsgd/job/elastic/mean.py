@@ -24,6 +24,7 @@ from horovod_dpsgd.job.coded_mean import AllToAll, CodedMean, segment_length
 from horovod_dpsgd.job.codes import BYTES_PER_WEIGHT
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
+from horovod_dpsgd.job.elastic.peer import Status
 from horovod_dpsgd.job.elastic.swap import MEAN, Round, Swap, advance
 from horovod_dpsgd.job.elastic.writer import Candidate
 
@@ -35,12 +36,15 @@ SEGMENTS, MIN_SEGMENT = 8, 2**18  # elements
 
 
 class MeanIndex(NamedTuple):
-    """Orders the means of a job. Learners meet in those of equal index, and wait for any learner at a lower one.
+    """The position of a mean in a job. Learners meet in means of equal index, and wait for a learner at a lower one.
 
-    stop: the step after which the means are taken, or in an asynchronous job a running number.
-    calls: counts the means there, from the first mean of the weights on.
-    batch, metrics: the same two for the means of numbers before it, such as a loss in every step. Asynchronous learners
-        take different numbers of those, so they must not shift the means of the weights.
+    Means of numbers that follow no mean of the weights, such as a loss in every step, are counted separately.
+    Asynchronous learners take different numbers of them, which must not shift the means of the weights.
+
+    stop: the step after which the weights are averaged. An asynchronous job numbers its stops instead.
+    calls: how many means this stop has had, beginning with that of the weights.
+    batch: the number of the batch, since the last stop, after which such numbers are averaged.
+    metrics: how many means have followed that batch.
     """
 
     stop: int = 0
@@ -49,11 +53,14 @@ class MeanIndex(NamedTuple):
     metrics: int = 0
 
     @classmethod
-    def next(cls, network: Network, is_of_weights: bool) -> "MeanIndex":
-        last = cls(*network.status.sent.get(MEAN, [])[: len(cls._fields)])
-        if is_of_weights or last.calls:
-            return cls(last.stop, last.calls + 1)
-        return last._replace(metrics=last.metrics + 1)
+    def last(cls, status: Status) -> "MeanIndex":
+        """Return the index of the last mean that a learner has begun."""
+        return cls(*status.sent.get(MEAN, [])[: len(cls._fields)])
+
+    def next(self, is_of_weights: bool) -> "MeanIndex":
+        if is_of_weights or self.calls:
+            return MeanIndex(self.stop, self.calls + 1)
+        return self._replace(metrics=self.metrics + 1)
 
 
 class MeanResult(NamedTuple):
@@ -89,7 +96,7 @@ def mean(
         different models do not average their metrics.
     has_fast_links: if all members pass True, it is sent exactly despite `sizes`.
     """
-    index = MeanIndex.next(network, is_of_weights=follows is None)
+    index = MeanIndex.last(network.status).next(is_of_weights=follows is None)
     call = _Call(network, index, flatten(), counts, str(follows) if index.calls else "metric", has_fast_links)
     expected = set(network.training())
     is_finished = False
@@ -113,7 +120,7 @@ def traffic(nbytes: float, learners: int) -> float:
 
 def meet(network: Network) -> None:
     """Wait for the learners that would take part in a mean now. This counts as a mean, but only does the check-in."""
-    index, nothing = MeanIndex.next(network, is_of_weights=True), torch.empty(0, device="cpu")
+    index, nothing = MeanIndex.last(network.status).next(is_of_weights=True), torch.empty(0, device="cpu")
     _Call(network, index, nothing, counts=False, kind="meeting").check_in(0, is_finished=False)
 
 
@@ -164,10 +171,11 @@ class _Call:
         return False
 
     def _is_same_call(self, member: Any) -> bool:
-        """A late learner may still save a checkpoint while the others are in the script's means, or at its end.
+        """Return whether another learner averages the same thing. An equal index does not prove that.
 
-        At the same step a script makes the same calls, if perhaps in different branches. At different steps the same
-        index may stand for a loss on one learner, and for an accuracy on another.
+        The kinds differ if one learner still saves a checkpoint while the other evaluates. If the steps differ, one may
+        average a loss and the other an accuracy, so the calls must come from the same lines of the script. At the same
+        step the lines may differ, since a script may make one call from several branches.
         """
         is_same_step = Candidate(*member["candidate"]).step == self._network.status.step
         return bool(member["kind"] == self._own["kind"] and (is_same_step or member["site"] == self._own["site"]))
@@ -175,7 +183,8 @@ class _Call:
     def agreeing_members(self) -> list[Candidate]:
         """Return the members. With a quorum they are only those that name the same writer, so that no two can write.
 
-        Learners that have lost links in the mean may have different members.
+        Learners that have lost links in the mean may have different members. The writer stays a member even if its
+        vote is missing, or this learner could take its place.
         """
         members = {place: Candidate(*member["candidate"]) for place, member in self.members.items()}
         if self._network.options.quorum == 1:

@@ -346,7 +346,10 @@ class Network(Discovery):
         os._exit(status)
 
     def _finished_ahead(self) -> list[Status]:
-        """Return the learners that have finished while this one lacks steps. After the last one it has no limit."""
+        """Return the learners that have finished at a later step, and wait for this one.
+
+        Those at the same step do not count, because a script has no time limit after its last step.
+        """
         statuses = (peer.status for peer in self.peers.values() if not self.status.is_first)
         return [status for status in statuses if status.stage == Stage.FINISHED and status.step > self.status.step]
 

@@ -54,6 +54,10 @@ class Probes:
                 return False
         return True
 
+    def flush(self, peers: Collection[Peer]) -> None:
+        """Wait for a round trip, so that these learners have this one's status. An exit could lose it otherwise."""
+        self.arrives(0, peers)
+
     def arrives(self, nbytes: int, peers: Collection[Peer], seconds: float = ALLOWANCE) -> bool:
         """Download this many bytes from each peer. Returns False if that takes longer than `seconds`."""
         with self._network.changed:

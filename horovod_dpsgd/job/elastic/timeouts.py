@@ -4,41 +4,49 @@ from typing import NamedTuple
 
 # Seconds
 
-HEARTBEAT = 0.5  # between two reports of a learner's status. It also paces the search for other learners
-# Without a byte from a learner, after which it counts as dead (--silence). TCP needs seconds to repair lost packets
+# The time between two reports of a learner's status. It also paces the search for other learners
+HEARTBEAT = 0.5
+# A learner counts as dead if it sends no byte for this long (--silence). TCP needs seconds to repair lost packets
 SILENCE = 10.0
-HANDSHAKE_TIMEOUT = 10.0  # for all four round trips, which may queue behind other learners' weights
-RETRY = 0.5  # between two attempts to connect
-# For which a new learner does not begin a job: one that is running finds a new rendezvous port within a heartbeat
+# The limit for all four round trips of a handshake, which may queue behind other learners' weights
+HANDSHAKE_TIMEOUT = 10.0
+# The pause between two attempts to connect
+RETRY = 0.5
+# A new learner waits this long before it begins a job. A running job finds a new rendezvous port within a heartbeat
 DISCOVERY_SECONDS = 3 * HEARTBEAT
-# For which a lost learner may be one whose connections were only reset: a search, a handshake, and some reserve
+# A learner whose connections were only reset is back within this time: a search, a handshake, and some reserve
 RECONNECTION = 4 * HEARTBEAT
-ALLOWANCE = 0.3  # added to the time that a probe of a link may take, for the latency and for busy hosts
-FAST_ALLOWANCE = 0.05  # the same for links that are to count as fast
-SHORTEST_ABSENCE = 2 * HEARTBEAT  # that a learner can judge, since only heartbeats report the job's step
+# The probe of a link may take this much longer than its bytes should, because of latency and busy hosts
+ALLOWANCE = 0.3
+# The same allowance, for the question whether a link is fast
+FAST_ALLOWANCE = 0.05
+# A learner cannot judge a shorter absence, because only heartbeats report the job's step
+SHORTEST_ABSENCE = 2 * HEARTBEAT
 
 # Multiples of other limits
 
-# Times --silence, for which a replacement without a checkpoint waits for the other learners: they have to start Python
+# A replacement without a checkpoint waits this many times --silence for other learners, which have to start Python
 REUNION = 3
-# Times `stall_timeout`, for the first batch of a new learner, which may compile the model. The default gives 30
-# minutes, like the timeout of a gloo process group
+# The first batch of a new learner may take this many times `stall_timeout`, because it may compile the model. By
+# default that is 30 minutes, like the timeout of a gloo process group
 WARM_UP = 6
 
 # Exchanges
 
-STALE = 20  # weights that have missed more would set the job back
-CURRENT = 3  # weights that have missed no more count as up to date
+# Weights that have missed more exchanges than this would set the job back
+STALE = 20
+# Weights that have missed at most this many count as up to date
+CURRENT = 3
 
 
 class Tolerances(NamedTuple):
-    """By how many steps learners may differ.
+    """The numbers of steps by which learners may differ.
 
-    overrun: beyond the step at which another has ended, as in a script that stops by the clock.
-    run_lead: by which a younger run must be ahead to prevail. Heartbeats take time, so without this margin two
-        groups that began together would each see itself ahead.
-    donor_spread: between the learners that share the sending of coded weights.
-    absence: that the job may take while a learner does not average, before its weights are outdated.
+    overrun: how far a learner may train beyond the last step of another, as when a script stops by the clock.
+    run_lead: how far a younger run must be ahead to prevail. Heartbeats take time, so without this margin two groups
+        that began together would each see itself ahead.
+    donor_spread: how far apart the learners may be that each send a part of the coded weights to a newcomer.
+    absence: how far the job may advance while a learner does not average, before its weights are outdated.
     """
 
     overrun: int = 0

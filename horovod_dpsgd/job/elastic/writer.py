@@ -69,8 +69,9 @@ class WriterRole:
         self._is_writing = False  # whether it has read `is_first` as True since then
         network.set_status(writer_error=json.loads(network.record.latest(records.WRITER_ERROR) or "[]"))
 
-    def note_step(self) -> None:
-        network, self._others = self._network, self._network.training()
+    def note_step(self, training: dict[int, Peer]) -> None:
+        """Call it after a step, with the other training learners by place."""
+        network, self._others = self._network, training
         statuses = [network.status, *(peer.status for peer in self._others.values())]
         # The quorum is that of the links here, which `Lifecycle` waits for
         self._members, self._quorum = list(map(Candidate.of, statuses)), 1

@@ -212,7 +212,7 @@ class ElasticRun(Run):
                 awaits_mean = not self.local_checkpoints and (not signals.ending() or self._is_mean_quick(membership))
                 if not awaits_mean:  # all save, or a resume could find only this learner's weights
                     network.announce(local_saves=max(network.status.local_saves, followed + 1))
-                    membership.probes.arrives(0, network.training().values())  # so that they hear it before the exit
+                    membership.probes.flush(network.training().values())
             self._local_saves = network.status.local_saves
             return self._local_saves > followed or (is_new and bool(network.training())), awaits_mean, received
 
