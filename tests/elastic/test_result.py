@@ -52,8 +52,9 @@ def harm(job, fault, victim, places):
         gone = [job.news(place)["pid"] for place in places]
         job.signal(signal.SIGKILL, *places)
     elif fault == "death in saving":
-        gone = [job.news(0)["pid"]]
-        job.order("0.save")
+        (first,) = (place for place in places if job.news(place)["is_first"])
+        gone = [job.news(first)["pid"]]
+        job.order(f"{first}.save")
     elif fault == "death":
         gone = [job.news(victim)["pid"]]
         job.order(f"{victim}.backward")

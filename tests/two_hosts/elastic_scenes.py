@@ -56,9 +56,7 @@ def example(job, hosts):
     def learners():
         return [each for command in job.commands for each in psutil.Process(command.pid).children()]
 
-    job.until(lambda: len(learners()) == 4)
-    # Only learners that train wait so often
-    job.until(lambda: all(each.num_ctx_switches().voluntary > 2000 for each in learners()))
+    job.until(lambda: "epoch 10 of" in job.log)  # --min-learners lets none train before all four do
     for number, learner in enumerate(learners()):
         learner.kill()
         job.until(lambda number=number: job.log.count("joins the job") > number)

@@ -142,7 +142,8 @@ with optimizer.checkpointing(file("kept"), every) if every else nullcontext():
         if step % 10 == 0:
             with optimizer.averaged():
                 present = dpsgd.init().mean(torch.eye(dpsgd.size())[place]).nonzero().flatten().tolist()
-                if optimizer.is_first and not every:  # a file for each place, as on hosts without a common disk
+                news["is_first"] = optimizer.is_first
+                if news["is_first"] and not every:  # a file for each place, as on hosts without a common disk
                     write(f"{place}.pt", partial(torch.save, [optimizer.state_dict(), scheduler.state_dict()]))
             news |= {"step": step, "present": present, "threads": threading.active_count()}
             news["files"] = len(os.listdir("/proc/self/fd"))
