@@ -70,7 +70,7 @@ def equal_means(job):
 def batches_count_once(job):
     """If no learner has died or missed it, an asynchronous job's final mean holds every batch exactly once."""
     plan, scripts = job.plan, job.scripts
-    is_whole = len(scripts) == plan.places and all(script.process.returncode == 0 for script in scripts)
+    is_whole = len(scripts) == plan.places and all(each.process.returncode == 0 and each.blocks for each in scripts)
     if not (plan.keywords["asynchronous"] and is_whole and job.struck <= {"reset", "partition", "SIGUSR1"}):
         return
     means = {tuple(script.blocks[-1].counts) for script in scripts}

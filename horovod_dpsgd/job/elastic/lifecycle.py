@@ -176,8 +176,19 @@ class Lifecycle:
             self._abort("it is told to end, and cannot save a checkpoint now", 128 + number)
 
     def exit_if_job_failed(self) -> None:
-        if self._network.status.outcome == JobOutcome.FAILED:
+        if self._has_job_failed():
             self._abort(JOB_FAILED)
+
+    def _has_job_failed(self) -> bool:
+        """Read the launcher's record too, because the learners that knew of the failure may all have exited."""
+        return self._network.status.outcome == JobOutcome.FAILED or bool(self._record.latest(records.JOB_FAILED))
+
+    def _final_status(self, status: int) -> int:
+        """Return the exit status. If the job has failed, no reason to exit may lead to a replacement."""
+        if not self._has_job_failed():
+            return status
+        self._record.set(records.JOB_FAILED)
+        return BAD_INPUT
 
     def _count_linked(self) -> int:
         """Newcomers count too: they get their state in this learner's next step."""
@@ -224,7 +235,8 @@ class Lifecycle:
 
     def _abort(self, reason: str, status: int = BAD_INPUT) -> NoReturn:
         """Exit without writing anything. After the default status the launcher starts no replacement."""
-        self._is_aborted = True
+        self._is_aborted, status = True, self._final_status(status)
+        reason = JOB_FAILED if self._has_job_failed() else reason
         log.error("learner %s stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
         raise LeftOver(status)
 
@@ -261,7 +273,7 @@ class Lifecycle:
         self._let_others_hear()
         sys.stdout.flush()
         # An exit handler has no other way to change the status
-        os._exit(BAD_INPUT if self._network.status.outcome == JobOutcome.FAILED else RESTART)
+        os._exit(self._final_status(RESTART))
 
     def _finish(self) -> str | None:
         """Wait for the job's outcome, or until others are so far ahead that they will fail. Returns any problem."""
@@ -280,7 +292,7 @@ class Lifecycle:
         if own.is_first and (problem := self._decide_outcome(training)):
             return problem
         self._wait_at_end(self._deciding)
-        if network.status.outcome == JobOutcome.FAILED:
+        if self._has_job_failed():
             return JOB_FAILED
         return None if self.is_done() else LOST_WRITER
 

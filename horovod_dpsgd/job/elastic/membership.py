@@ -82,14 +82,21 @@ class Membership:
         return place
 
     def check_place(self) -> None:
-        """Raise MachineError if this learner must give up its place, which looked free during a partition."""
+        """Raise MachineError if this learner must give up its place, which looked free during a partition.
+
+        A learner that has the job's state keeps its place against one that has none. Otherwise the older one does.
+        """
+
+        def claim(status: Status) -> tuple[bool, int]:
+            return status.stage < Stage.JOINING, status.born
+
         own = self.network.status
         for other in (other for other in self._others() if other.place == own.place):
             if own.run_id and other.run_id not in (0, own.run_id):
                 if self.lifecycle.better_run_id() == other.run_id:
                     raise MachineError(f"a learner with more training has place {own.place}, too: start this one again")
-            elif other.born < own.born:
-                raise MachineError(f"an older learner has place {own.place}, too: start this one again")
+            elif claim(other) < claim(own):
+                raise MachineError(f"another learner has place {own.place}, too: start this one again")
 
     def _others(self) -> list[Status]:
         with self.network.changed:
@@ -383,6 +390,7 @@ class Membership:
 
         def is_over() -> bool:
             self.lifecycle.exit_if_signaled()
+            self.check_place()  # the donor may be waiting for a quorum, which a second learner in its place never gives
             return not late() or any(not peer.trains or self._is_awaited_by(peer) for peer in late())
 
         with network.changed, network.downloading("the job's state", peers):

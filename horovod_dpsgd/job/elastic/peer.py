@@ -42,7 +42,7 @@ class Status(NamedTuple):
     Steps, saves and means are agreed on through this one record, and not by messages of their own, because it holds a
     state instead of an event: whoever joins or reconnects needs only the newest, and a lost message needs no repair.
 
-    born: when it started. If two learners want the same place, the older one gets it.
+    born: when it started. If two new learners want the same place, the older one gets it.
     sent: for each kind of swap, the last index for which it has sent all that it ever will (see `swap`).
     waited: the seconds for which it has been waiting for others.
     waits_for: the places of those learners. speed, batch_speed: its recent steps and own batches per second.

@@ -17,7 +17,7 @@ RECORD = re.compile(r"(/proc/\d+/fd/\d+)/([0-9a-f]{32})")
 
 # The keys that a learner sets
 FOUND_JOB, HAS_STATE, HAS_TRAINED, FINISHED = "found-job", "has-state", "has-trained", "finished"
-JOB_NAME = "job-name"
+JOB_NAME, JOB_FAILED = "job-name", "job-failed"
 WRITER_ERROR = "writer-error"  # see `Status`
 JOB_SIZE = "job-size"  # only if the job has other launchers, and so can end without this one's knowing
 REMOTE_LEARNERS = "remote-learners"  # the addresses and run IDs of a few learners of those launchers, as JSON
