@@ -33,7 +33,7 @@ def success_means_saved(job):
     """When a launcher exits with status 0, the script has written the final model, and the library its checkpoint."""
     if not job.has_succeeded:
         return
-    blocks = [block for script in job.scripts for block in script.blocks if block.step >= job.plan.steps]
+    blocks = [block for script in job.scripts for block in script.blocks if block.furthest >= job.plan.steps]
     written = [block for block in blocks if block.written_at and block.written_at < job.succeeded_at]
     if not written:
         yield "the status is 0, but the final model was not written"
@@ -44,14 +44,18 @@ def success_means_saved(job):
 
 
 def one_writer(job):
-    """With a majority quorum, a mean has at most one writer. Without faults that holds for any quorum."""
+    """With a majority quorum, a mean has at most one writer. Without faults that holds for any quorum.
+
+    A step is written again after its writer has failed, but with a new mean.
+    """
     if job.plan.quorum > 1 or not job.struck:
         writers = defaultdict(list)
         for block in (block for script in job.scripts for block in script.blocks if block.is_first):
-            writers[block.run, block.step].append(block.process.pid)
-        for (_, step), pids in writers.items():
-            if len(pids) > 1:
-                yield f"the processes {pids} write the model of step {step}"
+            writers[block.run, block.step].append(block)
+        for blocks in writers.values():
+            for one, other in itertools.combinations(sorted(blocks, key=lambda block: block.began_at), 2):
+                if not (one.process.returncode and one.process.ended_at < other.began_at):
+                    yield f"the processes {one.process.pid} and {other.process.pid} write the model of step {one.step}"
 
 
 def equal_means(job):

@@ -43,10 +43,16 @@ class Model(torch.nn.Module):
 
 @dataclass
 class Block:
-    """What a learner has seen in an `averaged()` block. run: the job's ID, which is new when all start again."""
+    """What a learner has seen in an `averaged()` block.
+
+    run: the job's ID, which is new when all start again.
+    step: this learner's. furthest: the highest among the mean's members, which differ after an asynchronous absence.
+    """
 
     run: int
     step: int
+    furthest: int
+    began_at: float
     process: object
     counts: list[float]
     is_first: bool = False
@@ -103,7 +109,8 @@ class Script:
             self._reach("last mean")
         with optimizer.averaged():
             run, step = self.membership.network.status.run_id, optimizer.steps_taken
-            block = Block(run, step, self.process, self.model.counts.tolist())
+            furthest = max(member.step for member in self.membership.lifecycle.writer._members)
+            block = Block(run, step, furthest, now(), self.process, self.model.counts.tolist())
             self.blocks += [block] * saves
             self._reach("last block" if is_last else "block")
             sleep(self._plan.evaluation_seconds)

@@ -183,12 +183,11 @@ class Lifecycle:
         """Read the launcher's record too, because the learners that knew of the failure may all have exited."""
         return self._network.status.outcome == JobOutcome.FAILED or bool(self._record.latest(records.JOB_FAILED))
 
-    def _final_status(self, status: int) -> int:
-        """Return the exit status. If the job has failed, no reason to exit may lead to a replacement."""
-        if not self._has_job_failed():
-            return status
-        self._record.set(records.JOB_FAILED)
-        return BAD_INPUT
+    def _record_failure(self) -> bool:
+        """Return whether the job has failed, and if so record it for later learners. Call it before exiting."""
+        if has_failed := self._has_job_failed():
+            self._record.set(records.JOB_FAILED)
+        return has_failed
 
     def _count_linked(self) -> int:
         """Newcomers count too: they get their state in this learner's next step."""
@@ -235,8 +234,9 @@ class Lifecycle:
 
     def _abort(self, reason: str, status: int = BAD_INPUT) -> NoReturn:
         """Exit without writing anything. After the default status the launcher starts no replacement."""
-        self._is_aborted, status = True, self._final_status(status)
-        reason = JOB_FAILED if self._has_job_failed() else reason
+        self._is_aborted = True
+        if self._record_failure():  # a replacement would wait forever for the learners that have exited
+            reason, status = JOB_FAILED, BAD_INPUT
         log.error("learner %s stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
         raise LeftOver(status)
 
@@ -273,7 +273,7 @@ class Lifecycle:
         self._let_others_hear()
         sys.stdout.flush()
         # An exit handler has no other way to change the status
-        os._exit(self._final_status(RESTART))
+        os._exit(BAD_INPUT if self._record_failure() else RESTART)
 
     def _finish(self) -> str | None:
         """Wait for the job's outcome, or until others are so far ahead that they will fail. Returns any problem."""

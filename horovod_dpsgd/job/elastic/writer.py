@@ -118,7 +118,8 @@ class WriterRole:
         def awaited() -> list[Peer]:
             self._since_step = self._unconfirmed(self._since_step)
             writers = filter(None, self._since_step.values())
-            return [peer for peer in writers if not peer.is_lost or network.may_reconnect()]
+            # One that has gone back to joining will not write, and may be waiting for this learner's state
+            return [peer for peer in writers if peer.trains or (peer.is_lost and network.may_reconnect())]
 
         network.wait_for(lambda: not awaited(), lambda: f"{awaited()[0]} has not finished writing", late=awaited)
         return not self._since_step
