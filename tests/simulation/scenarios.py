@@ -68,6 +68,19 @@ def the_same_error_in_two_writers_fails_the_job_at_once(job):
     assert max(step for script in job.scripts for _, step, _ in script.steps) <= 13
 
 
+FAILS_IN_LAST_BLOCK = {"hosts": (2, 2), "meet": (0, 1), "saves_in_loop": True, "cannot_save": True, "must_fail": True}
+
+
+@scenario(**FAILS_IN_LAST_BLOCK)
+def a_job_that_fails_in_its_last_block_is_not_started_again(job):
+    assert [host.statuses for host in job.hosts] == [[2], [2]] and restarts(job) == 1
+
+
+@scenario(fault("reset", "last block", delay=0.29), **FAILS_IN_LAST_BLOCK)
+def a_failure_that_no_learner_has_heard_of_ends_the_writers_launcher(job):
+    assert has_said(job, "are repeated") and [2] in [host.statuses for host in job.hosts]
+
+
 @scenario(hosts=(3,), meet=(0,), cannot_save=True, must_fail=True)
 def a_writers_error_is_remembered_when_all_learners_restart(job):
     assert job.hosts[0].statuses == [2] and len(job.crashes) == 2
@@ -91,6 +104,19 @@ def the_majority_writes_if_the_first_learner_has_averaged_alone(job):
 @scenario(fault("reset", "last mean"), evaluation_seconds=3)
 def without_a_quorum_too_a_learner_that_has_reconnected_yields_to_the_majority(job):
     assert [script.membership.place for script in final_writers(job)] == [1]
+
+
+@scenario(fault("reset", "mean", count=14, delay=0.3), quorum=2, steps=6, evaluate_every=3, checkpoint_every=2,
+          step_seconds=(0.75, 0.25, 0.3), latency=0.02, logs_every_step=True,
+          keywords={"local_checkpoints": True})  # fmt: skip
+def a_first_learner_that_has_to_catch_up_is_not_waited_for_at_the_end(job):
+    assert has_said(job, "learner 0 joins the job") and has_said(job, "are repeated")
+
+
+@scenario(fault("partition", "last block", count=2, victim="any", seconds=9), hosts=(1, 1), meet=(0, 1), quorum=2,
+          saves_in_loop=True)  # fmt: skip
+def a_replacement_gives_up_the_place_of_a_learner_that_waits_for_the_quorum(job):
+    assert any("another learner has place 0" in str(error) for error in job.crashes)
 
 
 @scenario(fault("reset", "end", victim="same"))
