@@ -16,7 +16,7 @@ from support.elastic_networks import SECRET
 from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.system import launching
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.slow]  # tests/simulation has the quick form
 
 PROGRAM = find_program("elastic_host.py")
 
@@ -57,17 +57,17 @@ class Host:
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_returning_hosts_never_set_the_job_back_and_saves_go_on(loaded_python, tmp_path, soak, asynchronous):
+def test_returning_hosts_never_set_the_job_back_and_saves_go_on(loaded_python, tmp_path, asynchronous):
     chance = random.Random(98 + asynchronous)
-    returns = chance.sample(["empty", "old checkpoint"] * (4 if soak else 1), 8 if soak else 2)
+    returns = chance.sample(["empty", "old checkpoint"] * 4, 8)
     with Job(loaded_python, tmp_path) as job:
         common = job, {"asynchronous": asynchronous}, free_address().port
         hosts = [Host(*common)]
         hosts[0].train(300, partners=0)
         hosts.append(Host(*common, meet=hosts[0].address))
         hosts[1].train(60, partners=1)
-        for fault in [*returns, *["new address"] * (6 if soak else 1)]:
-            index = chance.randrange(2) if fault == "new address" and soak else 0
+        for fault in [*returns, *["new address"] * 6]:
+            index = chance.randrange(2) if fault == "new address" else 0
             victim, survivor = hosts[index], hosts[1 - index]
             seen = len(survivor.steps())
             victim.kill()
