@@ -46,15 +46,17 @@ def success_means_saved(job):
 def one_writer(job):
     """With a majority quorum, a mean has at most one writer. Without faults that holds for any quorum.
 
-    A step is written again after its writer has failed, but with a new mean.
+    After a learner has failed, the job may repeat a step and write its new mean, but never during the earlier write.
     """
     if job.plan.quorum > 1 or not job.struck:
         writers = defaultdict(list)
+        failures = [script.process.ended_at for script in job.scripts if script.process.returncode]
         for block in (block for script in job.scripts for block in script.blocks if block.is_first):
             writers[block.run, block.step].append(block)
         for blocks in writers.values():
             for one, other in itertools.combinations(sorted(blocks, key=lambda block: block.began_at), 2):
-                if not (one.process.returncode and one.process.ended_at < other.began_at):
+                is_over = (one.written_at or one.process.ended_at or now()) < other.began_at
+                if not (is_over and any(one.began_at < time < other.began_at for time in failures)):
                     yield f"the processes {one.process.pid} and {other.process.pid} write the model of step {one.step}"
 
 
