@@ -236,13 +236,13 @@ class _Call:
     def by_pairs(self, attempt: int) -> bool:
         """Swap whole tensors with one member after the other, and average those that come.
 
-        This is for learners that cannot agree on a check-in, as when two of them cannot reach each other.
+        This is for learners that cannot agree on a check-in, as when two of them cannot reach each other. All add
+        the tensors in the order of their places, so that those with the same members get the same bits.
         """
         places, counted = self._network.options.places, self.counted
         total, members = torch.zeros_like(self.tensor, dtype=torch.promote_types(self.tensor.dtype, torch.float32)), {}
-        for number in range(places):
-            other = (number - self.place) % places
-            index = [*self.index, attempt, number + 1]
+        for other in range(places):
+            index = [*self.index, attempt, self.place + other + 1]  # the same for both, and it grows on each
             came = Swap(self._network, MEAN, index, self.tensor, self.members.keys() & {other}).wait()
             if other in came or other == self.place:
                 members[other] = self.members[other]
