@@ -130,6 +130,16 @@ def test_two_that_cannot_reach_each_other_say_whose_mean_they_have(monkeypatch):
     assert [result.places for result in results] == [[0, 1], [0, 1, 2], [1, 2]] and all(map(is_right, results))
 
 
+def test_those_that_reach_all_get_the_same_bits_although_two_others_have_no_link(monkeypatch):
+    values = torch.randn(4, 1000, generator=torch.Generator().manual_seed(0))
+    with Networks(4).add_training(4) as job:
+        monkeypatch.setattr(Network, "_connect_all", lambda *_: None)
+        job[0].training()[3].link.interrupt()
+        until(lambda: len(job[0].peers) == len(job[3].peers) == 2)
+        _, one, other, _ = together(lambda network: means.mean(network, values[network.status.place].clone), job)
+    assert one.places == other.places == [0, 1, 2, 3] and torch.equal(one.tensor, other.tensor)
+
+
 @pytest.mark.parametrize("learners", [2, 6])
 def test_less_than_two_tensors_are_sent_and_half_of_one_is_in_transit(monkeypatch, learners):
     base, sent, in_transit, peaks = torch.ones(4800), [], weakref.WeakSet(), []
