@@ -16,7 +16,7 @@ from support.elastic_networks import SECRET
 from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.system import launching
 
-pytestmark = [pytest.mark.mpi, pytest.mark.slow]  # tests/simulation has the quick form
+pytestmark = [pytest.mark.mpi, pytest.mark.slow]  # `make test` simulates hosts that return empty or retire
 
 PROGRAM = find_program("elastic_host.py")
 

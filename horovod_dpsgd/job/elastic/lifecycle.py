@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 RESTART = 1  # an exit status after which the launcher starts a replacement
 LOST_WRITER = "the first learner was lost before it could save the result"
-JOB_FAILED = "the job has failed, since the first learner could not write the result"
+RESULT_NOT_WRITTEN = "the job has failed, since the first learner could not write the result"
 WATCHED = 4  # the number of learners on other hosts whose addresses the launcher gets
 
 
@@ -177,7 +177,7 @@ class Lifecycle:
 
     def exit_if_job_failed(self) -> None:
         if self._has_job_failed():
-            self._abort(JOB_FAILED)
+            self._abort(RESULT_NOT_WRITTEN)
 
     def _has_job_failed(self) -> bool:
         """Read the launcher's record too, because the learners that knew of the failure may all have exited."""
@@ -236,7 +236,7 @@ class Lifecycle:
         """Exit without writing anything. After the default status the launcher starts no replacement."""
         self._is_aborted = True
         if self._record_failure():  # a replacement would wait forever for the learners that have exited
-            reason, status = JOB_FAILED, BAD_INPUT
+            reason, status = RESULT_NOT_WRITTEN, BAD_INPUT
         log.error("learner %s stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
         raise LeftOver(status)
 
@@ -293,7 +293,7 @@ class Lifecycle:
             return problem
         self._wait_at_end(self._deciding)
         if self._has_job_failed():
-            return JOB_FAILED
+            return RESULT_NOT_WRITTEN
         return None if self.is_done() else LOST_WRITER
 
     def _decide_outcome(self, training: dict[int, Peer]) -> str | None:

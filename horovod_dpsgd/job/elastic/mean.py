@@ -43,7 +43,7 @@ class MeanIndex(NamedTuple):
 
     stop: the step after which the weights are averaged. An asynchronous job numbers its stops instead.
     calls: how many means this stop has had, beginning with that of the weights.
-    batch: the number of the batch, since the last stop, after which such numbers are averaged.
+    batch: the number of the batch, since the last stop, after which a metric such as the loss is averaged.
     metrics: how many means have followed that batch.
     """
 
@@ -242,7 +242,8 @@ class _Call:
         places, counted = self._network.options.places, self.counted
         total, members = torch.zeros_like(self.tensor, dtype=torch.promote_types(self.tensor.dtype, torch.float32)), {}
         for other in range(places):
-            index = [*self.index, attempt, self.place + other + 1]  # the same for both, and it grows on each
+            # Both partners must use the same index, and a learner's indices must grow. The sum of the places does both
+            index = [*self.index, attempt, self.place + other + 1]
             came = Swap(self._network, MEAN, index, self.tensor, self.members.keys() & {other}).wait()
             if other in came or other == self.place:
                 members[other] = self.members[other]

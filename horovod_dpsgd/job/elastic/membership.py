@@ -390,7 +390,8 @@ class Membership:
 
         def is_over() -> bool:
             self.lifecycle.exit_if_signaled()
-            self.check_place()  # the donor may be waiting for a quorum, which a second learner in its place never gives
+            # If this learner has taken the donor's place, the donor waits for a quorum forever and never replies
+            self.check_place()
             return not late() or any(not peer.trains or self._is_awaited_by(peer) for peer in late())
 
         with network.changed, network.downloading("the job's state", peers):
