@@ -100,6 +100,30 @@ def test_a_rank_that_dies_leaves_its_output_and_no_children(tmp_path, monkeypatc
         assert command.stdout.read() == "last words\n"
 
 
+INTERRUPTS_A_LINE = """
+class Slow:
+    def __str__(self):
+        open("begun", "w").close()
+        while not os.path.exists("interrupted"):
+            os.sched_yield()
+        return "line"
+
+if os.environ["RANK"] == "0":
+    print("a slow", Slow(), file=sys.{stream})
+else:
+    while not os.path.exists("begun"):
+        os.sched_yield()
+    print("a fast line", file=sys.{stream})
+    open("interrupted", "w").close()
+"""
+
+
+@pytest.mark.parametrize("stream", ["stdout", "stderr"])
+def test_the_lines_that_ranks_print_at_the_same_time_stay_whole(tmp_path, stream):
+    with started(tmp_path, INTERRUPTS_A_LINE.format(stream=stream), TWO_RANKS) as command:
+        assert "".join(command.communicate(timeout=HUNG)).splitlines()[:2] == ["a fast line", "a slow line"]
+
+
 KILLED = """
 (path, name), start = os.path.split(os.environ["DPSGD_RECORD"]), len(os.listdir("starts"))
 os.mkdir(f"starts/{start}")

@@ -29,6 +29,7 @@ from contextlib import suppress
 
 from proxy import FORWARDED, end_as, inherited_files
 
+from horovod_dpsgd.elastic.startup.sitecustomize import write_whole_lines
 from horovod_dpsgd.system.processes import end_with_parent, uncaught_exception
 
 PIDFD_OPEN, P_PIDFD = 434, 3  # Linux's numbers. The module os of conda's Python has neither
@@ -215,6 +216,8 @@ def run(words: list[str]) -> dict[str, object]:
 
 if __name__ == "__main__":
     words = serve()
+    for output in (sys.stdout, sys.stderr):  # the learners of a job share them, and tests read them line by line
+        write_whole_lines(output)
     if "TESTS_REIMPORT" in os.environ:
         _forget_project()
     status = 1  # after an exception

@@ -49,6 +49,11 @@ def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
     return spec
 
 
+def write_whole_lines(stream: Any) -> None:
+    """Keep the lines of different ranks apart. An unbuffered `print()` writes each value and the newline separately."""
+    stream.reconfigure(line_buffering=True, write_through=False)
+
+
 def drop_unwritable_output(stream: Any) -> None:
     """Keep `print()` from ending the training when the terminal is closed or the disk of the log is full."""
     write = stream.buffer.write
@@ -63,8 +68,9 @@ def drop_unwritable_output(stream: Any) -> None:
 
 
 if __name__ == "sitecustomize":
-    if os.environ.get("DPSGD_LAUNCHER_PID") == str(os.getppid()):  # the output of a subprocess may be its result
-        for output in filter(None, (sys.stdout, sys.stderr)):
+    for output in filter(None, (sys.stdout, sys.stderr)):
+        write_whole_lines(output)
+        if os.environ.get("DPSGD_LAUNCHER_PID") == str(os.getppid()):  # the output of a subprocess may be its result
             drop_unwritable_output(output)
     STORE_PORT, RANKS = (int(os.environ.get(name, 0)) for name in ("DPSGD_STORE_PORT", "DPSGD_RANKS_PER_LEARNER"))
     # The workers of a torchrun that the script starts have another ID, and another store
