@@ -35,10 +35,10 @@ def test_after_a_partition_there_is_one_job(loaded_python, tmp_path, soak):
     scene("cut", loaded_python, tmp_path, 60 if soak else 0)
 
 
+@pytest.mark.slow
+@pytest.mark.alone  # in each of 20,000 steps, four learners would wait for the one that another test keeps from a core
 @pytest.mark.parametrize("hosts", [1, 2])
-def test_the_example_learns_while_its_learners_are_killed(tmp_path, soak, hosts):
-    if not soak:
-        pytest.skip("takes minutes, as each new learner loads PyTorch: run it by --soak")
+def test_the_example_learns_while_its_learners_are_killed(tmp_path, hosts):
     (accuracy,) = re.findall(r"accuracy (\S+) %", scene("example", sys.executable, tmp_path, hosts))
     assert float(accuracy) > 96
 
