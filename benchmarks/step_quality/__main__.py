@@ -35,6 +35,7 @@ GRIDS = {
     "outer_momentum": (0.2, 0.5, 0.8, 0.9),
 }
 TUNING_SEED, TUNING_LENGTH = 100, 1 / 3
+MIN_TUNING_STEPS = 800  # a shorter run mostly shows how soon the model leaves its first plateau
 DDP_LENGTHS = (0.5, 0.75, 1.0)  # DDP also runs a whole schedule in these shares of the steps
 
 
@@ -60,7 +61,8 @@ class Results:
 
 def tuned(run: Run, results: Results) -> Run:
     """Tune one setting after the other: move to a neighbouring value of its grid for as long as that is better."""
-    best = replace(run, seed=TUNING_SEED, steps=round(TUNING_LENGTH * run.steps))
+    steps = max(round(TUNING_LENGTH * run.steps), min(MIN_TUNING_STEPS, run.steps))
+    best = replace(run, seed=TUNING_SEED, steps=steps)
     for key, grid in GRIDS.items():
         while (value := getattr(best, key)) is not None:
             neighbours = grid[max(0, grid.index(value) - 1) : grid.index(value) + 2]

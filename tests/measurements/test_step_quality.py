@@ -50,12 +50,13 @@ def test_diloco_sends_the_bytes_of_compression_64(learners, period):
     assert OuterOptimizer(torch.zeros(learners, 3), run).period == period
 
 
-def test_tuning_walks_to_the_best_settings_on_shorter_runs_with_another_seed():
+@pytest.mark.parametrize(("steps", "tuning_steps"), [(3000, 1000), (1200, 800), (300, 300)])
+def test_tuning_walks_to_the_best_settings_on_shorter_runs_with_another_seed(steps, tuning_steps):
     def loss(run):
-        assert (run.seed, run.steps) == (command.TUNING_SEED, 100)
+        assert (run.seed, run.steps) == (command.TUNING_SEED, tuning_steps)
         return abs(math.log(run.lr / 0.002)) + abs(run.beta_2 - 0.999)
 
-    run = replace(RUN, steps=300)
+    run = replace(RUN, steps=steps)
     assert command.tuned(run, SimpleNamespace(loss=loss)) == replace(run, lr=0.002, beta_2=0.999)
 
 
