@@ -48,21 +48,30 @@ def cut(job, seconds):
 
 
 def example(job, hosts):
-    """The example's four learners are killed one after the other."""
-    job.script = lambda: ["examples/elastic.py", "1000", str(job.folder / "kept")]
-    for before in [[], host2()][:hosts]:
-        job.start(*MEET, "--places", 4, "--learners", 4 // hosts, "--min-learners", 4, before=before)
+    """The example's four learners are killed one after the other. Then the job is stopped, and resumed to its end."""
 
-    def learners():
-        return [each for command in job.commands for each in psutil.Process(command.pid).children()]
+    def start(epochs):
+        job.script = lambda: ["examples/elastic.py", str(epochs), str(job.folder / "kept")]
+        for before in [[], host2()][:hosts]:
+            job.start(*MEET, "--places", 4, "--learners", 4 // hosts, "--min-learners", 4, before=before)
+        return job.commands[-hosts:]
 
-    job.until(lambda: "epoch 10 of" in job.log)  # --min-learners lets none train before all four do
-    for number, learner in enumerate(learners()):
+    def logged_epoch():
+        return max(map(int, re.findall(r"epoch (\d+) of", job.log)), default=0)
+
+    commands = start(10**6)  # how many epochs pass until four learners are replaced depends on the machine
+    job.until(logged_epoch)  # --min-learners lets none train before all four do
+    learners = [each for command in commands for each in psutil.Process(command.pid).children()]
+    for number, learner in enumerate(learners):
         learner.kill()
         job.until(lambda number=number: job.log.count("joins the job") > number)
-    for tenth in range(100, 1000, 100):  # only a job that makes no progress has hung. A death may swallow a line
-        job.until(lambda tenth=tenth: any(f"epoch {epoch} of" in job.log for epoch in range(tenth, 1001, 10)))
-    assert [command.wait(PATIENCE) for command in job.commands] == [0] * hosts, job.log
+    epoch = logged_epoch()
+    job.until(lambda: logged_epoch() > epoch)
+    for command in commands:
+        command.terminate()
+    assert [command.wait(PATIENCE) for command in commands] == [128 + signal.SIGTERM] * hosts, job.log
+    assert [command.wait(PATIENCE) for command in start(logged_epoch() + 20)] == [0] * hosts, job.log
+    assert "resuming after step" in job.log, job.log
     print(job.log)
 
 

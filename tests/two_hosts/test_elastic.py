@@ -36,7 +36,6 @@ def test_after_a_partition_there_is_one_job(loaded_python, tmp_path, soak):
 
 
 @pytest.mark.slow
-@pytest.mark.alone  # in each of 20,000 steps, four learners would wait for the one that another test keeps from a core
 @pytest.mark.parametrize("hosts", [1, 2])
 def test_the_example_learns_while_its_learners_are_killed(tmp_path, hosts):
     (accuracy,) = re.findall(r"accuracy (\S+) %", scene("example", sys.executable, tmp_path, hosts))
