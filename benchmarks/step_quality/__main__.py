@@ -73,9 +73,13 @@ def tuned(run: Run, results: Results) -> Run:
 
 
 def worth(loss: float, ddp_losses: list[float]) -> float:
-    """Return the percentage of the steps in which DDP reaches `loss`. Beyond `DDP_LENGTHS` it is extrapolated."""
-    curve = np.polynomial.Polynomial.fit(ddp_losses, np.log(DDP_LENGTHS), deg=1)
-    return 100 * math.exp(curve(loss))
+    """Return the percentage of the steps in which DDP reaches `loss`. Beyond `DDP_LENGTHS` it is extrapolated.
+
+    It uses the two neighbouring runs. DDP's curve flattens, so a line through all runs would overstate the percentage.
+    """
+    runs = slice(0, 2) if loss > ddp_losses[1] else slice(1, 3)
+    line = np.polynomial.Polynomial.fit(ddp_losses[runs], np.log(DDP_LENGTHS[runs]), deg=1)
+    return 100 * math.exp(line(loss))
 
 
 def compare(args: argparse.Namespace) -> str:

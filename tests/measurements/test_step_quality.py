@@ -63,3 +63,8 @@ def test_tuning_walks_to_the_best_settings_on_shorter_runs_with_another_seed(ste
 def test_a_steps_worth_is_the_share_of_the_steps_in_which_ddp_reaches_the_loss():
     of_ddp = [4 - 0.3 * math.log(share) for share in command.DDP_LENGTHS]
     assert [round(command.worth(4 - 0.3 * math.log(share), of_ddp)) for share in (0.6, 1.1)] == [60, 110]
+
+
+def test_the_worth_of_each_of_ddps_own_losses_is_that_runs_length_also_if_the_curve_flattens():
+    of_ddp = [4.6, 4.4, 4.35]
+    assert [round(command.worth(loss, of_ddp)) for loss in of_ddp] == [50, 75, 100]
