@@ -23,6 +23,7 @@ from pathlib import Path
 import torch
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd.job.elastic import probes
 from horovod_dpsgd.job.elastic.link import PREFIX, PROTOCOL, Link
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.network import Network
@@ -111,6 +112,9 @@ def rate(step):
 
 
 Link.send, Network._keep, torch.save = send, keep, save
+# A busy machine can delay a probe as a slow link does. A newcomer would then get rounded weights, and its loss would
+# no longer show whether it has the job's. script/elastic/test_handover.py covers that route
+probes.ALLOWANCE = 3600
 every = keywords.pop("every", None)
 torch.manual_seed(os.getpid())
 model = torch.nn.Linear(keywords.pop("inputs", 8), 2000)
