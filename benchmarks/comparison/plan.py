@@ -63,7 +63,7 @@ SITUATIONS: dict[str, dict[str, Any]] = {
 
 # `tune` begins with `TUNED`, and tries one setting after the other, each with the best values of those before it
 ADAMW: dict[str, tuple[float, ...]] = {
-    "beta_2": (0.95, 0.99, 0.999),
+    "beta_2": (0.9, 0.95, 0.99, 0.999),
     "lr": (0.006, 0.012, 0.024),
     "warmup": (0.05, 0.2, 0.4),
 }
