@@ -27,7 +27,13 @@ from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.run_log import git_revision
 
 PROGRAM = "python -m benchmarks.step_quality"
-NAMES = {"ddp": "DDP", "dpsgd": "DPSGD, whole weights", "compressed": "DPSGD, compression=64", "diloco": "DiLoCo"}
+NAMES = {
+    "ddp": "DDP",
+    "dpsgd": "DPSGD, whole weights",
+    "compressed": "DPSGD, compression=64",
+    "diloco": "DiLoCo",
+    "at-mean": "compression=64, gradients at the mean weights",
+}
 GRIDS = {
     "lr": (0.001, 0.002, 0.004, 0.008, 0.016, 0.032),
     "beta_2": (0.9, 0.95, 0.99, 0.999),

@@ -18,7 +18,12 @@ BETA_1, WEIGHT_DECAY, CLIP_NORM, WARMUP = 0.9, 0.1, 1.0, 0.2
 
 @dataclass(frozen=True)
 class Run:
-    """method: "ddp", "dpsgd", "compressed" or "diloco". batch: the sequences of all learners together."""
+    """The settings of a run.
+
+    method: "ddp", "dpsgd", "compressed", "diloco" or "at-mean". The last is "compressed" with all gradients taken at
+        the learners' mean weights. No real job can do that: it shows what the drift between learners costs.
+    batch: the sequences of all learners together.
+    """
 
     method: str
     learners: int
@@ -39,14 +44,15 @@ def train(run: Run, task: LanguageTask) -> float:
     def adamw(model: nn.Module) -> torch.optim.Optimizer:
         return torch.optim.AdamW(model.parameters(), betas=(BETA_1, run.beta_2), weight_decay=WEIGHT_DECAY, fused=True)
 
-    options = {"exchanged_bytes": 4 / COMPRESSION} if run.method == "compressed" else {}
-    is_dpsgd = run.method in ("dpsgd", "compressed")
+    is_compressed = run.method in ("compressed", "at-mean")
+    is_dpsgd = is_compressed or run.method == "dpsgd"
+    options = {"exchanged_bytes": 4 / COMPRESSION} if is_compressed else {}
     learners = RescaledLearners(weights, llama.split, adamw, topology, is_enabled=is_dpsgd, **options)
-    codecs = CompressedPairs(learners.models, topology) if run.method == "compressed" else None
+    codecs = CompressedPairs(learners.models, topology) if is_compressed else None
     outer = OuterOptimizer(weights, run) if run.method == "diloco" else None
     order = torch.randperm(task.samples, generator=torch.Generator().manual_seed(run.seed))
     for step, (tokens,) in enumerate(task.train_batches(order.split(run.batch)[: run.steps])):
-        at = weights.detach().requires_grad_()
+        at = (weights.mean(0).repeat(n, 1) if run.method == "at-mean" else weights.detach()).requires_grad_()
         (gradients,) = torch.autograd.grad(n * llama.loss(at, tokens.unflatten(0, (n, -1))), at)
         gradients *= (CLIP_NORM / gradients.norm(dim=1, keepdim=True)).clamp(max=1)
         if codecs:

@@ -32,6 +32,14 @@ def test_every_method_learns(method):
     assert train(run, counting_task()) < math.log(VOCABULARY) / 2
 
 
+@pytest.mark.parametrize(("method", "are_equal"), [("compressed", False), ("at-mean", True)])
+def test_only_the_ablation_takes_all_gradients_at_the_same_weights(method, are_equal, monkeypatch):
+    seen, loss = [], Llama.loss
+    monkeypatch.setattr(Llama, "loss", lambda *arguments: seen.append(arguments[1].clone()) or loss(*arguments))
+    train(replace(RUN, method=method, learners=2, steps=3), counting_task())
+    assert torch.equal(*seen[2]) == are_equal
+
+
 def test_stacked_learners_have_their_own_weights_and_see_no_later_tokens():
     llama = Llama(VOCABULARY)
     weights = torch.stack([llama.initial(seed) for seed in range(2)])
