@@ -24,11 +24,9 @@ def written(folder, *places):
     return [json.loads((folder / f"{place}.json").read_text()) for place in places]
 
 
-def test_two_learners_in_many_places_average_in_every_step_and_the_slow_one_is_named(loaded_python):
-    done = elastic(loaded_python, 2, 64, "elastic_straggler.py")
+def test_two_learners_in_many_places_average_in_every_step(loaded_python):
+    done = elastic(loaded_python, 2, 64, "elastic_empty_places.py")
     assert done.stdout == "distance 0.500\n" * 2
-    (warning,) = (line for line in done.stderr.splitlines() if "is a straggler" in line)
-    assert warning.startswith("learner 1 ")
 
 
 def test_asynchronous_learners_follow_the_progress_of_all(loaded_python, tmp_path):
@@ -56,8 +54,7 @@ def test_each_mean_holds_every_batch_once_and_a_straggler_skips_epochs(loaded_py
         assert mean["weights"] == pytest.approx(mean["tally"], abs=1e-3)
     assert means[-1]["weights"] == pytest.approx([learner["batches"] / 3 for learner in learners], abs=1e-3)
     assert set(range(3, 24, 4)) <= set(learners[2]["entered"]) and len(learners[2]["entered"]) < 24
-    (warning,) = (line for line in done.stderr.splitlines() if "of the batches instead of 33 %" in line)
-    assert warning.startswith("learner 2 ") and "is without" not in done.stderr
+    assert "is without" not in done.stderr
 
 
 def test_a_long_partition_loses_no_batch_and_is_logged_as_are_mistakes_of_the_script(loaded_python, tmp_path):

@@ -167,6 +167,18 @@ def the_latest_mean_waits_for_nobody(job):
     assert fast.latest_means[0] in (0, 0.5) and fast.latest_means[-1] == 1  # each learner passes its place
 
 
+@scenario(**WITHOUT_STOPS, steps=100, step_seconds=(0.1, 0.3, 0.1))
+def a_straggler_is_named_once_although_all_wait_for_it(job):
+    (warning,) = (message for message in job.messages if "is a straggler" in message)
+    assert warning.startswith("learner 1 "), warning
+
+
+@scenario(**WITHOUT_STOPS, steps=120, step_seconds=(0.1, 0.1, 1), keywords=ASYNCHRONOUS)
+def a_learner_with_few_of_the_batches_is_named_once(job):
+    (warning,) = (message for message in job.messages if "of the batches instead of 33 %" in message)
+    assert warning.startswith("learner 2 "), warning
+
+
 @scenario(
     fault("retired host", "batch", count=8, victim=3),
     fault("power failure", "batch", count=9, victim=1, seconds=6),

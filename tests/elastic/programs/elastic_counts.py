@@ -39,6 +39,12 @@ def post_with_latency(outbox, message):
     outbox.posted += 1
 
 
+def wait_for_step(step):
+    """Makes sure that this learner falls behind, also if a busy machine slows the others down."""
+    while all(peer.status.step < step for peer in dpsgd.init().membership.network.training().values()):
+        time.sleep(0.01)
+
+
 class Tally(torch.nn.Module):
     """Its state is asked for inside the mean of each checkpoint."""
 
@@ -68,6 +74,8 @@ with open(folder / f"{place}.means", "a") as lines, optimizer.checkpointing(fold
         entered.append(epoch)
         for _ in batches:
             time.sleep(chance.uniform(0.5, 1) * (0.4 if place == 2 else 0.01))
+            if place == 2 and epoch == 0:
+                wait_for_step(3 * STEPS)
             model[0].grad, step = -torch.eye(size)[place], optimizer.steps_taken
             optimizer.step()
             tally.batches[place] += 1
