@@ -63,12 +63,12 @@ SITUATIONS: dict[str, dict[str, Any]] = {
 
 # `tune` begins with `TUNED`, and tries one setting after the other, each with the best values of those before it
 ADAMW: dict[str, tuple[float, ...]] = {
-    "beta_2": (0.9, 0.95, 0.99, 0.999),
+    "beta_2": (0.95, 0.99, 0.999),
     "lr": (0.006, 0.012, 0.024),
     "warmup": (0.05, 0.2, 0.4),
 }
 # torchft needs more steps between two fragments than their delay, which is 2
-OUTER = {"fragment_every": (3, 5, 10), "outer_lr": (0.4, 0.7, 1.0), "outer_momentum": (0.2, 0.5, 0.8, 0.9)}
+OUTER = {"fragment_every": (3, 5, 10), "outer_lr": (0.2, 0.4, 0.7, 1.0), "outer_momentum": (0.2, 0.5, 0.8, 0.9)}
 GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
     "dpsgd": ADAMW,
     "ddp": ADAMW,
@@ -78,17 +78,17 @@ GRIDS: dict[str, dict[str, tuple[float, ...]]] = {
 TUNING_SEED = 100
 # The best of results/comparison/tuning.jsonl. Fewer steps fit on the slow link, which changes the best values
 TUNED: dict[tuple[str, str], dict[str, float]] = {
-    ("fast-network", "dpsgd"): {"beta_2": 0.95, "lr": 0.012, "warmup": 0.2},
-    ("fast-network", "ddp"): {"beta_2": 0.95, "lr": 0.012, "warmup": 0.2},
+    ("fast-network", "dpsgd"): {"beta_2": 0.99, "lr": 0.012, "warmup": 0.2},
+    ("fast-network", "ddp"): {"beta_2": 0.99, "lr": 0.012, "warmup": 0.2},
     ("fast-network", "powersgd"): {"beta_2": 0.95, "lr": 0.012, "warmup": 0.2, "rank": 16},
     ("fast-network", "diloco"): {
-        "beta_2": 0.95, "lr": 0.012, "warmup": 0.2, "fragment_every": 5, "outer_lr": 0.7, "outer_momentum": 0.8,
+        "beta_2": 0.999, "lr": 0.012, "warmup": 0.2, "fragment_every": 3, "outer_lr": 0.4, "outer_momentum": 0.8,
     },
-    ("slow-link", "dpsgd"): {"beta_2": 0.95, "lr": 0.006, "warmup": 0.2},
-    ("slow-link", "ddp"): {"beta_2": 0.95, "lr": 0.012, "warmup": 0.2},
-    ("slow-link", "powersgd"): {"beta_2": 0.95, "lr": 0.012, "warmup": 0.4, "rank": 8},
+    ("slow-link", "dpsgd"): {"beta_2": 0.999, "lr": 0.012, "warmup": 0.2},
+    ("slow-link", "ddp"): {"beta_2": 0.99, "lr": 0.012, "warmup": 0.2},
+    ("slow-link", "powersgd"): {"beta_2": 0.999, "lr": 0.012, "warmup": 0.4, "rank": 8},
     ("slow-link", "diloco"): {
-        "beta_2": 0.95, "lr": 0.012, "warmup": 0.2, "fragment_every": 5, "outer_lr": 0.7, "outer_momentum": 0.5,
+        "beta_2": 0.999, "lr": 0.012, "warmup": 0.2, "fragment_every": 5, "outer_lr": 0.7, "outer_momentum": 0.5,
     },
 }
 # These use the settings of a method that computes the same update, or nearly so
