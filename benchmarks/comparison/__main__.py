@@ -1,6 +1,6 @@
 """Compare DPSGD with DDP and torchft: a small transformer trains for a fixed time. results/comparison has the method.
 
-    python -m benchmarks.comparison --jobs 5 --data-dir TEXT --output runs/comparison
+    python -m benchmarks.comparison --jobs 3 --data-dir TEXT --output runs/comparison
 
 run:    five methods on a fast network, on a slow link, and on that link with a straggler and faults.
 report: the table and the figure of the runs that have finished. `run` ends with it.
@@ -75,7 +75,7 @@ def main() -> None:
     add("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")
     add("--seconds", type=count, metavar="N", help=f"of each run (default: {plan.Run.seconds})")
     add("--torchft-timeout", type=count, metavar="SECONDS", help=f"of its all-reduce (default: {plan.TIMEOUT})")
-    add("--jobs", type=count, default=1, metavar="N", help="runs that start together; two cores carry 5 (default: 1)")
+    add("--jobs", type=count, default=1, metavar="N", help="runs that start together; two cores carry 3 to 5 (default: 1)")
     args = parser.parse_args()
     try:
         print(tune(args) if args.what == "tune" else compare(args))
