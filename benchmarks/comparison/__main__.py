@@ -75,7 +75,7 @@ def main() -> None:
     add("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")
     add("--seconds", type=count, metavar="N", help=f"of each run (default: {plan.Run.seconds})")
     add("--torchft-timeout", type=count, metavar="SECONDS", help=f"of its all-reduce (default: {plan.TIMEOUT})")
-    add("--jobs", type=count, default=1, metavar="N", help="runs that start together; two cores carry 3 to 5 (default: 1)")
+    add("--jobs", type=count, default=1, metavar="N", help="runs that start together; two cores carry 3 (default: 1)")
     args = parser.parse_args()
     try:
         print(tune(args) if args.what == "tune" else compare(args))
