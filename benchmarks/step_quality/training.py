@@ -52,7 +52,8 @@ def train(run: Run, task: LanguageTask) -> float:
     outer = OuterOptimizer(weights, run) if run.method == "diloco" else None
     order = torch.randperm(task.samples, generator=torch.Generator().manual_seed(run.seed))
     for step, (tokens,) in enumerate(task.train_batches(order.split(run.batch)[: run.steps])):
-        at = (weights.mean(0).repeat(n, 1) if run.method == "at-mean" else weights.detach()).requires_grad_()
+        at = weights.mean(0).repeat(n, 1) if run.method == "at-mean" else weights.detach()
+        at.requires_grad_()
         (gradients,) = torch.autograd.grad(n * llama.loss(at, tokens.unflatten(0, (n, -1))), at)
         gradients *= (CLIP_NORM / gradients.norm(dim=1, keepdim=True)).clamp(max=1)
         if codecs:
