@@ -35,12 +35,12 @@ NAMES = {
     "at-mean": "compression=64, gradients at the mean weights",
 }
 GRIDS = {
-    "lr": (0.001, 0.002, 0.004, 0.008, 0.016, 0.032),
-    "beta_2": (0.9, 0.95, 0.99, 0.999),
+    "lr": (0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064),
+    "beta_2": (0.6, 0.8, 0.9, 0.95, 0.99, 0.999, 0.9999),
     "outer_lr": (0.2, 0.4, 0.7, 1.0, 1.4),
-    "outer_momentum": (0.2, 0.5, 0.8, 0.9),
+    "outer_momentum": (0.2, 0.5, 0.8, 0.9, 0.95),
 }
-TUNING_SEED, TUNING_LENGTH = 100, 1 / 3
+TUNING_SEED, TUNING_LENGTH = 100, 1 / 4
 MIN_TUNING_STEPS = 800  # a shorter run mostly shows how soon the model leaves its first plateau
 DDP_LENGTHS = (0.5, 0.75, 1.0)  # DDP also runs a whole schedule in these shares of the steps
 
@@ -93,7 +93,7 @@ def compare(args: argparse.Namespace) -> str:
     steps = args.steps or results.task.samples // batch
     if steps * batch > results.task.samples:
         raise UserError(f"the text has only {results.task.samples // batch} batches: reduce --steps")
-    first = Run("ddp", 1, batch, steps, seed=0, lr=0.004, beta_2=0.99)
+    first = Run("ddp", 1, args.width, batch, steps, seed=0, lr=0.004, beta_2=0.99)
     runs = {"ddp": tuned(first, results)}
     for method in (method for method in args.methods if method != "ddp"):
         run = replace(runs["ddp"], method=method, learners=args.learners)
@@ -122,6 +122,7 @@ def main() -> None:
     parser = OneLineParser(PROGRAM, description=__doc__)
     add = parser.add_argument
     add("--learners", type=int, choices=(2, 4, 8, 16, 32, 64), default=4, help="default: %(default)s")
+    add("--width", type=int, choices=(32, 64, 128, 256), default=64, help="of the model (default: %(default)s)")
     add("--batch", type=count, default=8, metavar="N", help="sequences of each learner (default: %(default)s)")
     add("--steps", type=count, metavar="N", help="default: one pass over the text")
     add("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")

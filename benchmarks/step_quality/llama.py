@@ -9,15 +9,16 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-WIDTH, HEADS, HIDDEN, LAYERS = 64, 2, 128, 2
+HEADS, LAYERS = 2, 2
 INITIAL_STD, ROTARY_BASE = 0.02, 10_000
-# A norm and the query, key and value; the attention's output; a norm, the gate and the up projection; the way down
-LAYER = [(WIDTH,), (3 * WIDTH, WIDTH), (WIDTH, WIDTH), (WIDTH,), (2 * HIDDEN, WIDTH), (WIDTH, HIDDEN)]
+TOKENS_AT_ONCE = 128  # so that their logits stay in a CPU's cache
 
 
 class Llama:
-    def __init__(self, vocabulary: int) -> None:
-        self._shapes = [(vocabulary, WIDTH), *LAYER * LAYERS, (WIDTH,), (vocabulary, WIDTH)]
+    def __init__(self, vocabulary: int, width: int) -> None:
+        attention = [(width,), (3 * width, width), (width, width)]  # a norm; query, key and value; the output
+        mlp = [(width,), (4 * width, width), (width, 2 * width)]  # a norm; gate and up projection; down projection
+        self._shapes = [(vocabulary, width), *(attention + mlp) * LAYERS, (width,), (vocabulary, width)]
 
     def initial(self, seed: int) -> Tensor:
         """Return random weights [numel]."""
@@ -32,27 +33,52 @@ class Llama:
 
     def loss(self, weights: Tensor, tokens: Tensor) -> Tensor:
         """Return the mean loss of n learners on their tokens [n, sequences, length + 1]."""
-        inputs, targets = tokens[:, :, :-1], tokens[:, :, 1:]
+        hidden, head = self._hidden_and_head(weights, tokens[:, :, :-1])
+        return F.cross_entropy((hidden @ head.mT).flatten(0, 1), tokens[:, :, 1:].flatten())
+
+    def gradients(self, weights: Tensor, tokens: Tensor) -> Tensor:
+        """Return the gradient [n, numel] of each learner's own loss. This is faster than differentiating `loss`."""
+        weights = weights.detach().requires_grad_()
+        hidden, head = self._hidden_and_head(weights, tokens[:, :, :-1])
+        of_outputs = _cross_entropy_gradients(hidden.detach(), head.detach(), tokens[:, :, 1:].flatten(1))
+        return torch.autograd.grad((hidden, head), weights, of_outputs)[0]
+
+    def _hidden_and_head(self, weights: Tensor, inputs: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the last hidden states [n, tokens, width] and the output table [n, vocabulary, width]."""
         embedding, *layers, final_norm, head = self.split(weights)
-        hidden = embedding.gather(1, inputs.flatten(1)[:, :, None].expand(-1, -1, WIDTH))  # [n, tokens, WIDTH]
-        for first in range(0, len(layers), len(LAYER)):
-            attention_norm, qkv, output, mlp_norm, gate_and_up, down = layers[first : first + len(LAYER)]
+        hidden = embedding.gather(1, inputs.flatten(1)[:, :, None].expand(-1, -1, embedding.shape[2]))
+        for _ in range(LAYERS):
+            attention_norm, qkv, output, mlp_norm, gate_and_up, down, *layers = layers
             hidden = hidden + _attention(_normed(hidden, attention_norm) @ qkv.mT, inputs.shape[2]) @ output.mT
             gate, up = (_normed(hidden, mlp_norm) @ gate_and_up.mT).chunk(2, 2)
             hidden = hidden + (F.silu(gate) * up) @ down.mT
-        return F.cross_entropy((_normed(hidden, final_norm) @ head.mT).flatten(0, 1), targets.flatten())
+        return _normed(hidden, final_norm), head
+
+
+def _cross_entropy_gradients(hidden: Tensor, head: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the gradients of each learner's mean cross entropy, without holding the logits of all tokens at once."""
+    (n, count), of_hidden, of_head = targets.shape, torch.empty_like(hidden), torch.zeros_like(head)
+    for learner in range(n):
+        for first in range(0, count, TOKENS_AT_ONCE):
+            block = learner, slice(first, first + TOKENS_AT_ONCE)
+            of_logits = (hidden[block] @ head[learner].T).softmax(1)
+            of_logits[torch.arange(len(of_logits)), targets[block]] -= 1
+            torch.mm(of_logits, head[learner], out=of_hidden[block])
+            of_head[learner].addmm_(of_logits.T, hidden[block], alpha=1 / count)
+    return of_hidden / count, of_head
 
 
 def _normed(hidden: Tensor, gain: Tensor) -> Tensor:
-    return F.rms_norm(hidden, (WIDTH,), eps=1e-6) * gain[:, None]
+    return F.rms_norm(hidden, hidden.shape[-1:], eps=1e-6) * gain[:, None]
 
 
 def _attention(qkv: Tensor, length: int) -> Tensor:
-    """Map the queries, keys and values [n, tokens, 3 WIDTH] to causal attention's result [n, tokens, WIDTH]."""
-    pairs = WIDTH // HEADS // 2
+    """Map the queries, keys and values [n, tokens, 3 width] to causal attention's result [n, tokens, width]."""
+    width = qkv.shape[2] // 3
+    pairs = width // HEADS // 2
     angles = torch.arange(length)[:, None] * ROTARY_BASE ** (-torch.arange(pairs) / pairs)
     rotation = torch.polar(torch.ones_like(angles), angles)
     queries, keys, values = qkv.view(-1, length, 3, HEADS, pairs, 2).permute(2, 0, 3, 1, 4, 5)
     queries, keys = (torch.view_as_real(torch.view_as_complex(t) * rotation).flatten(3) for t in (queries, keys))
     result = F.scaled_dot_product_attention(queries, keys, values.flatten(3), is_causal=True)
-    return result.transpose(1, 2).reshape(len(qkv), -1, WIDTH)
+    return result.transpose(1, 2).reshape(len(qkv), -1, width)

@@ -22,11 +22,13 @@ class Run:
 
     method: "ddp", "dpsgd", "compressed", "diloco" or "at-mean". The last is "compressed" with all gradients taken at
         the learners' mean weights. No real job can do that: it shows what the drift between learners costs.
+    width: the size of the model's hidden states.
     batch: the sequences of all learners together.
     """
 
     method: str
     learners: int
+    width: int
     batch: int
     steps: int
     seed: int
@@ -38,7 +40,7 @@ class Run:
 
 def train(run: Run, task: LanguageTask) -> float:
     """Return the held-out loss of the learners' mean weights."""
-    llama, n = Llama(task.classes), run.learners
+    llama, n = Llama(task.classes, run.width), run.learners
     weights, topology = llama.initial(run.seed).repeat(n, 1), Matching(n, run.seed)
 
     def adamw(model: nn.Module) -> torch.optim.Optimizer:
@@ -52,9 +54,8 @@ def train(run: Run, task: LanguageTask) -> float:
     outer = OuterOptimizer(weights, run) if run.method == "diloco" else None
     order = torch.randperm(task.samples, generator=torch.Generator().manual_seed(run.seed))
     for step, (tokens,) in enumerate(task.train_batches(order.split(run.batch)[: run.steps])):
-        at = weights.mean(0).repeat(n, 1) if run.method == "at-mean" else weights.detach()
-        at.requires_grad_()
-        (gradients,) = torch.autograd.grad(n * llama.loss(at, tokens.unflatten(0, (n, -1))), at)
+        at = weights.mean(0).repeat(n, 1) if run.method == "at-mean" else weights
+        gradients = llama.gradients(at, tokens.unflatten(0, (n, -1)))
         gradients *= (CLIP_NORM / gradients.norm(dim=1, keepdim=True)).clamp(max=1)
         if codecs:
             codecs.mix(step)

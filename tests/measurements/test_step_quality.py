@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from benchmarks.step_quality import __main__ as command
-from benchmarks.step_quality.llama import Llama
+from benchmarks.step_quality.llama import TOKENS_AT_ONCE, Llama
 from benchmarks.step_quality.training import OuterOptimizer, Run, train
 
-RUN = Run("ddp", learners=1, batch=8, steps=16, seed=0, lr=0.016, beta_2=0.95)
+RUN = Run("ddp", learners=1, width=64, batch=8, steps=16, seed=0, lr=0.016, beta_2=0.95)
 VOCABULARY = 20
 
 
@@ -34,14 +34,14 @@ def test_every_method_learns(method):
 
 @pytest.mark.parametrize(("method", "are_equal"), [("compressed", False), ("at-mean", True)])
 def test_only_the_ablation_takes_all_gradients_at_the_same_weights(method, are_equal, monkeypatch):
-    seen, loss = [], Llama.loss
-    monkeypatch.setattr(Llama, "loss", lambda *arguments: seen.append(arguments[1].clone()) or loss(*arguments))
+    seen, gradients = [], Llama.gradients
+    monkeypatch.setattr(Llama, "gradients", lambda *args: seen.append(args[1].clone()) or gradients(*args))
     train(replace(RUN, method=method, learners=2, steps=3), counting_task())
     assert torch.equal(*seen[2]) == are_equal
 
 
 def test_stacked_learners_have_their_own_weights_and_see_no_later_tokens():
-    llama = Llama(VOCABULARY)
+    llama = Llama(VOCABULARY, width=64)
     weights = torch.stack([llama.initial(seed) for seed in range(2)])
     tokens = torch.randint(VOCABULARY, (2, 3, 6), generator=torch.Generator().manual_seed(0))
     alone = [llama.loss(own[None], batch[None]) for own, batch in zip(weights, tokens, strict=True)]
@@ -52,13 +52,22 @@ def test_stacked_learners_have_their_own_weights_and_see_no_later_tokens():
     assert (3 * llama.loss(5 * weights[:1], prefix) - sums).exp().sum().item() == pytest.approx(1, abs=1e-3)
 
 
+def test_gradients_in_blocks_of_tokens_are_those_of_each_learners_loss():
+    llama = Llama(VOCABULARY, width=32)
+    weights = torch.stack([5 * llama.initial(seed) for seed in range(2)]).requires_grad_()
+    sequences = TOKENS_AT_ONCE // 2 + 1  # of five tokens, which makes two blocks and a part of a third
+    tokens = torch.randint(VOCABULARY, (2, sequences, 6), generator=torch.Generator().manual_seed(0))
+    (expected,) = torch.autograd.grad(2 * llama.loss(weights, tokens), weights)
+    torch.testing.assert_close(llama.gradients(weights, tokens), expected)
+
+
 @pytest.mark.parametrize(("learners", "period"), [(4, 24), (16, 30)])
 def test_diloco_sends_the_bytes_of_compression_64(learners, period):
     run = replace(RUN, learners=learners, outer_lr=0.7, outer_momentum=0.5)
     assert OuterOptimizer(torch.zeros(learners, 3), run).period == period
 
 
-@pytest.mark.parametrize(("steps", "tuning_steps"), [(3000, 1000), (1200, 800), (300, 300)])
+@pytest.mark.parametrize(("steps", "tuning_steps"), [(4000, 1000), (1200, 800), (300, 300)])
 def test_tuning_walks_to_the_best_settings_on_shorter_runs_with_another_seed(steps, tuning_steps):
     def loss(run):
         assert (run.seed, run.steps) == (command.TUNING_SEED, tuning_steps)
