@@ -66,15 +66,17 @@ class Results:
 
 
 def tuned(run: Run, results: Results) -> Run:
-    """Tune one setting after the other: move to a neighbouring value of its grid for as long as that is better."""
+    """Tune one setting after the other: move down its grid for as long as that is better, and otherwise up."""
     steps = max(round(TUNING_LENGTH * run.steps), min(MIN_TUNING_STEPS, run.steps))
     best = replace(run, seed=TUNING_SEED, steps=steps)
     for key, grid in GRIDS.items():
-        while (value := getattr(best, key)) is not None:
-            neighbours = grid[max(0, grid.index(value) - 1) : grid.index(value) + 2]
-            best = min((replace(best, **{key: other}) for other in (value, *neighbours)), key=results.loss)
-            if getattr(best, key) == value:
-                break
+        if getattr(best, key) is None:
+            continue
+        for values in (grid[::-1], grid):
+            for value in values[values.index(getattr(best, key)) + 1 :]:
+                if results.loss(best) <= results.loss(other := replace(best, **{key: value})):
+                    break
+                best = other
     return replace(best, seed=run.seed, steps=run.steps)
 
 
