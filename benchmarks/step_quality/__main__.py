@@ -11,6 +11,7 @@ import json
 import math
 from dataclasses import asdict, replace
 from importlib import metadata
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -42,7 +43,7 @@ GRIDS = {
 }
 TUNING_SEED, TUNING_LENGTH = 100, 1 / 4
 MIN_TUNING_STEPS = 800  # a shorter run mostly shows how soon the model leaves its first plateau
-DDP_LENGTHS = (0.5, 0.75, 1.0)  # DDP also runs a whole schedule in these shares of the steps
+DDP_LENGTHS = (1, 3 / 4, 1 / 2, 1 / 4, 1 / 8, 1 / 16)  # DDP runs whole schedules in these shares of the steps
 
 
 class Results:
@@ -80,13 +81,16 @@ def tuned(run: Run, results: Results) -> Run:
     return replace(best, seed=run.seed, steps=run.steps)
 
 
-def worth(loss: float, ddp_losses: list[float]) -> float:
-    """Return the percentage of the steps in which DDP reaches `loss`. Beyond `DDP_LENGTHS` it is extrapolated.
+def worth(loss: float, ddp: Run, results: Results) -> float:
+    """Return the percentage of its steps in which DDP reaches `loss`. Beyond `DDP_LENGTHS` it is extrapolated.
 
     It uses the two neighbouring runs. DDP's curve flattens, so a line through all runs would overstate the percentage.
     """
-    runs = slice(0, 2) if loss > ddp_losses[1] else slice(1, 3)
-    line = np.polynomial.Polynomial.fit(ddp_losses[runs], np.log(DDP_LENGTHS[runs]), deg=1)
+    for lengths in pairwise(DDP_LENGTHS):
+        losses = [results.loss(replace(ddp, steps=max(1, round(length * ddp.steps)))) for length in lengths]
+        if loss <= losses[1]:
+            break
+    line = np.polynomial.Polynomial.fit(losses, np.log(lengths), deg=1)
     return 100 * math.exp(line(loss))
 
 
@@ -103,10 +107,9 @@ def compare(args: argparse.Namespace) -> str:
     losses: dict[str, list[float]] = {method: [] for method in runs}
     shares: dict[str, list[float]] = {method: [] for method in runs}
     for seed in range(args.seeds):
-        of_ddp = [results.loss(replace(runs["ddp"], seed=seed, steps=round(part * steps))) for part in DDP_LENGTHS]
         for method, run in runs.items():
             losses[method].append(results.loss(replace(run, seed=seed)))
-            shares[method].append(worth(losses[method][-1], of_ddp))
+            shares[method].append(worth(losses[method][-1], replace(runs["ddp"], seed=seed), results))
     rows = [
         [
             NAMES[method],

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 
 HEADS, LAYERS = 2, 2
 INITIAL_STD, ROTARY_BASE = 0.02, 10_000
-TOKENS_AT_ONCE = 128  # so that their logits stay in a CPU's cache
+TOKENS_AT_ONCE = 64  # so that their logits stay in a CPU's cache
 
 
 class Llama:
@@ -57,14 +57,17 @@ class Llama:
 
 def _cross_entropy_gradients(hidden: Tensor, head: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Return the gradients of each learner's mean cross entropy, without holding the logits of all tokens at once."""
-    (n, count), of_hidden, of_head = targets.shape, torch.empty_like(hidden), torch.zeros_like(head)
-    for learner in range(n):
-        for first in range(0, count, TOKENS_AT_ONCE):
-            block = learner, slice(first, first + TOKENS_AT_ONCE)
-            of_logits = (hidden[block] @ head[learner].T).softmax(1)
-            of_logits[torch.arange(len(of_logits)), targets[block]] -= 1
-            torch.mm(of_logits, head[learner], out=of_hidden[block])
-            of_head[learner].addmm_(of_logits.T, hidden[block], alpha=1 / count)
+    count, of_hidden, of_head = targets.shape[1], torch.empty_like(hidden), torch.empty_like(head)
+    for learner, table in enumerate(head):
+        transposed = table.T.contiguous()
+        of_transposed = torch.zeros_like(transposed)
+        blocks = (tensor[learner].split(TOKENS_AT_ONCE) for tensor in (hidden, targets[:, :, None], of_hidden))
+        for states, classes, of_states in zip(*blocks, strict=True):
+            logits = states @ transposed
+            of_logits = torch.softmax(logits, 1, out=logits).scatter_add_(1, classes, -torch.ones(classes.shape))
+            torch.mm(of_logits, table, out=of_states)
+            of_transposed.addmm_(states.T, of_logits, alpha=1 / count)
+        of_head[learner] = of_transposed.T
     return of_hidden / count, of_head
 
 

@@ -77,11 +77,13 @@ def test_tuning_walks_to_the_best_settings_on_shorter_runs_with_another_seed(ste
     assert command.tuned(run, SimpleNamespace(loss=loss)) == replace(run, lr=0.002, beta_2=0.999)
 
 
-def test_a_steps_worth_is_the_share_of_the_steps_in_which_ddp_reaches_the_loss():
-    of_ddp = [4 - 0.3 * math.log(share) for share in command.DDP_LENGTHS]
-    assert [round(command.worth(4 - 0.3 * math.log(share), of_ddp)) for share in (0.6, 1.1)] == [60, 110]
+@pytest.mark.parametrize("percentage", [4, 20, 60, 110])
+def test_a_steps_worth_is_the_share_of_the_steps_in_which_ddp_reaches_the_loss(percentage):
+    results = SimpleNamespace(loss=lambda run: 4 - 0.3 * math.log(run.steps / RUN.steps))
+    assert command.worth(4 - 0.3 * math.log(percentage / 100), RUN, results) == pytest.approx(percentage)
 
 
 def test_the_worth_of_each_of_ddps_own_losses_is_that_runs_length_also_if_the_curve_flattens():
-    of_ddp = [4.6, 4.4, 4.35]
-    assert [round(command.worth(loss, of_ddp)) for loss in of_ddp] == [50, 75, 100]
+    by_steps = {8: 4.6, 12: 4.4, 16: 4.35}  # shorter runs are not needed, and must not be trained
+    results = SimpleNamespace(loss=lambda run: by_steps[run.steps])
+    assert [round(command.worth(loss, RUN, results)) for loss in by_steps.values()] == [50, 75, 100]
