@@ -13,6 +13,7 @@ from dataclasses import asdict, replace
 from importlib import metadata
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -35,7 +36,7 @@ NAMES = {
     "diloco": "DiLoCo",
     "at-mean": "compression=64, gradients at the mean weights",
 }
-GRIDS = {
+GRIDS: dict[str, tuple[Any, ...]] = {
     "lr": (0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064),
     "beta_2": (0.6, 0.8, 0.9, 0.95, 0.99, 0.999, 0.9999),
     "outer_lr": (0.2, 0.4, 0.7, 1.0, 1.4),
