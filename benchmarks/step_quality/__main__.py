@@ -42,9 +42,10 @@ GRIDS: dict[str, tuple[Any, ...]] = {
     "outer_lr": (0.2, 0.4, 0.7, 1.0, 1.4),
     "outer_momentum": (0.2, 0.5, 0.8, 0.9, 0.95),
 }
+DEFAULT_WIDTH = 64
 TUNING_SEED, TUNING_LENGTH = 100, 1 / 4
 MIN_TUNING_STEPS = 800  # a shorter run mostly shows how soon the model leaves its first plateau
-DDP_LENGTHS = (1, 3 / 4, 1 / 2, 1 / 4, 1 / 8, 1 / 16)  # DDP runs whole schedules in these shares of the steps
+DDP_LENGTHS = (1, 3 / 4, 1 / 2, 1 / 4, 1 / 8, 1 / 16)  # the lengths of DDP's runs, as fractions of the steps
 
 
 class Results:
@@ -59,7 +60,8 @@ class Results:
     def loss(self, run: Run) -> float:
         """Return the loss of a run, which is trained if necessary. It is infinite if the run has diverged."""
         key = asdict(run) | {"text": self._about["text"]}
-        if (line := next((line for line in read(self._path) if line | key == line), None)) is None:
+        lines = ({"width": DEFAULT_WIDTH} | line for line in read(self._path))  # older files do not name the width
+        if (line := next((line for line in lines if line | key == line), None)) is None:
             line = key | self._about | {"loss": round(train(run, self.task), 4)}
             with self._path.open("a") as file:
                 print(json.dumps(line), file=file)
@@ -68,7 +70,7 @@ class Results:
 
 
 def tuned(run: Run, results: Results) -> Run:
-    """Tune one setting after the other: move down its grid for as long as that is better, and otherwise up."""
+    """Tune one setting after the other: try lower values for as long as the loss falls, and then higher ones."""
     steps = max(round(TUNING_LENGTH * run.steps), min(MIN_TUNING_STEPS, run.steps))
     best = replace(run, seed=TUNING_SEED, steps=steps)
     for key, grid in GRIDS.items():
@@ -128,7 +130,7 @@ def main() -> None:
     parser = OneLineParser(PROGRAM, description=__doc__)
     add = parser.add_argument
     add("--learners", type=int, choices=(2, 4, 8, 16, 32, 64), default=4, help="default: %(default)s")
-    add("--width", type=int, choices=(32, 64, 128, 256), default=64, help="of the model (default: %(default)s)")
+    add("--width", type=int, choices=(32, 64, 128, 256), default=DEFAULT_WIDTH, help="hidden size (%(default)s)")
     add("--batch", type=count, default=8, metavar="N", help="sequences of each learner (default: %(default)s)")
     add("--steps", type=count, metavar="N", help="default: one pass over the text")
     add("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")

@@ -40,8 +40,8 @@ class Llama:
         """Return the gradient [n, numel] of each learner's own loss. This is faster than differentiating `loss`."""
         weights = weights.detach().requires_grad_()
         hidden, head = self._hidden_and_head(weights, tokens[:, :, :-1])
-        of_outputs = _cross_entropy_gradients(hidden.detach(), head.detach(), tokens[:, :, 1:].flatten(1))
-        return torch.autograd.grad((hidden, head), weights, of_outputs)[0]
+        grad_outputs = _cross_entropy_gradients(hidden.detach(), head.detach(), tokens[:, :, 1:].flatten(1))
+        return torch.autograd.grad((hidden, head), weights, grad_outputs)[0]
 
     def _hidden_and_head(self, weights: Tensor, inputs: Tensor) -> tuple[Tensor, Tensor]:
         """Return the last hidden states [n, tokens, width] and the output table [n, vocabulary, width]."""
@@ -57,18 +57,19 @@ class Llama:
 
 def _cross_entropy_gradients(hidden: Tensor, head: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Return the gradients of each learner's mean cross entropy, without holding the logits of all tokens at once."""
-    count, of_hidden, of_head = targets.shape[1], torch.empty_like(hidden), torch.empty_like(head)
+    count, grad_hidden, grad_head = targets.shape[1], torch.empty_like(hidden), torch.empty_like(head)
     for learner, table in enumerate(head):
-        transposed = table.T.contiguous()
-        of_transposed = torch.zeros_like(transposed)
-        blocks = (tensor[learner].split(TOKENS_AT_ONCE) for tensor in (hidden, targets[:, :, None], of_hidden))
-        for states, classes, of_states in zip(*blocks, strict=True):
+        transposed = table.T.contiguous()  # once, in the layout in which every block multiplies by it
+        grad_transposed = torch.zeros_like(transposed)
+        blocks = (tensor[learner].split(TOKENS_AT_ONCE) for tensor in (hidden, targets[:, :, None], grad_hidden))
+        for states, classes, grad_states in zip(*blocks, strict=True):
             logits = states @ transposed
-            of_logits = torch.softmax(logits, 1, out=logits).scatter_add_(1, classes, -torch.ones(classes.shape))
-            torch.mm(of_logits, table, out=of_states)
-            of_transposed.addmm_(states.T, of_logits, alpha=1 / count)
-        of_head[learner] = of_transposed.T
-    return of_hidden / count, of_head
+            # The gradient of the cross entropy is the softmax minus the one-hot target
+            grad_logits = torch.softmax(logits, 1, out=logits).scatter_add_(1, classes, -torch.ones(classes.shape))
+            torch.mm(grad_logits, table, out=grad_states)
+            grad_transposed.addmm_(states.T, grad_logits, alpha=1 / count)
+        grad_head[learner] = grad_transposed.T
+    return grad_hidden / count, grad_head
 
 
 def _normed(hidden: Tensor, gain: Tensor) -> Tensor:

@@ -1,7 +1,8 @@
 """The simulated methods, the tuning and the measure of `benchmarks.step_quality`."""
 
+import json
 import math
-from dataclasses import replace
+from dataclasses import asdict, replace
 from types import SimpleNamespace
 
 import pytest
@@ -75,6 +76,15 @@ def test_tuning_walks_to_the_best_settings_on_shorter_runs_with_another_seed(ste
 
     run = replace(RUN, steps=steps)
     assert command.tuned(run, SimpleNamespace(loss=loss)) == replace(run, lr=0.002, beta_2=0.999)
+
+
+def test_a_stored_run_without_a_width_is_reused_for_the_default_width_only(tmp_path, monkeypatch):
+    stored = {key: value for key, value in asdict(RUN).items() if key != "width"} | {"text": "novels", "loss": 4.5}
+    (path := tmp_path / "runs.jsonl").write_text(json.dumps(stored) + "\n")
+    monkeypatch.setattr(command, "language_task", lambda *_, **__: None)
+    monkeypatch.setattr(command, "train", lambda *_: 3.0)
+    results = command.Results(tmp_path / "novels", path)
+    assert [results.loss(replace(RUN, width=width)) for width in (64, 32)] == [4.5, 3.0]
 
 
 @pytest.mark.parametrize("percentage", [4, 20, 60, 110])
