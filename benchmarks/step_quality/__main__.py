@@ -88,11 +88,14 @@ def worth(loss: float, ddp: Run, results: Results) -> float:
     """Return the percentage of its steps in which DDP reaches `loss`. Beyond `DDP_LENGTHS` it is extrapolated.
 
     It uses the two neighbouring runs. DDP's curve flattens, so a line through all runs would overstate the percentage.
+    Returns NaN if one of the runs has diverged, or if DDP's longer run is no better than its shorter one.
     """
     for lengths in pairwise(DDP_LENGTHS):
         losses = [results.loss(replace(ddp, steps=max(1, round(length * ddp.steps)))) for length in lengths]
         if loss <= losses[1]:
             break
+    if not (losses[0] < losses[1] and math.isfinite(loss + losses[1])):
+        return math.nan
     line = np.polynomial.Polynomial.fit(losses, np.log(lengths), deg=1)
     return 100 * math.exp(line(loss))
 
@@ -112,13 +115,14 @@ def compare(args: argparse.Namespace) -> str:
     for seed in range(args.seeds):
         for method, run in runs.items():
             losses[method].append(results.loss(replace(run, seed=seed)))
-            shares[method].append(worth(losses[method][-1], replace(runs["ddp"], seed=seed), results))
+            if method != "ddp":
+                shares[method].append(worth(losses[method][-1], replace(runs["ddp"], seed=seed), results))
     rows = [
         [
             NAMES[method],
             ", ".join(f"{key} {getattr(run, key)}" for key in GRIDS if getattr(run, key)),
             median_and_range(losses[method], 3),
-            median_and_range(shares[method], 0) if method != "ddp" else "",
+            median_and_range(shares[method], 0),
         ]
         for method, run in runs.items()
     ]

@@ -97,3 +97,11 @@ def test_the_worth_of_each_of_ddps_own_losses_is_that_runs_length_also_if_the_cu
     by_steps = {8: 4.6, 12: 4.4, 16: 4.35}  # shorter runs are not needed, and must not be trained
     results = SimpleNamespace(loss=lambda run: by_steps[run.steps])
     assert [round(command.worth(loss, RUN, results)) for loss in by_steps.values()] == [50, 75, 100]
+
+
+@pytest.mark.parametrize(
+    ("loss", "whole", "shorter"), [(4.0, 4.3, 4.2), (4.0, 4.2, 4.2), (4.0, 4.2, math.inf), (math.inf, 4.2, 4.3)]
+)
+def test_there_is_no_worth_if_a_run_has_diverged_or_more_steps_do_not_help_ddp(loss, whole, shorter):
+    results = SimpleNamespace(loss=lambda run: whole if run.steps == RUN.steps else shorter + 0.75 - run.steps / 16)
+    assert math.isnan(command.worth(loss, RUN, results))
