@@ -6,10 +6,13 @@ import inspect
 import json
 import math
 import os
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from tensorboard.summary.writer import event_file_writer
 
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import cli, recipe_file
@@ -94,8 +97,10 @@ def test_a_run_resumed_at_its_start_begins_anew(tmp_path):
     assert [line["step"] for line in lines(tmp_path)] == [10]
 
 
-def test_tensorboard_of_a_resumed_run_holds_what_metrics_hold(tmp_path):
+def test_tensorboard_of_a_resumed_run_holds_what_metrics_hold(tmp_path, monkeypatch):
     write(tmp_path, [10, 20, 30])
+    # Resume a minute later. TensorBoard reads files in the order of their names, which is arbitrary within a second
+    monkeypatch.setattr(event_file_writer, "time", SimpleNamespace(time=lambda: time.time() + 60))
     write(tmp_path, [30, 40], done=20)
     assert sorted(scalars(tmp_path, "train_loss")) == [(line["step"], line["train_loss"]) for line in lines(tmp_path)]
 
