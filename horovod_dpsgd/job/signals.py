@@ -14,10 +14,10 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import IntEnum
 from types import FrameType
-from typing import Any
+from typing import Any, Literal
 
 import torch
 
@@ -29,7 +29,10 @@ log = logging.getLogger(__name__)
 
 ROUND_SECONDS = 1.0  # of a round; a request is acted on after two rounds, or five steps, at most
 ROUND_STEPS = 2  # the minimum per round: with one, learners would wait for the slowest at every step
+AUTO_MINUTES = 5  # between two checkpoints by the clock, unless that would take more than
+AUTO_SHARE = 0.02  # of the time
 
+Minutes = float | Literal["auto"]
 Handler = Callable[[int, FrameType | None], Any] | int | None  # as `signal.signal` has it
 
 
@@ -54,12 +57,13 @@ class Requests:
     """This learner's requests since `take` was last called.
 
     save_seconds: ask for a checkpoint after this long without one (0: never). by_signal: the signal that asked for
-    the end.
+    the end. end_notice: a line to print as soon as that signal arrives.
     """
 
     def __init__(self, save_seconds: float = 0.0) -> None:
         self.save_seconds = save_seconds
-        self.by_signal = ""
+        self.by_signal = self.end_notice = ""
+        self._is_auto = False
         self._asked = Asked.NOTHING
         self._previous: dict[signal.Signals, Handler] = {}
         self._saved_at = time.monotonic()
@@ -87,6 +91,24 @@ class Requests:
             for number, handler in self._previous.items():
                 signal.signal(number, handler)
 
+    def save_every(self, minutes: Minutes) -> None:
+        """Start the clock that asks for checkpoints. With "auto" its interval follows the time that `saving` takes."""
+        self._is_auto, self._saved_at = minutes == "auto", time.monotonic()
+        self.save_seconds = 60 * (AUTO_MINUTES if minutes == "auto" else minutes)
+
+    def is_overdue(self) -> bool:
+        """Return whether the clock asks for a checkpoint."""
+        return 0 < self.save_seconds <= time.monotonic() - self._saved_at
+
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        """The block saves a checkpoint, which restarts the clock."""
+        start = time.monotonic()
+        yield
+        self._saved_at = time.monotonic()
+        if self._is_auto:
+            self.save_seconds = max(60 * AUTO_MINUTES, (self._saved_at - start) / AUTO_SHARE)
+
     def saved(self) -> None:
         """Note that a checkpoint was saved."""
         self._saved_at = time.monotonic()
@@ -96,9 +118,7 @@ class Requests:
     def take(self) -> Asked:
         """Return the request, and forget it."""
         request, self._asked = self._asked, Asked.NOTHING
-        if 0 < self.save_seconds <= time.monotonic() - self._saved_at:
-            return max(request, Asked.SAVE)
-        return request
+        return max(request, Asked.SAVE) if self.is_overdue() else request
 
     def _handle(self, number: int, _frame: FrameType | None) -> None:
         received = signal.Signals(number)
@@ -106,6 +126,9 @@ class Requests:
         if SIGNALS[received] is Asked.END:
             self.by_signal = self.by_signal or received.name
             signal.signal(received, self._previous[received])
+            if self.end_notice:
+                with suppress(OSError):  # the terminal may be gone, and the checkpoint matters more
+                    os.write(2, f"{received.name}: {self.end_notice}\n".encode())  # `print` is not reentrant
 
 
 class DeferredSignals(Requests):

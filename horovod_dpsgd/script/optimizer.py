@@ -25,6 +25,7 @@ from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import connecting, subgroups
 from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
+from horovod_dpsgd.job.signals import Minutes
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.pytorch import ddp, devices, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.combined import CombinedOptimizer, members_of
@@ -366,22 +367,25 @@ class DecentralizedOptimizer(Wrapper):
             self._run.register(thing)
 
     def checkpointing(
-        self, folder: str | os.PathLike[str], every: int, omit_frozen: bool = False
+        self, folder: str | os.PathLike[str], every: int, omit_frozen: bool = False, keep: int = 2, minutes: Minutes = 0
     ) -> AbstractContextManager[None]:
         """Resume from the checkpoint in `folder`, and keep it up to date while the `with` block trains. Collective.
 
         It holds the mean of the learners' weights, the optimizer's state and all that is registered. It is also saved
-        at the end of the block, and on SIGTERM, SIGINT, SIGUSR1 and SIGUSR2, which then have their usual effect. The
-        folder keeps the two newest checkpoints, and a damaged one is skipped. For slow links see `local_checkpoints`.
+        at the end of the block, and on SIGTERM, SIGINT, SIGUSR1 and SIGUSR2, which then have their usual effect. A
+        damaged checkpoint is skipped. For slow links see `local_checkpoints`.
 
         Args:
             folder: A folder for this run alone. It is created if needed.
             every: The number of steps between two checkpoints.
             omit_frozen: Leave a large frozen base, such as LoRA's, out of the checkpoints of an elastic job. A fixed
                 group always does.
+            keep: The number of newest checkpoints that stay in the folder, or 0 for all.
+            minutes: Also save when the last checkpoint is this old. `"auto"` is five minutes, or longer if saving would
+                take more than 2 % of the time. 0 disables it.
         """
         self._run.omits_frozen = omit_frozen
-        return Checkpoint(self._run, Path(folder), every).kept()
+        return Checkpoint(self._run, Path(folder), every, keep, minutes).kept()
 
     def averaged(self, *others: mean.Weights) -> AbstractContextManager[None]:
         """Inside the block the model holds the mean of all learners' weights and BatchNorm statistics. Collective.

@@ -71,6 +71,20 @@ def test_a_checkpoint_is_asked_for_when_there_was_none_for_long(monkeypatch):
             requests.saved()
 
 
+@pytest.mark.parametrize(("saving_seconds", "interval"), [(1, 300), (12, 600), (60, 3000)])
+def test_the_default_clock_spends_at_most_two_percent_on_saving(monkeypatch, saving_seconds, interval):
+    monkeypatch.setattr("horovod_dpsgd.job.signals.time", SimpleNamespace(monotonic=lambda: now))
+    now = 0
+    requests = Requests()
+    requests.save_every("auto")
+    with requests.saving():
+        now += saving_seconds
+    now += interval - 1
+    assert requests.take() is Asked.NOTHING
+    now += 1
+    assert requests.take() is Asked.SAVE
+
+
 @pytest.mark.mpi
 @pytest.mark.parametrize("n", [2, 3, 5])
 def test_all_learners_act_at_the_same_step(mpirun, n):

@@ -20,7 +20,7 @@ from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.elastic.lifecycle import LeftOver
 from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.job.signals import Asked, DeferredSignals
+from horovod_dpsgd.job.signals import Asked, DeferredSignals, Minutes
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
 from horovod_dpsgd.script.run import Run
@@ -50,10 +50,14 @@ def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callabl
 class Checkpoint:
     """Resumes a script's run, and decides when and how it is saved. See `DecentralizedOptimizer.checkpointing`."""
 
-    def __init__(self, run: Run, folder: Path, every: int) -> None:
+    def __init__(self, run: Run, folder: Path, every: int, keep: int = 2, minutes: Minutes = 0) -> None:
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"every is a number of steps, 1 or more, not {every!r}")
-        self._run, self._every = run, every
+        if not isinstance(keep, int) or keep < 0:
+            raise ValueError(f"keep is a number of checkpoints, or 0 for all, not {keep!r}")
+        if minutes != "auto" and not (isinstance(minutes, int | float) and minutes >= 0):
+            raise ValueError(f'minutes is a number, 0 or more, or "auto", not {minutes!r}')
+        self._run, self._every, self._keep, self._minutes = run, every, keep, minutes
         self._learners, self._signals = run.everyone.patient(), DeferredSignals()
         self._path = folder.expanduser().absolute()
         self._writer: threading.Thread | None = None
@@ -74,6 +78,7 @@ class Checkpoint:
         run.stop_at((first_step // self._every + 1) * self._every)
         self._at_start = survey(self._trained_tensors())  # infinities that belong to the model, as in a mask
         with self._signals.listening(), run.requests(self._signals) as self._asked:
+            self._signals.save_every(self._minutes)
             run.on_step = self._save_if_due
             try:
                 yield
@@ -109,7 +114,7 @@ class Checkpoint:
         run, learners = self._run, self._learners
         is_elastic = isinstance(learners, ElasticLearners)
         job = cast(ElasticLearners, learners).leader.options.job if is_elastic else learners.broadcast(uuid.uuid4().hex)
-        self._folder = CheckpointFolder(self._path, job, run.replica.counterparts.rank, run.min_learners)
+        self._folder = CheckpointFolder(self._path, job, run.replica.counterparts.rank, run.min_learners, self._keep)
         state = run.read_checkpoint(partial(self._folder.load, run.progress.batches), self._folder.load_copy)
         self._saved_classes = state.get("registered_classes", []) if state else []
         self._check_registered()
@@ -141,13 +146,17 @@ class Checkpoint:
         self._deliver_if_written()
         asked = self._asked(last, step)
         run.stop_at((step // self._every + 1) * self._every)
-        if (asked or is_periodic) and not run.local_checkpoints:
-            with run.saving_mean():
-                self._save(in_background=not asked)
-        elif (asked or is_periodic) and not has_saved:
-            self._save_locally()
+        if not (asked or is_periodic):
+            return
+        with self._signals.saving():
+            if not run.local_checkpoints:
+                with run.saving_mean():
+                    self._save(in_background=not asked)
+            elif not has_saved:
+                self._save_locally()
+            if asked:
+                self._finish_writing()
         if asked:
-            self._finish_writing()
             self._learners.fixed_group.patient().barrier()  # the first rank that ends makes a launcher kill the others
             self._signals.deliver(must_end=asked is Asked.END)
 

@@ -1,4 +1,4 @@
-"""The files of `checkpointing()`: the newest checkpoint, and the one before it in case the newest is damaged.
+"""The files of `checkpointing()`: the newest checkpoint, and earlier ones in case the newest is damaged.
 
 A file's name holds the number of batches trained on (`Progress.batches`). The highest count is loaded, and a writer
 deletes only lower ones. So no lock is needed, and a writer that was suspended or cut off can do no harm.
@@ -37,10 +37,12 @@ class CheckpointFolder:
 
     job: a name that is saved in each file, and that only the learners of this job have.
     learner: this one's number. min_learners: see `local_files.to_resume_from`.
+    keep: how many means stay, or local files of each learner (0: all).
     """
 
-    def __init__(self, path: Path, job: str, learner: int = 0, min_learners: int = 1) -> None:
+    def __init__(self, path: Path, job: str, learner: int = 0, min_learners: int = 1, keep: int = 2) -> None:
         self.path, self._job, self._learner, self._min_learners = path, job, learner, min_learners
+        self._keep = keep
         self._at_start: set[Path] = set()
 
     def load(self, batches: int) -> Any:
@@ -109,7 +111,8 @@ class CheckpointFolder:
             path = self._save_mean(state, batches)
         finally:
             self._delete(CLAIM, batches)
-        self._delete(local_files.NAME, batches)
+        if self._keep:
+            self._delete(local_files.NAME, batches)
         return path
 
     def save_local(self, state: dict[str, Any], batches: int) -> Path:
@@ -118,12 +121,20 @@ class CheckpointFolder:
         if foreign := [path for path in files if self._is_of_another_run(path)]:
             raise CheckpointError(f"another run has saved {foreign[0]} meanwhile: give each run a folder of its own")
         older = [path for path, count in files.items() if count < batches and path.name.startswith(prefix)]
-        for path in [*older[:-1], *self.path.glob(f".{prefix}*")]:
+        for path in self.path.glob(f".{prefix}*"):
             path.unlink(missing_ok=True)
-        if older[:-1]:  # what is older still was left by learners that have gone
-            self._delete(local_files.NAME, files[older[-2]] - 1)
-        path = self.path / local_files.file_name(self._learner, batches)
+        if 0 < self._keep <= len(older):  # what is older still was left by learners that have gone
+            self._delete(local_files.NAME, files[older[-self._keep]] - 1)
+        return self._write(self.path / local_files.file_name(self._learner, batches), state, older)
+
+    def _write(self, path: Path, state: dict[str, Any], older: list[Path]) -> Path:
+        """Write a file, and delete those of the `older` ones that are not kept. The newest of these is the last."""
+        surplus = older[::-1][self._keep - 1 :] if self._keep else []
+        for old in set(surplus) - set(older[-1:]):  # first, so that the disk needs no room for one more
+            old.unlink(missing_ok=True)
         write_state(path, state | {"job": self._job}, must_load=True)
+        for old in set(surplus) & set(older[-1:]):
+            old.unlink(missing_ok=True)
         return path
 
     def _delete(self, pattern: re.Pattern[str], up_to: int) -> None:
@@ -142,11 +153,9 @@ class CheckpointFolder:
             if newest > batches:
                 log.warning("step %d is not saved: a checkpoint in %s has seen more training", state["step"], self.path)
             return None
-        abandoned = [path for path, count in self._files(PARTIAL).items() if count <= batches]
-        for path in [*list(files)[:-1], *abandoned]:  # before writing, so that the disk needs room for only two
-            path.unlink(missing_ok=True)
-        write_state(path := self._mean_file(batches), state | {"job": self._job}, must_load=True)
-        return path
+        for abandoned in [path for path, count in self._files(PARTIAL).items() if count <= batches]:
+            abandoned.unlink(missing_ok=True)
+        return self._write(self._mean_file(batches), state, list(files))
 
     def has_checkpoint(self, batches: int) -> bool:
         """Return whether there is a mean with a batch count of at least `batches`."""

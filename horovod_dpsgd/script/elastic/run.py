@@ -111,7 +111,7 @@ class ElasticRun(Run):
         with self.everyone.inside("averaged()"):
             self._judge_health(lambda membership: membership.health.check)
         start = time.monotonic()
-        with self._averaged(others), self._membership.network.busy() if self._membership else nullcontext():
+        with self._averaged(others), self.busy():
             self._mean_seconds = time.monotonic() - start
             try:
                 yield
@@ -122,6 +122,10 @@ class ElasticRun(Run):
 
     def _averaged(self, others: tuple[mean.Weights, ...]) -> AbstractContextManager[None]:
         return super().averaged(*others)
+
+    def busy(self) -> AbstractContextManager[None]:
+        """Inside the block the others wait for this learner without a limit, as long as its process lives."""
+        return self._membership.network.busy() if self._membership else nullcontext()
 
     def require_fixed_group(self, what: str, instead: str) -> None:
         refuse(what, instead)
@@ -233,7 +237,7 @@ class ElasticRun(Run):
             self._membership.lifecycle.signals = signals
 
         def asked(last: int, step: int) -> Asked:
-            wants_save = self.awaits_mean or (signals.wants_save and not signals.received)
+            wants_save = self.awaits_mean or ((signals.wants_save or signals.is_overdue()) and not signals.received)
             is_due = self._leader.call(lambda membership: self._is_save_due(membership, last, step, wants_save))
             self.awaits_mean &= not is_due
             return Asked.SAVE if is_due else Asked.NOTHING
@@ -392,10 +396,14 @@ class ElasticRun(Run):
         state.get(self.replica.state_key or "", state).pop("published", None)
         return state
 
+    def require_equal(self, values: dict[str, Any]) -> None:
+        """Refuse to join a job that has another value under one of these names. Call it before the first step."""
+        self._layout |= values
+
     def check_layout(self, summary: dict[str, Any]) -> None:
         """Raise ModelError unless this learner has the model and the options of the job."""
         for what, own in self._layout.items():
-            if (its := summary["layout"][what]) != own:
+            if (its := summary["layout"].get(what, own)) != own:
                 values = {"model": "", "memory format": " (channels_last)"}.get(what, f": {own!r} instead of {its!r}")
                 raise ModelError(f"the {what} of learner {self._leader.place} is not that of the job{values}")
 
