@@ -24,21 +24,41 @@ from horovod_dpsgd.terminal.command_line import COMMAND_OPTION, give_up
 
 MODULES = {name: name for name in ("report", "export", "headroom", "doctor", "restart", "elastic")}
 MODULES["status"] = "job.elastic.status"
-SCRIPTS = {"train": ("cv", "asr", "nlp"), "prepare": ("asr", "nlp")}
+SCRIPTS = {
+    "train": {
+        "cv": "train an image classifier",
+        "asr": "train the acoustic model of a speech recognizer",
+        "nlp": "train a language model, a chat model or a text classifier",
+    },
+    "prepare": {
+        "asr": "turn recordings with transcripts, or Kaldi's files, into training data",
+        "nlp": "tokenize a large text before training",
+    },
+}
+HELP = ("-h", "--help")
 PACKAGE = Path(__file__).resolve().parent
 HOMES = (PACKAGE / "programs", PACKAGE.parent)  # of benchmarks/: in an installed package (setup.py), and in a clone
 
 
 def main() -> None:
     """Replace this process by the program that is asked for, which has all of the terminal, the signals and MPI."""
-    if len(sys.argv) < 2 or sys.argv[1] in ("-h", "--help"):
+    if len(sys.argv) < 2 or sys.argv[1] in HELP:
         print(__doc__)
         return
     if sys.argv[1] in ("-V", "--version"):
         print(f"horovod-dpsgd {__version__}")
         return
+    if sys.argv[1] in SCRIPTS and sys.argv[2:] and sys.argv[2] in HELP:
+        print(_help_of(sys.argv[1]))
+        return
     command = " ".join(["horovod-dpsgd", *sys.argv[1 : 3 if sys.argv[1] in SCRIPTS else 2]])
     os.execv(sys.executable, [sys.executable, "-X", f"{COMMAND_OPTION}={command}", *program(sys.argv[1:])])
+
+
+def _help_of(name: str) -> str:
+    programs = "".join(f"    {area:5}{purpose}\n" for area, purpose in SCRIPTS[name].items())
+    usage = f"usage: horovod-dpsgd {name} {'|'.join(SCRIPTS[name])} [options]"
+    return f"{usage}\n\n{programs}\nEach has its own options: see, for example, horovod-dpsgd {name} nlp --help."
 
 
 def program(argv: list[str]) -> list[str]:

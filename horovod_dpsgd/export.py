@@ -1,6 +1,7 @@
 """Write the averaged model of a run, w_a, as a folder or a state dict, and print the code that loads it.
 
     python -m horovod_dpsgd.export RUN_DIR FOLDER
+    python -m horovod_dpsgd.export RUN_DIR FOLDER --best
     python -m horovod_dpsgd.export RUN_DIR model.safetensors --step 2000    # or model.pt
     python -m horovod_dpsgd.export RUN_DIR/checkpoints/step-00002000 FOLDER
     python -m horovod_dpsgd.export DISK_1 DISK_2 model.pt         # folders of checkpointing(), Trainer or accelerate
@@ -13,7 +14,6 @@ checkpoint, or of that of a step. Integer buffers are learner 0's.
 """
 
 import io
-import sys
 from pathlib import Path
 
 from horovod_dpsgd.terminal.installed import end_without, require
@@ -26,58 +26,33 @@ from torch import Tensor
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
-from horovod_dpsgd.training import checkpoint, model_folder, run_folder, script_checkpoint
-from horovod_dpsgd.training.checkpoint import Manifest
-from horovod_dpsgd.training.script_checkpoint import ScriptCheckpoint
+from horovod_dpsgd.training import model_folder, saved_model
+from horovod_dpsgd.training.saved_model import SavedModel
 
 
 def main() -> None:
     p = OneLineParser("python -m horovod_dpsgd.export", description=__doc__)
     p.add_argument("runs", type=Path, nargs="+", metavar="RUN_DIR", help="for local checkpoints, that of each disk")
     p.add_argument("output", type=Path, metavar="FILE_OR_FOLDER", help="a .safetensors or .pt file, or a folder")
-    p.add_argument("--step", type=int, help="the checkpoint to export (default: the newest)")
+    which = p.add_mutually_exclusive_group()
+    which.add_argument("--step", type=int, help="the checkpoint to export (default: the newest)")
+    which.add_argument("--best", action="store_true", help="export the evaluated model with the lowest held-out loss")
     p.add_argument("--strip-compile-prefix", action="store_true", help="remove torch.compile's _orig_mod from the keys")
     args = p.parse_args()
     with exit_on_user_error(p.prog):
-        run = _run_around(args.runs[0])
-        is_elastic = (run / run_folder.JOB).exists()
-        if not checkpoint.folders(run / "checkpoints") and not _has_manifest(args.runs[0]):
-            places = [path / "checkpoints" if (path / run_folder.JOB).exists() else path for path in args.runs]
-            if saved := script_checkpoint.find(places, args.step, run if is_elastic else None):
-                return _export_script(saved, args.output, args.strip_compile_prefix)
-        if len(args.runs) > 1:
-            raise UserError(f"none of {', '.join(map(str, args.runs))} holds a script's checkpoint")
-        manifest = _manifest(args.runs[0] if _has_manifest(args.runs[0]) else run / "checkpoints", args.step)
-        weights = checkpoint.mean_model(manifest)  # tied tensors are stored separately, under each of their names
-        left_out = checkpoint.read(manifest, 0)["algorithm"].get("left_out", {})
-        origin = f"the mean of {manifest.learners} learners after step {manifest.step}"
-        _write(weights, left_out, args.output, run, origin)
+        _export(saved_model.load(args.runs, args.step, args.best), args.output, args.strip_compile_prefix)
 
 
-def _run_around(path: Path) -> Path:
-    """Return the run folder if `path` is its checkpoints/ or one of the checkpoints there, and otherwise `path`."""
-    for folder in (path.resolve(), path.resolve().parent):
-        if folder.name == "checkpoints" and ((folder.parent / run_folder.JOB).exists() or checkpoint.folders(folder)):
-            return folder.parent
-    return path
-
-
-def _has_manifest(folder: Path) -> bool:
-    """Return whether the folder is one checkpoint of a training command in a fixed group."""
-    return (folder / checkpoint.MANIFEST).exists() and (folder / checkpoint.file_name(0)).exists()
-
-
-def _export_script(saved: ScriptCheckpoint, output: Path, strips_prefix: bool) -> None:
+def _export(saved: SavedModel, output: Path, strips_prefix: bool) -> None:
     if not (output.suffix or saved.run):
         raise UserError(f"{output}: a script's checkpoint is exported to a .safetensors or .pt file")
-    origin = f"the model after step {saved.step}, from {', '.join(map(str, saved.files))}"
-    weights, left_out = saved.mean_model()
+    weights, left_out = saved.weights, saved.left_out
     if strips_prefix:
         weights = {key.replace("_orig_mod.", ""): tensor for key, tensor in weights.items()}
         left_out = {key.replace("_orig_mod.", ""): value for key, value in left_out.items()}
     elif any("_orig_mod." in key for key in weights):
         print("The keys are those of a compiled model. For a plain one, add --strip-compile-prefix")
-    _write(weights, left_out, output, saved.run, origin)
+    _write(weights, left_out, output, saved.run, saved.origin)
 
 
 def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, run: Path | None, origin: str) -> None:
@@ -111,24 +86,6 @@ def save(weights: dict[str, Tensor], path: Path) -> None:
         write_whole(path, content)
     except OSError as error:
         raise UserError(f"cannot write {path}: {error.strerror}") from error
-
-
-def _manifest(folder: Path, step: int | None) -> Manifest:
-    """folder: one checkpoint, or the folder of all."""
-    is_one = _has_manifest(folder)
-    if step is None and not is_one:
-        newest = checkpoint.newest(folder, lambda line: print(line, file=sys.stderr))
-        if newest is None:
-            raise UserError(f"{folder} holds no checkpoint")
-        return newest
-    try:
-        manifest = Manifest.read(folder if is_one or step is None else checkpoint.folder_of(folder, step))
-        problem = manifest.damage() if step in (None, manifest.step) else f"it is not of step {step}"
-    except ValueError as error:
-        raise UserError(str(error)) from error
-    if problem:
-        raise UserError(f"{manifest.folder}: {problem}")
-    return manifest
 
 
 if __name__ == "__main__":

@@ -4,6 +4,12 @@
     horovodrun -np 16 -H host1:8,host2:8 python benchmarks/asr/train.py --recipe swb300 --algo dpsgd --data-dir PREPARED
 
 PREPARED is made by benchmarks/asr/prepare.py. With no recipe, speech-cpu.
+
+Tasks (--set task=NAME):
+    speech (any prepared corpus), swb300, swb2000
+
+Models (--set model=NAME):
+    bilstm, whose size is set by model_options.layers, cells and bottleneck
 """
 
 import sys
@@ -15,7 +21,7 @@ sys.path.insert(0, str(HERE.parents[1]))
 from benchmarks import early  # noqa: E402
 
 if __name__ == "__main__":
-    early.check_arguments(__doc__, "speech-cpu", "train", "asr")
+    early.check_arguments(__doc__, "speech-cpu", "train", "asr", recipes=HERE / "recipes")
 
     from benchmarks.asr.tasks import TASKS
     from horovod_dpsgd.training import main

@@ -5,7 +5,17 @@
 
     mpirun -np 16 --oversubscribe python benchmarks/cv/train.py --recipe cifar10-cpu --data-dir DIR
 
-With no recipe, the paper's MNIST task (Section 2.2). The layouts of DIR: benchmarks/cv/datasets.py.
+With no recipe, the paper's MNIST task (Section 2.2). The layouts of DIR: docs/data.md.
+
+Tasks (--set task=NAME):
+    folder (your own images), mnist, mnist-images, fashion-mnist, idx (MNIST's file format), cifar10, imagenet
+
+Models (--set model=NAME):
+    timm/NAME or torchvision/NAME, whose weights --set model_options.pretrained=true loads;
+    for large images: alexnet, vgg11, vgg11-bn, resnet50, resnext50, densenet161;
+    for small images: mlp, resnet18, senet18, vgg19, densenet121, googlenet, mobilenet, mobilenetv2,
+    efficientnet-b0, efficientnet-b0-2019, shufflenet-g2, shufflenet-g3, resnext29-2x64d, resnext29-32x4d,
+    vgg11-plain, vgg16-plain, alexnet-plain
 """
 
 import sys
@@ -17,7 +27,7 @@ sys.path.insert(0, str(HERE.parents[1]))
 from benchmarks import early  # noqa: E402
 
 if __name__ == "__main__":
-    early.check_arguments(__doc__, "mnist", "train", images=True)
+    early.check_arguments(__doc__, "mnist", "train", images=True, recipes=HERE / "recipes")
 
     from benchmarks.cv.tasks import TASKS
     from horovod_dpsgd.training import main

@@ -3,8 +3,14 @@
     mpirun -np 16 --oversubscribe python benchmarks/nlp/train.py --recipe novels-cpu --algo dpsgd --data-dir DIR
     horovodrun -np 16 -H host1:8,host2:8 python benchmarks/nlp/train.py --algo dpsgd --data-dir DIR
 
-With no recipe, the paper's transformer on WikiText-103 (Section 4.5). The layouts of DIR: benchmarks/nlp/corpora.py.
+With no recipe, the paper's transformer on WikiText-103 (Section 4.5). The layouts of DIR: benchmarks/nlp/README.md.
 Tokenize large texts first, with benchmarks/nlp/prepare.py.
+
+Tasks (--set task=NAME):
+    text (your own), wikitext103, novels, chat (conversations), passages (text classification)
+
+Models (--set model=NAME):
+    transformer (the paper's), gpt2, or hf:NAME_OR_FOLDER, whose weights --set model_options.pretrained=true loads
 """
 
 import sys
@@ -16,7 +22,7 @@ sys.path.insert(0, str(HERE.parents[1]))
 from benchmarks import early  # noqa: E402
 
 if __name__ == "__main__":
-    early.check_arguments(__doc__, "wikitext103", "text")
+    early.check_arguments(__doc__, "wikitext103", "text", recipes=HERE / "recipes")
 
     from benchmarks.nlp.tasks import TASKS
     from horovod_dpsgd.training import main

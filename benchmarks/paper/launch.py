@@ -23,7 +23,8 @@ from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.system.processes import end_with_parent
 from horovod_dpsgd.terminal.command_line import BAD_INPUT
 from horovod_dpsgd.training import checkpoint
-from horovod_dpsgd.training.cli import INTERRUPTED_STATUS, recipe_of
+from horovod_dpsgd.training.cli import INTERRUPTED_STATUS
+from horovod_dpsgd.training.command_recipe import recipe_of
 from horovod_dpsgd.training.recipe import shaping
 from horovod_dpsgd.training.run_log import METRICS, RESULT
 

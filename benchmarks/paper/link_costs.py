@@ -24,7 +24,8 @@ from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything
-from horovod_dpsgd.training.cli import make_task, recipe_of
+from horovod_dpsgd.training.cli import make_task
+from horovod_dpsgd.training.command_recipe import recipe_of
 from horovod_dpsgd.training.from_recipe import make_algorithm, make_schedule
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.run_log import git_revision

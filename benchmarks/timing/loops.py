@@ -5,11 +5,11 @@ the last batch is timed: schedule, losses, divergence check, logging. Evaluation
 are not timed.
 """
 
-import contextlib
 import io
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import redirect_stderr, redirect_stdout
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
@@ -70,7 +70,8 @@ class Timed:
 
 def train_ours(recipe: Recipe, timed: Timed, learners: Learners) -> float:
     """Train by this project's loop, and return the mean seconds per step."""
-    with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stderr(io.StringIO()):  # hides the progress bar
+    hidden = io.StringIO()  # the run's plan and its progress bar
+    with tempfile.TemporaryDirectory() as folder, redirect_stdout(hidden), redirect_stderr(hidden):
         trainer = Trainer(recipe, timed.task, learners, Path(folder))
         trainer.train()
         trainer.close()

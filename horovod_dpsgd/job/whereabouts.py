@@ -86,6 +86,7 @@ class Whereabouts:
         self._told: Record | None = None
         self._records: dict[int, Record] = {}  # of the others, by rank. It is replaced, so reading needs no lock
         self._next_listening = self._next_check = 0.0
+        self._is_starting = self._has_reported_start = False
 
     def inside(self, call: str) -> Whereabouts:
         """In `with inside(call):` this learner counts as being in `call`, unless it is in another one already."""
@@ -97,6 +98,15 @@ class Whereabouts:
 
     def __exit__(self, *_: object) -> None:
         self._calls.pop()
+
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Inside the block long waits are normal, as for a download. One plain line replaces their warnings."""
+        self._is_starting = True
+        try:
+            yield
+        finally:
+            self._is_starting = False
 
     @contextmanager
     def busy(self, block: str, stall_timeout: float) -> Iterator[None]:
@@ -217,7 +227,14 @@ class Whereabouts:
 
     def _warn(self, line: str) -> None:
         """Log a warning, unless a learner with a lower rank waits too: its warning is enough."""
-        if all(self.rank < other for other in self._waiting()):
+        waiting = {self.rank, *self._waiting()}
+        if self.of_job._is_starting:
+            if self.of_job._has_reported_start:
+                return
+            self.of_job._has_reported_start = True
+            hosts = dict.fromkeys(host for rank, host in enumerate(self._hosts) if rank not in waiting)
+            line = f"still loading the data and the model on {', '.join(hosts) or 'all hosts'}"
+        if self.rank == min(waiting):
             log.warning(line)
 
     def _waiting(self) -> dict[int, str]:

@@ -2,6 +2,9 @@
 
 import re
 import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from importlib import import_module, metadata
 from typing import Any
@@ -9,6 +12,8 @@ from typing import Any
 from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.command_line import exit_on_user_error
+
+COMPANIONS = {"torchvision", "torchaudio"}  # compiled against one build of PyTorch
 
 
 def check_extra(*extras: str, images: bool = False) -> None:
@@ -48,9 +53,28 @@ def require(module: str, needed_for: str, advice: str = "") -> Any:
     if module in ("transformers", "peft") and module not in sys.modules:
         _hide_broken_torchvision()
     try:
-        return import_module(module)
+        with explaining_broken_imports():
+            return import_module(module)
     except ImportError as error:
         raise UserError(f"{needed_for} needs the {module} library: {advice or f'pip install {module}'}") from error
+
+
+@contextmanager
+def explaining_broken_imports() -> Iterator[None]:
+    """Raise MachineError, with the remedy, if the block fails in importing a library that is built for one PyTorch."""
+    try:
+        yield
+    except Exception as error:  # RuntimeError, AttributeError, OSError or ImportError, depending on the two versions
+        frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__) if frame.f_code.co_name == "<module>")
+        for name in COMPANIONS.intersection(frame.f_globals.get("__name__") for frame in frames):
+            torch_version = version("torch") or ""
+            build = torch_version.partition("+")[2]  # "cpu" or "cu128"; PyPI's has none
+            source = f" --index-url https://download.pytorch.org/whl/{build}" if build else ""
+            raise MachineError(
+                f"{name} {version(name)} does not fit PyTorch {torch_version} ({error}): install the matching one "
+                f"with pip uninstall {name}, and then pip install {name} torch=={torch_version}{source}"
+            ) from error
+        raise
 
 
 def _hide_broken_torchvision() -> None:

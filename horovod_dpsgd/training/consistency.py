@@ -13,6 +13,7 @@ from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.run_log import versions
 
 LIBRARY = Path(horovod_dpsgd.__file__).parent
+PROGRAMS = LIBRARY / "programs"  # where an installed package has benchmarks/
 
 
 def check_consistency(learners: Learners, recipe: Recipe) -> None:
@@ -20,11 +21,8 @@ def check_consistency(learners: Learners, recipe: Recipe) -> None:
 
     Modules of the script are compared if both learners have loaded them: the one that prepares data may load more.
     """
-    facts = versions() | {
-        "code of horovod_dpsgd": digest({str(path.relative_to(LIBRARY)): path for path in LIBRARY.rglob("*.py")}),
-        "recipe": hashlib.sha256(recipe.text().encode()).hexdigest()[:12],
-    }
-    modules = {f"code of {name}": digest({name: path}) for name, path in sorted(own_modules().items())}
+    facts = versions() | {"recipe": hashlib.sha256(recipe.text().encode()).hexdigest()[:12]}
+    modules = code_digests()
     everyone = learners.gather((facts, modules))
     first, first_modules = everyone[0]
     for rank, (its, its_modules) in enumerate(everyone):
@@ -38,11 +36,22 @@ def check_consistency(learners: Learners, recipe: Recipe) -> None:
             )
 
 
+def code_digests() -> dict[str, str]:
+    """Return a digest of the library and of each of the script's modules. A clone and its wheel have the same."""
+    files = (path for path in LIBRARY.rglob("*.py") if not path.is_relative_to(PROGRAMS))
+    library = {"code of horovod_dpsgd": digest({str(path.relative_to(LIBRARY)): path for path in files})}
+    return library | {f"code of {name}": digest({name: path}) for name, path in sorted(own_modules().items())}
+
+
 def own_modules() -> dict[str, Path]:
     """Return the files of all loaded modules that belong to no installed package: the script, its tasks and models."""
     installed = tuple(f"{folder}{os.sep}" for folder in (sys.prefix, sys.base_prefix, LIBRARY, *_package_folders()))
     files = {name: getattr(module, "__file__", None) for name, module in list(sys.modules.items())}
-    paths = {name: Path(file) for name, file in files.items() if file and not file.startswith(installed)}
+    paths = {
+        name: Path(file)
+        for name, file in files.items()
+        if file and (file.startswith(str(PROGRAMS)) or not file.startswith(installed))
+    }
     return {name: path for name, path in paths.items() if path.is_file()}  # PyTorch's torch.ops has a fake __file__
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.job.learners import Learners
@@ -35,30 +36,38 @@ class Heldout:
             metrics |= {f"heldout_{name}_loss": group.loss, f"heldout_{name}_error_percent": group.error_percent}
         return metrics
 
+    def figures(self, task: Task) -> dict[str, Any]:
+        """Return all numbers as `heldout` in `result.json` has them, with the task's own measures."""
+        groups = {name: {"loss": g.loss, "error_percent": g.error_percent} for name, g in self.groups.items()}
+        return {
+            "loss": self.loss,
+            "error_percent": self.error_percent,
+            **self.other_error_percents,
+            **task.heldout_figures(self.loss),
+            "groups": groups or None,
+        }
 
-def evaluate_averaged(algorithm: Algorithm, task: Task, advance: Advance, part: str) -> Heldout:
-    """Evaluate the averaged model on a part of the task's data. Each learner takes a shard of it. Collective."""
-    learners = algorithm.learners
-    with algorithm.averaged():
-        share = _score(algorithm, task, part, learners.rank, learners.size, advance)
-    return _mean(learners.sum(share), task)
+
+def evaluate_together(model: nn.Module, task: Task, learners: Learners, part: str, advance: Advance) -> Heldout:
+    """Evaluate a model that all ranks have on a part of the task's data. Each takes a shard of it. Collective."""
+    return _mean(learners.sum(_score(model, task, part, learners.rank, learners.size, advance)), task)
 
 
-def evaluate_among_living(algorithm: Algorithm, learners: Learners, task: Task, advance: Advance, part: str) -> Heldout:
-    """Evaluate the current model in an elastic job. The shards of ranks that are absent, or die, go to the others."""
+def evaluate_among_living(model: nn.Module, task: Task, learners: Learners, part: str, advance: Advance) -> Heldout:
+    """Like `evaluate_together`, in an elastic job. The shards of ranks that are absent, or die, go to the others."""
     shards, living, total = list(range(learners.size)), learners.gather_living([]), _no_scores(task)
     while shards:
         by_rank = {rank: shards[index :: len(living)] for index, rank in enumerate(living)}
-        scores = [_score(algorithm, task, part, k, learners.size, advance) for k in by_rank.get(learners.rank, ())]
+        scores = [_score(model, task, part, k, learners.size, advance) for k in by_rank.get(learners.rank, ())]
         living = learners.gather_living(sum(scores, _no_scores(task)).flatten().tolist())
         total += total.new_tensor(list(living.values())).sum(0).view_as(total)
         shards = [shard for rank in by_rank if rank not in living for shard in by_rank[rank]]
     return _mean(total, task)
 
 
-def evaluate_own(algorithm: Algorithm, task: Task, advance: Advance = lambda _samples: None) -> list[Heldout]:
-    """Evaluate every learner's own model on all held-out data; by rank. Collective."""
-    return algorithm.learners.gather(_mean(_score(algorithm, task, "heldout", 0, 1, advance), task))
+def evaluate_alone(model: nn.Module, task: Task, advance: Advance = lambda _samples: None) -> Heldout:
+    """Evaluate a model on all held-out data, in this process."""
+    return _mean(_score(model, task, "heldout", 0, 1, advance), task)
 
 
 def own_are_averaged(algorithm: Algorithm) -> bool:
@@ -74,13 +83,12 @@ def own_are_averaged(algorithm: Algorithm) -> bool:
 
 
 @torch.no_grad()
-def _score(algorithm: Algorithm, task: Task, part: str, shard: int, shards: int, advance: Advance) -> Tensor:
+def _score(model: nn.Module, task: Task, part: str, shard: int, shards: int, advance: Advance) -> Tensor:
     """Return sums over one shard, float64 [1 + groups, 3 + other errors]: loss, errors, samples, other errors.
 
     The first row is of all samples. Groups have no other errors.
     """
-    model, device = algorithm.model, algorithm.parameters.device.type
-    training = model.training
+    device, training = next(model.parameters()).device.type, model.training
     model.eval()
     sums = _no_scores(task)
     for batch in task.shard_batches(part, shard, shards):

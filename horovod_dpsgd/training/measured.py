@@ -22,11 +22,23 @@ class StepRecord:
         self.step_seconds, self.exposed_seconds = array("d"), array("d")
         self.waited_seconds = 0.0
         self._losses: list[tuple[int, Tensor]] = []  # since they were last taken, with the step they belong to
+        self._step_began = 0.0
 
-    def add(self, step: int, loss: Tensor, seconds: float, exposed: float) -> None:
+    def begin_step(self) -> None:
+        """Call it before the batch is loaded, which is a part of the step."""
+        self._step_began = time.perf_counter()
+
+    def end_step(self, step: int, loss: Tensor, exposed: float) -> None:
         self._losses.append((step, loss))
-        self.step_seconds.append(seconds)
+        self.step_seconds.append(time.perf_counter() - self._step_began)
         self.exposed_seconds.append(exposed)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Time spent inside the block is no part of the current step."""
+        start = time.perf_counter()
+        yield
+        self._step_began += time.perf_counter() - start
 
     @contextmanager
     def waiting(self) -> Iterator[None]:

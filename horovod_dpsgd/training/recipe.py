@@ -54,6 +54,7 @@ class Recipe(BaseModel):
     data_version: Literal[1, 2] = 2  # how tasks prepare their data; a run keeps the version that it began with
     data_dir: Path | None = None
     synthetic: bool = False  # random data of the task's shapes, to measure speed
+    init_from: Path | None = None  # an earlier run, whose mean weights this one starts from
 
     # Algorithm
     algo: str = "dpsgd"
@@ -101,7 +102,7 @@ class Recipe(BaseModel):
 
     # Execution
     seed: int = Field(0, ge=0, lt=2**63)
-    device: Literal["cpu", "cuda"] = "cpu"
+    device: Literal["cpu", "cuda"] = "cpu"  # if it is not set, or "auto", the training commands choose: see `device`
     amp: bool = False  # bfloat16 autocast
     compile: bool = False  # the network, by torch.compile
     slow_learner: str | None = Field(None, pattern=r"^\d+:[1-9]\d*(\.\d+)?$")  # RANK:FACTOR
@@ -116,7 +117,8 @@ class Recipe(BaseModel):
     checkpoint_at_end: bool = True  # unless it has diverged; false for runs of which only the result is wanted
     save_frozen: bool = True  # keep one copy of a LoRA run's base in the run folder
     local_checkpoints: bool = False  # elastic jobs: learners save their own states, as they always do in a fixed group
-    checkpoint_minutes: float = Field(0.0, ge=0, le=1e6)  # also save this long after the last checkpoint; 0: off
+    # Also save this long after the last checkpoint; 0: off. If it is not set, the training commands take "auto"
+    checkpoint_minutes: Annotated[float, Field(ge=0, le=1e6)] | Literal["auto"] = 0.0
     keep: int = Field(3, ge=0)  # the number of newest checkpoints; 0: all
     diagnostics: bool = False
     diagnostics_every: int = Field(10, gt=0)
@@ -127,14 +129,14 @@ class Recipe(BaseModel):
     @classmethod
     def _refuse_true_for_a_number(cls, value: Any, info: ValidationInfo) -> Any:
         """Refuse true for a number, because pydantic would read it as 1. False is 0, which turns many things off."""
-        if value is True and info.field_name in (*NUMBERS, "ranks_per_learner"):
+        if value is True and info.field_name in (*NUMBERS, "ranks_per_learner", "checkpoint_minutes"):
             raise ValueError("a number is expected")
         return value
 
-    @field_validator("data_dir")
+    @field_validator("data_dir", "init_from")
     @classmethod
-    def _expand_home(cls, data_dir: Path | None) -> Path | None:
-        return data_dir and Path(os.path.expanduser(data_dir))
+    def _expand_home(cls, path: Path | None) -> Path | None:
+        return path and Path(os.path.expanduser(path))
 
     @model_validator(mode="after")
     def _fits_together(self) -> Recipe:
@@ -254,6 +256,11 @@ class Recipe(BaseModel):
         return self.decay == "cosine" or self.mixing_strength_end is not None
 
     @property
+    def free_keys(self) -> set[str]:
+        """The keys that may change when a run of this recipe is resumed."""
+        return FREE - LENGTHS if self.has_fixed_length else FREE
+
+    @property
     def slow_rank_and_factor(self) -> tuple[int, float]:
         rank, factor = (self.slow_learner or "0:1").split(":")
         return int(rank), float(factor)
@@ -287,8 +294,7 @@ NUMBERS = {
 
 def check_resumable(before: Recipe, now: Recipe) -> None:
     """Raise RecipeError if two recipes differ in a key that shapes the result of a resumed run."""
-    free = FREE - LENGTHS if before.has_fixed_length else FREE
-    old, new = (shaping(recipe.model_dump(), free) for recipe in (before, now))
+    old, new = (shaping(recipe.model_dump(), before.free_keys) for recipe in (before, now))
     changed = [key for key, value in old.items() if new[key] != value]
     if changed:
         differences = ", ".join(f"{key} {old[key]!r}, now {new[key]!r}" for key in changed)

@@ -7,8 +7,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.system import text_files
+from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import recipe_yaml
 from horovod_dpsgd.training.recipe import ELSEWHERE, LENGTHS, TEXT_KEYS, Recipe
 
@@ -32,6 +31,7 @@ def load(
     * If epochs or max_steps is overridden, the file's other one is dropped. The same holds for warmup and
       warmup_epochs, and for lr and lr_scale.
     * lr_scale and synthetic_lr are not Recipe fields: one multiplies base_lr, the other is lr for synthetic data.
+    * The device "auto" leaves that key unset. A resumed run then keeps its device.
     * If the file's lr is base_lr by linear scaling, another batch size changes it.
     * Another model drops the file's model_options, except for `TUNING`. A pretrained one drops its tokenizer too.
 
@@ -47,11 +47,7 @@ def load(
     if not text and not path.exists():
         known = ", ".join(sorted(p.stem for p in folder.glob("*.yaml")))
         raise RecipeError(f"recipe {name_or_file!r} cannot be read (No such file or directory); known here: {known}")
-    try:
-        text = text or text_files.read(path)
-    except DataError as error:
-        raise RecipeError(error) from error
-    keys, lines = recipe_yaml.parse(text, str(path), TEXT_KEYS)
+    keys, lines = recipe_yaml.parse(text or recipe_yaml.read(path), str(path), TEXT_KEYS)
     if not isinstance(keys, dict):
         raise RecipeError(f"{path} must hold keys and values")
     synthetic_lr = keys.pop("synthetic_lr", None)
@@ -72,6 +68,10 @@ def load(
             keys = {key: value for key, value in keys.items() if key not in alternatives}
     for key, value in overrides.items():
         keys[key] = _merged(keys.get(key), value)
+    if keys.get("device") == "auto":
+        del keys["device"]
+    if resumed:
+        keys.setdefault("device", resumed.device)
     places = {key: f"{path}, line {line}: " for key, line in lines.items() if key not in overrides}
     places |= {key: f"{path}: " for key in Recipe.model_fields if key not in keys}
     _derive_lr(keys)
@@ -177,7 +177,8 @@ def _validated(keys: dict[str, Any], places: Mapping[str, str], elsewhere: bool)
 
 
 def _one_line(problem: Any, places: Mapping[str, str]) -> str:
-    key = ".".join(str(part) for part in problem["loc"])
+    # For a union, pydantic adds the name of each type that it has tried
+    key = ".".join(str(part) for at, part in enumerate(problem["loc"]) if at == 0 or isinstance(part, int))
     place = places.get(str(problem["loc"][0]), "") if key else ""
     message, entry = problem["msg"].removeprefix("Value error, "), problem["input"]
     if problem["type"] == "extra_forbidden":

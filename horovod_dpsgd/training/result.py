@@ -8,13 +8,12 @@ import numpy as np
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.algorithms.averaging import consensus_distance
 from horovod_dpsgd.algorithms.decentralized import Decentralized
-from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import machine
-from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.measured import StepRecord, mean, median
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.run_log import versions
+from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.task import Task
 
 STEPS_OF_TRAFFIC = 64  # enough to average over a random topology
@@ -25,22 +24,14 @@ MEASUREMENTS = (
 )  # fmt: skip
 
 
-def outcome_of(
-    recipe: Recipe,
-    task: Task,
-    algorithm: Algorithm,
-    learners: Learners,
-    divergence: DivergenceWatch,
-    steps: int,
-    samples: int,
-    heldout: Heldout | None,
-) -> dict[str, Any]:
+def outcome_of(state: RunState, algorithm: Algorithm, samples: int, heldout: Heldout | None) -> dict[str, Any]:
     """Return a result with what one learner knows by itself. The `MEASUREMENTS` of all learners are None.
 
     samples: how many were trained on. heldout: None if the run was interrupted.
     """
+    recipe, task, learners, divergence = state.recipe, state.task, state.learners, state.divergence
     ranks_per_learner = algorithm.replica.size if isinstance(algorithm, Decentralized) else 1
-    ended = "completed" if steps >= recipe.total_steps(task.samples) else "diverged"
+    ended = "completed" if state.is_at_end else "diverged"
     return {
         "task": recipe.task,
         "model": recipe.model,
@@ -53,21 +44,26 @@ def outcome_of(
         "global_batch": recipe.batch_size,
         "lr": recipe.lr,
         "seed": recipe.seed,
+        "device": recipe.device,
         "data": task.data,
+        "data_fingerprint": task.known_by(),
         "classes": list(task.class_names) or None,
         "chance_loss": task.chance_loss,
-        "steps": steps,
+        "steps": state.step,
         "samples": samples,
         "epochs": epochs_of(samples, recipe, task),
         "ended": ended if heldout else "interrupted",
         "diverged": divergence.diverged,
         "diverged_at_step": divergence.at_step,
-        "heldout": _heldout(heldout, task) if heldout else None,
+        "heldout": heldout.figures(task) if heldout else None,
+        "best": state.best.record,
         **dict.fromkeys(MEASUREMENTS),
         "versions": versions(),
         "hosts": list(learners.hosts),
         "machine": machine.in_words(),
         "config": recipe.model_dump(mode="json"),
+        "wall_seconds": state.seconds,
+        "git": " then ".join(map(str, state.code)) if any(state.code) else None,
     }
 
 
@@ -120,17 +116,6 @@ def staleness(algorithm: Algorithm) -> dict[int, int]:
     """Return how many steps of all learners, since the run was started or resumed, had which staleness. Collective."""
     everyone: Counter[int] = sum(algorithm.learners.gather(algorithm.staleness), Counter())
     return dict(sorted(everyone.items()))
-
-
-def _heldout(heldout: Heldout, task: Task) -> dict[str, Any]:
-    groups = {name: {"loss": g.loss, "error_percent": g.error_percent} for name, g in heldout.groups.items()}
-    return {
-        "loss": heldout.loss,
-        "error_percent": heldout.error_percent,
-        **heldout.other_error_percents,
-        **task.heldout_figures(heldout.loss),
-        "groups": groups or None,
-    }
 
 
 def _skipped_averages(algorithm: Algorithm) -> int | None:

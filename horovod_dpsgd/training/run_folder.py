@@ -76,6 +76,11 @@ def _lock(descriptor: int, mode: int, folder: Path) -> None:
         say(f"{folder} cannot be locked ({error.strerror}): make sure that no other job writes there")
 
 
+def has_checkpoint(folder: Path) -> bool:
+    """Return whether the run has a checkpoint, of a fixed group or of an elastic job."""
+    return bool(checkpoint.folders(folder / "checkpoints")) or any(folder.glob("checkpoints/*.pt"))
+
+
 def read_result(folder: Path) -> dict[str, Any]:
     """Return the run's result. It is empty if the file is missing or damaged."""
     try:

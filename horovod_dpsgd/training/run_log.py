@@ -9,6 +9,7 @@ import json
 import math
 import platform
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -103,6 +104,7 @@ class RunLog(SilentRunLog):
 
     def say(self, line: str) -> None:
         self._bar.write(line)
+        sys.stdout.flush()  # under a launcher it is a pipe, which would hold the line back
 
     def end(self, file: str, values: dict[str, Any]) -> None:
         write_json(self.folder / file, values)

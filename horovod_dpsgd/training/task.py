@@ -6,7 +6,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -113,6 +113,18 @@ class Task(ABC):
         """Return further metrics that follow from the mean held-out `loss`, such as perplexity."""
         return {}
 
+    def describe_heldout(self, figures: dict[str, Any]) -> str:
+        """Return what is printed after the loss of each evaluation. The default is "top-1 91.20 %, top-5 99.10 %".
+
+        Args:
+            figures: The evaluation, as `heldout` in `result.json` has it.
+        """
+        parts = [f"top-1 {100 - figures['error_percent']:.2f} %"]
+        for name in self.other_errors:
+            percent = figures[f"{name}_error_percent"]
+            parts.append(f"top-5 {100 - percent:.2f} %" if name == "top5" else f"{name} error {percent:.2f} %")
+        return ", ".join(parts)
+
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         """Write all files that are needed to use `model`, except its weights, to `folder`.
 
@@ -123,6 +135,12 @@ class Task(ABC):
 
     def load_config(self, folder: Path) -> None:  # noqa: B027 (optional)
         """Read what `save_config` wrote to `folder`, if anything. Called before `make_model` when a run is resumed."""
+
+    def check_init_from(self, folder: Path) -> None:  # noqa: B027 (optional)
+        """Raise `UserError` if the weights of another run, whose `save_config` wrote `folder`, do not suit this task.
+
+        Names and shapes are checked already. Override it for what they do not show, such as another tokenizer.
+        """
 
     def loading_code(self, model: nn.Module, single_file: bool) -> str:
         """Return the Python code that `export` prints: it loads the exported `model` and prepares its inputs.

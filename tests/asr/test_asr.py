@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -19,7 +18,7 @@ from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.speech_task import SpeechTask
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Recipe, recipe_file
-from horovod_dpsgd.training.evaluation import evaluate_own
+from horovod_dpsgd.training.evaluation import evaluate_alone
 from horovod_dpsgd.training.from_recipe import make_schedule
 
 RECIPES = Path(benchmarks.asr.__file__).parent / "recipes"
@@ -175,14 +174,9 @@ def test_evaluation_adds_groups_up_over_batches(tmp_path, monkeypatch):
     write_prepared(tmp_path, lengths=(64, 64), states=5, silence=[0])
     task = SpeechTask(recipe(tmp_path))
     model = task.make_model().requires_grad_(False)
-    algorithm = SimpleNamespace(
-        model=model,
-        parameters=SimpleNamespace(device=torch.device("cpu")),
-        learners=SimpleNamespace(gather=lambda thing: [thing]),
-    )
-    (whole,) = evaluate_own(algorithm, task)
+    whole = evaluate_alone(model, task)
     monkeypatch.setitem(speech_task.EVALUATION_LOGITS, "cpu", 1)  # one sub-sequence per batch
-    (by_ones,) = evaluate_own(algorithm, task)
+    by_ones = evaluate_alone(model, task)
     assert by_ones.loss == pytest.approx(whole.loss, rel=1e-6)
     assert by_ones.groups["speech"].loss == pytest.approx(whole.groups["speech"].loss, rel=1e-6)
     score = task.score(model, all_of(task, "heldout"))

@@ -36,7 +36,7 @@ from benchmarks.cv.images import BatchRequest, first_of_each_class
 from benchmarks.cv.on_disk import DecodedBatch, OnDiskImages
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Recipe, recipe_file
-from horovod_dpsgd.training.evaluation import evaluate_own
+from horovod_dpsgd.training.evaluation import evaluate_alone
 from horovod_dpsgd.training.task import Part, Sampler
 
 RNG = np.random.default_rng(0)
@@ -750,16 +750,11 @@ def test_the_top_5_error_is_that_of_the_five_highest_logits(monkeypatch):
     monkeypatch.setitem(image_task.EVALUATION_PIXELS, "cpu", 70 * 8**2)  # 70 images a batch
     model = nn.Linear(8, 1000)
     monkeypatch.setattr(made, "normalized", lambda images: images[:, 0, 0].float() / 255)
-    algorithm = SimpleNamespace(
-        model=model,
-        parameters=SimpleNamespace(device=torch.device("cpu")),
-        learners=SimpleNamespace(gather=lambda thing: [thing]),
-    )
     made.heldout.labels[::3] = 7
     nn.init.zeros_(model.weight)
     with torch.no_grad():
         model.bias.copy_(torch.arange(1000) == 7).add_(-0.001 * torch.arange(1000))  # highest for 7, then for 0 to 3
-    (found,) = evaluate_own(algorithm, made)
+    found = evaluate_alone(model, made)
     labels = made.heldout.labels
     assert found.error_percent == pytest.approx(100 * (labels != 7).mean())
     among = np.isin(labels, [7, 0, 1, 2, 3]).mean()

@@ -28,7 +28,7 @@ from horovod_dpsgd.headroom.search import Boundary, Search, find_boundary, helps
 from horovod_dpsgd.headroom.spec import LINE, TrialSpec
 from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.system import launching
-from horovod_dpsgd.training import cli, recipe_file
+from horovod_dpsgd.training import cli, command_recipe, recipe_file
 from horovod_dpsgd.training.from_recipe import make_schedule
 
 SEEDS = (0, 1, 2)
@@ -484,7 +484,7 @@ def test_every_command_is_one_that_training_takes(over, algo, recipe, tmp_path):
         words = RecipeRuns(options).command("name", algo, rung.argv, 3, 119)
         parsed = cli.parser("", "").parse_args(words[words.index("train.py") + 1 :])
         parsed.resume = None  # the run to resume does not exist
-        asked = cli._recipe(parsed, tmp_path, "")
+        asked = command_recipe.read_recipe(parsed, tmp_path, "")
         schedule = make_schedule(asked, 10_000)
         assert (asked.algo, asked.seed, asked.total_steps(10_000)) == (algo, 3, 119)
         assert asked.compression == ("bfloat16" if algo == "dpsgd" else "none")

@@ -245,7 +245,7 @@ def test_evaluations_during_training_read_a_subset_and_the_last_one_reads_all(ta
     trainer = Trainer(recipe, made, learners, tmp_path)
     trainer.train()
     trainer.close()
-    assert seen == [[3, 3], [3, 3], [12, 12]]
+    assert seen == [[3, 3], [3, 3], [3, 3], [12, 12]], "the last model is also compared with the best on the subset"
 
 
 def test_each_line_is_a_sample_and_padding_changes_nothing(task, tmp_path, capsys):

@@ -24,7 +24,7 @@ from benchmarks.nlp.texts import Text, WholeText
 from benchmarks.nlp.tokenizing import Encoder, TrainedTokenizer
 from benchmarks.options import parse
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.training.cli import recipe_of
+from horovod_dpsgd.training.command_recipe import recipe_of
 from horovod_dpsgd.training.from_recipe import make_schedule
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.recipe_file import load

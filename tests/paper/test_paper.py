@@ -30,6 +30,7 @@ from benchmarks.paper.experiment import Outcomes
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.training import cli, recipe_file
+from horovod_dpsgd.training.command_recipe import read_recipe, recipe_of
 
 SCALES = ("cpu", "paper")
 
@@ -54,14 +55,14 @@ def test_every_command_is_one_that_the_script_takes(name, scale, monkeypatch):
         elif job.script == "benchmarks/paper/link_costs.py":
             area, methods = job.arguments
             for _label, _start, _block, argv in json.loads(methods):
-                cli.recipe_of(argv, REPOSITORY / "benchmarks" / area / "recipes").check_learners(job.learners)
+                recipe_of(argv, REPOSITORY / "benchmarks" / area / "recipes").check_learners(job.learners)
         else:
             check_training(job)
 
 
 def check_training(job):
     given = cli.parser("", "mnist").parse_args(job.argv(PLACE))
-    recipe = cli._recipe(given, REPOSITORY / Path(job.script).parent / "recipes", "mnist")
+    recipe = read_recipe(given, REPOSITORY / Path(job.script).parent / "recipes", "mnist")
     recipe.check_learners(job.learners)
     assert given.output == Path("runs") / job.name
     kind = Path(job.script).parent.name
@@ -131,9 +132,9 @@ def test_language_ablations_change_one_key_of_runs_that_table_5_has(name, scale)
     assert len(own) == len(jobs) / 2
     for job in own:
         given = cli.parser("", "").parse_args(list(job.arguments))
-        changed = cli._recipe(given, REPOSITORY / "benchmarks/nlp/recipes", "").model_dump()
+        changed = read_recipe(given, REPOSITORY / "benchmarks/nlp/recipes", "").model_dump()
         given.set = []
-        plain = cli._recipe(given, REPOSITORY / "benchmarks/nlp/recipes", "").model_dump()
+        plain = read_recipe(given, REPOSITORY / "benchmarks/nlp/recipes", "").model_dump()
         other = {"ones": "normal", "normal": "ones"}[plain["model_options"]["layer_norm_init"]]
         gains = {"model_options": plain["model_options"] | {"layer_norm_init": other}}
         expected = gains if name == "layer-norm-init" else {"mix_moments": True}
@@ -142,7 +143,7 @@ def test_language_ablations_change_one_key_of_runs_that_table_5_has(name, scale)
 
 def write_run(folder, cell, seed, error, diverged=False):
     job = cell.job(seed)
-    config = cli.recipe_of(job.arguments, (REPOSITORY / job.script).parent / "recipes").model_dump(mode="json")
+    config = recipe_of(job.arguments, (REPOSITORY / job.script).parent / "recipes").model_dump(mode="json")
     folder = folder / job.name
     folder.mkdir(parents=True)
     algo = "dpsgd" if cell.method.style.startswith("dpsgd") else cell.method.style.removesuffix("-lamb")
@@ -431,7 +432,7 @@ def test_reproduce_says_what_is_wrong(words, complaint, reproduced, capsys):
 
 def test_every_job_of_the_paper_s_scale_of_runtime_runs_on_gpus():
     for job in EXPERIMENTS["runtime"].jobs("paper", [0]):
-        recipe = cli.recipe_of([*job.arguments, "--device", "cuda"], REPOSITORY / "benchmarks/cv/recipes")
+        recipe = recipe_of([*job.arguments, "--device", "cuda"], REPOSITORY / "benchmarks/cv/recipes")
         assert recipe.device == "cuda"
 
 

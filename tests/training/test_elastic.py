@@ -13,7 +13,7 @@ from benchmarks.paper.landscape.solutions import open_runs
 from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.report import runs
-from horovod_dpsgd.training import run_folder
+from horovod_dpsgd.training import run_folder, saved_model
 
 pytestmark = pytest.mark.mpi
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"
@@ -40,13 +40,15 @@ def test_without_faults_the_model_is_that_of_a_fixed_group(elastic, torchrun, lo
     words = [TRAIN, *SHORT, "--warmup=5", *(f"--set={key}" for key in keys), "--output"]
     torchrun(2 * ranks, *words, tmp_path / "fixed")
     done = elastic(f"--learners=2 --ranks-per-learner={ranks}", *words, tmp_path / "elastic")
-    assert done.stdout.count("held-out loss") == 1 and "the script" not in done.stderr
+    assert done.stdout.count("held-out loss") == 2 and "the script" not in done.stderr
     fixed, ours = (runs.load(tmp_path / name) for name in ("fixed", "elastic"))
     assert ours.result.keys() == fixed.result.keys()
     whole = {"learners": 2, "ranks_per_learner": ranks, "samples": 20 * 48, "missing": []}
     assert all(each.result.items() >= whole.items() for each in (fixed, ours))
     assert (ours.result["epochs"], ours.result["hosts"]) == (fixed.result["epochs"], fixed.result["hosts"])
     assert [(line["step"], *line) for line in ours.metrics] == [(line["step"], *line) for line in fixed.metrics]
+    own_errors = [each.result["heldout_by_learner"]["error_percent"] for each in (ours, fixed)]
+    assert own_errors[0] == pytest.approx(own_errors[1], abs=0.05)
     assert ours.curve("heldout_loss")[1] == pytest.approx(fixed.curve("heldout_loss")[1], rel=1e-5)
     torch.testing.assert_close(exported(loaded_python, ours.folder), exported(loaded_python, fixed.folder))
     landscape = open_runs([fixed.folder, ours.folder], 100, None, None, learners)
@@ -61,6 +63,8 @@ def test_the_survivors_evaluate_a_dead_learners_shard_and_continue_its_log(elast
     calm, hit = (runs.load(tmp_path / name) for name in ("calm", "hit"))
     assert hit.curve("heldout_loss")[1][0] == pytest.approx(calm.curve("heldout_loss")[1][0], rel=1e-9)
     assert [line["step"] for line in hit.metrics] == [5, 10, 10, 15, 20, 20]
+    assert saved_model.load([hit.folder], best=True).step == hit.result["best"]["step"]
+    assert [error is None for error in hit.result["heldout_by_learner"]["error_percent"]] == [True, False, False]
     assert hit.result["samples"] == 10 * 48 + 10 * 32
     assert hit.result["epochs"] == hit.curve("epoch")[1][-1] == pytest.approx(calm.result["epochs"] * 5 / 6)
     (absence,) = hit.result["missing"]

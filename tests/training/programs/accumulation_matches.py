@@ -55,9 +55,9 @@ def train(algo: str, parts: int) -> tuple[torch.Tensor, list[float]]:
     run.mkdir(exist_ok=True)
     learners.barrier()
     trainer = Trainer(recipe, Regression(), learners, run)
-    trainer._save_checkpoint = trainer._log_interval
+    trainer.coordinator.save_if_due = lambda: None
     losses: list[float] = []
-    trainer.log.metrics = lambda step, values: losses.append(values.get("train_loss", 0.0))
+    trainer.state.log.metrics = lambda step, values: losses.append(values.get("train_loss", 0.0))
     trainer.train()
     trainer.close()
     learners.barrier()

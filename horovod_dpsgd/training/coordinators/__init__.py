@@ -1,0 +1,24 @@
+"""How the learners of a run work together: in lockstep, by a shared counter, or as an elastic job."""
+
+from horovod_dpsgd.algorithms import ALGORITHMS
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.job.signals import Requests
+from horovod_dpsgd.training.checkpoint import Manifest
+from horovod_dpsgd.training.coordinators.base import Coordinator, Interrupted
+from horovod_dpsgd.training.coordinators.elastic import ElasticCoordinator
+from horovod_dpsgd.training.coordinators.fixed import CounterCoordinator, LockstepCoordinator
+from horovod_dpsgd.training.run_state import RunState
+
+__all__ = ["Coordinator", "Interrupted", "create"]
+
+
+def create(state: RunState, resume_from: Manifest | None, requests: Requests | None) -> Coordinator:
+    """Return the coordinator for a run. Collective. An elastic job finds its checkpoint and handles signals by itself.
+
+    resume_from: the checkpoint of a fixed group. If it has another number of learners, all start from their mean.
+    requests: what signals ask of a fixed group.
+    """
+    if isinstance(state.learners, ElasticLearners):
+        return ElasticCoordinator(state, state.learners)
+    kind = CounterCoordinator if ALGORITHMS[state.recipe.algo].asynchronous else LockstepCoordinator
+    return kind(state, resume_from, requests or Requests())

@@ -1,0 +1,148 @@
+"""The interface between the training loop and a kind of job."""
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple, cast
+
+import torch
+from torch import Tensor, nn
+
+from horovod_dpsgd.algorithms import Algorithm
+from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_alone
+from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.task import Batch, Part, Sampler, to_device
+
+Interval = Iterator[tuple[int, Batch]]  # this rank's batches, each with the job's step
+
+
+class Due(NamedTuple):
+    """What the loop has to do after an interval."""
+
+    log: bool
+    evaluation: bool
+
+
+class Interrupted(Exception):
+    """A signal, whose name is the message, has asked the run to end. A checkpoint has been saved."""
+
+
+class Coordinator(ABC):
+    """Supplies the training loop with batches, reductions and storage. Creating one, and its methods, are collective.
+
+    network: the model as it is called in training, which may be compiled or wrapped.
+    resume_remark: what the user should know about the state that the run has resumed from.
+    """
+
+    algorithm: Algorithm
+    optimizer: torch.optim.Optimizer
+    resume_remark = ""
+
+    def __init__(self, state: RunState) -> None:
+        self.state, self.recipe, self.task, self.learners = state, state.recipe, state.task, state.learners
+        self.network = cast(nn.Module, torch.compile(state.model)) if self.recipe.compile else state.model
+
+    @abstractmethod
+    def running(self) -> AbstractContextManager[None]:
+        """Inside the block the run is resumed and its log is open. From then on any call may raise `Interrupted`."""
+
+    def close(self) -> None:  # noqa: B027 (optional)
+        """End the communication."""
+
+    # Batches and steps
+
+    @abstractmethod
+    def intervals(self) -> Iterator[Interval]:
+        """Yield the rest of the run in intervals, which end where something may have to be logged, scored or saved."""
+
+    @abstractmethod
+    def end_interval(self) -> Due:
+        """Call it after each interval. Afterwards `state.step` is up to date."""
+
+    def begin_step(self) -> None:  # noqa: B027 (optional)
+        """Start the step's communication, unless the forward pass does."""
+
+    def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
+        """Return the context of one forward and backward pass of a step."""
+        return nullcontext()
+
+    @abstractmethod
+    def end_step(self) -> None:
+        """Clip the gradients, finish the communication, and update the weights."""
+
+    def _batches(self, parts: Iterable[Part]) -> Iterator[tuple[int, Batch]]:
+        """Yield the step and the samples of each of these parts of global batches."""
+        recipe = self.recipe
+        sampler = Sampler(self.task.samples, recipe.batch_size, self.learners.size, recipe.seed, self.task.order)
+        steps: deque[int] = deque()  # a task may ask for batches ahead of their use
+
+        def indices() -> Iterator[Tensor]:
+            for part in parts:
+                steps.append(part.step)
+                yield sampler.indices(part)
+
+        for batch in self.task.train_batches(indices()):
+            yield steps.popleft(), to_device(batch, recipe.device)
+
+    # Reductions
+
+    @abstractmethod
+    def take_losses(self) -> tuple[Sequence[int], list[float], dict[str, float]]:
+        """Return the steps since the last call, their training losses, and their median times."""
+
+    @abstractmethod
+    def has_diverged(self) -> bool:
+        """Return whether the learners agree that the run has diverged."""
+
+    @abstractmethod
+    def averaged(self) -> AbstractContextManager[None]:
+        """Inside the block the model holds the mean of the learners' weights."""
+
+    @abstractmethod
+    def evaluate(self, part: str, advance: Advance) -> Heldout:
+        """Evaluate the model on a part of the task's data, of which each rank takes a shard."""
+
+    @abstractmethod
+    def final_measurements(self, heldout: Heldout) -> dict[str, Any]:
+        """Return the `result.MEASUREMENTS` that this kind of job has. heldout: the final evaluation of the mean."""
+
+    def _evaluate_alone(self) -> Heldout:
+        """Evaluate this rank's own model on all held-out data. Not collective."""
+        samples = self.task.heldout_samples
+        with self.state.log.aside("evaluating the learners' own models", samples, "sample") as advance:
+            return evaluate_alone(self.state.model, self.task, advance)
+
+    # Storage
+
+    def log_metrics(self, values: dict[str, float]) -> None:
+        self.state.log.metrics(self.state.step, values)
+
+    @abstractmethod
+    def save_if_due(self) -> None:
+        """Call it after each interval, when that is logged and evaluated."""
+
+    @abstractmethod
+    def write_result(self, result: dict[str, Any]) -> None: ...
+
+    # What this rank knows about the job. These are not collective
+
+    @property
+    @abstractmethod
+    def is_first(self) -> bool:
+        """Whether this rank reports the result to the user."""
+
+    @property
+    def samples(self) -> int:
+        """How many samples all learners have trained on."""
+        return self.state.step * self.recipe.batch_size
+
+    def attendance(self) -> dict[str, Any]:
+        """Return the entries of the result that change if learners come and go."""
+        return {}
+
+    @abstractmethod
+    def describe_job(self) -> str: ...
+
+    def how_to_stop(self) -> str:
+        return "Ctrl-C saves a checkpoint and stops"

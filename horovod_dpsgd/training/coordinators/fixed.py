@@ -1,0 +1,243 @@
+"""The coordinators of a fixed group, as horovodrun, mpirun and torchrun start it.
+
+Learners take batches in lockstep, or each at its own pace. Either way every part of every global batch is trained on
+once, and all learners meet after each interval.
+"""
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from typing import Any
+
+from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
+from horovod_dpsgd.job.seeds import seed_everything, seed_for
+from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
+from horovod_dpsgd.system.processes import is_launched
+from horovod_dpsgd.training import checkpoint, frozen_base, model_folder
+from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval
+from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together, own_are_averaged
+from horovod_dpsgd.training.from_recipe import make_algorithm
+from horovod_dpsgd.training.result import measurements_of, staleness
+from horovod_dpsgd.training.run_log import RESULT, RunLog
+from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.task import Batch, Part
+
+SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between two synchronizations
+
+
+class FixedCoordinator(Coordinator):
+    """All that does not depend on who takes which batch. An interval ends by setting `state.step` and `_request`."""
+
+    def __init__(self, state: RunState, resume_from: checkpoint.Manifest | None, requests: Requests) -> None:
+        super().__init__(state)
+        recipe, learners = self.recipe, self.learners
+        self.algorithm = make_algorithm(recipe, self.task.samples, state.model, learners)
+        self.optimizer, self.network = self.algorithm.optimizer, self.algorithm.network(self.network)
+        seed_everything(seed_for("learner", recipe.seed, learners.rank))  # dropout, augmentation
+        self._requests, self._request = requests, Asked.NOTHING
+        self._writes_base = recipe.save_frozen and self.is_first
+        if resume_from is not None:
+            self._resume(resume_from)
+        self._logged = state.step  # up to which the mean losses are logged
+        if self.is_first:
+            state.log = RunLog(state.folder, recipe, state.step, state.total_steps)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        self._requests.save_every(self.recipe.checkpoint_minutes)
+        self._note_checkpoint()
+        yield
+
+    def close(self) -> None:
+        self.algorithm.close()
+
+    # Batches and steps
+
+    def _end_of_interval(self) -> int:
+        """Return the next step after which something is logged, evaluated or saved."""
+        recipe, step = self.recipe, self.state.step
+        intervals = [every for every in (recipe.log_every, recipe.eval_every, recipe.checkpoint_every) if every]
+        return min(self.state.total_steps, *(step - step % every + every for every in intervals))
+
+    def end_interval(self) -> Due:
+        with self.state.measured.waiting():
+            self.algorithm.settle()  # afterwards all learners have finished their steps
+        # Log before a checkpoint, so that a run that resumes from it has nothing left to log
+        logs = self._is_due(self.recipe.log_every) or self.state.is_at_end or self._is_save_due()
+        return Due(log=logs, evaluation=self._is_due(self.recipe.eval_every))
+
+    def _is_due(self, every: int) -> bool:
+        return bool(every) and self.state.step % every == 0
+
+    def begin_step(self) -> None:
+        self.algorithm.begin_step()
+
+    def end_step(self) -> None:
+        self.algorithm.end_step()
+
+    # Reductions
+
+    def take_losses(self) -> tuple[Sequence[int], list[float], dict[str, float]]:
+        state = self.state
+        steps, self._logged = range(self._logged, state.step), state.step
+        sums, times = state.measured.take_losses(steps.start, steps.stop)
+        with state.measured.waiting():  # a learner that ran ahead waits here, and not in a step
+            losses = self.learners.mean(sums).tolist()  # a step has as many parts as there are learners
+        if self.algorithm.staleness is not None:
+            state.log.histogram(state.step, "staleness", staleness(self.algorithm))
+        return steps, self.learners.broadcast(losses), times  # MPI need not give all the same bits
+
+    def has_diverged(self) -> bool:
+        return self.state.divergence.diverged  # all have seen the same losses
+
+    def averaged(self) -> AbstractContextManager[None]:
+        return self.algorithm.averaged()
+
+    def evaluate(self, part: str, advance: Advance) -> Heldout:
+        return evaluate_together(self.state.model, self.task, self.learners, part, advance)
+
+    def final_measurements(self, heldout: Heldout) -> dict[str, Any]:
+        by_learner = self._evaluate_own(heldout) if self.recipe.eval_own else None
+        return measurements_of(self.recipe, self.algorithm, self.state.measured, by_learner)
+
+    def _evaluate_own(self, averaged: Heldout) -> list[Heldout]:
+        """Evaluate the learners' own models, unless they are the averaged one."""
+        if own_are_averaged(self.algorithm):
+            return [averaged] * self.learners.size
+        return self.learners.gather(self._evaluate_alone())
+
+    # Storage
+
+    def _is_save_due(self) -> bool:
+        is_final = self.state.is_at_end and self.recipe.checkpoint_at_end
+        return self._is_due(self.recipe.checkpoint_every) or is_final or bool(self._request)
+
+    def save_if_due(self) -> None:
+        state = self.state
+        if not self._is_save_due():
+            return
+        with state.log.aside("saving a checkpoint"), self._requests.saving():
+            self._save()
+        self._requests.saved()
+        self._note_checkpoint()
+        if not state.is_at_end:
+            state.log.say(f"checkpoint after step {state.step}")
+            if self._request is Asked.END:
+                raise Interrupted(next(filter(None, self.learners.gather(self._requests.by_signal))))
+
+    def _note_checkpoint(self) -> None:
+        if self.is_first:
+            fallback = f"If the launcher kills the job first, the run resumes from step {self.state.step}"
+            self._requests.end_notice = f"stopping after a checkpoint. {fallback}"
+
+    def _save(self) -> None:
+        state, learners = self.state, self.learners
+        state.best.wait()  # a run that resumes from here does not repeat the evaluation
+        saved = {"algorithm": self.algorithm.state_dict(), **state.state_dict()}
+        base = learners.patient().by_first(partial(model_folder.base_weights, state.folder, state.model))
+        frozen_base.leave_out(saved["algorithm"], base, state.folder if self._writes_base else None)
+        self._writes_base = False
+        folder = state.folder / "checkpoints"
+        checkpoint.save(folder, state.step, saved, learners, self.recipe.keep, self.task.known_by())
+
+    def _resume(self, manifest: checkpoint.Manifest) -> None:
+        state, learners = self.state, self.learners
+        state.check_resume(str(manifest.folder), manifest.step, manifest.data)
+        if manifest.learners != learners.size:
+            saved = checkpoint.load_mean(manifest, learners)
+            saved["algorithm"]["step"] = manifest.step  # asynchronous learners have saved different steps
+            seed_everything(seed_for("learner", self.recipe.seed, learners.rank, manifest.step))
+            self.resume_remark = f", from the mean of {manifest.learners} learners"
+        else:
+            saved = checkpoint.load(manifest, learners)
+        learners.patient().all_or_none(partial(frozen_base.restore, saved["algorithm"], state.model), "resuming")
+        state.load_state_dict(saved)
+        self.algorithm.load_state_dict(saved["algorithm"])
+        state.step = manifest.step
+
+    def write_result(self, result: dict[str, Any]) -> None:
+        self.state.log.end(RESULT, result)
+
+    # The job
+
+    @property
+    def is_first(self) -> bool:
+        return self.learners.rank == 0
+
+    def describe_job(self) -> str:
+        size = self.learners.size
+        return f"{size} learners on {self.learners.nodes} node(s)" if size > 1 else "1 learner"
+
+    def how_to_stop(self) -> str:
+        if not (is_launched() and self.learners.group.uses_mpi):
+            return super().how_to_stop()
+        return (
+            f"`kill -USR2 {os.getpid()}` on {self.learners.hosts[self.learners.rank]} saves a checkpoint and stops. "
+            "At Ctrl-C, mpirun and horovodrun may kill the job before it has saved"
+        )
+
+
+class LockstepCoordinator(FixedCoordinator):
+    """Every learner takes its own part of every global batch."""
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        self._rounds = Rounds(self.learners, self._requests)
+        with super().running():
+            yield
+        self._rounds.close()  # an interruption comes at the end of a round
+
+    def intervals(self) -> Iterator[Interval]:
+        state = self.state
+        batches = self._batches(Part(step, self.learners.rank) for step in range(state.step, state.total_steps))
+        while not state.is_at_end:
+            yield self._interval(batches)
+
+    def _interval(self, batches: Iterator[tuple[int, Batch]]) -> Interval:
+        state, end = self.state, self._end_of_interval()
+        self._request = Asked.NOTHING
+        while state.step < end and not self._request:
+            state.measured.begin_step()
+            yield next(batches)  # not earlier: drawing it may change the random state that a checkpoint holds
+            state.step += 1
+            with state.measured.waiting():
+                self._request = self._rounds.asked(state.step)
+
+
+class CounterCoordinator(FixedCoordinator):
+    """Every learner takes the next part of a global batch that nobody has taken, so a slow one takes fewer."""
+
+    def __init__(self, state: RunState, resume_from: checkpoint.Manifest | None, requests: Requests) -> None:
+        super().__init__(state, resume_from, requests)
+        self._counter = SharedCounter(self.learners, state.step * self.learners.size)
+        self._next: tuple[int, Batch] | None = None  # a batch that this learner has taken for a later interval
+
+    def close(self) -> None:
+        super().close()
+        self._counter.free()
+
+    def intervals(self) -> Iterator[Interval]:
+        batches, pace = self._batches(self._unclaimed_parts()), Pace(SYNC_SECONDS)
+        while not self.state.is_at_end:
+            yield self._interval(batches, pace)
+
+    def _unclaimed_parts(self) -> Iterator[Part]:
+        while (part := Part(*divmod(self._counter.take(), self.learners.size))).step < self.state.total_steps:
+            yield part
+
+    def _interval(self, batches: Iterator[tuple[int, Batch]], pace: Pace) -> Interval:
+        state = self.state
+        end = min(self._end_of_interval(), state.step + pace.steps)
+        while True:
+            state.measured.begin_step()
+            self._next = self._next or next(batches, None)
+            if self._next is None or self._next[0] >= end:  # the others have reached the end too, or soon will
+                break
+            yield self._next
+            self._next = None
+        with state.measured.waiting():
+            message = self._requests.take(), pace.microseconds(end - state.step)
+            self._request, slowest = map(max, zip(*self.learners.gather(message), strict=True))
+        pace.adapt(slowest)
+        state.step = end

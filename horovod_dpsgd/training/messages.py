@@ -1,0 +1,92 @@
+"""What a run tells its user: the plan, each evaluation, and how it has ended."""
+
+import math
+import shlex
+from typing import Any
+
+from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.job.signals import AUTO_MINUTES
+from horovod_dpsgd.training import device
+from horovod_dpsgd.training.coordinators import Coordinator
+from horovod_dpsgd.training.evaluation import Heldout
+from horovod_dpsgd.training.result import what_was_trained
+from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.task import Task
+
+
+def plan(state: RunState, coordinator: Coordinator) -> str:
+    """Return what is about to be trained, from which step, and how to stop and resume it."""
+    recipe, task = state.recipe, state.task
+    lines = [f"{coordinator.describe_job()}, device {device.describe(recipe.device)}, {_training(state, coordinator)}"]
+    if state.learners.size == 1:
+        lines.append("1 learner: nobody to average with (`mpirun -np 4` before the command starts 4)")
+    if (warmup := recipe.warmup_steps(task.samples)) > state.total_steps:
+        lines.append(
+            f"warning: the warm-up has {warmup} steps and the run only {state.total_steps}, so the learning rate ends "
+            f"at {state.schedule(state.total_steps - 1):.3g} and never reaches {recipe.lr:g}: lower --warmup"
+        )
+    if recipe.compile:
+        lines.append("the first step compiles the model, which may take minutes")
+    if state.samples_before != task.samples:
+        lines.append(f"the training set now has {task.samples:,} samples instead of {state.samples_before:,}")
+    start = f"resuming after step {state.step}{coordinator.resume_remark}" if state.step else "starting at step 0"
+    lines.append(f"{start}; {_checkpoints(state)}; {_how_to_resume(state)}")
+    return "\n".join([*lines, coordinator.how_to_stop()])
+
+
+def _training(state: RunState, coordinator: Coordinator) -> str:
+    """Return the run's topology, length, data, model and folder."""
+    recipe, task, algorithm = state.recipe, state.task, coordinator.algorithm
+    weights = sum(p.numel() for p in state.model.parameters())
+    trained = sum(p.numel() for p in state.model.parameters() if p.requires_grad)
+    origin = "pretrained" if task.pretrained else "randomly initialized"
+    if recipe.init_from:
+        origin = f"from {recipe.init_from}"
+    frozen = f", {trained:,} trainable" if trained < weights else ""
+    network = f"{task.network or recipe.model} ({weights:,} weights, {origin}{frozen})"
+    length = f"{state.total_steps} steps ({state.total_steps / recipe.steps_per_epoch(task.samples):.3g} epochs)"
+    if isinstance(algorithm, Decentralized):
+        length = f"topology {algorithm.topology_name} by {algorithm.exchange.route}, {length}"
+    return f"{length}, {task.data}, {network} -> {state.folder}"
+
+
+def _checkpoints(state: RunState) -> str:
+    steps, minutes = state.recipe.checkpoint_every, state.recipe.checkpoint_minutes
+    intervals = [f"{steps} steps"] if steps else []
+    if minutes:
+        intervals.append(f"{AUTO_MINUTES if minutes == 'auto' else minutes:g} minutes")
+    return f"a checkpoint every {' or '.join(intervals)}" if intervals else "no periodic checkpoints"
+
+
+def _how_to_resume(state: RunState) -> str:
+    return f"resume with --output {shlex.quote(str(state.folder))} --resume"
+
+
+def evaluation(state: RunState, heldout: Heldout, is_best: bool) -> str:
+    line = f"step {state.step} of {state.total_steps}: {_scores(state.task, heldout.figures(state.task))}"
+    return f"{line} (best so far)" if is_best else line
+
+
+def _scores(task: Task, figures: dict[str, Any]) -> str:
+    return f"held-out loss {figures['loss']:.4f}, {task.describe_heldout(figures)}"
+
+
+def interruption(state: RunState, outcome: dict[str, Any]) -> str:
+    return (
+        f"interrupted by {state.interrupted_by} after step {state.step} of {state.total_steps}; "
+        f"{what_was_trained(outcome)}; {_how_to_resume(state)}"
+    )
+
+
+def summary(task: Task, result: dict[str, Any]) -> str:
+    heldout, best = result["heldout"], result["best"]
+    end = f"{result['steps']} steps"
+    if result["ended"] == "diverged" or not math.isfinite(heldout["loss"]):
+        end = f"diverged at step {result['diverged_at_step']}"
+    elif result["diverged"]:
+        end += f", no better than guessing since step {result['diverged_at_step']} (counts as diverged)"
+    speed = f"{result['samples_per_second'] or 0:.0f} samples/s"
+    line = f"{result['task']} {result['algo']}: {end}, {_scores(task, heldout)}, {speed}; {what_was_trained(result)}"
+    if best and best["step"] != result["steps"]:
+        line += f"; the best loss was {best['loss']:.4f}, at step {best['step']} (export --best writes that model)"
+    return line

@@ -1,0 +1,81 @@
+"""What a run consists of and how far it has come, and the checks before it continues from a saved state."""
+
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.training.best_model import BestModel
+from horovod_dpsgd.training.divergence import DivergenceWatch
+from horovod_dpsgd.training.from_recipe import make_schedule
+from horovod_dpsgd.training.measured import StepRecord
+from horovod_dpsgd.training.recipe import Recipe
+from horovod_dpsgd.training.run_log import SilentRunLog, git_revision
+from horovod_dpsgd.training.task import Task
+from horovod_dpsgd.training.task_checks import check_classes
+
+
+class RunState:
+    """The state of a `Trainer`, which its coordinator advances, saves and restores.
+
+    step: the steps that the job has taken, as of the end of the last interval.
+    interrupted_by: the signal that has ended the run, or "".
+    code: the git commits that the run has used.
+    samples_before: the size of the training set before the run was resumed.
+    """
+
+    def __init__(self, recipe: Recipe, task: Task, learners: Learners, folder: Path, model: nn.Module) -> None:
+        self.recipe, self.task, self.learners, self.folder, self.model = recipe, task, learners, folder, model
+        self.step, self.total_steps = 0, recipe.total_steps(task.samples)
+        self.schedule = make_schedule(recipe, task.samples)
+        self.divergence = DivergenceWatch(task.chance_loss, recipe.warmup_steps(task.samples), self.total_steps)
+        keeps_best = bool(recipe.eval_every or recipe.checkpoint_at_end)
+        self.best = BestModel(folder, writes=keeps_best and learners.fixed_group.rank == 0)
+        self.log, self.measured = SilentRunLog(), StepRecord()
+        self.interrupted_by = ""
+        self.samples_before = task.samples
+        self.code = [learners.fixed_group.by_first(git_revision)]  # now, because the code may change during training
+        self._started, self._seconds_before = time.perf_counter(), 0.0  # before: until the run was resumed
+
+    @property
+    def is_at_end(self) -> bool:
+        return self.step >= self.total_steps
+
+    @property
+    def seconds(self) -> float:
+        """How long the run has taken, all its parts together."""
+        return self._seconds_before + time.perf_counter() - self._started
+
+    def begin(self) -> None:
+        """Call it before the first step, when the run has been resumed."""
+        self.best.begin(self.step)
+        self._started = time.perf_counter()
+
+    def check_resume(self, origin: str, step: int, data: dict[str, Any], classes: Sequence[str] = ()) -> None:
+        """Raise UserError unless this run can continue a saved one. What an earlier version did not save is empty.
+
+        origin: the saved run in messages. data: its `Task.known_by`.
+        """
+        task = self.task
+        self.samples_before = data.get("samples", task.samples)
+        if step > (steps := self.recipe.total_steps(self.samples_before)):
+            raise RecipeError(f"{origin} is beyond the {steps} steps of this run")
+        check_classes(classes, task)
+        if data and not task.continues(data):
+            raise DataError(f"{origin} was trained on other data: {data}, and not {task.known_by()}")
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what a checkpoint holds beside the model and the optimizer."""
+        divergence = self.divergence.state_dict()
+        return {"divergence": divergence, "seconds": self.seconds, "code": self.code, "best": self.best.record}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._started, self._seconds_before = time.perf_counter(), state["seconds"]
+        self.code = [*(commit for commit in state["code"] if commit not in self.code), *self.code]
+        self.divergence.load_state_dict(state["divergence"])
+        if state.get("best"):
+            self.best.note(state["best"])

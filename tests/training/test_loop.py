@@ -1,0 +1,178 @@
+"""One recipe in all three kinds of job, and what the loop keeps and prints."""
+
+import json
+import os
+import re
+import runpy
+import shutil
+import subprocess
+from contextlib import closing
+
+import pytest
+import torch
+from conftest import HUNG, environment, error_line, find_program, run
+
+from horovod_dpsgd.elastic.__main__ import free_address
+from horovod_dpsgd.errors import DataError, ModelError, UserError
+from horovod_dpsgd.training import checkpoint, recipe_file, saved_model
+from horovod_dpsgd.training.loop import Trainer
+from horovod_dpsgd.training.run_folder import read_result
+
+PROGRAM = find_program("overfits.py")
+Overfits = runpy.run_path(str(PROGRAM))["Overfits"]
+
+
+def weight_after(steps):
+    return 4 * (1 - 0.97**steps)
+
+
+def weight_of(*places, **which):
+    return saved_model.load(list(places), **which).weights["weight"].item()
+
+
+def checkpoints(folder):
+    return list(folder.glob("checkpoints/[!.]*"))
+
+
+@pytest.fixture(params=["lockstep", "shared counter", "elastic"])
+def job(request, mpirun, loaded_python):
+    def start(*words, status=0):
+        if request.param == "elastic":
+            launcher = [loaded_python, "-m", "horovod_dpsgd.elastic", "--max-restarts=0", "--learners=2"]
+            return run([*launcher, str(PROGRAM), *map(str, words)], HUNG, status)
+        algo = "dpsgd" if request.param == "lockstep" else "adpsgd"
+        return mpirun(2, PROGRAM, "--algo", algo, *words, status=status)
+
+    start.tolerance = 0.2 if request.param == "shared counter" else 1e-5  # its gradients may be stale
+    return start
+
+
+@pytest.mark.mpi
+def test_every_kind_of_job_obeys_the_same_recipe(job, tmp_path):
+    first, second = tmp_path / "first", tmp_path / "second"
+    printed = job("--checkpoint-every=5", "--keep=4", "--output", first).stdout
+    metrics = list(map(json.loads, (first / "metrics.jsonl").read_text().splitlines()))
+    losses = {line["step"]: line["heldout_loss"] for line in metrics if "heldout_loss" in line}
+    assert list(losses) == [10, 20, 30]
+    assert re.findall(r"held-out loss ([\d.]+), top-1", printed) == [f"{loss:.4f}" for loss in losses.values()]
+    assert [line["step"] for line in metrics if "train_loss" in line] == [5, 10, 15, 20, 25, 30]
+    assert "device cpu" in printed.splitlines()[0] and f"--output {first} --resume" in printed
+    assert len(checkpoints(first)) == 4
+    assert len(read_result(first)["heldout_by_learner"]["error_percent"]) == 2
+
+    assert "beyond the 20 steps" in refused_shorter(job, first)
+    printed = job("--resume", "--max-steps=40", "--keep=1", "--set=eval_own=false", "--output", first).stdout
+    result = read_result(first)
+    assert "resuming after step 30" in printed and len(checkpoints(first)) == 1
+    assert result["heldout_by_learner"] is None
+    assert (result["best"]["step"], result["best"]["loss"]) == (10, losses[10])
+    assert (weight_of(first, best=True) - 1) ** 2 == pytest.approx(losses[10], rel=1e-4)
+    assert weight_of(first) == pytest.approx(weight_after(40), rel=job.tolerance)
+
+    again = ["--init-from", first / "best.pt", "--max-steps=10", "--resume=auto", "--output", second]
+    again += ["--checkpoint-every=0", "--set=checkpoint_at_end=false"]
+    job(*again)
+    assert read_result(second)["steps"] == 10 and not checkpoints(second)
+    assert weight_of(second, best=True) == pytest.approx(weight_after(20), rel=job.tolerance)
+    assert "has already ended" in job(*again).stdout
+
+
+def refused_shorter(job, folder):
+    (folder / "result.json").unlink()  # as after an interruption
+    return job("--resume", "--max-steps=20", "--output", folder, status=2).stderr
+
+
+@pytest.mark.mpi
+def test_every_kind_of_job_saves_by_the_clock(job, tmp_path):
+    job("--checkpoint-every=0", "--checkpoint-minutes=1e-9", "--keep=0", "--output", tmp_path)
+    assert len(checkpoints(tmp_path)) > 2
+
+
+@pytest.mark.mpi
+def test_all_ranks_of_a_learner_start_from_the_earlier_run(loaded_python, train, tmp_path):
+    launcher = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--ranks-per-learner=2"]
+    run([*launcher, str(PROGRAM), f"--init-from={train('first')}", f"--output={tmp_path}/next"], HUNG, 0)
+    assert weight_of(tmp_path / "next") == pytest.approx(weight_after(60), rel=1e-5)
+
+
+@pytest.mark.mpi
+def test_an_elastic_job_refuses_a_host_with_other_code(loaded_python, tmp_path):
+    (tmp_path / "other.py").write_text(PROGRAM.read_text().replace("- 4)", "- 5)"))
+    shutil.copy(PROGRAM.with_suffix(".yaml"), tmp_path)
+    words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=2", "--min-learners=2"]
+    words += [f"--meet={free_address()}", "--job=one"]
+    first = subprocess.Popen([*words, "--first-place=0", PROGRAM, "--output", tmp_path / "a"], env=environment())
+    refused = run([*words, "--first-place=1", str(tmp_path / "other.py"), f"--output={tmp_path}/b"], HUNG, 2)
+    assert first.wait(HUNG) == 0 and "the code of __main__ of learner 1 is not that of the job" in refused.stderr
+
+
+@pytest.fixture
+def train(learners, tmp_path):
+    """Trains one learner in this process, and returns its run folder. An existing run is resumed."""
+
+    def train(name, task=None, **keys):
+        (folder := tmp_path / name).mkdir(exist_ok=True)
+        recipe = recipe_file.load("overfits", PROGRAM.parent, keys)
+        newest = checkpoint.newest(folder / "checkpoints", print)
+        with closing(Trainer(recipe, task or Overfits(), learners, folder, newest)) as trainer:
+            trainer.train()
+        return folder
+
+    return train
+
+
+def test_a_best_model_that_is_newer_than_the_checkpoint_stays(train):
+    train("run", max_steps=12, checkpoint_every=7, checkpoint_at_end=False)
+    folder = train("run", eval_every=0)
+    assert read_result(folder)["best"]["step"] == 10
+    assert weight_of(folder, best=True) == pytest.approx(weight_after(10))
+
+
+def test_a_disk_that_lacks_the_best_model_does_not_pass_another_for_it(train, tmp_path):
+    early = train("early", max_steps=20)
+    shutil.copytree(early, tmp_path / "late", ignore=shutil.ignore_patterns("best.pt"))
+    late = train("late")
+    assert "that of step 10, but this folder has step 30" in error_line(DataError, lambda: weight_of(late, best=True))
+    assert weight_of(late, early, best=True) == pytest.approx(weight_after(10))
+    assert weight_of(late / "best.pt") == pytest.approx(weight_after(30))
+
+
+def test_a_damaged_best_model_is_named_and_does_not_stop_a_resume(train, capsys):
+    folder = train("run", max_steps=5)
+    os.truncate(folder / "best.pt", 100)
+    assert "is damaged" in error_line(DataError, lambda: weight_of(folder, best=True))
+    assert weight_of(train("run"), best=True) == pytest.approx(weight_after(10))
+    assert "best.pt is damaged" in capsys.readouterr().err
+
+
+def test_a_run_that_has_a_checkpoint_no_longer_needs_the_one_it_started_from(train):
+    first = train("first")
+    train("second", init_from=first, max_steps=5)
+    shutil.rmtree(first)
+    assert weight_of(train("second", init_from=first)) == pytest.approx(weight_after(60))
+    assert "holds no checkpoint" in error_line(UserError, lambda: train("third", init_from=first))
+
+
+class Classifier(Overfits):
+    def __init__(self, hidden, class_names):
+        self.hidden, self.class_names, self.classes = hidden, tuple(class_names), len(class_names)
+
+    def make_model(self):
+        return torch.nn.Sequential(torch.nn.Linear(1, self.hidden), torch.nn.Linear(self.hidden, self.classes))
+
+
+def test_other_classes_get_a_new_output_layer_and_another_model_is_refused(train):
+    first = train("first", Classifier(5, "ab"))
+    second = train("second", Classifier(5, "xyz"), init_from=first, lr=1e-20)
+    before, after = (saved_model.load([folder]).weights for folder in (first, second))
+    assert torch.equal(before["0.weight"], after["0.weight"]) and after["1.weight"].shape == (3, 5)
+    for other in Classifier(6, "ab"), Classifier(2, "ab"), Overfits():
+        with pytest.raises(ModelError, match="another model"):
+            train("third", other, init_from=first)
+
+
+@pytest.mark.parametrize("warmup", [30, 31])
+def test_a_warm_up_that_outlasts_the_run_gets_a_warning(train, capsys, warmup):
+    lines = map(json.loads, (train("run", warmup=warmup) / "metrics.jsonl").read_text().splitlines())
+    is_reached = max(line.get("lr", 0) for line in lines) == pytest.approx(0.03)
+    assert ("warning: the warm-up" in capsys.readouterr().out) == (not is_reached) == (warmup > 30)
