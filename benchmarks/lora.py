@@ -17,6 +17,10 @@ from torch import nn
 from benchmarks.options import Options
 from horovod_dpsgd.terminal.installed import require
 
+# Mamba's kernels read the weights of these layers directly, past any adapter. peft refuses out_proj in these models
+MAMBA_LAYERS = (".out_proj", ".x_proj", ".dt_proj")
+MAMBA_TYPES = ("mamba", "mamba2", "falcon_mamba", "falcon_h1", "nemotron_h")
+
 
 class Tuning(Options):
     """The model_options that select a model's initial weights, and which of them are trained."""
@@ -66,6 +70,8 @@ def adapted(model: Any, rank: int, head: Sequence[str] = (), without: Collection
     peft = require("peft", "model_options.lora_rank")
     skipped = {module for name in (*head, *without) for module in model.get_submodule(name).modules()}
     targets = [name for name in layers(model)[:-1] if model.get_submodule(name) not in skipped]
+    if getattr(getattr(model, "config", None), "model_type", None) in MAMBA_TYPES:
+        targets = [name for name in targets if not name.endswith(MAMBA_LAYERS)]
     config = peft.LoraConfig(
         r=rank,
         lora_alpha=2 * rank,
