@@ -203,8 +203,9 @@ class LanguageTask(Task):
 
     def load_config(self, folder: Path) -> None:
         is_from_scratch = self.recipe.model.startswith(hugging_face.PREFIX) and not self.pretrained
-        if is_from_scratch and (config := hugging_face.config_with_image_parts(folder)):
-            self.maker = models.with_image_parts(config, self.recipe.model_options)
+        name = self.recipe.model.removeprefix(hugging_face.PREFIX)
+        if is_from_scratch and (config := hugging_face.legacy_config(name, folder, self.classes)):
+            self.maker = models.from_legacy_config(config, self.recipe.model_options)
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         if isinstance(model, Transformer):

@@ -77,8 +77,8 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
     return partial(_make, maker, common)
 
 
-def with_image_parts(config: Any, options: dict[str, Any]) -> Maker:
-    """Like `find`, for a run from scratch of version 0.5 or earlier, whose optimizer holds the parts for images too."""
+def from_legacy_config(config: Any, options: dict[str, Any]) -> Maker:
+    """Like `find`, for a `hugging_face.legacy_config`. The run's optimizer holds any parts for images too."""
     return partial(_make, lambda: hugging_face.make(config).requires_grad_(True), _common(options))
 
 

@@ -76,10 +76,19 @@ def end_tokens(name: str) -> list[int]:
     return ends if isinstance(ends, list) else [] if ends is None else [ends]
 
 
-def config_with_image_parts(folder: Path) -> PretrainedConfig | None:
-    """Return the configuration in a run's export, if it is for a model with parts that new runs leave out."""
-    config = _read("AutoConfig", str(folder), may_fetch=False) if (folder / "config.json").exists() else None
-    return None if config is None or _language_part(config) is config else config
+def legacy_config(name: str, folder: Path, vocabulary: int) -> PretrainedConfig | None:
+    """Return the configuration of a run from scratch if new runs would get another. `folder` is the run's export.
+
+    Up to version 0.5.0, a model that also reads images kept the size of its vocabulary, and some types (Gemma 3, but
+    not Qwen3.5) kept their parts for images.
+    """
+    if not (folder / "config.json").exists():
+        return None
+    saved, base = (_read("AutoConfig", place, may_fetch=False) for place in (str(folder), name))
+    if _language_part(saved) is not saved:
+        return saved
+    text = _language_part(base)  # not `saved`: its padding token is the tokenizer's, and would freeze that embedding
+    return text if text is not base and saved.vocab_size != vocabulary else None
 
 
 def _language_part(config: PretrainedConfig) -> PretrainedConfig:
