@@ -27,7 +27,7 @@ class Preprocessing:
         size: Pixels per side of that input.
         stored_size: Pixels per side of the decoded image, which is then pooled or enlarged to `size`.
         mean, std: For each channel, of pixels in [0, 1].
-        shorter_side: If set, images of any size are resized to this, and their center is cropped.
+        shorter_side: Images are resized to this (default: `stored_size`), and their center is cropped.
         deep_ranges: The `repr` of the `pixels.Ranges`, if there are gray images of more than 8 bits.
     """
 
@@ -40,7 +40,7 @@ class Preprocessing:
 
     def code(self) -> str:
         """Return code that defines `read_image` and `transform`."""
-        steps = [f"v2.Resize({self.shorter_side})", f"v2.CenterCrop({self.size})"] if self.shorter_side else []
+        steps = [f"v2.Resize({self.shorter_side or self.stored_size})", f"v2.CenterCrop({self.stored_size})"]
         steps += ["v2.ToImage()", "v2.ToDtype(torch.float32, scale=True)"]
         if self.size < self.stored_size:
             steps.append(f"torch.nn.AvgPool2d({self.stored_size // self.size})")
@@ -51,12 +51,11 @@ class Preprocessing:
         if self.deep_ranges:  # Pillow would clip them to 8 bits
             reading = network_source.import_code(PIXELS, "Range", "Ranges", "read_image as read_deep_image")
             reading += f"\ndef read_image(path):\n    return read_deep_image(path, {self.deep_ranges})"
-        sizes = "any size" if self.shorter_side else f"{self.stored_size} x {self.stored_size} pixels"
         return (
             f"{reading}\nimport torch\nfrom torchvision.transforms import v2\n"
             + "transform = v2.Compose([\n"
             + "".join(f"    {step},\n" for step in steps)
-            + f"])\n# logits = model(transform(read_image(PATH))[None]), for an image of {sizes}"
+            + "])\n# logits = model(transform(read_image(PATH))[None]), for an image of any size"
         )
 
     def for_timm(self) -> dict[str, Any]:

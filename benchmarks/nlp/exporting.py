@@ -67,10 +67,12 @@ def loading_code(model: Any, tokenizer: Any, single_file: bool, class_names: Seq
         return "" if single_file else _adapter_code(model, kind, class_names) + _tokenizer_code(tokenizer)
     if single_file:
         code = (
-            f"from transformers import AutoConfig, {kind}\n"
+            f"from transformers import AutoConfig, {kind}{', GenerationConfig' if model.can_generate() else ''}\n"
             f"model = {kind}.from_config(AutoConfig.from_pretrained(folder)).eval()\n"
             "model.load_state_dict(state_dict)\n"
         )
+        if model.can_generate():  # chat models list the end of a turn only in this file
+            code += "model.generation_config = GenerationConfig.from_pretrained(folder)\n"
     else:
         code = f"from transformers import {kind}\nmodel = {kind}.from_pretrained(folder)\n"
     return code + _tokenizer_code(tokenizer, model.config.model_type)

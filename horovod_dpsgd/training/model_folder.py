@@ -8,21 +8,37 @@ import json
 import re
 import shutil
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.system.files import write_json, write_whole
+from horovod_dpsgd.system.files import move_folder, write_json, write_whole
+from horovod_dpsgd.training import transformers_layout
 from horovod_dpsgd.training.task import Task
 
 FOLDER = "export"
 TENSORS = "tensors.json"  # the state dict's key for each exported tensor
 LOADING = "loading.json"  # the task's `loading_code` for a "folder" and for a single "file"; written last
-USAGE = "usage.py"  # in an export: the code that was printed
+CONVERSIONS = "conversions.json"  # how transformers changed the layout of the base model's tensors when it loaded them
+USAGE = "usage.py"  # in an export: the code that loads it
 CLASSES = "classes.json"
 CLASS_CHECKSUMS = "class-checksums.json"  # of samples, by which a task recognizes a class that was renamed
 ADAPTER_CONFIG = "adapter_config.json"
+MODEL_CONFIG = "config.json"
+
+# Patterns in the loading code that version 0.6.0 stored, and their replacements
+CORRECTIONS = {
+    # Images were not resized if the data set has one size
+    r"(?s)(v2\.Compose\(\[\n)(    v2\.ToImage.*for an image of )(\d+) x \3 pixels": (
+        r"\1    v2.Resize(\3),\n    v2.CenterCrop(\3),\n\2any size"
+    ),
+    # A single file was loaded without the end tokens
+    r"(import AutoConfig, AutoModelForCausalLM)(\n.*from_config\(AutoConfig.from_pretrained\(folder\)\).eval\(\)\n)": (
+        r"\1, GenerationConfig\2model.generation_config = GenerationConfig.from_pretrained(folder)\n"
+    ),
+}
 
 
 def prepare(run: Path, task: Task, model: nn.Module | None = None) -> None:
@@ -35,12 +51,24 @@ def prepare(run: Path, task: Task, model: nn.Module | None = None) -> None:
         folder.mkdir(exist_ok=True)
         if task.class_names:
             write_json(folder / CLASSES, list(task.class_names))
-        if tensors := task.save_config(model, folder):
+        if tensors := _save_config(task, model, folder):
             write_json(folder / TENSORS, tensors)
+            if (conversions := transformers_layout.used_conversions(model)) is not None:
+                write_json(folder / CONVERSIONS, conversions)
             code = {"folder": task.loading_code(model, False), "file": task.loading_code(model, True)}
             write_json(folder / LOADING, code)
     except OSError as error:
         raise UserError(f"cannot write {folder}: {error}") from error
+
+
+def _save_config(task: Task, model: nn.Module, folder: Path) -> dict[str, str]:
+    try:
+        return task.save_config(model, folder)
+    except FileExistsError:  # the task creates the folder itself, as it had to up to version 0.5.0
+        with TemporaryDirectory(dir=folder.parent) as parent:
+            tensors = task.save_config(model, Path(parent, FOLDER))
+            move_folder(Path(parent, FOLDER), folder)
+        return tensors
 
 
 def saved_classes(run: Path) -> list[str]:
@@ -70,43 +98,63 @@ def copy(run: Path, target: Path) -> tuple[Path, dict[str, str]]:
             f"For an older run, train ... --output {run} --resume adds it"
         )
     adapter = (folder / ADAPTER_CONFIG).exists()
-    if (target / ("config.json" if adapter else ADAPTER_CONFIG)).exists():
+    if (target / (MODEL_CONFIG if adapter else ADAPTER_CONFIG)).exists():
         raise UserError(f"{target} already holds {'a full model' if adapter else 'an adapter'}: choose another folder")
     _copy_files(folder, target)
     return target / ("adapter_model.safetensors" if adapter else "model.safetensors"), _read(folder / TENSORS)
 
 
-def add_usage(run: Path, weights: Path, single_file: bool) -> str:
-    """Return the code that loads the exported `weights`, or "" if the run has none. It is also saved with the export.
+def in_file_layout(run: Path, weights: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return the tensors that `copy` has named as their library saves them. Only transformers 5 changes them."""
+    folder = run / FOLDER
+    config = _read(folder / MODEL_CONFIG) if (folder / MODEL_CONFIG).exists() else {}
+    if not (isinstance(config, dict) and config.get("architectures")) or _uses_state_dict(loading_code(run, False)):
+        return weights
+    if config.get("transformers_version", "4.").startswith("4."):
+        return weights
+    used = _read(folder / CONVERSIONS) if (folder / CONVERSIONS).exists() else None
+    return transformers_layout.convert(weights, folder, used)
 
-    A single file, such as model.pt, gets the other files that it needs in a folder beside it, model-files.
-    """
+
+def loading_code(run: Path, single_file: bool) -> str:
+    """Return the `Task.loading_code` that the run has stored, or "" if it has none."""
     if not (run / FOLDER / LOADING).exists():
         return ""
-    code = _read(run / FOLDER / LOADING)["file" if single_file else "folder"]
-    if not code:
+    code = _read(run / FOLDER / LOADING)["file" if single_file else "folder"] or ""
+    for pattern, replacement in CORRECTIONS.items():
+        code = re.sub(pattern, replacement, code)
+    return code.strip()
+
+
+def add_usage(run: Path, weights: Path, single_file: bool) -> str:
+    """Return the code that loads the exported `weights`, or "" if the run has none.
+
+    It is also saved with the export, where it finds the files from its own path, so that they can be moved. A single
+    file, such as model.pt, gets the other files that it needs in a folder beside it, model-files.
+    """
+    if not (code := loading_code(run, single_file)):
         return ""
-    folder = weights.with_name(f"{weights.stem}-files") if single_file else weights.parent
     if single_file:
+        folder = weights.with_name(f"{weights.stem}-files")
+        path_code = f'folder.removesuffix("-files") + "{weights.suffix}"'
         _copy_files(run / FOLDER, folder)
-    code = f"{_variables(code, folder, weights)}\n{code.strip()}\n"
-    write_whole(folder / USAGE, code)
-    return code
-
-
-def _variables(code: str, folder: Path, weights: Path) -> str:
-    """Return the lines that define the variables of `Task.loading_code`."""
-    lines = [f"folder = {str(folder)!r}"]
-    if re.search(r"\bstate_dict\b", code):
+    else:
+        folder, path_code = weights.parent, f'folder + "/{weights.name}"'
+    if _uses_state_dict(code):
         if weights.suffix == ".safetensors":
-            lines = ["from safetensors.torch import load_file", *lines, f"state_dict = load_file({str(weights)!r})"]
+            code = f"from safetensors.torch import load_file\nstate_dict = load_file({path_code})\n{code}"
         else:
-            lines = ["import torch", *lines, f"state_dict = torch.load({str(weights)!r})"]
-    return "\n".join(lines)
+            code = f"import torch\nstate_dict = torch.load({path_code})\n{code}"
+    write_whole(folder / USAGE, f"import os\nfolder = os.path.dirname(os.path.abspath(__file__))\n{code}\n")
+    return f"folder = {str(folder)!r}\n{code}\n"
+
+
+def _uses_state_dict(code: str) -> bool:
+    return re.search(r"\bstate_dict\b", code) is not None
 
 
 def _copy_files(folder: Path, target: Path) -> None:
-    internal = shutil.ignore_patterns(TENSORS, LOADING, CLASS_CHECKSUMS)
+    internal = shutil.ignore_patterns(TENSORS, LOADING, CONVERSIONS, CLASS_CHECKSUMS)
     try:
         shutil.copytree(folder, target, ignore=internal, copy_function=shutil.copyfile, dirs_exist_ok=True)
     except OSError as error:

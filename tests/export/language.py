@@ -62,6 +62,7 @@ def save_base(folder, model_type):
     vision = {"depth": 1, "hidden_size": 16, "intermediate_size": 16, "num_heads": 2, "out_hidden_size": 16}
     kind, options = {
         "bert": ("AutoModelForSequenceClassification", SIZES | {"vocab_size": 12, "num_labels": 5}),
+        "gpt_neox": ("AutoModelForCausalLM", SIZES | {"vocab_size": 300}),
         "gemma3": ("AutoModelForImageTextToText", {"text_config": text, "vision_config": SIZES}),
         "qwen3_5": ("AutoModelForImageTextToText", {"text_config": text, "vision_config": vision}),
     }.get(model_type, ("AutoModelForCausalLM", DECODER))
