@@ -65,6 +65,7 @@ MOVES = {
         "several slow_links tables"
     ),
     ("benchmarks.instruments", "benchmarks.paper.landscape"): "picture solutions spectra surfaces theorem_1",
+    ("benchmarks.nlp", "benchmarks.common"): "labels tables",
     ("benchmarks.runtime", "benchmarks.runtime"): "mixing=mixing_speed steps=step_times waiting=idling",
     ("benchmarks.timing", "benchmarks.timing"): "arguments=shared_options",
 }

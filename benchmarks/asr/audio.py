@@ -30,8 +30,8 @@ import torch
 from benchmarks.asr import alignment, features
 from benchmarks.asr.alignment import Aligner
 from benchmarks.asr.commands import WHOLE
-from benchmarks.asr.corpora import RecordedUtterance
 from benchmarks.asr.features import MELS
+from benchmarks.asr.layouts import RecordedUtterance
 from benchmarks.asr.prepared import SENONES, Manifest
 from benchmarks.asr.writing import PartWriter, PreparedWriter, UnusableUtterance, Utterance, check_free
 from horovod_dpsgd.errors import DataError
@@ -39,6 +39,7 @@ from horovod_dpsgd.system.files import atomic_file, write_whole
 from horovod_dpsgd.terminal.progress import bar, say
 
 PIECE = 16  # utterances in a piece: seconds of work
+MADE_FOR = Path("pieces", "made-for")  # the fingerprint of the files and settings of the pieces
 MAX_MISMATCH = 2  # frames between the lengths of features and alignment, which treat the last samples differently
 UNREADABLE = "audio that cannot be read"  # retried on resume: a program or a permission may have been missing
 MIN_VARIANCE = 1e-6  # so that a constant feature is not divided by about 0
@@ -197,7 +198,7 @@ def prepare(output: Path, parts: Parts, settings: Settings, processes: int, titl
     """
     _aligner(settings.lexicon)  # first, so that a bad lexicon is reported before the work starts
     check_free(output)
-    folder = output / "pieces"
+    folder = output / MADE_FOR.parent
     with bar("looking for earlier work", unit=""):
         _check_same(folder, parts, settings)
         files = make_pieces(folder, parts, settings, processes)
@@ -252,8 +253,12 @@ def without_silent_ends(silence: np.ndarray, frames: int | None) -> slice:
     return slice(max(speech[0] - frames, 0), speech[-1] + 1 + frames)
 
 
-def _check_same(folder: Path, parts: dict[str, list[RecordedUtterance]], settings: Settings) -> None:
-    """Raise DataError if the folder has pieces of other files or settings."""
+def was_begun(output: Path, parts: Parts, settings: Settings) -> bool:
+    """Return whether `output` holds an interrupted preparation of these parts."""
+    return (output / MADE_FOR).is_file() and (output / MADE_FOR).read_text() == _fingerprint(parts, settings)
+
+
+def _fingerprint(parts: Parts, settings: Settings) -> str:
     key = hashlib.sha256(repr((PIECE, settings.rate, version("pocketsphinx"))).encode())
     if settings.lexicon:
         key.update(settings.lexicon.read_bytes() if settings.lexicon.is_file() else b"")
@@ -262,12 +267,17 @@ def _check_same(folder: Path, parts: dict[str, list[RecordedUtterance]], setting
             stat = spoken.audio.stat() if spoken.audio and spoken.audio.exists() else None
             key.update(repr(spoken.excerpt).encode() if spoken.excerpt != WHOLE else b"")
             key.update(repr((name, spoken, stat and (stat.st_size, stat.st_mtime_ns))).encode())
-    path = folder / "made-for"
+    return key.hexdigest()
+
+
+def _check_same(folder: Path, parts: Parts, settings: Settings) -> None:
+    """Raise DataError if the folder has pieces of other files or settings."""
+    path, key = folder / MADE_FOR.name, _fingerprint(parts, settings)
     try:
         if not path.exists():
             folder.mkdir(parents=True, exist_ok=True)
-            write_whole(path, key.hexdigest())
-        elif path.read_text() != key.hexdigest():
+            write_whole(path, key)
+        elif path.read_text() != key:
             raise DataError(f"{folder} was made with other files or settings: remove it, or give another --output")
     except OSError as error:
         raise DataError(f"cannot write to {folder}: {error.strerror}") from error

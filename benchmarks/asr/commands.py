@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from benchmarks.asr import pipelines
-from benchmarks.asr.kaldi_tables import resolve_path
+from benchmarks.common.listing import resolve_path
 
 ARCHIVE = re.compile(r"(.+\.ark):(\d+)$")
 STANDARD = "-"  # for standard input and output

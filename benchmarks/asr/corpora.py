@@ -1,68 +1,182 @@
-"""Read folders of audio and transcripts, in these layouts:
-
-Kaldi style         text (UTTERANCE WORDS...), utt2spk (UTTERANCE SPEAKER; without it each has its own speaker), and
-                    wav.scp (UTTERANCE FILE) or UTTERANCE.* or audio/UTTERANCE.*, in any format soundfile reads.
-                    FILE may be a command (see commands.py). With segments (UTTERANCE RECORDING BEGIN END, in seconds)
-                    these are names of recordings, which without utt2spk are the speakers; reco2file_and_channel
-                    (RECORDING FILE A or B) is the channel in files that have two.
-LibriSpeech         as torchaudio keeps it: SPEAKER/CHAPTER/*.flac and *.trans.txt, at any depth
-Speech Commands     as torchaudio keeps it: WORD/SPEAKER_nohash_N.wav, testing_list.txt, validation_list.txt; or with
-                    the words in a folder audio, as on Kaggle
-"""
+"""Find the splits of a speech corpus in any of the `layouts`, and choose the held-out part."""
 
 import zlib
-from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import median_low
 
-from benchmarks.asr import commands
-from benchmarks.asr.commands import WHOLE, Excerpt
-from benchmarks.asr.kaldi_tables import normalize_name, read_table
-from benchmarks.litter import is_litter
+from benchmarks.asr.layouts import (
+    AUDIO,
+    OTHER_AUDIO,
+    RecordedUtterance,
+    below,
+    from_rows,
+    kaldi_style,
+    librispeech,
+    speech_commands,
+    with_transcripts,
+)
+from benchmarks.common import splits
+from benchmarks.common.columns import FILE_NAMES, SPLIT_NAMES, Columns
+from benchmarks.common.listing import Listing, subfolders
+from benchmarks.common.manifests import Manifests
+from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.terminal.progress import say
 
-AUDIO = {
-    ".wav", ".flac", ".ogg", ".oga", ".opus", ".mp3", ".aiff", ".aif", ".aifc", ".au", ".snd", ".sph", ".caf", ".w64",
-    ".wave",
-}  # fmt: skip
-OTHER_AUDIO = {".m4a", ".mp4", ".aac", ".wma", ".amr", ".webm"}  # soundfile cannot read them, and reports it
-Sound = tuple[Path | None, Excerpt]  # a file, and the excerpt of it
-NONE: Sound = None, WHOLE
-LAYOUTS = "a file text (Kaldi style), *.trans.txt (LibriSpeech), or validation_list.txt (Speech Commands)"
-
-
-@dataclass(frozen=True)
-class RecordedUtterance:
-    """A recorded utterance: speaker, words, the audio file (None: there is none), and the excerpt of it."""
-
-    name: str
-    speaker: str
-    words: tuple[str, ...]
-    audio: Path | None
-    excerpt: Excerpt = field(default=WHOLE, repr=False)
+LAYOUTS = (
+    "a table of files and transcripts, NAME.txt beside each recording, a file text (Kaldi style), *.trans.txt "
+    "(LibriSpeech), or validation_list.txt (Speech Commands). Unpack archives and WebDataset shards first"
+)
+COLUMNS = {
+    "file": ("audio", f"{FILE_NAMES} audio_file_path audio_path audio_file wav wav_path wav_file_name", "id audio_id"),
+    "text": ("text sentence transcript transcription", "normalized_text words wrd"),
+    "speaker": ("speaker_id client_id spk_id", "speaker spk speaker_name"),
+    "split": SPLIT_NAMES,
+    "offset": ("offset", "start start_time"),
+    "duration": ("duration",),
+    "end": ("end end_time",),
+}
+Chosen = Mapping[str, str | None]
 
 
-def find(train: Path, heldout: Path | None, fraction: float | None) -> dict[str, list[RecordedUtterance]]:
-    """Return the utterances of both parts: of two folders, or of one folder with a fraction of its speakers held out.
+def find(
+    train: Path, heldout: Path | None, fraction: float | None, columns: Chosen | None = None
+) -> dict[str, list[RecordedUtterance]]:
+    """Return the utterances of the parts "train" and "heldout". Raises DataError for unusable data.
 
-    Speech Commands has its own split, whose test set is in neither part. Raises DataError if a folder has an unknown
-    layout, or if it is not clear what is held out.
+    Held out is the corpus `heldout`, or a `fraction` of the speakers. Without either, it is the validation or test
+    split of `train`, or else a tenth of the speakers. columns: of manifests, by their roles in `COLUMNS`.
     """
-    if not heldout and not fraction and (train / "validation_list.txt").is_file():
-        parts = speech_commands(train)
-    elif heldout and not fraction:
-        parts = {"train": read(train), "heldout": read(heldout)}
-    elif fraction and not heldout:
-        parts = {"train": [], "heldout": []}
-        for spoken in read(train):
-            parts["heldout" if zlib.crc32(spoken.speaker.encode()) < fraction * 2**32 else "train"].append(spoken)
+    if heldout and fraction:
+        raise DataError("--heldout and --heldout-fraction exclude each other")
+    corpus = _Corpus(train, columns, whole=bool(heldout or fraction))
+    training = corpus.first_of(["train"])
+    if heldout:
+        held = _Corpus(heldout, columns, whole=True).first_of(splits.HELD_OUT)
     else:
-        raise DataError("one of --heldout DIR and --heldout-fraction F is needed")
-    for name, part in parts.items():
-        if not part:
-            why = ": it has too few speakers for that fraction" if fraction else ""
-            folder = heldout if heldout and name == "heldout" else train
-            raise DataError(f"the {name} part of {folder} has no utterances{why}")
+        held = [] if fraction else next(filter(None, map(corpus.split, splits.HELD_OUT)), [])
+    if not held:
+        training, held = _hold_out(training, fraction or splits.FRACTION, train)
+    return {"train": training, "heldout": held}
+
+
+def read_split(data: Path, split: str, columns: Chosen | None = None) -> list[RecordedUtterance]:
+    """Return the utterances of a split, or all if there are no splits. Raises DataError if that split is missing."""
+    return _Corpus(data, columns).first_of([splits.canonical(split)])
+
+
+def read(folder: Path) -> list[RecordedUtterance]:
+    """Return the utterances of a folder that has no manifest. Raises DataError for an unknown layout."""
+    if not (utterances := _without_manifest(folder)):
+        raise DataError(f"{folder} has an unknown layout, or no utterances: it should hold {LAYOUTS}")
+    return utterances
+
+
+class _Corpus:
+    """The splits of a folder or manifest. whole: read all of LibriSpeech or Speech Commands, as if it had no splits."""
+
+    def __init__(self, data: Path, columns: Chosen | None, whole: bool = False) -> None:
+        if not data.exists():
+            raise DataError(f"{data} is not a folder or a manifest")
+        self.data, self.root = data, data.parent if data.is_file() else data
+        self.has_lists = not whole and (data / "validation_list.txt").is_file()
+        self.folders: list[Path] = []
+        self.manifests: Manifests | None = None
+        if (data / "text").is_file() or (data / "validation_list.txt").is_file():
+            return
+        is_librispeech = any(below(data, "**/*.trans.txt"))
+        if data.is_dir() and not (whole and is_librispeech):
+            self.folders = [path for path in subfolders(data) if splits.named_in(path.name)]
+        if not is_librispeech:
+            listing, given = Listing(self.root, (*AUDIO, *OTHER_AUDIO)), [data] if data.is_file() else None
+            named = Columns(COLUMNS, "text", "--{}-column NAME", columns or {})
+            self.manifests = Manifests(listing, named, given, "pass one of them in place of the folder")
+            for line in self.manifests.remarks:
+                say(line)
+
+    def split(self, name: str) -> list[RecordedUtterance]:
+        """Return the utterances of a split, or none if it is missing or has no transcripts."""
+        if self.has_lists:
+            return _reported(speech_commands(self.data).get(name, []), f"{self.data} (Speech Commands, {name})")
+        if found := self._from_tables([name, ""] if name == "train" else [name]):
+            return found
+        folder = splits.folder_of(name, self.folders)
+        found = _without_manifest(folder) if folder else []
+        if folder and not found and name != "train":
+            say(f"{folder} has no transcripts: it is left for prediction")
+        return found
+
+    def first_of(self, names: Sequence[str]) -> list[RecordedUtterance]:
+        """Return the first of these splits that exists, or all utterances if there are no splits."""
+        found = next(filter(None, map(self.split, names)), [])
+        named = self.manifests.split_names() if self.manifests else set()
+        if not found and (not named or (self.data.is_file() and len(named) == 1)):  # such a file may have any name
+            found = self._from_tables(["", *named])
+        others = sorted(named | {path.name for path in self.folders})
+        if not found and not others and not self.has_lists:
+            found = _without_manifest(self.data)
+        for problem in self.manifests.problems[:3] if self.manifests else ():
+            if not found:
+                raise DataError(problem)
+            say(f"not read: {problem}")
+        if not found and (others or self.has_lists):
+            problem = f"{self.data} has no {names[0]} split with transcripts"
+            raise DataError(f"{problem}: pass the folder or manifest of another ({abridged(others)})")
+        return found or read(self.data)
+
+    def _from_tables(self, names: Sequence[str]) -> list[RecordedUtterance]:
+        parts = [rows for name in names for rows in self.manifests.rows(name)] if self.manifests else []
+        utterances = [spoken for rows in parts if any(rows.cells["text"]) for spoken in from_rows(self.root, rows)]
+        tables = abridged([rows.table.path for rows in parts], 2)
+        return _reported(sorted(utterances, key=lambda spoken: spoken.name), f"{tables} (manifest)")
+
+
+def _without_manifest(folder: Path) -> list[RecordedUtterance]:
+    if (folder / "text").is_file():
+        return _reported(kaldi_style(folder), f"{folder} (Kaldi style)")
+    if any(below(folder, "**/*.trans.txt")):
+        return _reported(librispeech(folder), f"{folder} (LibriSpeech)")
+    if (folder / "validation_list.txt").is_file():
+        parts = speech_commands(folder)
+        return _reported(parts["train"] + parts["valid"], f"{folder} (Speech Commands)")
+    return _reported(with_transcripts(folder), f"{folder} (a transcript beside each recording)")
+
+
+def _reported(utterances: list[RecordedUtterance], source: str) -> list[RecordedUtterance]:
+    if utterances:
+        speakers = {spoken.speaker for spoken in utterances}
+        say(f"found {len(utterances):,} utterances of {len(speakers):,} speakers in {source}")
+    return utterances
+
+
+def _hold_out(
+    utterances: list[RecordedUtterance], fraction: float, data: Path
+) -> tuple[list[RecordedUtterance], list[RecordedUtterance]]:
+    """Split by speaker, or by utterance if there is only one speaker."""
+    groups, kind = [spoken.speaker.encode() for spoken in utterances], "speakers"
+    if len(set(groups)) == 1:
+        groups, kind = [spoken.name.encode() for spoken in utterances], "utterances of the only speaker"
+    sizes = Counter(groups)
+    if len(sizes) == 1:
+        raise DataError(f"{data} has a single utterance, so none can be held out")
+    # In a corpus of volunteers, one of them may have spoken far more than the whole fraction
+    limit = max(fraction * len(groups), 2 * median_low(sizes.values()))
+    eligible = [name for name, size in sizes.items() if size <= limit]
+    held = {eligible[index] for index in splits.held_out(eligible, fraction * len(sizes) / len(eligible)) or [0]}
+    parts: tuple[list[RecordedUtterance], list[RecordedUtterance]] = [], []
+    for spoken, group in zip(utterances, groups, strict=True):
+        parts[group in held].append(spoken)
+    say(f"holding out {len(held):,} of {len(sizes):,} {kind}: {len(parts[1]) / len(groups):.0%} of the utterances")
+    return parts
+
+
+def earlier_split(folder: Path, fraction: float) -> dict[str, list[RecordedUtterance]]:
+    """Return the parts as versions up to 0.6.0 chose them, to finish a preparation that one of them began."""
+    parts: dict[str, list[RecordedUtterance]] = {"train": [], "heldout": []}
+    for spoken in _without_manifest(folder):
+        parts["heldout" if zlib.crc32(spoken.speaker.encode()) < fraction * 2**32 else "train"].append(spoken)
     return parts
 
 
@@ -76,122 +190,3 @@ def check_audio(parts: dict[str, list[RecordedUtterance]]) -> None:
             if first.audio:
                 where = f"{first.audio} does not exist, nor is it in a folder above or in {Path.cwd()}"
             raise DataError(f"none of the {len(part):,} utterances of the {name} part has its file: {where}")
-
-
-def read(folder: Path) -> list[RecordedUtterance]:
-    """Return the utterances of a folder in any of the layouts. Raises DataError for an unknown layout."""
-    if not folder.is_dir():
-        raise DataError(f"{folder} is not a folder")
-    if (folder / "text").is_file():
-        return kaldi_style(folder)
-    if any(_below(folder, "**/*.trans.txt")):
-        return librispeech(folder)
-    if (folder / "validation_list.txt").is_file():
-        return [spoken for part in speech_commands(folder).values() for spoken in part]
-    raise DataError(f"{folder} has an unknown layout: it should hold {LAYOUTS}")
-
-
-def kaldi_style(folder: Path) -> list[RecordedUtterance]:
-    transcripts = read_table(folder / "text")
-    recordings = _recordings(folder)
-    speakers = {name: name for name in transcripts}
-    if (folder / "segments").exists():
-        segments = read_table(folder / "segments")
-        speakers |= {name: normalize_name(line.split()[0]) for name, line in segments.items() if line}
-        recordings = {name: _segment(name, line, recordings, folder) for name, line in segments.items()}
-    if (folder / "utt2spk").exists():
-        speakers = {name: normalize_name(speaker) for name, speaker in read_table(folder / "utt2spk").items()}
-        if missing := [name for name in transcripts if not speakers.get(name)]:
-            others = f", nor for {len(missing) - 1} others" if missing[1:] else ""
-            raise DataError(f"{folder / 'utt2spk'} has no speaker for {missing[0]}{others}")
-    unlisted = transcripts.keys() - recordings.keys()
-    sounds = recordings | {name: (folder / name, WHOLE) for name in unlisted if (folder / name).is_file()}
-    return [
-        RecordedUtterance(name, speakers[name], _words(text), *sounds.get(name, NONE))
-        for name, text in sorted(transcripts.items())
-    ]
-
-
-def _segment(name: str, line: str, recordings: dict[str, Sound], folder: Path) -> Sound:
-    """Return the sound of a line of segments. Raises DataError if it has no times.
-
-    A fifth column is the channel, from 0 on. An end of -1 is that of the recording.
-    """
-    try:
-        recording, begin, end, *channel = line.split()
-        times = float(begin), float(end)
-        chosen = int(channel[0]) + 1 if channel else 0
-    except ValueError as error:
-        where = f"{folder / 'segments'}: {name} {line}"
-        raise DataError(f"{where}: UTTERANCE RECORDING BEGIN END is expected, in seconds") from error
-    file, excerpt = recordings.get(normalize_name(recording), NONE)
-    return file, replace(
-        excerpt, begin=times[0], end=times[1] if times[1] >= 0 else None, channel=chosen or excerpt.channel
-    )
-
-
-def _recordings(folder: Path) -> dict[str, Sound]:
-    """Return the file of each recording, and the excerpt of it."""
-    channels = _channels(folder / "reco2file_and_channel")
-    return {
-        name: (file, replace(excerpt, channel=channels[name]) if name in channels and not excerpt.channel else excerpt)
-        for name, (file, excerpt) in _audio_files(folder).items()
-    }
-
-
-def _channels(path: Path) -> dict[str, int]:
-    """Return the channel of each recording, from 1 on. It is A or B; or a number, from 0 on if one is 0."""
-    if not path.exists():
-        return {}
-    codes = {name: line.split()[-1].upper() for name, line in read_table(path).items() if line}
-    first = 0 if "0" in codes.values() else 1
-    numbers = {name: int(code) - first if code.isdecimal() else ord(code[0]) - ord("A") for name, code in codes.items()}
-    return {name: 1 + channel for name, channel in numbers.items()}
-
-
-def _audio_files(folder: Path) -> dict[str, Sound]:
-    if not (folder / "wav.scp").exists():
-        files = [path for pattern in ("*", "audio/*") for path in _below(folder, pattern)]
-        kinds = ([path for path in files if path.suffix.lower() in suffixes] for suffixes in (OTHER_AUDIO, AUDIO))
-        # A transcript may name the file itself
-        return {
-            normalize_name(name): (path, WHOLE) for paths in kinds for path in paths for name in (path.name, path.stem)
-        }
-    sounds: dict[str, Sound] = {}
-    for name, entry in read_table(folder / "wav.scp").items():
-        try:
-            sounds[name] = commands.find(entry, folder)
-        except DataError as error:
-            raise DataError(f"{folder / 'wav.scp'}: {error}: run it first, and name the new file for {name}") from error
-    return sounds
-
-
-def librispeech(folder: Path) -> list[RecordedUtterance]:
-    utterances = []
-    for transcripts in sorted(_below(folder, "**/*.trans.txt")):
-        for name, text in read_table(transcripts).items():
-            files = (transcripts.parent / f"{name}{suffix}" for suffix in (".flac", *sorted(AUDIO)))
-            audio = next((file for file in files if file.exists()), None)
-            utterances.append(RecordedUtterance(name, name.partition("-")[0], _words(text), audio))
-    return utterances
-
-
-def speech_commands(folder: Path) -> dict[str, list[RecordedUtterance]]:
-    heldout, testing = (read_table(folder / file).keys() for file in ("validation_list.txt", "testing_list.txt"))
-    parts: dict[str, list[RecordedUtterance]] = {"train": [], "heldout": []}
-    for audio in sorted(_below(folder, "**/*_nohash_*.wav")):
-        name, word = f"{audio.parent.name}/{audio.name}", audio.parent.name
-        if name not in testing:
-            speaker = audio.name.partition("_nohash_")[0]
-            part = "heldout" if name in heldout else "train"
-            parts[part].append(RecordedUtterance(name, speaker, (word.lower(),), audio))
-    return parts
-
-
-def _words(text: str) -> tuple[str, ...]:
-    return tuple(normalize_name(text).lower().split())
-
-
-def _below(folder: Path, pattern: str) -> Iterator[Path]:
-    """Yield the paths that match the pattern, without files and folders that operating systems create."""
-    return (path for path in folder.glob(pattern) if not any(map(is_litter, path.relative_to(folder).parts)))

@@ -31,8 +31,9 @@ import numpy as np
 
 from benchmarks.asr import pipelines
 from benchmarks.asr.features import normalized, with_deltas
-from benchmarks.asr.kaldi_tables import normalize_name, read_table, resolve_path
+from benchmarks.asr.kaldi_tables import normalize_name, read_table
 from benchmarks.asr.writing import PartWriter, UnusableUtterance, Utterance
+from benchmarks.common.listing import resolve_path
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.progress import bar, say

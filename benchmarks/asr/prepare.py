@@ -1,6 +1,6 @@
 """Prepare speech for training, once: from audio and transcripts, or from Kaldi's features and alignments.
 
-    python benchmarks/asr/prepare.py audio --train DIR --heldout DIR --output PREPARED
+    python benchmarks/asr/prepare.py audio --train DIR [--heldout DIR] --output PREPARED
     python benchmarks/asr/prepare.py kaldi --train DIR --heldout DIR --output PREPARED
         --stream fmllr:fmllr.scp --stream logmel:feats.scp:cmvn=cmvn.scp:deltas --ivectors ivectors.scp
 
@@ -16,20 +16,28 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
+from benchmarks.asr import corpora
 from benchmarks.asr.prepared import FRAME_TYPES, Manifest
 from benchmarks.asr.writing import PreparedWriter, summary
 from horovod_dpsgd.errors import RecipeError, UserError
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.terminal.command_line import RaisingParser, exit_on_user_error
 from horovod_dpsgd.terminal.installed import remedy
-from horovod_dpsgd.terminal.progress import bar
+from horovod_dpsgd.terminal.progress import bar, say
 
 
 def parser() -> RaisingParser:
     p = RaisingParser(description=__doc__)
     sources = p.add_subparsers(dest="source", required=True, metavar="audio|kaldi")
-    audio = _source(sources, "audio", from_audio, "audio files and transcripts; layouts: benchmarks/asr/corpora.py")
-    audio.add_argument("--heldout-fraction", type=float, metavar="F", help="hold out this fraction of the speakers")
+    audio = _source(sources, "audio", from_audio, "audio files and transcripts; layouts: docs/data.md")
+    audio.add_argument(
+        "--heldout-fraction",
+        type=float,
+        metavar="F",
+        help="hold out this fraction of the speakers (default: the validation or test split, or else 0.1)",
+    )
+    for role in corpora.COLUMNS:
+        audio.add_argument(f"--{role}-column", metavar="NAME", help="of a manifest (default: by its usual names)")
     audio.add_argument(
         "--rate", type=int, choices=[16_000, 8_000], default=16_000, help="sample rate for features (default: 16000)"
     )
@@ -44,7 +52,7 @@ def parser() -> RaisingParser:
     audio.add_argument(
         "--processes", type=int, default=max(1, int(cgroups.cpus())), metavar="N", help="default: one for each core"
     )
-    kaldi = _source(sources, "kaldi", from_kaldi, "Kaldi's features and alignments; files: benchmarks/asr/kaldi.py")
+    kaldi = _source(sources, "kaldi", from_kaldi, "Kaldi's features and alignments; files: benchmarks/asr/README.md")
     kaldi.add_argument(
         "--stream",
         action="append",
@@ -77,14 +85,20 @@ def _source(
 
 
 def from_audio(args: argparse.Namespace) -> Manifest:
-    from benchmarks.asr import audio, corpora
+    from benchmarks.asr import audio
 
     if args.heldout_fraction is not None and not 0 < args.heldout_fraction < 1:
         raise RecipeError(f"--heldout-fraction {args.heldout_fraction} is not between 0 and 1")
     keep = None if args.keep_silence < 0 else args.keep_silence
     settings = audio.Settings(args.rate, args.lexicon, keep)
     with bar("looking for the recordings", unit=""):
-        parts = corpora.find(args.train, args.heldout, args.heldout_fraction)
+        columns = {role: getattr(args, f"{role}_column") for role in corpora.COLUMNS}
+        parts = corpora.find(args.train, args.heldout, args.heldout_fraction, columns)
+        if args.heldout_fraction and (args.output / audio.MADE_FOR).exists():
+            earlier = corpora.earlier_split(args.train, args.heldout_fraction)
+            if audio.was_begun(args.output, earlier, settings):
+                say(f"{args.output} keeps the split that it was begun with")
+                parts = earlier
         corpora.check_audio(parts)
     return audio.prepare(args.output, parts, settings, args.processes, _title(args), args.frame_type)
 

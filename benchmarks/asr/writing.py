@@ -12,6 +12,7 @@ import numpy as np
 from benchmarks.asr.prepared import FRAME_TYPES, MANIFEST, PARTS, Manifest, PartSummary, shard_files
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.system.text_files import spreadsheet_text
 
 SHARD_BYTES = 2**32  # of frames, at most: few files, but none too large to copy
 PATHS_AND_NUMBERS = re.compile(r"\S*[/.\d]\S*")  # paths and numbers: ignored when messages are grouped by cause
@@ -93,7 +94,8 @@ class PartWriter:
         np.save(self.folder / "lengths.npy", np.array(self._lengths, np.int32))
         self.counts = np.pad(self.counts, (0, states - len(self.counts)))
         np.save(self.folder / "counts.npy", self.counts)
-        for name, rows in (("utterances.tsv", self._utterances), ("skipped.tsv", self.skipped)):
+        skipped = [tuple(map(spreadsheet_text, row)) for row in self.skipped]
+        for name, rows in (("utterances.tsv", self._utterances), ("skipped.tsv", skipped)):
             with (self.folder / name).open("w", newline="", encoding="utf-8") as file:
                 csv.writer(file, "excel-tab", lineterminator="\n").writerows(rows)
         return PartSummary(

@@ -1,25 +1,9 @@
-"""The image data sets, and the layouts in which --data-dir may hold them:
-
-task           --data-dir DIR holds, directly or in a folder with a name in brackets
-cifar10        [cifar10, cifar10-jpeg] cifar-10-batches-py/ (as torchvision keeps it), or image files:
-               train/CLASS/*.jpg, test/CLASS/*.jpg
-fashion-mnist  FashionMNIST/raw/*-ubyte (as torchvision keeps it), each raw or .gz
-idx            raw/*-ubyte or *-ubyte: another data set in files of the same names, such as KMNIST
-mnist          [mnist] MNIST/raw/*-ubyte (as torchvision keeps it), each raw or .gz; downloaded without --data-dir
-mnist-images   the same as mnist
-imagenet       [imagenet] train/CLASS/*.JPEG and val/CLASS/*.JPEG, 1,000 classes each; or as Kaggle has it
-folder         train/CLASS/* and val/CLASS/* or test/CLASS/*: images of your own; val/ may lack classes,
-               or be that of Tiny ImageNet, with val_annotations.txt
-
-val/ may also be called valid/ or validation/.
-
-So one folder can hold the data of several tasks: DIR/mnist, DIR/cifar10 and so on. The speech and language tasks have
-such folders too.
-"""
+"""The image data sets, and how each is found in --data-dir. docs/data.md shows their layouts."""
 
 import hashlib
 import pickle
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -28,10 +12,13 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks.cache import fingerprint
-from benchmarks.cv import class_folders, idx, mnist
+from benchmarks.common.listing import subfolders
+from benchmarks.cv import idx, layouts, mnist
 from benchmarks.cv.augment import CropAndFlip
-from benchmarks.cv.class_folders import ClassFolders
+from benchmarks.cv.image_files import ImageFiles
 from benchmarks.cv.in_memory import Decoded, Source
+from benchmarks.cv.layouts import LayoutOptions
+from benchmarks.cv.pixels import read_image
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import bar
 
@@ -42,12 +29,12 @@ class DataSetFiles(NamedTuple):
     """A data set on this machine.
 
     title: its name for the result; train, heldout: the files of the two parts; remarks: lines to show the user before
-    training; classes: their names, if they are known and the parts are no `ClassFolders`.
+    training; classes: their names, if they are known and the parts are no `ImageFiles`.
     """
 
     title: str
-    train: Source | ClassFolders
-    heldout: Source | ClassFolders
+    train: Source | ImageFiles
+    heldout: Source | ImageFiles
     remarks: tuple[str, ...] = ()
     classes: tuple[str, ...] = ()
 
@@ -57,8 +44,8 @@ class DataSet:
     """The properties of a data set that are known before its files are found.
 
     samples, classes: of its synthetic form; size: pixels per side, unless data_options.image_size sets another; mean,
-    std: of pixels in [0, 1]; find: returns the files, given --data-dir and whether a download is allowed, and raises
-    DataError if they are missing.
+    std: of pixels in [0, 1]; find: returns the files, given --data-dir, whether a download is allowed and the
+    options, and raises DataError if they are missing.
     """
 
     title: str
@@ -69,7 +56,7 @@ class DataSet:
     mean: Color
     std: Color
     augmentation: CropAndFlip  # of images in memory; images read from disk are augmented as ImageNet is
-    find: Callable[[Path | None, bool], DataSetFiles]
+    find: Callable[[Path | None, bool, LayoutOptions], DataSetFiles]
     any_size: bool = False  # images differ in size, and are resized and cropped to one
 
 
@@ -103,7 +90,22 @@ def cifar_batches() -> tuple[dict[str, str], dict[str, str]]:
     return dict(CIFAR10.train_list), dict(CIFAR10.test_list)
 
 
-def find_cifar10(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
+def holds_cifar10(data_dir: Path) -> bool:
+    """Return whether a folder has CIFAR-10's batches, or two splits of ten class folders with images of its size."""
+    roots = _roots(data_dir, "cifar10", "cifar10-jpeg", "cifar-10-batches-py")
+    if len(roots) > 1 or any(data_dir.glob("data_batch_?")):
+        return True
+    heldout = [data_dir / name for name in ("test", "val", "valid", "validation") if (data_dir / name).is_dir()]
+    classes = subfolders(data_dir / "train") if (data_dir / "train").is_dir() else []
+    if len(classes) != len(CIFAR_CLASSES) or not any(map(subfolders, heldout)):
+        return False
+    for path in sorted(classes[0].rglob("*")):
+        with suppress(DataError):  # a damaged file is reported when the images are read
+            return read_image(path).size == (32, 32)
+    return False
+
+
+def find_cifar10(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
     data_dir = _given(data_dir, "cifar10", CIFAR_HELP)
     roots = _roots(data_dir, "cifar10", "cifar10-jpeg")
     for folder in [folder for root in roots for folder in (root / "cifar-10-batches-py", root)]:
@@ -119,7 +121,7 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     root = next((root for root in roots if (root / "train").is_dir()), None)
     if root is None:
         raise DataError(f"--data-dir {data_dir} does not hold CIFAR-10: {CIFAR_HELP}")
-    images, others = class_folders.find_parts(root, heldout=("test", "val"))
+    images, others = layouts.find_parts(root, ("test", "valid"), layouts.FOLDERS_ONLY, may_hold_out=False)
     if len(images.classes) != 10:
         raise DataError(
             f"{images.root} has {len(images.classes)} class folders, CIFAR-10 has 10; task folder accepts any number"
@@ -127,7 +129,7 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     _check_number(images, "CIFAR-10", CIFAR_IMAGES)
     jpeg = images.path(0).suffix.lower() in (".jpg", ".jpeg")
     title = "CIFAR-10 (JPEG re-encoded)" if jpeg else "CIFAR-10 (image files)"
-    remarks = tuple(class_folders.remarks(images, others))
+    remarks = images.remarks + others.remarks
     train, heldout = (to_decode(part, 32, cut=False) for part in (images, others))
     return DataSetFiles(title, train, heldout, remarks, images.classes)
 
@@ -149,7 +151,7 @@ FASHION_LABELS = {  # the first of each part: no checksums of the uncompressed f
 }
 
 
-def find_fashion_mnist(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
+def find_fashion_mnist(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
     data_dir = _given(data_dir, "fashion-mnist", FASHION_HELP)
     parts = _idx_files(data_dir, "Fashion-MNIST", FASHION_HELP, "FashionMNIST/raw")
     for name, (_, labels) in parts.items():
@@ -164,7 +166,7 @@ def find_fashion_mnist(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
     return _idx_data_set("Fashion-MNIST", parts)._replace(classes=FASHION_CLASSES)
 
 
-def find_idx(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
+def find_idx(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
     data_dir = _given(data_dir, "idx", IDX_HELP)
     parts = _idx_files(data_dir, "images as IDX files", IDX_HELP)
     folder = data_dir.resolve()
@@ -188,7 +190,7 @@ def _idx_data_set(title: str, parts: dict[str, list[Path]]) -> DataSetFiles:
     return DataSetFiles(title, train, heldout)
 
 
-def find_mnist(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
+def find_mnist(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
     source = mnist.find_mnist(data_dir, allow_download=may_fetch)
 
     def read(part: int) -> Decoded:
@@ -206,68 +208,71 @@ IMAGENET_HELP = (
     "get ILSVRC2012 from https://image-net.org (it needs an account) and put its images there as "
     "DIR/train/CLASS/*.JPEG and DIR/val/CLASS/*.JPEG, CLASS being names like n01440764"
 )
-FOLDER_HELP = "a folder with images as DIR/train/CLASS/*.jpg and DIR/val/CLASS/*.jpg (or test/) is expected"
+FOLDER_HELP = "images are expected in DIR/CLASS/, in DIR/train/CLASS/ and DIR/val/CLASS/, or with a table of labels"
 
 
-def to_decode(folders: ClassFolders, size: int, cut: bool) -> Source:
-    """Return the images of class folders, to be decoded into memory as `size` x `size` pixels.
+def to_decode(images: ImageFiles, size: int, cut: bool) -> Source:
+    """Return image files, to be decoded into memory as `size` x `size` pixels.
 
     cut: resize the shorter side to `size` and crop the center; without it, images of any other size are an error.
     """
-    return Source((folders.state(), size, cut, folders.ranges), partial(_read_folders, folders, size, cut))
+    return Source((images.state(), size, cut, images.ranges), partial(_read_files, images, size, cut))
 
 
-def _read_folders(folders: ClassFolders, size: int, cut: bool) -> Decoded:
+def _read_files(images: ImageFiles, size: int, cut: bool) -> Decoded:
     """Decode the images. Damaged ones are left out. Raises DataError if all are damaged."""
-    pixels = np.empty((len(folders.files), 3, size, size), np.uint8)
+    pixels = np.empty((len(images.files), 3, size, size), np.uint8)
     samples: list[int] = []
     left_out = []
-    with bar(f"decoding {folders.root}", len(pixels), "image") as progress:
+    with bar(f"decoding {images.root}", len(pixels), "image") as progress:
         for sample in range(len(pixels)):
             progress.update()
             try:
-                image = folders.read(sample)
+                image = images.read(sample)
             except DataError as problem:
                 left_out.append(str(problem))
                 continue
             if image.size != (size, size):
                 if not cut:
                     wrong = f"{image.width} x {image.height}"
-                    raise DataError(f"image {folders.path(sample)} is {wrong}, not {size} x {size}")
+                    raise DataError(f"image {images.path(sample)} is {wrong}, not {size} x {size}")
                 from torchvision.transforms.v2.functional import center_crop, resize
 
                 image = center_crop(resize(image, [size]), [size])
             pixels[len(samples)] = np.asarray(image).transpose(2, 0, 1)
             samples.append(sample)
     if not samples:
-        raise DataError(f"none of the {len(pixels)} images below {folders.root} can be decoded: {left_out[0]}")
-    return Decoded(pixels[: len(samples)], folders.labels[samples], tuple(left_out))
+        raise DataError(f"none of the {len(pixels)} images below {images.root} can be decoded: {left_out[0]}")
+    return Decoded(pixels[: len(samples)], images.labels[samples], tuple(left_out))
 
 
-def find_imagenet(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
+def find_imagenet(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
     data_dir = _given(data_dir, "imagenet", IMAGENET_HELP)
     roots = _roots(data_dir, "imagenet", "ILSVRC/Data/CLS-LOC")
-    root = next((root for root in roots if (root / "train").is_dir()), None)
-    if root is None:
+    root = next((root for root in roots if (root / "train").is_dir()), roots[0])
+    if not (root / "train").is_dir() and not any(root.rglob("train*")):
         raise DataError(f"--data-dir {data_dir} does not hold ImageNet-1K: no train/ there; {IMAGENET_HELP}")
-    train, heldout = class_folders.find_parts(root, heldout=("val",))
+    train, heldout = layouts.find_parts(root, ("valid",), options, may_hold_out=False)
     if len(train.classes) != IMAGENET.classes:
         raise DataError(f"{train.root} has {len(train.classes)} class folders, not 1,000; task folder accepts any")
     _check_number(train, IMAGENET.title, IMAGENET.samples)
-    return DataSetFiles(IMAGENET.title, train, heldout, tuple(class_folders.remarks(train, heldout)))
+    return DataSetFiles(IMAGENET.title, train, heldout, train.remarks + heldout.remarks)
 
 
-def find_folder(data_dir: Path | None, may_fetch: bool) -> DataSetFiles:
-    data_dir = _given(data_dir, "folder", FOLDER_HELP)
-    train, heldout = class_folders.find_parts(data_dir)
+def find_folder(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
+    if not (data_dir and data_dir.is_file()):  # a file is a manifest
+        data_dir = _given(data_dir, "folder", FOLDER_HELP)
+        if not any(data_dir.glob("*")):
+            raise DataError(f"--data-dir {data_dir} is empty; {FOLDER_HELP}")
+    train, heldout = layouts.find_parts(data_dir, options=options)
     if len(train.classes) == 1:
         problem = f"{train.root} has a single class folder, {train.classes[0]}"
         raise DataError(f"{problem}, and training needs two or more: if the classes are folders in it, move them up")
     title = f"{data_dir.resolve().name} ({len(train.classes)} classes)"
-    return DataSetFiles(title, train, heldout, tuple(class_folders.remarks(train, heldout)))
+    return DataSetFiles(title, train, heldout, train.remarks + heldout.remarks)
 
 
-def _check_number(train: ClassFolders, title: str, most: int) -> None:
+def _check_number(train: ImageFiles, title: str, most: int) -> None:
     """Raise DataError for more images than the data set has: CINIC-10, for one, has the classes of CIFAR-10."""
     if len(train.files) > most:
         raise DataError(

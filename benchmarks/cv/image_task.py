@@ -16,20 +16,23 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from benchmarks.common.listing import subfolders
+from benchmarks.common.wording import abridged
 from benchmarks.cv import in_memory, models
-from benchmarks.cv.class_folders import ClassFolders
-from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles, to_decode
+from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles, holds_cifar10, to_decode
 from benchmarks.cv.exporting import ImageExport, Preprocessing
+from benchmarks.cv.image_files import ImageFiles
 from benchmarks.cv.images import BatchRequest, Images, first_of_each_class
 from benchmarks.cv.in_memory import InMemoryImages, RandomImages, Source
+from benchmarks.cv.layouts import LayoutOptions
 from benchmarks.cv.pixels import USUAL, Range, Ranges
-from benchmarks.options import Options, parse
+from benchmarks.options import parse
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.job.seeds import seed_for
 from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
-from horovod_dpsgd.training.model_folder import ADAPTER_CONFIG, CLASS_CHECKSUMS
+from horovod_dpsgd.training.model_folder import ADAPTER_CONFIG, CLASS_CHECKSUMS, saved_classes
 
 log = logging.getLogger(__name__)
 
@@ -42,8 +45,16 @@ TOP5_CLASSES = 100  # the top-5 error is reported from this many classes on; wit
 SYNTHETIC_HELDOUT = 1_000  # images: few, because synthetic data serve to measure the speed of training
 
 
-class DataOptions(Options):
-    """A recipe's data_options.
+def data_set_of(recipe: Recipe) -> DataSet:
+    """Return the recipe's data set. A pretrained model for CIFAR-10 also takes other images, as task folder does."""
+    data = None if recipe.synthetic else recipe.data_dir
+    if recipe.task == "cifar10" and recipe.model_options.get("pretrained") and data and not holds_cifar10(data):
+        return DATA_SETS["folder"]
+    return DATA_SETS[recipe.task]
+
+
+class DataOptions(LayoutOptions):
+    """A recipe's data_options, besides those of the base class.
 
     augment: random crops and flips.
     subset: train on at most N samples: the first of each class, equally many as far as possible.
@@ -53,6 +64,7 @@ class DataOptions(Options):
         which the images are average-pooled, or for pretrained weights any larger size. Up to 64 pixels, names such as
         resnet18 mean this project's networks for small images, which compute much more for each pixel than
         torchvision's of the same names.
+    pretrained_size: without image_size, use the size at which the model's pretrained weights were trained.
     in_memory: decode the images of tasks imagenet and folder once and keep them in memory. They are then resized and
         cropped to image_size, and flips are their only augmentation.
     pixel_range: the levels of black and white in gray images of more than 8 bits (default: the narrowest common range
@@ -65,6 +77,7 @@ class DataOptions(Options):
     heldout_subset: int | None = Field(None, gt=0)
     workers: int = Field(0, ge=0)
     image_size: int | None = Field(None, ge=8)
+    pretrained_size: bool = False
     in_memory: bool = False
     pixel_range: list[float] | None = Field(None, min_length=2, max_length=2)
     channels_last: bool = False
@@ -73,7 +86,10 @@ class DataOptions(Options):
     def of(cls, recipe: Recipe) -> DataOptions:
         """Return the recipe's options. Raises RecipeError if one is unknown, invalid or not for the recipe's task."""
         options = parse(cls, "data_options", recipe.data_options)
-        any_size, size = DATA_SETS[recipe.task].any_size, DATA_SETS[recipe.task].size
+        data_set = data_set_of(recipe)
+        any_size, size = data_set.any_size, data_set.size
+        if not any_size and (unused := sorted(options.model_fields_set & LayoutOptions.model_fields.keys())):
+            raise RecipeError(f"data_options: task {recipe.task} has no {unused[0]}: its layout is fixed")
         if not any_size and options.in_memory:
             raise RecipeError(f"data_options: task {recipe.task} has no in_memory: its images are always in memory")
         enlarged = recipe.model_options.get("pretrained") and (options.image_size or size) > size
@@ -89,7 +105,7 @@ class DataOptions(Options):
 
 
 class ImageTask(Task):
-    """Classification of the images of `DATA_SETS[recipe.task]`.
+    """Classification of the images of `data_set_of(recipe)`.
 
     A batch holds images [B, C, H, W] and labels [B]. Images are uint8, so that few bytes are copied to the device, and
     are normalized just before the network.
@@ -110,17 +126,23 @@ class ImageTask(Task):
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe, self.options = recipe, DataOptions.of(recipe)
-        data_set = DATA_SETS[recipe.task]
+        self._open(may_fetch)
+
+    def _open(self, may_fetch: bool) -> None:
+        """Find the data, and derive the model's shape and preprocessing from them."""
+        recipe, data_set = self.recipe, data_set_of(self.recipe)
         self.channels, self.size = data_set.channels, self.options.image_size or data_set.size
+        if self.options.pretrained_size and not self.options.image_size and recipe.model_options.get("pretrained"):
+            self.size = models.pretrained_size(recipe.model)
         self.stored_size = self.size if data_set.any_size else data_set.size
         if recipe.synthetic:
             self._use_synthetic(data_set)
         else:
-            remarks = self._use_files(data_set.find(recipe.data_dir, may_fetch), data_set)
-            for line in remarks if may_fetch else ():  # only one learner of each node logs them
-                log.warning(line)
-        if self.classes >= TOP5_CLASSES:
-            self.other_errors = ("top5",)
+            files = data_set.find(recipe.data_dir, may_fetch, self.options)
+            remarks = self._use_files(files, data_set)
+            if may_fetch:  # only one learner of each node logs
+                self._log_what_was_found(files, remarks)
+        self.other_errors = ("top5",) if self.classes >= TOP5_CLASSES else ()
         fixed = {"name": recipe.model, "classes": self.classes, "image_size": self.size, "channels": self.channels}
         if clashing := fixed.keys() & recipe.model_options.keys():
             raise RecipeError(f"model_options: {', '.join(sorted(clashing))} cannot be set there")
@@ -145,6 +167,14 @@ class ImageTask(Task):
         if self.size != self.stored_size:
             self.data += f", {'shrunk' if self.size < self.stored_size else 'enlarged'} to {self.size} x {self.size}"
 
+    def _log_what_was_found(self, files: DataSetFiles, remarks: list[str]) -> None:
+        for name, images, part in (("train", self.train, files.train), ("held out", self.heldout, files.heldout)):
+            source = part.source if isinstance(part, ImageFiles) else files.title
+            log.info("%s: %s images from %s", name, f"{len(images):,}", source)
+        log.info("%d classes: %s", self.classes, abridged(self.class_names or range(self.classes), 10))
+        for line in remarks:
+            log.warning(line)
+
     def _log_what_is_trained(self, frozen: list[str]) -> None:
         if self.options.augment:
             log.info("augmentation: %s (--set data_options.augment=false turns it off)", self.train.augmentation)
@@ -163,8 +193,8 @@ class ImageTask(Task):
     def _use_files(self, parts: DataSetFiles, data_set: DataSet) -> list[str]:
         """Open both parts. Return lines for the user about files that are left out and about assumed pixel ranges."""
         self.data = parts.title
-        self.class_names = parts.train.classes if isinstance(parts.train, ClassFolders) else parts.classes
-        self._class_checksums = parts.train.checksums() if isinstance(parts.train, ClassFolders) else []
+        self.class_names = parts.train.classes if isinstance(parts.train, ImageFiles) else parts.classes
+        self._class_checksums = parts.train.checksums() if isinstance(parts.train, ImageFiles) else []
         self.classes = len(self.class_names) or data_set.classes
         remarks = [*parts.remarks]
         self.train, self.heldout = (
@@ -176,8 +206,8 @@ class ImageTask(Task):
                 raise DataError(f"{parts.title} needs images with labels from 0 to {self.classes - 1}")
         return list(dict.fromkeys(remarks))
 
-    def _images(self, part: Source | ClassFolders, name: str, data_set: DataSet, remarks: list[str]) -> Images:
-        if isinstance(part, ClassFolders):
+    def _images(self, part: Source | ImageFiles, name: str, data_set: DataSet, remarks: list[str]) -> Images:
+        if isinstance(part, ImageFiles):
             if self.options.pixel_range:
                 both = Range(*self.options.pixel_range)
                 part = replace(part, ranges=Ranges(both, both))
@@ -214,6 +244,7 @@ class ImageTask(Task):
         """
         if (folder / ADAPTER_CONFIG).exists():
             self.saved_adapter = folder
+        self._keep_class_folders(saved_classes(folder.parent))
         saved = json.loads(path.read_text()) if (path := folder / CLASS_CHECKSUMS).exists() else []
         for index, (old, new) in enumerate(zip(saved, self._class_checksums, strict=False)):
             if new not in (old, None) and new in saved:
@@ -221,6 +252,16 @@ class ImageTask(Task):
                     f"the images of {self.class_names[index]!r} were trained as output {saved.index(new)}, and would "
                     f"now be output {index}: give the class folders names in their old order, or start a new run"
                 )
+
+    def _keep_class_folders(self, trained: list[str]) -> None:
+        """Ignore the tables if a run was trained on the class folders, as all runs up to version 0.6.0 were."""
+        if not trained or trained == list(self.class_names) or not self.recipe.data_dir:
+            return
+        train = self.recipe.data_dir / "train"
+        if train.is_dir() and trained == [path.name for path in subfolders(train)]:
+            log.warning("this run keeps the folders in %s as its classes; a new run would use the table", train)
+            self.options = self.options.model_copy(update={"manifests": []})
+            self._open(may_fetch=False)
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         if self._class_checksums:

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 from torchvision.transforms import v2
 
-from benchmarks.cv.class_folders import ClassFolders
+from benchmarks.cv.image_files import ImageFiles
 from benchmarks.cv.images import BatchRequest, Images
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.processes import sparing_children
@@ -45,8 +45,8 @@ def shorter_side(size: int) -> int:
 class Decoder(Dataset):
     """Decodes batches: `decoder[request]`, in the learner or in a worker process."""
 
-    def __init__(self, folders: ClassFolders, size: int) -> None:
-        self.folders = folders
+    def __init__(self, files: ImageFiles, size: int) -> None:
+        self.files = files
         self.for_evaluation = v2.Compose([v2.Resize(shorter_side(size)), v2.CenterCrop(size), v2.PILToTensor()])
         # Crop a random 8 to 100 % of the area, resize it to `size`, and flip half of the images
         self.for_training = v2.Compose([v2.RandomResizedCrop(size), v2.RandomHorizontalFlip(), v2.PILToTensor()])
@@ -56,7 +56,7 @@ class Decoder(Dataset):
         samples, images, damaged = [], [], []
         for sample in request.samples:
             try:
-                image = self.folders.read(sample)
+                image = self.files.read(sample)
             except DataError as problem:
                 damaged.append(str(problem))
                 substitute = self._substitute(sample)
@@ -67,7 +67,7 @@ class Decoder(Dataset):
                 sample, image = substitute
             samples.append(sample)
             images.append(image)
-        labels = torch.from_numpy(self.folders.labels[np.array(samples, np.int64)])
+        labels = torch.from_numpy(self.files.labels[np.array(samples, np.int64)])
         return DecodedBatch(self._viewed(images, request.seed), labels, tuple(damaged))
 
     def _substitute(self, damaged: int) -> tuple[int, Image.Image] | None:
@@ -75,9 +75,9 @@ class Decoder(Dataset):
 
         None if all attempts fail: then the disk is at fault, not a single file.
         """
-        for candidate in np.random.default_rng(damaged).integers(len(self.folders.files), size=ATTEMPTS):
+        for candidate in np.random.default_rng(damaged).integers(len(self.files.labels), size=ATTEMPTS):
             with suppress(DataError):  # it is reported when it is requested itself
-                return candidate, self.folders.read(candidate)
+                return candidate, self.files.read(candidate)
         return None
 
     def _viewed(self, images: list[Image.Image], seed: int | None) -> Tensor:
@@ -91,7 +91,7 @@ class Decoder(Dataset):
 
 
 class OnDiskImages(Images):
-    """Images of `size` x `size` pixels from class folders, decoded ahead of time by `workers` processes.
+    """Images of `size` x `size` pixels from files, decoded ahead of time by `workers` processes.
 
     With 0 workers the learner decodes them itself, when they are needed. ahead: batches that each worker prefetches.
     pin: put batches into pinned memory, from which copies to a GPU overlap computation.
@@ -99,9 +99,9 @@ class OnDiskImages(Images):
 
     augmentation = "random crops of 8 to 100 % of the area and random horizontal flips"
 
-    def __init__(self, folders: ClassFolders, size: int, workers: int, ahead: int = 2, pin: bool = False) -> None:
-        self.labels = folders.labels
-        self.decoder, self.workers, self.ahead, self.pin = Decoder(folders, size), workers, ahead, pin
+    def __init__(self, files: ImageFiles, size: int, workers: int, ahead: int = 2, pin: bool = False) -> None:
+        self.labels = files.labels
+        self.decoder, self.workers, self.ahead, self.pin = Decoder(files, size), workers, ahead, pin
         # Loaders are kept, so that their workers live on from one evaluation to the next
         self._idle: list[tuple[DataLoader, _BatchRequests]] = []
         self._logged: set[str] = set()  # error lines about damaged images

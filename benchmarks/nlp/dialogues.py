@@ -6,7 +6,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
-from benchmarks.nlp import messages, tables
+from benchmarks.common import tables
+from benchmarks.nlp import messages
 from benchmarks.nlp.chat_template import Conversation
 from benchmarks.nlp.texts import Part, Text
 from benchmarks.nlp.tokenizing import ExistingTokenizer, for_transformers

@@ -1,22 +1,20 @@
 """Read texts with class labels: rows of a table, the files in train/CLASS/, or the lines of train/CLASS.txt."""
 
 import re
-import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.nlp import labels, layouts
-from benchmarks.nlp.tables import MissingColumn, as_bytes
+from benchmarks.common import labels, splits
+from benchmarks.common.tables import MissingColumn, are_shards, as_bytes
+from benchmarks.nlp import layouts
 from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 
-HELD_OUT = 0.1  # of each class, if there is no validation part
 EXPECTED = "expected is a labelled CSV, JSON Lines, parquet or fastText file, train/CLASS/*.txt or train/CLASS.txt"
 NOT_A_CLASS = re.compile(r"((?i:read.?me)|LICEN[CS]E|COPYING|CITATION|CHANGELOG)\b")  # but license.txt is a class
-SHARD_NUMBER = re.compile(r"[-_.]?(part|shard|chunk)?[-_.]?\d+(-of-\d+)?(-[\da-f]+)?(?=\.)")
 Say = Callable[[str], None]
 Row = tuple[Path, str, str, object]  # the file or class folder, the place for messages, the text and the label
 
@@ -44,7 +42,7 @@ def load(
         heldout = _samples(other_part, folder, heldout_part, columns, say, missing)
     else:
         train, heldout = _split(train)
-        say(f"there is no validation part: {HELD_OUT:.0%} of each class are held out")
+        say(f"there is no validation part: {splits.FRACTION:.0%} of each class are held out")
         if data.is_dir() and layouts.find(folder, "test"):
             say("the test part is not used; --set data_options.heldout=test evaluates on it")
     if unread:
@@ -139,8 +137,7 @@ def _rows(files: Text, folder: Path, part: str, columns: Sequence[str]) -> Itera
 def _check_shards(paths: Sequence[Path], part: str) -> None:
     """Raise DataError unless the files differ only in a number: train.jsonl and train_old.jsonl are not one set."""
     names = [path.name for path in paths]
-    unnumbered = {SHARD_NUMBER.sub("#", name) for name in names}
-    if len(names) > 1 and (len(unnumbered) > 1 or re.search(r"[^a-z]v#", unnumbered.pop())):
+    if not are_shards(names):
         raise DataError(
             f"{paths[0].parent} holds several files that could be the {part} part ({layouts.abridged(names)}): "
             f"keep only one there, or move them into a folder {part} to read them all"
@@ -169,6 +166,6 @@ def _split(samples: list[Sample]) -> tuple[list[Sample], list[Sample]]:
         by_class[label].add(text)
     held: set[str] = set()
     for texts in by_class.values():
-        shuffled = sorted(texts, key=lambda text: (zlib.crc32(text.encode()), text))
-        held.update(shuffled[: max(round(HELD_OUT * len(texts)), len(texts) > 1)])
+        encoded = [text.encode() for text in texts]
+        held.update(encoded[index].decode() for index in splits.held_out(encoded))
     return [s for s in samples if s.text not in held], [s for s in samples if s.text in held]

@@ -9,8 +9,10 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice, product
 from pathlib import Path
 
+from benchmarks.common.labels import DOCUMENTATION
+from benchmarks.common.tables import READERS, Reader, csv_rows, missing_shards
+from benchmarks.common.wording import abridged
 from benchmarks.litter import is_litter
-from benchmarks.nlp.tables import Reader, arrow_rows, csv_rows, json_rows
 from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
@@ -18,28 +20,22 @@ from horovod_dpsgd.system import text_files
 NAMES = {"train": ("train",), "valid": ("valid", "validation", "val", "dev"), "test": ("test",)}
 HELD_OUT_NAME = re.compile(rf"(?<![a-z])({'|'.join(NAMES['valid'])}|test)(?![a-z])", re.IGNORECASE)
 SINGLE = ("wiki.{}.tokens", "wiki.{}.raw", "{}.txt", "{}.txt.gz")
-JSON_LINES = ("jsonl", "json", "ndjson", "jsonlines")
 KINDS: dict[str, Reader | None] = {  # by suffix; suffixes are never mixed, as the files may hold the same text
-    ".parquet": arrow_rows,
-    ".arrow": arrow_rows,
-    **{f".{name}{packed}": json_rows for name in JSON_LINES for packed in ("", ".gz", ".zst")},
+    **{end: reader for end, reader in READERS.items() if reader is not csv_rows},
     ".txt": None,
     ".txt.gz": None,
-    **{f".{name}{packed}": csv_rows for name in ("csv", "tsv") for packed in ("", ".gz")},
+    **READERS,
 }
-TABLES = [end for end, reader in KINDS.items() if reader]
+TABLES = list(READERS)
 ANY_NAME = (".parquet", ".jsonl", ".jsonl.gz")  # train*SUFFIX is data, unlike train_args.json or train_ids.txt
 END = re.compile(rf"({'|'.join(map(re.escape, KINDS))})$", re.IGNORECASE)
-SHARD = re.compile(r"(?P<set>.*?)(?P<number>\d+)-of-(?P<all>\d+)(-[\da-f]+)?\.")  # older names also have a checksum
 NUMBERED = r"([-_.]?\d+(-of-\d+)?(-[\da-f]+)?)?"  # an optional shard number, as in c4-train.00000-of-01024
 COPY = re.compile(r"( \(\d+\)| - copy( \(\d+\))?| copy( \d+)?)(?=\.)", re.IGNORECASE)  # names of second downloads
-DOCUMENTATION = re.compile(r"(read.?me|licen[cs]e|copying|citation|changelog)\b", re.IGNORECASE)  # of a data set
 ADDRESS = re.compile(r"(\S+\s+)?((\w+://|www\.)\S+|\S*/\S+\.\w{2,5})(\s+\S+)?")  # a URL or a file path
 NUMBERS = re.compile(r"[-\d.,;\[\]]+")
 INSPECTED = 100  # lines read to detect files that hold only URLs, paths or numbers
 MAX_CHARACTERS = 2_000  # inspected per line
 LEVELS = 4  # of folders: the hub's cache, a data set in it, its snapshot, a configuration
-SHOWN = 5  # names in a message
 LISTED = 20  # names in the list of the files that a run has read
 
 
@@ -198,29 +194,7 @@ def _checked(paths: Iterable[Path], reader: Reader | None, about: re.Pattern[str
     remarks = [
         f"{some[0].parent}: left out {abridged([path.name for path in some])}, {why}" for why, some in left_out.items()
     ]
-    return Text(tuple(map(_resolve_link, kept)), reader, (*remarks, *_missing(kept)))
-
-
-def _missing(paths: Sequence[Path]) -> Iterator[str]:
-    """Yield a line for each set of numbered files that is incomplete.
-
-    Raises DataError if there are two sets. That happens when a data set is resharded and downloaded again into the same
-    folder: the old shards remain, and each set has the whole text.
-    """
-    sets: dict[Path, dict[int, Path]] = defaultdict(dict)
-    totals: dict[Path, int] = {}
-    for path in paths:
-        if match := SHARD.match(path.name):
-            name, number, total = path.parent / match["set"], int(match["number"]), int(match["all"])
-            if number in sets[name] or totals.setdefault(name, total) != total:
-                raise DataError(
-                    f"{path.parent} holds the files of two uploads, each with the whole text: remove those of the "
-                    f"older one ({min(sets[name].values()).name}, ... or {path.name}, ...)"
-                )
-            sets[name][number] = path
-    for name, shards in sets.items():
-        if len(shards) < totals[name]:
-            yield f"{len(shards)} of {totals[name]} files exist, and are used: {min(shards.values())}, ..."
+    return Text(tuple(map(_resolve_link, kept)), reader, (*remarks, *missing_shards(kept)))
 
 
 def _is_copy(path: Path) -> bool:
@@ -295,9 +269,3 @@ def _saved(folder: Path) -> list[str]:
 def listed(files: Sequence[object]) -> str:
     """Return the files that a run has read, for a message."""
     return abridged(files, LISTED)
-
-
-def abridged(names: Sequence[object], shown: int = SHOWN) -> str:
-    """Return the first few names, for a message."""
-    others = f" and {len(names) - shown:,} others" if len(names) > shown else ""
-    return ", ".join(map(str, names[:shown])) + others

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.cache import fingerprint
-from benchmarks.nlp import tables
+from benchmarks.common import tables
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.progress import bar
 

@@ -97,6 +97,12 @@ def decoded(path: Path, chunks: Iterable[bytes]) -> Iterator[str]:
             yield text
 
 
+def spreadsheet_text(text: str) -> str:
+    """Return text for a cell of a CSV or TSV file, after an apostrophe if a spreadsheet would run it as a formula."""
+    is_formula = text.startswith(("\t", "\r")) or text.lstrip().startswith(("=", "+", "-", "@"))
+    return f"'{text}" if is_formula else text
+
+
 def _not_text(path: Path, line: int, before: str, wrong: bytes, encoding: str, chunk: bytes) -> DataError:
     """Return the error for bytes that are not text.
 

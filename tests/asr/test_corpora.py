@@ -274,8 +274,7 @@ def test_speech_commands_bring_their_own_division(tmp_path, inside):
     assert [(s.name, s.speaker, s.words) for s in found["train"]] == [("yes/00f_nohash_0.wav", "00f", ("yes",))]
     assert [(s.name, s.speaker, s.words) for s in found["heldout"]] == [("no/aa1_nohash_0.wav", "aa1", ("no",))]
     (words / "no/aa1_nohash_0.wav").unlink()  # a few of the words, none of which is in the list
-    with pytest.raises(DataError, match=r"the heldout part of .* has no utterances"):
-        corpora.find(tmp_path, None, None)
+    assert [s.name for s in corpora.find(tmp_path, None, None)["heldout"]] == ["yes/00f_nohash_1.wav"]
 
 
 def test_whole_speakers_are_held_out(tmp_path):
@@ -286,7 +285,7 @@ def test_whole_speakers_are_held_out(tmp_path):
     speakers = {name: {spoken.speaker for spoken in part} for name, part in parts.items()}
     assert not speakers["train"] & speakers["heldout"]
     assert sum(map(len, parts.values())) == 400
-    assert 10 <= len(speakers["heldout"]) <= 30
+    assert len(speakers["heldout"]) == 20
 
 
 @pytest.mark.parametrize(
@@ -305,11 +304,3 @@ def test_a_folder_that_is_not_understood_is_one_line(tmp_path, files, words):
         (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
     with pytest.raises(DataError, match=words):
         corpora.read(tmp_path)
-
-
-def test_a_held_out_part_must_be_determined(tmp_path):
-    write_kaldi_style(tmp_path)
-    with pytest.raises(DataError, match="one of --heldout DIR and --heldout-fraction F is needed"):
-        corpora.find(tmp_path, None, None)
-    with pytest.raises(DataError, match=r"the heldout part of .* has no utterances"):
-        corpora.find(tmp_path, None, 1e-9)

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from support.images import RAMP, write
 
-from benchmarks.cv import class_folders
+from benchmarks.cv import class_folders, layouts
 from horovod_dpsgd.errors import DataError
 
 
@@ -32,7 +32,7 @@ def test_what_systems_leave_is_neither_image_nor_class(tmp_path):
     found = class_folders.find(tmp_path)
     assert found.classes == ("cat", "dog")
     assert [found.path(sample) for sample in range(2)] == [tmp_path / "cat/0.png", tmp_path / "dog/0.png"]
-    assert not found.left_out
+    assert not found.remarks
 
 
 def test_a_link_back_adds_no_images_and_no_class(tmp_path):
@@ -49,8 +49,8 @@ def test_a_link_back_adds_no_images_and_no_class(tmp_path):
 @pytest.mark.parametrize("name", ["val", "valid", "validation"])
 def test_the_validation_part_is_found_by_any_of_its_names_before_the_test_part(tmp_path, name):
     some_images(tmp_path, "train/cat/0.png", f"{name}/cat/0.png", "test/cat/0.png")
-    assert class_folders.find_parts(tmp_path)[1].root == tmp_path / name
-    assert class_folders.find_parts(tmp_path, ("test", "val"))[1].root == tmp_path / "test"  # as CIFAR-10
+    assert layouts.find_parts(tmp_path)[1].root == tmp_path / name
+    assert layouts.find_parts(tmp_path, ("test", "valid"))[1].root == tmp_path / "test"  # as CIFAR-10
 
 
 def test_files_of_other_suffixes_are_counted(tmp_path):
@@ -59,16 +59,16 @@ def test_files_of_other_suffixes_are_counted(tmp_path):
         some_images(tmp_path, *(f"{part}/cat/{name}" for name in names))
     for name in ("a.heic", "b.HEIC", "notes.txt", "README"):
         (tmp_path / "train" / "cat" / name).write_text("x")
-    train, heldout = class_folders.find_parts(tmp_path)
+    train, heldout = layouts.find_parts(tmp_path)
     assert len(train.files) == len(names)
-    (line,) = class_folders.remarks(train, heldout)
+    (line,) = train.remarks + heldout.remarks
     assert line.endswith("train: left out files without an image suffix: 1 without suffix, 2 .heic, 1 .txt")
 
 
 def test_images_in_no_class_folder_are_counted(tmp_path):
     some_images(tmp_path, "train/cat/0.png", "train/1.png", "train/2.JPG", "train/._2.JPG.png", "val/cat/0.png")
-    (tmp_path / "train" / "labels.csv").touch()
-    (line,) = class_folders.remarks(*class_folders.find_parts(tmp_path))
+    (tmp_path / "train" / "notes.csv").touch()
+    (line,) = layouts.find_parts(tmp_path)[0].remarks
     assert line.startswith(f"{tmp_path}/train: left out 2 images in no class folder")
 
 
@@ -85,11 +85,11 @@ def test_a_class_that_the_held_out_part_lacks_keeps_its_number(tmp_path, empty):
     if empty:
         (tmp_path / "val" / "bee").mkdir()
         (tmp_path / "val" / "new folder").mkdir()
-    train, heldout = class_folders.find_parts(tmp_path)
+    train, heldout = layouts.find_parts(tmp_path)
     assert (heldout.classes, heldout.labels.tolist()) == (train.classes, [0, 2])
     assert heldout.path(1) == tmp_path / "val/cow/0.png"
-    (line,) = class_folders.remarks(train, heldout)
-    assert "val has no images of bee" in line
+    (line,) = train.remarks + heldout.remarks
+    assert "val/CLASS/ has no images of bee" in line
 
 
 def test_tiny_imagenet_as_it_is_published(tmp_path):
@@ -99,7 +99,7 @@ def test_tiny_imagenet_as_it_is_published(tmp_path):
     classes = ("n02", "n01", "n02")
     lines = (f"val_{number}.JPEG\t{name}\t0\t32\t44\t62\n" for number, name in enumerate(classes))
     (tmp_path / "val" / "val_annotations.txt").write_text("".join(lines))
-    train, heldout = class_folders.find_parts(tmp_path)
+    train, heldout = layouts.find_parts(tmp_path)
     found = {heldout.path(sample).name: train.classes[label] for sample, label in enumerate(heldout.labels)}
     assert found == {"val_0.JPEG": "n02", "val_1.JPEG": "n01", "val_2.JPEG": "n02"}
 
@@ -107,7 +107,7 @@ def test_tiny_imagenet_as_it_is_published(tmp_path):
 def test_accents_are_the_same_in_both_of_their_forms(tmp_path):
     composed, apart = (unicodedata.normalize(form, "Käse") for form in ("NFC", "NFD"))
     some_images(tmp_path, f"train/{composed}/0.png", f"train/{apart}/1.png", "train/Zz/0.png", f"val/{apart}/2.png")
-    train, heldout = class_folders.find_parts(tmp_path)
+    train, heldout = layouts.find_parts(tmp_path)
     assert (len(train.classes), train.labels.tolist(), heldout.labels.tolist()) == (2, [0, 0, 1], [0])
     assert all(part.path(sample).is_file() for part in (train, heldout) for sample in range(len(part.files)))
 

@@ -358,7 +358,7 @@ def flatten(part: Path, suffix: str = ".png") -> None:
 @pytest.mark.parametrize(
     ("damage", "words"),
     [
-        (lambda root: (root / "val").rename(root / "other"), "train/CLASS/ and val/CLASS/ or test/CLASS/"),
+        (lambda root: (root / "train").rename(root / "other"), "no train split with labels (its splits: other, val)"),
         (lambda root: [path.unlink() for path in (root / "train" / "bee").iterdir()], "train/bee has no images"),
         (lambda root: [path.unlink() for path in root.glob("val/*/*")], "the class folders in "),
         (
@@ -461,7 +461,7 @@ def test_wrong_idx_shapes_are_named(tmp_path):
 @pytest.mark.parametrize(
     ("name", "options", "words"),
     [
-        ("cifar10", {"sharpen": True}, "data_options.sharpen: unknown; known are augment, subset"),
+        ("cifar10", {"sharpen": True}, "data_options.sharpen: unknown; known are manifests, file_column"),
         ("cifar10", {"augment": "no"}, "data_options.augment: Input should be a valid boolean"),
         ("cifar10", {"subset": 0}, "data_options.subset: Input should be greater than 0"),
         ("cifar10", {"subset": 2.5}, "data_options.subset: Input should be a valid integer"),

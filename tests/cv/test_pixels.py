@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from PIL import Image, ImageCms, PngImagePlugin
 from support.images import RAMP, write
 
-from benchmarks.cv import class_folders, pixels
+from benchmarks.cv import layouts, pixels
 from benchmarks.cv.pixels import Range, Ranges
 from horovod_dpsgd.errors import DataError
 
@@ -44,7 +44,7 @@ def test_deep_gray_images_are_seen_as_they_would_be_in_8_bits(tmp_path, name, ki
         for place, light in (("dark", 0.4), ("light", 1.0)):
             values = light * np.where(RAMP > 0.5, 1.0, 0.0) if white == 1 and kind == np.int32 else light * RAMP
             write(tmp_path / part / place / name, (values * white).astype(kind))
-    train, _ = class_folders.find_parts(tmp_path)
+    train, _ = layouts.find_parts(tmp_path)
     dark, light = (np.asarray(train.read(sample)).astype(int) for sample in (0, 1))
     if "mask" in name:
         assert set(np.unique(light)) == {0, 255}
@@ -120,7 +120,7 @@ def test_tiffs_in_which_white_is_zero_are_no_negatives(tmp_path, kind, white):
         tag, content = struct.pack("<HHLH", 262, 3, 1, 1), path.read_bytes()  # black is zero
         assert content.count(tag) == 1
         path.write_bytes(content.replace(tag, struct.pack("<HHLH", 262, 3, 1, 0)))
-    train, _ = class_folders.find_parts(tmp_path)
+    train, _ = layouts.find_parts(tmp_path)
     np.testing.assert_allclose(np.asarray(train.read(0))[..., 0], 255 * RAMP, atol=1.5)
 
 

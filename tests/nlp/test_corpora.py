@@ -13,8 +13,8 @@ import pytest
 from conftest import error_line
 from support.sample_text import lines, lines_in, task, write
 
+from benchmarks.common.tables import arrow_rows, json_rows
 from benchmarks.nlp import corpora
-from benchmarks.nlp.tables import arrow_rows, json_rows
 from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError, UserError
 
@@ -169,7 +169,7 @@ def test_a_text_with_addresses_in_it_is_a_text(tmp_path):
 def test_files_of_two_uploads_are_not_read_as_one_text(tmp_path, names, kind):
     write_files(tmp_path, {f"data/{name}.{kind}": '{"text": "one"}' for name in (*names, "valid")})
     words = error_line(DataError, corpora.find, "text", tmp_path, "valid", False)
-    assert "holds the files of two uploads, each with the whole text" in words
+    assert "holds the files of two uploads, each with all the data" in words
     assert all(Path(name).name in words for name in names[:2])
 
 
@@ -299,7 +299,7 @@ def test_parquet_files_without_pyarrow_are_an_error_line(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     (tmp_path / "train.parquet").write_bytes(b"")
     words = error_line(UserError, lambda: lines_in(Text((tmp_path / "train.parquet",), arrow_rows)))
-    assert "needs the pyarrow library: pip install 'horovod_dpsgd[text]'" in words
+    assert "needs the pyarrow library: pip install pyarrow" in words
 
 
 def test_wikitext_is_fetched_once_by_the_datasets_library(tmp_path, cache, monkeypatch):

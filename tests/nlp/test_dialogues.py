@@ -8,7 +8,8 @@ import pytest
 from conftest import REPOSITORY, error_line
 from support.sample_text import lines_in, task
 
-from benchmarks.nlp import corpora, tables, token_files
+from benchmarks.common import tables
+from benchmarks.nlp import corpora, token_files
 from benchmarks.nlp.texts import Text
 from benchmarks.nlp.tokenizing import ExistingTokenizer
 from horovod_dpsgd.errors import DataError

@@ -1,5 +1,6 @@
 # A pretrained ResNet-18 on CIFAR-10, cut down to a minute on two CPU cores (results/pretrained).
 #   mpirun -np 4 --oversubscribe python benchmarks/cv/train.py --recipe fine-tune-resnet --data-dir DIR
+# DIR may also hold your own images (docs/data.md), for a quick try. fine-tune-photos.yaml trains on them in earnest.
 # By LoRA: --set model_options.lora_rank=8.
 task: cifar10
 model: timm/resnet18.a1_in1k

@@ -3,21 +3,26 @@
 import csv
 import json
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import islice, product
 from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
-from horovod_dpsgd.terminal.installed import remedy, require
+from horovod_dpsgd.terminal.installed import require
 
 ROWS = 1000  # in a read of a table
+BYTES = 2**23  # in such a read, on average, if the rows are as large as images
 SEPARATORS = ",;\t|"
 ABOVE_HEADER = 20  # lines at most, such as a title
 FASTTEXT_LABEL = re.compile(r"(?<!\S)__label__(\S+)")
 ARROW_FILE = b"ARROW1"  # the other form of Arrow files is a stream, which `datasets` writes
+SHARD = re.compile(r"(?P<set>.*?)(?P<number>\d+)-of-(?P<all>\d+)(-[\da-f]+)?\.")  # older names also have a checksum
+SHARD_NUMBER = re.compile(r"[-_.]?(part|shard|chunk)?[-_.]?\d+(-of-\d+)?(-[\da-f]+)?(?=\.)")
+JSON_LINES = ("jsonl", "json", "ndjson", "jsonlines")
 RECORDS = "save the records as JSON Lines or as one array (in pandas, to_json(orient='records'))"
 RECORD = "<record>"  # in place of a column's name, it asks for the whole row as a dictionary
 Rows = Iterator[tuple[str, Sequence[Any]]]  # where each row is in its file, and its values
@@ -55,34 +60,58 @@ def _without_nulls(value: Any) -> Any:
 
 def arrow_rows(path: Path, columns: Sequence[str]) -> Rows:
     """Read a parquet or Arrow file, as in data sets on the hub."""
-    pyarrow = require("pyarrow", str(path), remedy("text"))
+    with _arrow_file(path, columns) as (schema, batches):
+        names = _found(columns, schema.names, path)
+        found = (row for batch in batches for row in (batch if RECORD in names else batch.select(names)).to_pylist())
+        for number, record in enumerate(found, 1):
+            yield f"row {number}", _values(_without_nulls(record), names)
+
+
+@contextmanager
+def _arrow_file(path: Path, columns: Sequence[str] = (RECORD,)) -> Iterator[tuple[Any, Any]]:
+    """Yield the schema, and batches that have at least these columns. Only one batch is in memory at a time."""
+    pyarrow = require("pyarrow", str(path))
+    from pyarrow import ipc, parquet
+
     try:
-        yield from ((f"row {number}", row) for number, row in enumerate(_arrow_values(path, columns), 1))
+        with (pyarrow.memory_map if path.suffix.lower() == ".arrow" else pyarrow.OSFile)(str(path)) as source:
+            if path.suffix.lower() != ".arrow":
+                file = parquet.ParquetFile(source, buffer_size=2**20, pre_buffer=False)
+                names = _found(columns, file.schema_arrow.names, path)
+                rows = min(ROWS, 1 + BYTES * file.metadata.num_rows // source.size())
+                yield file.schema_arrow, file.iter_batches(rows, columns=None if RECORD in names else names)
+            elif source.read_at(len(ARROW_FILE), 0) == ARROW_FILE:
+                table = ipc.open_file(source).read_all()
+                yield table.schema, table.to_batches(ROWS)
+            else:
+                stream = ipc.open_stream(source)
+                yield stream.schema, stream
     except (OSError, pyarrow.ArrowException) as error:
         raise DataError(f"{path} cannot be read: {error}") from error
 
 
-def _arrow_values(path: Path, columns: Sequence[str]) -> Iterator[Sequence[Any]]:
-    from pyarrow import ipc, memory_map, parquet
+def class_names(path: Path, column: str) -> list[str]:
+    """Return the names that `datasets` has stored in the schema for a column of class indices, if any."""
+    if reader_of(path) is not arrow_rows:
+        return []
+    with _arrow_file(path) as (schema, _):
+        about = _parsed((schema.metadata or {}).get(b"huggingface", b"{}"), path)
+    feature = about.get("info", {}).get("features", {}).get(column)
+    names = list(map(str, feature.get("names", []))) if isinstance(feature, dict) else []
+    uses = Counter(names)  # ImageNet has a crane that flies, and one that lifts
+    return [name if uses[name] == 1 else f"{name} ({index})" for index, name in enumerate(names)]
 
-    with memory_map(str(path)) as source:
-        if path.suffix.lower() != ".arrow":
-            file = parquet.ParquetFile(source)
-            names = _found(columns, file.schema_arrow.names, path)
-            batches = file.iter_batches(ROWS, columns=None if RECORD in names else names)
-        elif source.read_at(len(ARROW_FILE), 0) == ARROW_FILE:
-            batches = ipc.open_file(source).read_all().to_batches(ROWS)
-        else:
-            batches = ipc.open_stream(source)
-        for batch in batches:
-            names = _found(columns, batch.schema.names, path)
-            for record in (batch if RECORD in names else batch.select(names)).to_pylist():
-                yield _values(_without_nulls(record), names)
+
+def holds_files(path: Path, column: str) -> bool:
+    """Return whether a column has the bytes of files, alone or in a struct with their paths."""
+    if reader_of(path) is not arrow_rows:
+        return False
+    with _arrow_file(path) as (schema, _):
+        return "binary" in str(schema.field(column).type)
 
 
 def csv_rows(path: Path, columns: Sequence[str]) -> Rows:
     """Read a CSV or TSV file. The header is the first line that has the columns, and it shows the separator."""
-    csv.field_size_limit(2**31 - 1)
     top, separator, header = _header(path, [column for column in columns if column != RECORD])
     no_header = " (if the file has no header, add a first line that names the columns, separated as in the rows)"
     names = _found(columns, header, f"{path}, line {top}: the header", no_header)
@@ -105,6 +134,7 @@ def _header(path: Path, columns: Sequence[str]) -> tuple[int, str, list[str]]:
 
     If no line has the columns, return the likeliest header, so that the error names its columns and not a title.
     """
+    csv.field_size_limit(2**31 - 1)
     lines = [*islice(text_files.lines(path), ABOVE_HEADER), "", ""]
     candidates = [
         (number, separator, next(csv.reader([line], delimiter=separator)))
@@ -213,6 +243,66 @@ def by_content(path: Path, columns: Sequence[str]) -> Rows:
     is_json = first.startswith(('{"', '[{"'))
     reader = fasttext_rows if FASTTEXT_LABEL.search(first) else json_rows if is_json else csv_rows
     return reader(path, columns)
+
+
+READERS: dict[str, Reader] = {
+    ".parquet": arrow_rows,
+    ".arrow": arrow_rows,
+    **{f".{name}{packed}": json_rows for name in JSON_LINES for packed in ("", ".gz", ".zst")},
+    **{f".{name}{packed}": csv_rows for name in ("csv", "tsv") for packed in ("", ".gz")},
+}
+
+
+def reader_of(path: Path) -> Reader | None:
+    return next((reader for end, reader in READERS.items() if path.name.lower().endswith(end)), None)
+
+
+def records(path: Path, header: Sequence[str] = ()) -> Iterator[dict[str, Any]]:
+    """Yield each row as a dictionary. header: columns by which the header of a CSV file is recognized."""
+    reader = reader_of(path) or csv_rows
+    rows = _objects(path) if reader is json_rows else ((at, row[0]) for at, row in reader(path, [RECORD, *header]))
+    for place, record in rows:
+        if not isinstance(record, dict):
+            raise DataError(f"{path}, {place} is not an object: {RECORDS}")
+        yield record
+
+
+def column_names(path: Path, likely: Sequence[str]) -> list[str]:
+    """Return the names of a table's columns. In a CSV file, the line with most of the `likely` names is the header."""
+    if reader_of(path) is arrow_rows:
+        with _arrow_file(path) as (schema, _):
+            return schema.names
+    if reader_of(path) is json_rows:
+        return list(dict.fromkeys(name for record in islice(records(path), ROWS) for name in record))
+    return _header(path, likely)[2]
+
+
+def are_shards(names: Sequence[str]) -> bool:
+    """Return whether the names of files differ only in a number, which is not that of a version."""
+    unnumbered = {SHARD_NUMBER.sub("#", name) for name in names}
+    return len(names) < 2 or (len(unnumbered) == 1 and not re.search(r"[^a-z]v#", unnumbered.pop()))
+
+
+def missing_shards(paths: Sequence[Path]) -> Iterator[str]:
+    """Yield a line for each set of numbered files that is incomplete.
+
+    Raises DataError if there are two sets. That happens when a data set is resharded and downloaded again into the same
+    folder: the old shards remain, and each set has all the data.
+    """
+    sets: dict[Path, dict[int, Path]] = defaultdict(dict)
+    totals: dict[Path, int] = {}
+    for path in paths:
+        if match := SHARD.match(path.name):
+            name, number, total = path.parent / match["set"], int(match["number"]), int(match["all"])
+            if number in sets[name] or totals.setdefault(name, total) != total:
+                raise DataError(
+                    f"{path.parent} holds the files of two uploads, each with all the data: remove those of the "
+                    f"older one ({min(sets[name].values()).name}, ... or {path.name}, ...)"
+                )
+            sets[name][number] = path
+    for name, shards in sets.items():
+        if len(shards) < totals[name]:
+            yield f"{len(shards)} of {totals[name]} files exist, and are used: {min(shards.values())}, ..."
 
 
 def as_bytes(value: object, place: str) -> bytes:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from itertools import pairwise
 
-from benchmarks.nlp.layouts import DOCUMENTATION, abridged
+from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
 
 MISSING = ("NA", "N/A", "n/a", "NULL", "null")  # R, Excel and SQL; an option, because NA is also North America
@@ -16,6 +16,7 @@ MAYBE_MISSING = ("none", "na", "nil", "undefined", "?", "-", ".")
 INTEGER = re.compile(r"(-?\d+)([.,]0+)?")  # pandas writes 1.0 in a column with gaps
 NUMBER = re.compile(r"[-+]?\d*[.,]?\d+(e[-+]?\d+)?", re.IGNORECASE)
 LIST = re.compile(r"""[\[{](['"\d].*|.*,.*|)[\]}]|c\(.*,.*\)|\(['"].*,.*\)""")  # of Python, JSON, PostgreSQL or R
+DOCUMENTATION = re.compile(r"(read.?me|licen[cs]e|copying|citation|changelog)\b", re.IGNORECASE)  # of a data set
 FEW = 10  # up to this many different labels are accepted as classes, even if they are rare or have decimal places
 
 
@@ -24,7 +25,7 @@ def name_of(value: object, place: str, missing: Collection[str]) -> str:
     name = value.decode(errors="replace") if isinstance(value, bytes) else "" if value is None else str(value)
     name = " ".join(name.split())
     if isinstance(value, list | dict) or LIST.fullmatch(name):
-        raise DataError(f"{place}: the label {name[:40]} is a list, but each text must have exactly one class")
+        raise DataError(f"{place}: the label {name[:40]} is a list, but a sample must have exactly one class")
     if integer := INTEGER.fullmatch(name):
         name = integer[1]
     if name in missing or NEVER_A_CLASS.fullmatch(name):
@@ -41,11 +42,11 @@ def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
     some = f"{len(names):,} different labels ({abridged([name[:20] for name in names])})"
     if len(names) > FEW and _are_scores(names):
         kind = "lists of labels or real-valued scores" if "," in "".join(names) else "real-valued scores"
-        raise DataError(f"{data}: the {some} are {kind}, but each text must have exactly one class")
+        raise DataError(f"{data}: the {some} are {kind}, but a sample must have exactly one class")
     if len(names) < 2 or len(names) > max(FEW, counts.total() // 2):
         raise DataError(
-            f"{data}: {counts.total():,} training texts have {some}, "
-            "but two or more classes of several texts are needed"
+            f"{data}: {counts.total():,} training samples have {some}, "
+            "but two or more classes of several samples are needed"
         )
     spellings: dict[str, str] = {}
     for name in names:
@@ -56,7 +57,7 @@ def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
             raise DataError(f"{data}: the labels {pair}: use one")
         items = _items(name)
         if len(items) > 1 and items <= counts.keys() and not NUMBER.fullmatch(name):
-            raise DataError(f"{data}: the label {name} is a list of labels, but each text must have exactly one class")
+            raise DataError(f"{data}: the label {name} is a list of labels, but a sample must have exactly one class")
     return tuple(sorted(names, key=int) if all(name.removeprefix("-").isdecimal() for name in names) else names)
 
 

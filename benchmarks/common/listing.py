@@ -1,0 +1,150 @@
+"""List the images or recordings below a folder, and find the one that a row of a table means."""
+
+import os
+import unicodedata
+from collections import Counter
+from collections.abc import Iterator
+from functools import cache, cached_property
+from pathlib import Path
+
+from benchmarks.common import splits, tables
+from benchmarks.common.wording import abridged
+from benchmarks.litter import is_litter
+from horovod_dpsgd.errors import DataError
+
+TABLES = (*tables.READERS, ".xlsx", ".xls", ".ods")  # spreadsheets are not read, but must not go unnoticed
+
+
+class Listing:
+    """The files below `root` that have one of `suffixes`. Paths are relative strings, as Path objects are too slow.
+
+    counts: how many each folder has, by its path with a final slash; tables: the tables below `root`.
+    """
+
+    def __init__(self, root: Path, suffixes: tuple[str, ...]) -> None:
+        self.root, self.suffixes = root, suffixes
+        self.counts: Counter[str] = Counter()
+        self.tables: list[str] = []
+        self._absolute = f"{root.absolute()}/"
+        self._indexes: dict[int, dict[str, str]] = {}
+        self._splits_share_names = False
+        for folder, name in self._walk(""):
+            if name.lower().endswith(suffixes):
+                self.counts[folder] += 1
+            elif name.lower().endswith(TABLES) and not is_litter(name) and not name.startswith("~$"):  # Excel's lock
+                self.tables.append(folder + name)
+        self._splits = set(map(splits.of_folder, self.counts))
+
+    @cached_property
+    def files(self) -> set[str]:
+        found = ((folder, name) for folder, name in self._walk("") if name.lower().endswith(self.suffixes))
+        return {folder + name for folder, name in found if not name.startswith(".")}
+
+    def _walk(self, folder: str) -> Iterator[tuple[str, str]]:
+        """Yield the folder and name of each file. os.walk would hold a million names at once, in every rank."""
+        if not os.access(self.root / folder, os.R_OK | os.X_OK):  # whoever needs its files reports them
+            return
+        with os.scandir(self.root / folder) as entries:
+            for entry in entries:
+                if not entry.is_dir():
+                    yield folder, entry.name
+                elif not is_left_out(entry.path):
+                    yield from self._walk(f"{folder}{entry.name}/")
+
+    def scope(self, table: Path) -> str:
+        """Return the folder in which the files of a table are searched: the nearest one around it that has any."""
+        around = (f"{folder}/" for folder in Path(os.path.relpath(table, self.root)).parents)
+        return next((folder for folder in around if any(path.startswith(folder) for path in self.counts)), "")
+
+    def locate(self, name: str, table: Path, scope: str, split: str, label: str) -> str | None:
+        """Return the file that a row names, or None. Its path is absolute if it is not below `root`.
+
+        The name may lack its suffix and its first folders, or begin with the folders of another machine. The row's
+        split and label decide between files of one name. Raises DataError if they do not.
+        """
+        name = name.replace("\\", "/").removeprefix("./")
+        for path in (scope + name, name.removeprefix(self._absolute)):
+            if path in self.files:
+                return path
+        if name.startswith(("/", "../")) and os.path.isfile(path := os.path.join(table.parent, name)):
+            return os.path.abspath(path).removeprefix(self._absolute)
+        if found := self._ending_in(name, scope, split, label):
+            if len(found) > 1:
+                raise DataError(f"{table}: {name} could be any of {abridged(sorted(found))}: write its whole path")
+            return found[0]
+        if (elsewhere := resolve_path(name, table.parent)).is_file():
+            return os.path.abspath(elsewhere).removeprefix(self._absolute)
+        parts = name.split("/")
+        tails = ("/".join(parts[first:]) for first in range(1, len(parts)))
+        return next((tail for tail in tails if tail in self.files), None)
+
+    def _ending_in(self, name: str, scope: str, split: str, label: str) -> list[str]:
+        paths = self._index(name.count("/") + 1).get(self._key(name))
+        found = [path for path in paths.split("\0") if path.startswith(scope)] if paths else []
+        if self._splits_share_names and not splits.of_folder(scope):  # test/1.jpg must not replace a lost train/1.jpg
+            allowed = (split if split and split in self._splits else "train", "")
+            found = [path for path in found if split_of(path) in allowed]
+        if len(found) > 1:
+            for part in (f"/{name}.", f"/{label}/"):
+                found = [path for path in found if part in f"/{path}."] or found
+        return found
+
+    def _index(self, depth: int) -> dict[str, str]:
+        """Return the files by their last `depth` names. Several are joined by NULs: lists would double the memory."""
+        if depth not in self._indexes:
+            index = self._indexes[depth] = {}
+            for path in self.files:
+                key = self._key("/".join(path.split("/")[-depth:]))
+                if (others := index.setdefault(key, path)) is not path:
+                    index[key] = f"{path}\0{others}"
+                    if len({split_of(path), split_of(others.partition("\0")[0])} - {""}) > 1:
+                        self._splits_share_names = True
+        return self._indexes[depth]
+
+    def _key(self, name: str) -> str:
+        """Remove the suffix, and what Windows, macOS and spreadsheets lose: case, Unicode form and leading zeros."""
+        name = unicodedata.normalize("NFC", name).lower()
+        return (name.rpartition(".")[0] if name.endswith(self.suffixes) else name).lstrip("0")
+
+
+def split_of(file: str) -> str:
+    """Return the split whose folder holds a listed file, or ""."""
+    return "" if file.startswith("/") else splits.of_folder(file.rpartition("/")[0])
+
+
+def subfolders(folder: Path) -> list[Path]:
+    """Return the folders in a folder, sorted by name. Raises DataError if it cannot be read."""
+    try:
+        return sorted(Path(entry) for entry in os.scandir(folder) if entry.is_dir() and not is_left_out(entry.path))
+    except OSError as error:
+        raise DataError(f"{error.filename} cannot be read ({error.strerror})") from error
+
+
+def is_left_out(folder: str) -> bool:
+    """Return whether a folder is litter, or a link back to a folder that it is in.
+
+    Running `ln -s DIR LINK` twice creates such a link in DIR. Its images would be found 40 times.
+    """
+    if is_litter(os.path.basename(folder)):
+        return True
+    return os.path.islink(folder) and any(map(Path(folder).samefile, Path(folder).absolute().parents))
+
+
+def resolve_path(file: str, folder: Path) -> Path:
+    """Return the path of a file that a table in `folder` names.
+
+    It may be relative to that folder, to the working directory, as in Kaldi, or to a folder above, as in corpora whose
+    parts share the folder of the recordings.
+    """
+    plain = file.replace("\\", "/")  # from Windows
+    forms = (unicodedata.normalize(form, plain) for form in ("NFC", "NFD"))  # the table's may not be that of the disk
+    for form in dict.fromkeys((file, *forms)):
+        for place in [""] if os.path.isabs(form) else _search_folders(folder, os.getcwd()):
+            if os.path.exists(path := os.path.join(place, form)):  # Path objects are slow for a million lines
+                return Path(path)
+    return folder / file
+
+
+@cache
+def _search_folders(folder: Path, working_directory: str) -> list[str]:
+    return [str(folder), "", *map(str, Path(working_directory, folder).parents)]

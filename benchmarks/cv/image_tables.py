@@ -1,0 +1,150 @@
+"""Images whose labels are in manifests."""
+
+import json
+import os
+import unicodedata
+import uuid
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from benchmarks.cache import cache_folder, key_of, load_or_create
+from benchmarks.common import labels, splits, tables
+from benchmarks.common.columns import FILE_NAMES, SPLIT_NAMES
+from benchmarks.common.manifests import Rows
+from benchmarks.common.wording import abridged
+from benchmarks.cv.image_files import ARRAYS, ImageFiles
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system.files import atomic_file
+
+COLUMNS = {
+    "file": (
+        "image img images",
+        f"{FILE_NAMES} image_path img_path image_file image_file_name image_file_path",
+        "image_id image_name img_id img_name photo picture",
+        "id id_code",
+        "name",
+    ),
+    "label": (
+        "label labels class category target",
+        "class_name label_name category_name breed species diagnosis fine_label coarse_label",
+        "class_id label_id category_id",
+    ),
+    "split": SPLIT_NAMES,
+}
+FORMAT = 1  # of the cached lists: increase it when the same tables give other samples
+
+
+def read(root: Path, parts: Sequence[Rows], missing: Collection[str], for_training: bool) -> ImageFiles | None:
+    """Return the images of these rows in the order of class folders, or None if no row has a label.
+
+    missing: the labels that mean "no label". Raises DataError if most files are missing, if a file has two labels,
+    or, for training, if the labels are not classes.
+    """
+    source = abridged(list(dict.fromkeys(rows.table.path for rows in parts)), 2)
+    declared: dict[str, None] = {}  # the classes in the schemas, in their order
+    label_of: dict[str, str] = {}
+    skipped: dict[str, list[str]] = defaultdict(list)
+    for rows in parts:
+        schema = tables.class_names(rows.table.path, rows.table.columns["label"])
+        declared |= dict.fromkeys(schema)
+        names = {cell: _class_name(cell, schema, rows.table.path, missing) for cell in set(rows.cells["label"])}
+        for row, (file, cell) in enumerate(zip(rows.files, rows.cells["label"], strict=True)):
+            if not names[cell]:
+                skipped["without a label"].append(file)
+            elif row in rows.missing:
+                skipped["without a file"].append(file)
+            elif file not in label_of:
+                label_of[file] = names[cell]
+            elif label_of[file] == names[cell]:
+                skipped["that repeat another"].append(file)
+            else:
+                raise DataError(f"{source}: {file} has two labels, {label_of[file]} and {names[cell]}, but needs one")
+    if len(lost := skipped.get("without a file", [])) > len(label_of):
+        raise DataError(
+            f"{source}: {len(lost):,} of its files are not in {root} ({abridged(lost, 2)}). If the column "
+            f"{parts[0].table.columns['file']} does not name them, use --set data_options.file_column=NAME"
+        )
+    if not label_of:
+        return None
+    remarks = [f"left out {len(files):,} rows {why} ({abridged(files, 2)})" for why, files in skipped.items()]
+    counts = Counter(label_of.values())
+    classes = tuple(declared | dict.fromkeys(sorted(counts)))
+    if for_training and not declared:
+        classes = labels.classes(counts, source)
+        remarks += [*labels.class_warnings(counts), *_disagreement(label_of)]
+    numbers = np.repeat(np.arange(len(classes)), [counts[name] for name in classes])
+    remarks = [f"{source}: {line}" for line in remarks]
+    return ImageFiles(root, classes, _in_order(label_of, classes), numbers, source, tuple(remarks))
+
+
+def _class_name(cell: str, schema: Sequence[str], table: Path, missing: Collection[str]) -> str:
+    """Return the class that a cell names, or "" for none. With a schema it is an index, and -1 means none."""
+    name = unicodedata.normalize("NFC", labels.name_of(cell, str(table), missing))
+    if not schema or not name.removeprefix("-").isdecimal():
+        return name
+    if int(name) >= len(schema):
+        raise DataError(f"{table} has the label {name}, but its schema names only {len(schema)} classes")
+    return schema[int(name)] if int(name) >= 0 else ""
+
+
+def _disagreement(label_of: dict[str, str]) -> Iterator[str]:
+    """Yield a line if the images are in several folders, which are not named after their labels."""
+    placed = Counter((file.rpartition("/")[0], label) for file, label in label_of.items() if not file.startswith("/"))
+    others = [(folder, label) for folder, label in placed if label not in folder.split("/")]
+    if others and len({folder for folder, _ in placed}) > 1:
+        count, (folder, label) = sum(placed[pair] for pair in others), others[0]
+        yield f"its labels are used, not the folders' names, which differ for {count:,} images ({label} in {folder}/)"
+
+
+def _in_order(label_of: dict[str, str], classes: Sequence[str]) -> np.ndarray:
+    """Sort the files as they would be in class folders, so that every layout gives the same run."""
+    by_class: dict[str, list[str]] = {name: [] for name in classes}
+    for file, label in label_of.items():
+        by_class[label].append(file)
+
+    def name_in_class(file: str) -> str:
+        label = label_of[file]
+        below = "" if file.startswith("/") or label in splits.SPLITS else f"/{file}".partition(f"/{label}/")[2]
+        return below or file.rpartition("/")[2]
+
+    ordered = (sorted(files, key=name_in_class) for files in by_class.values())
+    return np.concatenate([np.array(list(map(os.fsencode, files)), bytes) for files in ordered])
+
+
+def cached(state: object, make: Callable[[], list[ImageFiles]]) -> list[ImageFiles]:
+    """Return what `make` does, mapped from the cache, so that one rank of a host reads the tables for all.
+
+    It is called again when `state` changes, or a folder of the images does.
+    """
+    folder = cache_folder("manifests") / key_of((FORMAT, state))
+
+    def save() -> None:
+        descriptions = []
+        for number, part in enumerate(make()):
+            for key in ARRAYS:
+                with atomic_file(folder / f"{number}-{key}.npy", uuid.uuid4().hex) as file:
+                    np.save(file, getattr(part, key))
+            places = map(os.fsdecode, {name.rpartition(b"/")[0] for name in part.files})
+            times = {place: (part.root / place).stat().st_mtime_ns for place in places}
+            descriptions.append((str(part.root), part.classes, part.source, part.remarks, times))
+        with atomic_file(folder / "parts.json", uuid.uuid4().hex) as file:
+            file.write(json.dumps(descriptions).encode())
+
+    return load_or_create(folder, lambda: _load(folder), save, "the list of images to the cache")
+
+
+def _load(folder: Path) -> list[ImageFiles] | None:
+    """Return the cached parts, or None if they are missing, damaged or out of date."""
+    parts: list[ImageFiles] = []
+    try:
+        for root, classes, source, remarks, times in json.loads((folder / "parts.json").read_text()):
+            if any(Path(root, place).stat().st_mtime_ns != time for place, time in times.items()):
+                return None
+            files, numbers = (np.load(folder / f"{len(parts)}-{key}.npy", mmap_mode="r") for key in ARRAYS)
+            parts.append(ImageFiles(Path(root), tuple(classes), files, numbers, source, tuple(remarks)))
+    except (OSError, ValueError, EOFError):
+        return None
+    return parts

@@ -1,0 +1,208 @@
+"""The same images give the same samples in every layout. Each image has its number as its gray level."""
+
+import io
+import json
+import pickle
+from pathlib import Path
+
+import numpy as np
+import pyarrow.parquet
+import pytest
+from conftest import error_line
+from PIL import Image
+
+from benchmarks.common import manifests, tables
+from benchmarks.cv import image_task, layouts
+from benchmarks.cv.datasets import DATA_SETS
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.training import Recipe, run_folder
+
+pytestmark = pytest.mark.usefixtures("cache")
+CLASSES = ("car", "train")  # a class may have the name of a split
+SAMPLES = [{"n": n, "id": f"{n:03}", "label": CLASSES[n % 2], "split": "train" if n < 30 else "val"} for n in range(40)]
+
+
+@pytest.fixture
+def data(tmp_path) -> Path:
+    return tmp_path / "data"
+
+
+def png(level: int, size: int = 4) -> bytes:
+    Image.new("L", (size, size), level).save(buffer := io.BytesIO(), "PNG")
+    return buffer.getvalue()
+
+
+def append(path: Path, content: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("ab") as file:
+        file.write(content)
+
+
+def write(root: Path, image: str, table: str = "", header: str = "", row: str = "") -> Path:
+    """Write the samples in reverse order. The arguments are templates for the keys of a sample."""
+    for sample in reversed(SAMPLES):
+        keys = sample | {"Split": sample["split"].title(), "part": sample["n"] % 3, "own": f"{sample['n'] % 30:02}"}
+        append(root / image.format(**keys), png(sample["n"]))
+        if table:
+            path = root / table.format(**keys)
+            append(path, (("" if path.exists() else f"{header}\r\n") + row.format(**keys) + "\r\n").encode())
+    return root
+
+
+def write_parquet(path: Path, samples, names=CLASSES, labelled: bool = True) -> None:
+    rows = [
+        {"img": {"bytes": png(s["n"]), "path": f"{s['id']}.png"}, "label": names.index(s["label"]) if labelled else -1}
+        for s in samples
+    ]
+    schema = {"huggingface": json.dumps({"info": {"features": {"label": {"names": names}}}})}
+    path.parent.mkdir(parents=True, exist_ok=True)
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows, metadata=schema), path)
+
+
+def contents(part) -> list[tuple[str, int]]:
+    return [(part.classes[label], part.read(sample).getpixel((0, 0))[0]) for sample, label in enumerate(part.labels)]
+
+
+def expected(*splits: str) -> list[tuple[str, int]]:
+    return sorted((sample["label"], sample["n"]) for sample in SAMPLES if sample["split"] in splits)
+
+
+def find(root: Path, **options):
+    return layouts.find_parts(root, options=layouts.LayoutOptions(**options))
+
+
+def recipe(task: str, data: Path, **keys) -> Recipe:
+    return Recipe(task=task, data_dir=data, model="mlp", lr=1, max_steps=1, batch_size=2, **keys)
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        ["{Split}/{label}/{id}.png"],
+        ["archive/seg_{split}/seg_{split}/{label}/{id}.png"],
+        ["{split}/part{part}/{id}.png", "{split}/metadata.csv", "file_name,label", "part{part}/{id}.png,{label}"],
+        ["{split}/{id}.png", "metadata.jsonl", "", '{{"file_name": "{split}/{id}.png", "label": "{label}"}}'],
+        ["{split}_images/{own}.png", "{Split}.csv", "id,breed", "{own},{label}"],
+        ["all/{id}.PNG", "list.csv", "\ufeffMy photos;;\r\nImage ID;Class;Split", "{n};{label};{Split}"],
+        ["all/{id}.png", "lists/{split}.tsv", "path\tlabel", "C:\\Users\\me\\all\\{id}.png\t{label}"],
+        ["../outside/{id}.png", "{split}.csv", "path,label", "../outside/{id}.png,{label}"],
+    ],
+)
+def test_given_splits_are_kept(data, layout):
+    assert [contents(part) for part in find(write(data, *layout))] == [expected("train"), expected("val")]
+    alone = layouts.read_split(data, "Validation", ["train", "bus", "car"])
+    assert sorted(contents(alone)) == expected("val") and set(alone.labels) == {0, 2}
+    assert "no test split" in error_line(DataError, layouts.read_split, data, "test", CLASSES)
+
+
+def test_every_layout_holds_out_the_same_tenth(data):
+    write(data / "plain", "{label}/{id}.png")
+    write(data / "folders", "train/{label}/{id}.png")
+    write(data / "table", "{label}/{id}.png", "labels.csv", "file,label", "{id}.png,{label}")
+    write(data / "kaggle", "train_images/{id}.png", "train.csv", "image_id,label", "{id},{label}")
+    for name in ("folders", "kaggle"):
+        write(data / name, "test/{id}.png", "sample_submission.csv", "image_id,label", "{id},car")
+    for shard in range(2):
+        write_parquet(data / f"hub/data/train-0000{shard}-of-00002.parquet", SAMPLES[20 * shard :][:20])
+    write_parquet(data / "hub/data/test-00000-of-00001.parquet", SAMPLES[:2], labelled=False)
+    train, heldout = map(contents, find(data / "plain"))
+    assert [label for label, _ in heldout] == ["car", "car", "train", "train"]
+    assert sorted(train + heldout) == expected("train", "val")
+    for root in data.iterdir():
+        assert [contents(part) for part in find(root)] == [train, heldout], root
+    assert len(find(data / "kaggle", heldout_fraction=0.25)[1].files) == 10
+    for unsplit in ("plain", "table", "kaggle/train.csv"):
+        assert contents(layouts.read_split(data / unsplit, "test", CLASSES)) == expected("train", "val")
+
+
+def test_a_lost_file_is_reported_and_not_replaced_by_its_namesake(data):
+    write(data, "{split}/{own}.png", "{split}.csv", "id,label", "{own},{label}")
+    find(data)
+    (data / "train/00.png").unlink()
+    train, _ = find(data)
+    assert contents(train) == expected("train")[1:]
+    assert train.remarks == (f"{data}/train.csv: left out 1 rows without a file (00)",)
+
+
+def test_a_held_out_image_is_not_trained_on(data):
+    write(data, "{id}.png", "{split}.csv", "id,label", "{id},{label}")
+    append(data / "train.csv", b"038,car\n000,car\n")
+    assert contents(find(data)[0]) == expected("train")
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "words"),
+    [
+        ("train_old.csv", "id,label\n000,car", "train.csv, .*train_old.csv"),
+        ("val.csv", "id,class,label\n000,car,car", "could be class or label"),
+        ("train.csv", "000,train", "two labels, car and train"),
+        ("copies/000.png", "", "000 could be any of all/000.png, copies/000.png"),
+    ],
+)
+def test_what_is_ambiguous_names_the_candidates(data, name, content, words):
+    write(data, "all/{id}.png", "train.csv", "id,label", "{id},{label}")
+    append(data / name, content.encode())
+    with pytest.raises(DataError, match=words):
+        find(data)
+
+
+def test_folders_do_not_stand_in_for_an_unusual_label_column(data):
+    write(data, "part{part}/{id}.png", "metadata.csv", "file_name,vehicle", "{id}.png,{label}")
+    assert "only file_name, vehicle" in error_line(DataError, find, data)
+    train, _ = find(data, label_column="vehicle")
+    assert train.classes == CLASSES and "not the folders' names" in train.remarks[0]
+    assert find(data, manifests=[])[0].classes == ("part0", "part1", "part2")
+
+
+def test_notes_on_a_few_images_are_not_the_data_set(data):
+    write(data, "{split}/{label}/{id}.png")
+    append(data / "doubtful.csv", b"file,label\n000.png,car\n001.png,train\n")
+    train, _ = find(data)
+    assert contents(train) == expected("train") and "doubtful.csv" in train.remarks[0]
+
+
+def test_other_ranks_and_workers_map_what_the_first_has_read(data, monkeypatch):
+    find(write(data, "{id}.png", "{split}.csv", "id,label", "{id},{label}"))
+    monkeypatch.setattr(manifests.Manifests, "rows", lambda *_: pytest.fail("the table was read again"))
+    sent = pickle.dumps(find(data)[0])
+    assert b"000.png" not in sent and contents(pickle.loads(sent)) == expected("train")
+
+
+def test_unpacking_survives_an_interruption_and_lost_files(data, cache, monkeypatch):
+    write_parquet(data / "train.parquet", SAMPLES, names=("train", "bus", "car"))
+
+    def interrupted(path, records=tables.records):
+        yield next(records(path))
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(tables, "records", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            find(data)
+    next(cache.rglob("000.png")).write_bytes(b"half")
+    for _ in range(2):
+        train, heldout = find(data)
+        assert train.classes == ("train", "bus", "car") and train.checksums()[1] is None
+        assert sorted(contents(train) + contents(heldout)) == expected("train", "val")
+        train.path(0).unlink()
+
+
+def test_webdataset_is_refused_by_name(data):
+    append(data / "train-000000.tar", b"")
+    assert "WebDataset" in error_line(DataError, find, data)
+
+
+@pytest.mark.parametrize(("size", "name"), [(32, "cifar10"), (64, "folder")])
+def test_a_pretrained_model_for_cifar_takes_other_images(data, size, name):
+    for split, label in np.ndindex(2, 10):
+        append(data / f"{('train', 'test')[split]}/{label}/0.png", png(0, size))
+    assert image_task.data_set_of(recipe("cifar10", data, model_options={"pretrained": True})) is DATA_SETS[name]
+
+
+def test_a_run_on_class_folders_resumes_on_them(data, tmp_path):
+    write(data, "{split}/part{part}/{id}.png", "{split}/metadata.csv", "file_name,label", "{id}.png,{label}")
+    append(tmp_path / "run/export/classes.json", b'["part0", "part1", "part2"]')
+    task = image_task.ImageTask(recipe("folder", data, data_options={"image_size": 8}))
+    assert task.class_names == CLASSES
+    run_folder.resume_task(tmp_path / "run", task)
+    assert task.class_names == ("part0", "part1", "part2") and task.model_arguments["classes"] == 3
