@@ -32,6 +32,7 @@ nav:
       - Guarantees: docs/guarantees.md
   - Training commands:
       - Recipes, data and runs: docs/training.md
+      - Images and speech: docs/data.md
       - Fine-tuning: docs/fine-tuning.md
   - Troubleshooting: docs/troubleshooting.md
   - Reference:

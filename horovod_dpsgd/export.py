@@ -62,7 +62,7 @@ def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, r
         output, keys = model_folder.copy(run, output)
         if missing := set(keys.values()) - weights.keys():
             raise UserError(f"the checkpoint lacks {min(missing)}: resume the run for a step, which saves it")
-        weights = {name: weights[key] for name, key in keys.items()}
+        weights = model_folder.in_file_layout(run, {name: weights[key] for name, key in keys.items()})
     elif left_out.keys() - weights.keys():
         print("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
     save(weights, output)

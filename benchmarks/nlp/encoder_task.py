@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks import lora
+from benchmarks.common.labels import MISSING
 from benchmarks.nlp import exporting
-from benchmarks.nlp.labels import MISSING
 from benchmarks.nlp.models import hugging_face
 from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import RecipeError

@@ -91,8 +91,8 @@ def read_result(folder: Path) -> dict[str, Any]:
 
 def resume_task(folder: Path, task: Task) -> None:
     """Let a task continue the run in `folder`. Raises DataError if its classes have changed."""
-    check_classes(model_folder.saved_classes(folder) or read_result(folder).get("classes") or (), task)
     task.load_config(folder / model_folder.FOLDER)
+    check_classes(model_folder.saved_classes(folder) or read_result(folder).get("classes") or (), task)
 
 
 def final_metrics(folder: Path, step: int) -> list[dict[str, float]]:

@@ -193,6 +193,14 @@ def statistics(name: str, channels: int) -> tuple[tuple[float, ...], tuple[float
     return (sum(mean) / len(mean),) * channels, (sum(std) / len(std),) * channels
 
 
+def pretrained_size(name: str) -> int:
+    """Return the pixels per side for which a model's pretrained weights are meant. Raises RecipeError without any."""
+    try:
+        return (from_timm if name.startswith(from_timm.PREFIX) else imagenet).pretrained_size(name)
+    except Exception as error:  # the network, the hub and the libraries raise many types
+        raise RecipeError(f"no pretrained weights are found for model {name}: {error}") from error
+
+
 def own_builder(spec: Spec) -> Callable[..., nn.Module] | None:
     """Return the function that builds the model if it is this project's, and None if it is a library's."""
     return None if spec.pretrained else _own_model(spec.name, spec.shape.image_size)

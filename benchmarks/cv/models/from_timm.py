@@ -38,6 +38,10 @@ def statistics(name: str) -> tuple[tuple[float, ...], tuple[float, ...]]:
     return tuple(config["mean"]), tuple(config["std"])
 
 
+def pretrained_size(name: str) -> int:
+    return _source(name)[0]["input_size"][-1]
+
+
 def classifiers(model: nn.Module) -> list[str]:
     """Return the names of the output layers, which are new for other classes. Empty for a model of another library."""
     names = getattr(model, "pretrained_cfg", {}).get("classifier") or []

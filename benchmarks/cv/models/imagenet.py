@@ -93,6 +93,10 @@ def statistics(name: str) -> tuple[tuple[float, ...], tuple[float, ...]]:
     return tuple(view.mean), tuple(view.std)
 
 
+def pretrained_size(name: str) -> int:
+    return _weights(name).transforms().crop_size[0]
+
+
 def _weights(name: str) -> Any:
     return _torchvision_models().get_model_weights(_builder(name)).DEFAULT
 
