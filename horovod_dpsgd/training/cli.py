@@ -138,9 +138,6 @@ def _train_elastically(args: argparse.Namespace, recipe: Recipe, make: TaskFacto
         if run_folder.has_checkpoint(folder):
             with run_folder.writing(folder):
                 run_folder.resume_task(folder, task)
-        # With a final checkpoint the job finds that out by itself, and gives the result to hosts that lack it
-        if args.resume and not recipe.checkpoint_at_end and _has_ended(folder, recipe, task, None, ranks):
-            return
         trainer = Trainer(recipe, task, learners, folder)
         _share_recipe(recipe)  # that of a new run, for hosts that join it later
     try:

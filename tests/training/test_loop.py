@@ -69,12 +69,11 @@ def test_every_kind_of_job_obeys_the_same_recipe(job, tmp_path):
     assert (weight_of(first, best=True) - 1) ** 2 == pytest.approx(losses[10], rel=1e-4)
     assert weight_of(first) == pytest.approx(weight_after(40), rel=job.tolerance)
 
-    again = ["--init-from", first / "best.pt", "--max-steps=10", "--resume=auto", "--output", second]
+    again = ["--init-from", first / "best.pt", "--max-steps=10", "--output", second]
     again += ["--checkpoint-every=0", "--set=checkpoint_at_end=false"]
     job(*again)
     assert read_result(second)["steps"] == 10 and not checkpoints(second)
     assert weight_of(second, best=True) == pytest.approx(weight_after(20), rel=job.tolerance)
-    assert "has already ended" in job(*again).stdout
 
 
 def refused_shorter(job, folder):
