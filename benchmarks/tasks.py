@@ -9,7 +9,12 @@ BENCHMARKS = ("cv", "asr", "nlp")
 
 
 def find(name: str) -> TaskFactory:
-    """Return a task's factory. Benchmarks are imported only until it is found: later ones may lack their dependencies.
+    """Return a task's factory. Raises RecipeError for an unknown name."""
+    return import_module(f"benchmarks.{benchmark_of(name)}.tasks").TASKS[name]
+
+
+def benchmark_of(name: str) -> str:
+    """Return the benchmark of a task. They are imported only until it is found: later ones may lack their dependencies.
 
     Raises RecipeError for an unknown name.
     """
@@ -17,6 +22,6 @@ def find(name: str) -> TaskFactory:
     for benchmark in BENCHMARKS:
         tasks = import_module(f"benchmarks.{benchmark}.tasks").TASKS
         if name in tasks:
-            return tasks[name]
+            return benchmark
         known += tasks
     raise RecipeError(f"unknown task {name!r}; known: {', '.join(known)}")

@@ -2,6 +2,8 @@
 
     horovod-dpsgd train cv|asr|nlp [options]    train with SSGD, SSGD*, DPSGD or AD-PSGD, on each rank of the launcher
     horovod-dpsgd prepare asr|nlp [options]     prepare recordings or large texts for training
+    horovod-dpsgd evaluate RUN [options]        score a run's model on its held-out data, or on other data
+    horovod-dpsgd predict RUN FILE... [options] classify, generate text or recognize phones with a run's model
     horovod-dpsgd report RUN... [options]       compare runs: a table, a figure or a page
     horovod-dpsgd export RUN FILE_OR_FOLDER     write the averaged model as a state dict, or for from_pretrained
     horovod-dpsgd headroom [options]            find the largest stable learning rate of SSGD and DPSGD
@@ -35,6 +37,7 @@ SCRIPTS = {
         "nlp": "tokenize a large text before training",
     },
 }
+INFERENCE = ("evaluate", "predict")
 HELP = ("-h", "--help")
 PACKAGE = Path(__file__).resolve().parent
 HOMES = (PACKAGE / "programs", PACKAGE.parent)  # of benchmarks/: in an installed package (setup.py), and in a clone
@@ -66,8 +69,10 @@ def program(argv: list[str]) -> list[str]:
     name, *rest = argv
     if name in MODULES:
         return ["-m", f"horovod_dpsgd.{MODULES[name]}", *rest]
+    if name in INFERENCE:
+        return [str(script("inference", name)), *rest]
     if name not in SCRIPTS:
-        _give_up(f"unknown command {name!r}; known: {', '.join([*SCRIPTS, *MODULES])}")
+        _give_up(f"unknown command {name!r}; known: {', '.join([*SCRIPTS, *INFERENCE, *MODULES])}")
     if not rest or rest[0] not in SCRIPTS[name]:
         _give_up(f"{name} needs one of {', '.join(SCRIPTS[name])}" + (f", not {rest[0]!r}" if rest else ""))
     return [str(script(rest[0], name)), *rest[1:]]

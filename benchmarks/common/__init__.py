@@ -1,1 +1,1 @@
-"""What the programs for images, speech and text share to read data: tables, manifests, labels and splits."""
+"""What the programs for images, speech and text share: tables, manifests, labels, splits, and trained models."""

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -20,12 +19,13 @@ from benchmarks.common.listing import subfolders
 from benchmarks.common.wording import abridged
 from benchmarks.cv import in_memory, models
 from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles, holds_cifar10, to_decode
-from benchmarks.cv.exporting import ImageExport, Preprocessing
+from benchmarks.cv.exporting import ImageExport
 from benchmarks.cv.image_files import ImageFiles
 from benchmarks.cv.images import BatchRequest, Images, first_of_each_class
 from benchmarks.cv.in_memory import InMemoryImages, RandomImages, Source
 from benchmarks.cv.layouts import LayoutOptions
 from benchmarks.cv.pixels import USUAL, Range, Ranges
+from benchmarks.cv.preprocessing import Preprocessing, shorter_side
 from benchmarks.options import parse
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import DataError, RecipeError
@@ -120,7 +120,7 @@ class ImageTask(Task):
     train: Images
     heldout: Images
     shorter_side: int | None = None  # these two as in `Preprocessing`
-    deep_ranges = ""
+    ranges = USUAL
     saved_adapter: Path | None = None
     _class_checksums: Sequence[int | None] = ()
 
@@ -153,8 +153,7 @@ class ImageTask(Task):
         self.pretrained = pretrained = recipe.model_options.get("pretrained", False)
         self.network = models.called(recipe.model, self.size, pretrained)
         statistics = models.statistics(recipe.model, self.channels) if pretrained else (data_set.mean, data_set.std)
-        self.mean, self.std = (torch.tensor(values).mul(255)[:, None, None] for values in statistics)
-        preprocessing = Preprocessing(self.size, self.stored_size, *statistics, self.shorter_side, self.deep_ranges)
+        preprocessing = Preprocessing(self.size, self.stored_size, *statistics, self.shorter_side, self.ranges)
         self.export = ImageExport(self.model_arguments, preprocessing, self.class_names)
         self.chosen = _subset(self.train, self.options.subset)
         self.evaluated = _subset(self.heldout, self.options.heldout_subset)
@@ -213,9 +212,9 @@ class ImageTask(Task):
                 part = replace(part, ranges=Ranges(both, both))
             elif part.ranges != USUAL:
                 remarks.append(f"{part.ranges}; data_options.pixel_range: [BLACK, WHITE] sets others")
-            self.deep_ranges = "" if part.ranges == USUAL else repr(part.ranges)
+            self.ranges = part.ranges
             if not self.options.in_memory:
-                from benchmarks.cv.on_disk import OnDiskImages, shorter_side  # imports torchvision: two seconds
+                from benchmarks.cv.on_disk import OnDiskImages  # imports torchvision: two seconds
 
                 self.shorter_side = shorter_side(self.size)
                 # Asynchronous learners share a batch counter, so a slow one holds back the batches it prefetches
@@ -294,13 +293,16 @@ class ImageTask(Task):
 
     # ---- loss ----
 
+    def logits(self, model: nn.Module, images: Tensor) -> Tensor:
+        return model(self.normalized(images))
+
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         images, labels = batch
-        return F.cross_entropy(model(self.normalized(images)), labels)
+        return F.cross_entropy(self.logits(model, images), labels)
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
         images, labels = batch
-        logits = model(self.normalized(images)).float()
+        logits = self.logits(model, images).float()
         score = Score.of(logits, labels)
         if not self.other_errors:
             return score
@@ -309,15 +311,7 @@ class ImageTask(Task):
 
     def normalized(self, images: Tensor) -> Tensor:
         """Convert uint8 pixels to float32 of about mean 0 and variance 1, in the network's image size and layout."""
-        if self.mean.device != images.device:
-            self.mean, self.std = self.mean.to(images.device), self.std.to(images.device)
-        layout = torch.channels_last if self.options.channels_last else torch.contiguous_format
-        pixels = images.to(torch.float32, memory_format=layout)
-        if self.size < self.stored_size:
-            pixels = F.avg_pool2d(pixels, self.stored_size // self.size)
-        elif self.size > self.stored_size:
-            pixels = F.interpolate(pixels, self.size, mode="bilinear")
-        return pixels.sub_(self.mean).div_(self.std)
+        return self.export.preprocessing.normalized(images, self.options.channels_last)
 
 
 def _subset(images: Images, samples: int | None) -> np.ndarray:

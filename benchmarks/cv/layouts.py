@@ -59,14 +59,14 @@ def find_parts(
     return layout.once((heldout, may_hold_out), lambda: layout.parts(heldout, may_hold_out))
 
 
-def read_split(data: Path, split: str, classes: Sequence[str], options: LayoutOptions = DEFAULTS) -> ImageFiles:
-    """Return the labelled images of a split, or all images if there are no splits. No training split is needed.
+def read_split(data: Path, split: str | None, classes: Sequence[str], options: LayoutOptions = DEFAULTS) -> ImageFiles:
+    """Return the labelled images of a split; by default of valid, else of test, else all. No training split is needed.
 
     The labels are indices into `classes`, of which some may have no images. Raises DataError if the split is missing,
     or has another class.
     """
     layout = _Layout(data, options, classes)
-    return layout.once((split, classes), lambda: [layout.only(splits.canonical(split), tuple(classes))])[0]
+    return layout.once((split, classes), lambda: [layout.only(split and splits.canonical(split), tuple(classes))])[0]
 
 
 class _Layout:
@@ -120,12 +120,17 @@ class _Layout:
             self.remarks.append(f"{lacking}: the model is evaluated on the other classes")
         return [replace(train, remarks=(*train.remarks, *self.remarks)), other]
 
-    def only(self, split: str, classes: tuple[str, ...]) -> ImageFiles:
-        images = self._from_tables([split], classes) or self._from_folders(split, classes)
-        named = self.manifests.split_names()
-        if not images and (not named or (self.given and len(named) == 1)):
-            images = self._from_tables(["", *named], classes)
-        images = images or self._unsplit(split, classes)
+    def only(self, split: str | None, classes: tuple[str, ...]) -> ImageFiles:
+        for name in [split] if split else splits.HELD_OUT:
+            if images := self._from_tables([name], classes) or self._from_folders(name, classes):
+                break
+        else:
+            named = self.manifests.split_names()
+            if not named or (self.given and len(named) == 1):
+                images = self._from_tables(["", *named], classes)
+            images = images or self._unsplit(split or "held-out", classes)
+            if split not in (None, splits.named_in(self.root.resolve().name)):  # these may be the training images
+                raise DataError(f"{self.root} has no {split} split: leave --split out")
         return replace(images, remarks=(*images.remarks, *self.remarks))
 
     def _from_tables(self, names: Sequence[str], classes: tuple[str, ...] | None = None) -> ImageFiles | None:

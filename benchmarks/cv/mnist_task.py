@@ -9,8 +9,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.cv import mnist, models
-from benchmarks.cv.exporting import ImageExport, Preprocessing
+from benchmarks.cv.exporting import ImageExport
 from benchmarks.cv.models import mlp
+from benchmarks.cv.preprocessing import Preprocessing
 from benchmarks.options import of_function, parse
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
@@ -65,6 +66,9 @@ class MnistTask(Task):
         images, labels = split.images[shard::shards], split.labels[shard::shards]
         for some, of_them in zip(images.split(EVALUATION_BATCH), labels.split(EVALUATION_BATCH), strict=True):
             yield self._pixels(some), of_them
+
+    def logits(self, model: nn.Module, images: Tensor) -> Tensor:
+        return model(images)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         images, labels = batch

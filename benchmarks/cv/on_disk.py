@@ -20,6 +20,7 @@ from torchvision.transforms import v2
 
 from benchmarks.cv.image_files import ImageFiles
 from benchmarks.cv.images import BatchRequest, Images
+from benchmarks.cv.preprocessing import shorter_side
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.processes import sparing_children
 
@@ -35,11 +36,6 @@ class DecodedBatch(NamedTuple):
     pixels: Tensor
     labels: Tensor
     damaged: tuple[str, ...] = ()
-
-
-def shorter_side(size: int) -> int:
-    """Return to what a held-out image is resized before its center is cropped: ImageNet's usual 256 for size 224."""
-    return round(size * 256 / 224)
 
 
 class Decoder(Dataset):

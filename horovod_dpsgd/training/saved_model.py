@@ -1,11 +1,13 @@
 """Find the mean model of a run, whichever kind of job or script has saved it."""
 
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from torch import Tensor
 
 from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.system.checkpoint_files import damage, peek
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import best_model, checkpoint, frozen_base, run_folder, script_checkpoint
 from horovod_dpsgd.training.checkpoint import Manifest
@@ -49,6 +51,19 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
     left_out = checkpoint.read(manifest, 0)["algorithm"].get("left_out", {})
     origin = f"the mean of {manifest.learners} learners after step {manifest.step}"
     return SavedModel(checkpoint.mean_model(manifest), left_out, manifest.step, run, origin)
+
+
+def data_fingerprint(run: Path) -> dict[str, float]:
+    """Return the `Task.known_by` of the data that a run was trained on. It is empty if the run has not stored it."""
+    if stored := run_folder.read_result(run).get("data_fingerprint"):
+        return dict(stored)
+    for folder in checkpoint.folders(run / "checkpoints"):
+        with suppress(ValueError):  # `load` reports a damaged checkpoint
+            return Manifest.read(folder).data
+    for path in sorted(run.glob("checkpoints/*.pt"), reverse=True):
+        if not damage(path, with_tensors=False):
+            return dict(peek(path)["registered"][0]["data"])
+    return {}
 
 
 def run_around(path: Path) -> Path:

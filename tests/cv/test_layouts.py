@@ -112,7 +112,7 @@ def test_every_layout_holds_out_the_same_tenth(data):
         assert [contents(part) for part in find(root)] == [train, heldout], root
     assert len(find(data / "kaggle", heldout_fraction=0.25)[1].files) == 10
     for unsplit in ("plain", "table", "kaggle/train.csv"):
-        assert contents(layouts.read_split(data / unsplit, "test", CLASSES)) == expected("train", "val")
+        assert contents(layouts.read_split(data / unsplit, None, CLASSES)) == expected("train", "val")
 
 
 def test_a_lost_file_is_reported_and_not_replaced_by_its_namesake(data):

@@ -1,0 +1,156 @@
+"""What `evaluate` and `predict` need of a run. Each program has a subclass of `TrainedModel` in its `inference.py`."""
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+from benchmarks.common.listing import is_left_out
+from benchmarks.litter import is_litter
+from horovod_dpsgd.errors import DataError, ModelError, UserError
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.terminal.progress import bar
+from horovod_dpsgd.training import Recipe, Task, frozen_base, model_folder, run_folder
+from horovod_dpsgd.training.cli import TaskFactory, make_task
+from horovod_dpsgd.training.evaluation import Advance, evaluate_together
+from horovod_dpsgd.training.saved_model import SavedModel
+
+SORTED_AT_ONCE = 100_000  # names of a folder. A larger one is sorted in parts, which bounds the memory
+
+
+class Evaluation(NamedTuple):
+    """The scores of a model on some data.
+
+    data: what was scored, in words. summary: the task's own measures, in words.
+    figures: the keys of `heldout` in `result.json`, and further ones.
+    confusion: for a classifier, how often each class (row) was taken for each (column), in the order of "groups".
+    """
+
+    data: str
+    summary: str
+    figures: dict[str, Any]
+    confusion: Tensor | None = None
+
+
+class Prediction(NamedTuple):
+    """The result for one input. fields: a row of a CSV or JSON file. line: for the terminal, after any stream."""
+
+    fields: dict[str, str | int | float]
+    line: str
+
+
+@dataclass(frozen=True)
+class Request:
+    """The inputs and options of `predict`, which its --help describes.
+
+    stream: shows a piece of text at once, if the results go to the terminal.
+    skip: reports an input that cannot be used. The line must name it.
+    """
+
+    paths: Sequence[Path]
+    prompts: Sequence[str]
+    stream: Callable[[str], None]
+    skip: Callable[[str], None]
+    output: Path | None = None
+    top: int = 5
+    seed: int = 0
+    temperature: float = 0.8
+    max_new_tokens: int = 200
+
+    def files(self, suffixes: tuple[str, ...]) -> Iterator[str]:
+        """Yield the files that were given, and those with one of these suffixes below the folders."""
+        for path in map(str, self.paths):
+            yield from self._files_below(path, suffixes) if os.path.isdir(path) else [path]
+
+    def _files_below(self, folder: str, suffixes: tuple[str, ...]) -> Iterator[str]:
+        try:
+            with os.scandir(folder) as entries:
+                while some := sorted((entry.name, entry.is_dir()) for entry in islice(entries, SORTED_AT_ONCE)):
+                    for name, is_folder in some:
+                        path = os.path.join(folder, name)
+                        if is_folder and not is_left_out(path):
+                            yield from self._files_below(path, suffixes)
+                        elif not is_folder and name.lower().endswith(suffixes) and not is_litter(name):
+                            yield path
+        except OSError as error:
+            self.skip(f"{folder} cannot be read ({error.strerror})")
+
+
+class TrainedModel:
+    """The model of a run. This class can score any `Task`. Nothing writes to the run, or runs code from it.
+
+    recipe: the run's, with the device to use now. files: what the task's `save_config` has written.
+    options: the options of `predict` that apply, as named in `Request`.
+    own_formats: the suffixes of `Request.output` that `predict` writes by itself.
+    """
+
+    options: tuple[str, ...] = ()
+    own_formats: tuple[str, ...] = ()
+
+    def __init__(self, run: Path, recipe: Recipe, saved: SavedModel, factory: TaskFactory) -> None:
+        self.run, self.recipe, self.saved, self._factory = run, recipe, saved, factory
+        self.files = run / model_folder.FOLDER
+
+    def evaluate_task(self, task: Task, learners: Learners, part: str = "heldout") -> Evaluation:
+        """Score the model on a part of a task's data, as the training loop does. Collective."""
+        model, samples = self.loaded(task.make_model()), task.samples if part == "train" else task.heldout_samples
+        with progress(learners, samples) as advance:
+            figures = evaluate_together(model, task, learners, part, advance).figures(task)
+        return Evaluation(describe_part(task, part), task.describe_heldout(figures), figures)
+
+    def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
+        """Score the model on other data than the run's held-out part. Collective.
+
+        data_dir: None for the run's own. split: None for the validation split, else the test split, else all data.
+        """
+        if split not in (None, "train"):
+            raise UserError(f"task {self.recipe.task} has only the splits train and heldout, and no {split}")
+        task = self.make_task(learners, data_dir=data_dir or self.recipe.data_dir)
+        return self.evaluate_task(task, learners, split or "heldout")
+
+    def predict(self, request: Request) -> Iterator[Prediction]:
+        """Yield the result for each input, without reading the training data."""
+        raise NotImplementedError
+
+    def make_task(self, learners: Learners, **changes: Any) -> Task:
+        """Return the run's task, with these changes to its recipe. Collective."""
+        task = make_task(self.recipe.model_copy(update=changes), self._factory, learners)
+        run_folder.resume_task(self.run, task)
+        return task
+
+    def loaded(self, model: nn.Module) -> nn.Module:
+        """Return `model` with the run's weights, on the device and in evaluation mode."""
+        state = {"model": dict(self.saved.weights), "left_out": self.saved.left_out}
+        frozen_base.restore(state, model)
+        try:
+            model.load_state_dict(state["model"])
+        except RuntimeError as error:
+            raise ModelError(f"the weights of {self.run} do not fit the model of its recipe: {error}") from error
+        return model.to(self.recipe.device).eval().requires_grad_(False)
+
+    def file(self, name: str, what: str) -> Path:
+        """Return one of `files`. Raises DataError if the run lacks it. what: its contents, for that message."""
+        if not (self.files / name).exists():
+            why = f"it is older than that file, and train ... --output {self.run} --resume adds it"
+            why = "it was trained on synthetic data" if self.recipe.synthetic else why
+            raise DataError(f"{self.run} lacks {what} ({model_folder.FOLDER}/{name}): {why}")
+        return self.files / name
+
+
+def describe_part(task: Task, part: str) -> str:
+    return f"the {'training' if part == 'train' else 'held-out'} part of {task.data}"
+
+
+@contextmanager
+def progress(learners: Learners, samples: int | None, unit: str = "sample") -> Iterator[Advance]:
+    """Show the progress of rank 0 in its share of `samples`."""
+    if learners.rank:
+        yield lambda _samples: None
+        return
+    with bar("evaluating", samples and len(range(0, samples, learners.size)), unit, leave=False) as shown:
+        yield shown.update

@@ -1,0 +1,87 @@
+"""Open a run, and choose the data to score it on."""
+
+import argparse
+import runpy
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import torch
+
+from benchmarks import tasks
+from benchmarks.common import splits
+from benchmarks.common.trained_model import Evaluation, TrainedModel
+from horovod_dpsgd.errors import DataError, RecipeError, UserError
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training import Task, recipe_file, saved_model
+from horovod_dpsgd.training.cli import TaskFactory
+from horovod_dpsgd.training.run_log import CONFIG
+
+HELD_OUT = "heldout"  # as a split: what the run has evaluated on, by its own rule and options
+
+
+def open_run(args: argparse.Namespace, own_task: str | None = None) -> TrainedModel:
+    """Return the model that the options of `arguments.parser` name. own_task: FILE.py:NAME of a user's `Task`."""
+    run = saved_model.run_around(args.run)
+    if not (run / CONFIG).is_file():
+        raise UserError(f"{run} has no {CONFIG}: give the --output folder of a training command")
+    recipe = recipe_file.load(str(run / CONFIG), run, {}, elsewhere=True)
+    if args.device == "cuda" and not torch.cuda.is_available():
+        raise UserError("--device cuda: PyTorch finds no GPU here")
+    recipe.device = "cuda" if args.device != "cpu" and torch.cuda.is_available() else "cpu"
+    if own_task:
+        return TrainedModel(run, recipe, saved_model.load([args.run], args.step, args.best), _factory_in(own_task))
+    try:
+        program = tasks.benchmark_of(recipe.task)
+    except RecipeError:
+        raise UserError(
+            f"{run} has a task of your own, {recipe.task!r}: evaluate needs its class, as in --task train.py:MyTask. "
+            "A Task does not say how to read an input, so for predictions export the model"
+        ) from None
+    saved = saved_model.load([args.run], args.step, args.best)
+    kind = import_module(f"benchmarks.{program}.inference").MODELS[recipe.task]
+    return kind(run, recipe, saved, tasks.find(recipe.task))
+
+
+def _factory_in(place: str) -> TaskFactory:
+    file, _, name = place.rpartition(":")
+    if not Path(file).is_file():
+        raise UserError(f"--task {place}: FILE.py:NAME is expected, with an existing file")
+    sys.path.insert(0, str(Path(file).absolute().parent))  # as if it were run as a script
+    names = runpy.run_path(file)
+    if name not in names:
+        raise UserError(f"--task {place}: {file} does not define {name}")
+    return names[name]
+
+
+def evaluate(model: TrainedModel, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
+    """Score the model on the run's held-out part, unless other data or a split are named. Collective."""
+    stored = model.recipe.data_dir
+    if data_dir and not data_dir.exists():
+        raise DataError(f"--data-dir {data_dir} does not exist")
+    if not data_dir and stored and not stored.exists() and not model.recipe.synthetic:
+        raise DataError(f"the run's data were in {stored}, which does not exist: give their place with --data-dir")
+    if data_dir and stored and data_dir.resolve() == stored.resolve():
+        data_dir = None
+    if split == HELD_OUT or not (data_dir or split):
+        return model.evaluate_task(_task_of_training(model, data_dir or stored, learners), learners)
+    if data_dir and stored and not split and (data_dir.name == stored.name or not stored.exists()):
+        # The data may have moved. Without a split of their own, all would be scored, the training samples too
+        try:
+            task = _task_of_training(model, data_dir, learners, is_exact=True)
+        except UserError:
+            if learners.rank == 0:
+                say(f"{data_dir} holds other data than the run was trained on")
+        else:
+            return model.evaluate_task(task, learners)
+    return model.evaluate_data(data_dir, split and splits.canonical(split), learners)
+
+
+def _task_of_training(model: TrainedModel, data_dir: Path | None, learners: Learners, is_exact: bool = False) -> Task:
+    """Return the run's task. Raises DataError for other data, from which it may derive other tokens or states."""
+    task, trained_on = model.make_task(learners, data_dir=data_dir), saved_model.data_fingerprint(model.run)
+    if trained_on and not (trained_on == task.known_by() if is_exact else task.continues(trained_on)):
+        problem = f"the run was trained on other data than {data_dir} holds now ({trained_on}, not {task.known_by()})"
+        raise DataError(f"{problem}: name a --split to score it on these")
+    return task
