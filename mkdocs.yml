@@ -34,6 +34,7 @@ nav:
       - Recipes, data and runs: docs/training.md
       - Images and speech: docs/data.md
       - Fine-tuning: docs/fine-tuning.md
+      - Evaluating and predicting: docs/inference.md
   - Troubleshooting: docs/troubleshooting.md
   - Reference:
       - API: docs/reference.md

@@ -8,8 +8,8 @@ import shutil
 import numpy as np
 import pytest
 from conftest import REPOSITORY, find_program
-from inference_commands import evaluate, predict, refusal, train
 from PIL import Image
+from support.inference_commands import evaluate, predict, refusal, train
 
 from benchmarks.cv.tasks import TASKS
 from horovod_dpsgd.training import Recipe, recipe_file
