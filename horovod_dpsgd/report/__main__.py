@@ -5,6 +5,7 @@ python -m horovod_dpsgd.report runs/mnist-ssgd-... runs/mnist-dpsgd-... --figure
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from horovod_dpsgd.terminal.installed import end_without
@@ -27,9 +28,11 @@ def main() -> None:
     p.add_argument("--html", type=Path, metavar="FILE.html", help="tables and curves on one page, in one file")
     arguments = p.parse_args()
     with exit_on_user_error(p.prog):
-        loaded = _load(arguments.folders)
-    comparison = table.comparison(loaded, {"samples": table.samples, "step ms": table.step_milliseconds})
-    print(comparison, *(run.note for run in loaded if run.shortfall), sep="\n", flush=True)
+        loaded = runs.with_distinct_data(_load(arguments.folders))
+    measures = {heading: partial(table.measure, key) for heading, key in runs.task_measures(loaded).items()}
+    comparison = table.comparison(loaded, {**measures, "samples": table.samples, "step ms": table.step_milliseconds})
+    data = dict.fromkeys(f"data: {run.result['data']}" for run in loaded)
+    print(comparison, "", *data, *(run.note for run in loaded if run.shortfall), sep="\n", flush=True)
     try:
         _draw(loaded, arguments.figure, arguments.html)
     except OSError as error:

@@ -8,7 +8,7 @@ from typing import Any
 
 from horovod_dpsgd import mixing
 from horovod_dpsgd.algorithms import ALGORITHMS
-from horovod_dpsgd.report.runs import INDIFFERENT, Run, by_settings, grouped
+from horovod_dpsgd.report.runs import UNCOMPARED, Run, by_settings, grouped, with_distinct_data
 
 # Keys that belong to the algorithm. Runs that differ in any other key that shapes a result have different conditions.
 METHOD = (
@@ -32,12 +32,16 @@ class Setting:
     def name(self) -> str:
         return ": ".join(filter(None, (self.condition, self.method)))
 
+    @property
+    def is_timed(self) -> bool:
+        return all(run.is_timed for run in self.runs)
+
 
 class Comparison:
     """Runs that are compared: how they differ, and what they have in common. tasks: the runs of each task."""
 
     def __init__(self, runs: Sequence[Run]) -> None:
-        self.runs = list(runs)
+        self.runs = with_distinct_data(runs)
         self.tasks = grouped(self.runs, lambda run: str(run.facts.get("task")))
         self._keys = list(dict.fromkeys(key for run in self.runs for key in run.facts))
 
@@ -100,7 +104,7 @@ class Comparison:
     def condition_keys(self) -> list[str]:
         """The fewest keys that tell the conditions apart, chosen one by one. Task and model come first, and the rate
         last, since it often follows from the batch."""
-        candidates = [key for key in self.differing if key not in METHOD and key not in INDIFFERENT]
+        candidates = [key for key in self.differing if key not in METHOD and key not in UNCOMPARED]
         chosen: list[str] = []
         for key in sorted(candidates, key=lambda key: (key not in FIRST, key == "lr")):
             if self._apart([*chosen, key]) > self._apart(chosen):

@@ -33,6 +33,7 @@ STYLES: dict[str, dict[str, Any]] = {
 }
 LINES = ("-", "--", "-.", ":")
 ALPHA = r"rate $\alpha$"
+MINUTES = "wall time, minutes (estimated)"
 COLUMNS = 4
 MANY = 12  # curves in a panel, or panels that share an axis
 SMALL = (3.6, 3.2)
@@ -85,6 +86,7 @@ class Panel:
     metric: str
     axis: str
     title: str = ""
+    by_time: bool = False
 
 
 def curves(panels_: Sequence[Panel]) -> Figure:
@@ -93,13 +95,15 @@ def curves(panels_: Sequence[Panel]) -> Figure:
     settings = [setting for panel in panels_ for setting in panel.settings]
     looks = looks_of(settings)
     for axes, panel in zip(grid, panels_, strict=True):
-        draw(axes, panel.settings, panel.metric, looks, panel.title)
-        axes.set(xlabel="step", ylabel=panel.axis)
+        draw(axes, panel.settings, panel.metric, looks, panel.title, panel.by_time)
+        axes.set(xlabel=MINUTES if panel.by_time else "step", ylabel=panel.axis)
     legend_above(figure, grid, medians_note(settings))
     return figure
 
 
-def draw(axes: Axes, settings: Iterable[Setting], metric: str, looks: Styles, title: str = "") -> None:
+def draw(
+    axes: Axes, settings: Iterable[Setting], metric: str, looks: Styles, title: str = "", by_time: bool = False
+) -> None:
     """Draw a metric: for each setting a thick line for the median, and thin lines for its runs.
 
     looks: styles by the settings' names. If runs were lost, the median is that of the others, and the title says so.
@@ -109,7 +113,7 @@ def draw(axes: Axes, settings: Iterable[Setting], metric: str, looks: Styles, ti
     lost = []
     for setting in settings:
         if any(len(_curve(run, metric)[0]) for run in setting.runs):
-            _draw_setting(axes, setting.runs, metric, plain(setting.name), looks[setting.name])
+            _draw_setting(axes, setting.runs, metric, plain(setting.name), looks[setting.name], by_time)
             number = sum(
                 run.result.get("ended") == "diverged" or not math.isfinite(run.heldout_loss) for run in setting.runs
             )
@@ -130,12 +134,19 @@ def medians_note(settings: Iterable[Setting]) -> str:
     return f"median of {' to '.join(map(str, dict.fromkeys((numbers[0], numbers[-1]))))} runs, each run as a thin line"
 
 
-def _draw_setting(axes: Axes, group: Sequence[Run], metric: str, label: str, style: Mapping[str, Any]) -> None:
+def _draw_setting(
+    axes: Axes, group: Sequence[Run], metric: str, label: str, style: Mapping[str, Any], by_time: bool
+) -> None:
+    def points(runs: Sequence[Run], steps: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        if by_time and len(steps):
+            return np.nanmedian([run.minutes_at(steps) for run in runs], axis=0), values
+        return steps, values
+
     if len(group) > 1:
         for run in group:
-            axes.plot(*_curve(run, metric), linewidth=0.5, alpha=0.35, **style)
-    steps, median = median_curve(group, metric)
-    axes.plot(steps, median, linewidth=1.8, label=label, marker="o" if len(steps) == 1 else None, **style)
+            axes.plot(*points([run], *_curve(run, metric)), linewidth=0.5, alpha=0.35, **style)
+    x, median = points(group, *median_curve(group, metric))
+    axes.plot(x, median, linewidth=1.8, label=label, marker="o" if len(x) == 1 else None, **style)
 
 
 def median_curve(group: Sequence[Run], metric: str) -> tuple[np.ndarray, np.ndarray]:
@@ -156,7 +167,7 @@ def _curve(run: Run, metric: str) -> tuple[np.ndarray, np.ndarray]:
 
 
 def learning_curves(runs: Sequence[Run]) -> Figure:
-    """Draw, for each task, the training loss, and the held-out error if it was measured during training.
+    """Draw, for each task, the training loss over steps and time, and the held-out error if it has a curve.
 
     No panel and no legend has room for more than `MANY` settings. With more there is a panel for each condition, with
     the held-out error if it was measured there, and else with the training loss.
@@ -176,14 +187,18 @@ def learning_curves(runs: Sequence[Run]) -> Figure:
 
 
 def _learning(settings: Sequence[Setting], title: str) -> list[Panel]:
-    """Return a panel with the training loss, and one with the held-out error if it was measured during training."""
+    """Return panels with the training loss, and one with the held-out error if it was measured during training."""
     panels_ = [Panel(settings, "train_loss", "training loss", title)]
+    if timed := [setting for setting in settings if setting.is_timed]:
+        panels_.insert(0, replace(panels_[0], settings=timed, by_time=True))
     if any(len(run.curve("heldout_error_percent")[0]) > 1 for setting in settings for run in setting.runs):
         panels_.append(Panel(settings, "heldout_error_percent", "held-out error %", title))
     return panels_
 
 
-def by_condition(compared: Comparison, metric: str, name: str, over: str | None = None) -> tuple[Figure, list[str]]:
+def by_condition(
+    compared: Comparison, metric: str, name: str, over: str | None = None, by_time: bool = False
+) -> tuple[Figure, list[str]]:
     """Draw a metric with a panel for each condition, and a line for each algorithm. name: that of the y axis.
 
     over: a metric that is the same for all, as the rate; it is drawn gray. Algorithms whose values are all 0 are left
@@ -191,6 +206,7 @@ def by_condition(compared: Comparison, metric: str, name: str, over: str | None 
     """
     looks = styles(compared.methods)
     logged = [setting for setting in compared.settings if len(median_curve(setting.runs, metric)[0])]
+    logged = [setting for setting in logged if setting.is_timed or not by_time]
     drawn = [setting for setting in logged if median_curve(setting.runs, metric)[1].any()]
     conditions = grouped(drawn, lambda setting: setting.condition)
     share = "task" in compared.common and len(conditions) <= MANY  # else one lost run flattens all other curves
@@ -199,13 +215,13 @@ def by_condition(compared: Comparison, metric: str, name: str, over: str | None 
     figure, grid = panels(len(conditions), one=(5.0, 3.4), each=(3.1, height), around=(0.6, 0.7), share=share)
     for axes, settings, title in zip(grid, conditions.values(), titles, strict=True):
         for setting in settings:
-            _draw_setting(axes, setting.runs, metric, plain(setting.method), looks[setting.method])
+            _draw_setting(axes, setting.runs, metric, plain(setting.method), looks[setting.method], by_time)
         if over:
             axes.plot(*_curve(settings[0].runs[0], over), color="gray", linewidth=0.8, linestyle=":", label=ALPHA)
         axes.set_title(title, fontsize="medium")
     for together in [grid] if share else [[axes] for axes in grid]:
         _scale_by_decades(*together)
-    figure.supxlabel("step", fontsize="medium")
+    figure.supxlabel(MINUTES if by_time else "step", fontsize="medium")
     figure.supylabel(name, fontsize="medium")
     legend_above(figure, grid)
     return figure, list(dict.fromkeys(setting.method for setting in logged if setting not in drawn))

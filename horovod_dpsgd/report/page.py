@@ -8,7 +8,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timezone
 from functools import partial
 from typing import Any
@@ -21,7 +21,7 @@ from matplotlib.figure import Figure
 from horovod_dpsgd import __version__
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.compared import Comparison, Setting, short, written
-from horovod_dpsgd.report.runs import Run, staleness_percent
+from horovod_dpsgd.report.runs import Run, staleness_percent, task_measures
 from horovod_dpsgd.terminal.progress import bar
 
 MIN_SEEDS = 3  # of each algorithm, before one is called the best
@@ -37,6 +37,7 @@ class Curve:
     title: str
     what: str
     over: str | None = None  # another metric, drawn in the same panels
+    by_time: bool = False
 
 
 LEARNING = (
@@ -44,6 +45,12 @@ LEARNING = (
     Curve("heldout_error_percent", "held-out error %", "Held-out error", "Of the model at w_a."),
     Curve("train_loss", "training loss", "Training loss", "Mean over learners and steps."),
 )
+ESTIMATED = "Each run's wall time, with its evaluations and checkpoints, is spread in proportion to its step times."
+OVER_TIME = [
+    replace(curve, title=f"{curve.title} over time", what=ESTIMATED, by_time=True)
+    for curve in LEARNING
+    if curve.metric.endswith("_loss")
+]
 DYNAMICS = (
     Curve(
         "effective_lr",
@@ -82,16 +89,17 @@ class Column:
     """A column of the table of results. of: the number of a run.
 
     lost: whether a number that is not finite means a lost run, which counts as worst. Otherwise the number was not
-    measured, and is left out.
+    measured, and is left out. key: if set, only runs with this held-out measure count.
     """
 
     heading: str
     of: Callable[[Run], float]
     written: Callable[[float], str]
     lost: bool = False
+    key: str = ""
 
     def cell(self, runs: Sequence[Run]) -> dict[str, str]:
-        numbers = [self.of(run) for run in runs]
+        numbers = [self.of(run) for run in runs if not self.key or self.key in run.result["heldout"]]
         return _cell([number for number in numbers if self.lost or math.isfinite(number)], self.written)
 
 
@@ -138,7 +146,11 @@ def render(runs: Sequence[Run]) -> str:
         lstrip_blocks=True,
     )
     environment.filters |= {"written": written, "number": _number}
-    logged = [curve for curve in (*LEARNING, *DYNAMICS) if _is_logged(compared, curve)]
+    measures = [
+        Column(heading, partial(Run.heldout, key=key), partial(_number, digits=4), lost=True, key=key)
+        for heading, key in task_measures(runs).items()
+    ]
+    logged = [curve for curve in (*LEARNING, *OVER_TIME, *DYNAMICS) if _is_logged(compared, curve)]
     with bar("drawing", len(logged), "figure") as progress:  # of hundreds of runs each takes many seconds
         drawn = {}
         for curve in logged:
@@ -152,7 +164,8 @@ def render(runs: Sequence[Run]) -> str:
         outcome=_outcome(compared),
         head=_head(compared),
         columns=COLUMNS,
-        learning=[drawn[curve] for curve in LEARNING if curve in drawn],
+        measures=measures,
+        learning=[drawn[curve] for curve in (*LEARNING, *OVER_TIME) if curve in drawn],
         missing=[curve.title.lower() for curve in LEARNING if curve not in drawn],
         dynamics=[drawn[curve] for curve in DYNAMICS if curve in drawn],
         learners=_learners(compared),
@@ -233,17 +246,19 @@ def _cell(values: Sequence[float], write: Callable[[float], str], falling: bool 
 
 def _is_logged(compared: Comparison, curve: Curve) -> bool:
     """Return whether there is a line to draw: more than one point, and not all 0."""
-    curves = [figures.median_curve(setting.runs, curve.metric) for setting in compared.settings]
+    settings = [setting for setting in compared.settings if setting.is_timed or not curve.by_time]
+    curves = [figures.median_curve(setting.runs, curve.metric) for setting in settings]
     return any(len(steps) > 1 and values.any() for steps, values in curves)
 
 
 def _drawn(compared: Comparison, curve: Curve) -> dict[str, Any]:
-    figure, zero = figures.by_condition(compared, curve.metric, curve.axis, curve.over)
+    figure, zero = figures.by_condition(compared, curve.metric, curve.axis, curve.over, curve.by_time)
     greek = curve.what.replace("Delta", "Δ").replace("alpha", "α").replace("sigma", "σ")
     what = Markup(re.sub(r"_([A-Za-z]+)", r"<sub>\1</sub>", greek))
     if zero:
         what += f" Not drawn, as it is 0 throughout: {'; '.join(zero)}."
-    return _figure(figure, curve.metric, curve.title, what, _ends(compared, curve.metric))
+    name = f"{curve.metric}_over_time" if curve.by_time else curve.metric
+    return _figure(figure, name, curve.title, what, _ends(compared, curve.metric))
 
 
 def _figure(figure: Figure, metric: str, title: str, what: Markup, alt_text: str) -> dict[str, Any]:
@@ -317,6 +332,7 @@ def _recorded(run: Run) -> dict[str, str | None]:
     return {
         "machine": run.result.get("machine"),
         "hosts (learners on each)": ", ".join(f"{host} ({number})" for host, number in hosts.items()),
-        "device": run.config["device"],
+        "device": run.result.get("device") or run.result["config"].get("device", "cpu"),
+        "gradient all-reduce": run.result.get("gradient_backend"),
         "code (git)": run.result.get("git"),
     } | {name.replace("mpi_library", "MPI library"): version for name, version in versions.items()}

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
@@ -11,14 +11,18 @@ import numpy as np
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import archive
+from horovod_dpsgd.report.data_sets import DataSet, distinct_names
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training import model_folder
 from horovod_dpsgd.training.recipe import WATCHING, Recipe, shaping
 from horovod_dpsgd.training.result import what_was_trained
 from horovod_dpsgd.training.run_log import INTERRUPTED, METRICS, RESULT, whole_lines
 
 # Keys of a recipe that do not tell two settings apart: runs that differ only in these share a row.
 INDIFFERENT = {"seed", "data_dir", "device", "stall_timeout"} | WATCHING
+# data_version changes the data of only some tasks, so a report compares the data themselves
+UNCOMPARED = INDIFFERENT | {"data_version"}
 
 NEEDED = ("algo", "topology", "learners", "global_batch", "lr", "data", "heldout", "diverged", "config")
 
@@ -36,15 +40,20 @@ class Run:
     folder: Path
     result: dict[str, Any]
     metrics: list[dict[str, Any]]
+    class_checksums: str | None = None  # the text of that file in the run's export, if it has one
 
     @property
     def error_percent(self) -> float:
         """Held-out error of the model at w_a, percent; NaN if its loss is not finite."""
-        return _number(self.result["heldout"]["error_percent"]) if np.isfinite(self.heldout_loss) else float("nan")
+        return self.heldout("error_percent")
 
     @property
     def heldout_loss(self) -> float:
         return _number(self.result["heldout"]["loss"])
+
+    def heldout(self, key: str) -> float:
+        """Return a held-out measure, such as "perplexity"; NaN if the run lacks it, or if its loss is not finite."""
+        return _number(self.result["heldout"].get(key)) if np.isfinite(self.heldout_loss) else float("nan")
 
     @property
     def error_percent_by_learner(self) -> np.ndarray:
@@ -98,12 +107,13 @@ class Run:
     @cached_property
     def facts(self) -> dict[str, Any]:
         """The run's recipe, flattened, with its data and learners; topology is None if the algorithm has none."""
-        return dict(_flat(self.config)) | {key: self.result[key] for key in ("data", "learners", "topology")}
+        config = self.config | {"data_version": self.result["config"].get("data_version", 1)}
+        return dict(_flat(config)) | {key: self.result[key] for key in ("data", "learners", "topology")}
 
     @property
     def settings(self) -> tuple[Any, ...]:
         """A key that is equal for runs that differ only in the seed."""
-        config = shaping(self.config, INDIFFERENT)
+        config = shaping(self.config, UNCOMPARED)
         config["topology"] = self.result["topology"]  # a recipe names one even where the algorithm has none
         job = self.result["algo"], self.result["learners"], self.result["data"]
         return (*job, json.dumps(config, sort_keys=True), self.shortfall)
@@ -125,6 +135,19 @@ class Run:
         lines = [line for line in self.metrics if name in line]
         return np.array([line["step"] for line in lines]), np.array([_number(line[name]) for line in lines])
 
+    @property
+    def is_timed(self) -> bool:
+        return self.number("wall_seconds") > 0 and np.nansum(self.curve("step_seconds")[1]) > 0
+
+    def minutes_at(self, steps: np.ndarray) -> np.ndarray:
+        """Estimate when a run that `is_timed` reached these steps, from its wall time and its logged step times."""
+        logged, seconds = self.curve("step_seconds")
+        last = max(line["step"] for line in self.metrics)
+        logged, seconds = np.append(logged, last), np.append(seconds, seconds[-1])
+        passed = np.nancumsum(np.diff(logged, prepend=0) * seconds)
+        shares = np.interp(steps, [0, *logged], [0, *passed / passed[-1]], right=np.nan)
+        return shares * self.number("wall_seconds") / 60
+
 
 def load(folder: Path, may_be_interrupted: bool = False) -> Run:
     """Read a run folder, on disk or in an archive. An interrupted run gets the scores of its last evaluation.
@@ -143,7 +166,8 @@ def load(folder: Path, may_be_interrupted: bool = False) -> Run:
     if is_interrupted:
         last: dict[str, Any] = next((line for line in reversed(metrics) if "heldout_loss" in line), {})
         result["heldout"] = {key: last.get(f"heldout_{key}") for key in ("loss", "error_percent")}
-    return Run(folder, result, metrics)
+    checksums = folder / model_folder.FOLDER / model_folder.CLASS_CHECKSUMS
+    return Run(folder, result, metrics, archive.text(checksums) if archive.has(checksums) else None)
 
 
 def _metrics(path: Path) -> list[dict[str, Any]]:
@@ -169,9 +193,23 @@ def _parsed(text: str, place: str) -> dict[str, Any]:
     return content
 
 
+def with_distinct_data(runs: Iterable[Run]) -> list[Run]:
+    """Return the runs, with a longer name as their `data` where different data sets have the same."""
+    runs = list(runs)
+    names = distinct_names([DataSet.of(run.result, run.class_checksums) for run in runs])
+    return [replace(run, result=run.result | {"data": name}) for run, name in zip(runs, names, strict=True)]
+
+
+def task_measures(runs: Iterable[Run]) -> dict[str, str]:
+    """Return the heading and the key of each held-out measure that the tasks add, except the unigram baselines."""
+    keys = [key for run in runs for key, value in run.result["heldout"].items() if isinstance(value, int | float)]
+    own = [key for key in keys if key not in ("loss", "error_percent") and not key.startswith("unigram_")]
+    return {key.replace("top5", "top-5").replace("_percent", " %").replace("_", " "): key for key in own}
+
+
 def by_settings(runs: Iterable[Run]) -> list[list[Run]]:
     """Group the runs that differ only in the seed. Groups are in the order of their first runs."""
-    return list(grouped(runs, lambda run: run.settings).values())
+    return list(grouped(with_distinct_data(runs), lambda run: run.settings).values())
 
 
 def grouped(items: Iterable[Item], key: Callable[[Item], Any]) -> dict[Any, list[Item]]:

@@ -32,6 +32,11 @@ def comparison(runs: Iterable[Run], extra: Columns | None = None) -> str:
     return markdown(["algorithm", *columns], rows)
 
 
+def measure(key: str, group: Sequence[Run]) -> str:
+    """Return a held-out measure of the runs that have it, as a cell for `extra`."""
+    return median_and_range([run.heldout(key) for run in group if key in run.result["heldout"]])
+
+
 def samples(group: Sequence[Run]) -> str:
     """Return how many samples were trained on, as a cell for `extra`. Results of older versions do not tell."""
     return median_and_range([run.result["samples"] for run in group if "samples" in run.result], 0)

@@ -43,7 +43,7 @@ def test_the_command_takes_archives_and_what_is_in_them(given, rows, packed, tmp
     monkeypatch.setattr(sys, "argv", ["report", given])
     if rows:
         report_command.main()
-        assert len(capsys.readouterr().out.splitlines()) == 2 + rows
+        assert capsys.readouterr().out.count("|\n") == 2 + rows
     else:
         with pytest.raises(SystemExit):
             report_command.main()
@@ -59,7 +59,7 @@ def test_an_archive_may_hold_several_folders_or_what_is_in_one(place, rows, pack
     shutil.make_archive(tmp_path / "sent", "zip", tmp_path / place)
     monkeypatch.setattr(sys, "argv", ["report", str(tmp_path / "sent.zip")])
     report_command.main()
-    assert len(capsys.readouterr().out.splitlines()) == 2 + rows
+    assert capsys.readouterr().out.count("|\n") == 2 + rows
 
 
 def test_a_run_counts_once(tmp_path, monkeypatch, capsys):

@@ -317,7 +317,7 @@ def test_a_run_that_was_saved_again_on_windows_is_the_same(tmp_path):
 
 def test_in_a_browser_all_is_there_nothing_is_asked_for_and_nothing_overflows(html, kept_html, tmp_path):
     with browser.chromium(tmp_path / "profile", 1366, 768) as opened:
-        for text, rows, drawn in ((html, 3, 2 + len(DYNAMICS) + 1), (kept_html, len(KEPT), 4)):
+        for text, rows, drawn in ((html, 3, 2 + len(DYNAMICS) + 1), (kept_html, len(KEPT), 6)):
             file = tmp_path / "page.html"
             file.write_text(text, encoding="utf-8")
             opened.get("about:blank")

@@ -210,7 +210,7 @@ def test_the_command_leaves_out_what_is_no_run_that_ended(tmp_path, monkeypatch,
 
     report(*others, str(tmp_path / "run"))
     printed = capsys.readouterr()
-    assert len(printed.out.splitlines()) == 3
+    assert printed.out.count("|\n") == 3
     assert printed.err == f"skipped, without a finished run: {' '.join(others)}\n"
     with pytest.raises(SystemExit):
         report(*others)
@@ -230,7 +230,7 @@ def test_an_interrupted_run_has_a_row_of_its_own_with_its_last_evaluation(tmp_pa
         print(json.dumps({"step": 30, "heldout_loss": 0.5, "heldout_error_percent": 12.5}), file=metrics)
     monkeypatch.setattr(sys, "argv", ["report", str(tmp_path / "runs"), f"--html={tmp_path}/page.html"])
     report_command.main()
-    _, _, early, evaluated, finished, early_note, note, _ = capsys.readouterr().out.splitlines()
+    _, _, early, evaluated, finished, _, _, early_note, note, _ = capsys.readouterr().out.splitlines()
     assert all(cell in evaluated for cell in ("interrupted at step 40", "| 12.50", "| 72000"))
     assert "interrupted at step 20" in early and early_note.endswith("never evaluated") and "| 2.50" in finished
     assert note == (
