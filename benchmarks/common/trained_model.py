@@ -125,7 +125,7 @@ class TrainedModel:
 
     def loaded(self, model: nn.Module) -> nn.Module:
         """Return `model` with the run's weights, on the device and in evaluation mode."""
-        state = {"model": dict(self.saved.weights), "left_out": self.saved.left_out}
+        state: dict[str, Any] = {"model": dict(self.saved.weights), "left_out": self.saved.left_out}
         frozen_base.restore(state, model)
         try:
             model.load_state_dict(state["model"])

@@ -81,7 +81,7 @@ class ImageClassifier(TrainedModel):
     ) -> Iterator[tuple[Tensor, list[Tag]]]:
         """Yield batches of logits, with the tags of their files. Threads decode the next batches meanwhile."""
         view, device = self._preprocessing, self.recipe.device
-        model = self._make_model().to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        model = self._make_model().to(memory_format=torch.channels_last)
         size = max(1, EVALUATION_PIXELS[device] // view.size**2)
         for batch in _decoded_ahead(iter(lambda: list(islice(files, size)), []), view):
             for problem in (image for image, _ in batch if isinstance(image, DataError)):

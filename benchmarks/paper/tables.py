@@ -15,6 +15,8 @@ from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.compared import Comparison
 from horovod_dpsgd.report.runs import Run
 
+TOP5 = "top5_error_percent"
+
 
 @dataclass(frozen=True)
 class Measure:
@@ -34,6 +36,9 @@ class Measure:
             return "-"
         collapsed = sum(run.result["diverged"] for run in runs)
         text = table.median_and_range([self.of(run) for run in runs])
+        if self is ACCURACY and all(TOP5 in run.result["heldout"] for run in runs):  # as in Tables 1 and 3
+            top5 = [np.nan_to_num(100 - run.heldout(TOP5), nan=5 * _guessing(run)) for run in runs]
+            text += f" / top-5 {table.median_and_range(top5)}"
         return text + (f", {collapsed} of {len(runs)} collapsed" if collapsed else "")
 
     def with_best_noise(self, groups: Sequence[list[Run]]) -> list[Run]:

@@ -28,6 +28,12 @@ CLASS_CHECKSUMS = "class-checksums.json"  # of samples, by which a task recogniz
 ADAPTER_CONFIG = "adapter_config.json"
 MODEL_CONFIG = "config.json"
 
+FIND_FOLDER = """import os
+folder, name = os.path.split(os.path.abspath(globals().get("__file__", "")))
+if name != "usage.py":  # this code was pasted elsewhere, or is run by exec()
+    folder = {typed!r}
+"""
+
 # Patterns in the loading code that version 0.6.0 stored, and their replacements
 CORRECTIONS = {
     # Images were not resized if the data set has one size
@@ -145,7 +151,7 @@ def add_usage(run: Path, weights: Path, single_file: bool) -> str:
             code = f"from safetensors.torch import load_file\nstate_dict = load_file({path_code})\n{code}"
         else:
             code = f"import torch\nstate_dict = torch.load({path_code})\n{code}"
-    write_whole(folder / USAGE, f"import os\nfolder = os.path.dirname(os.path.abspath(__file__))\n{code}\n")
+    write_whole(folder / USAGE, f"{FIND_FOLDER.format(typed=str(folder))}{code}\n")
     return f"folder = {str(folder)!r}\n{code}\n"
 
 

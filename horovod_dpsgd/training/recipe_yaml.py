@@ -35,9 +35,9 @@ class _Loader(yaml.SafeLoader):
     def __init__(self, text: str) -> None:
         super().__init__(text)
         self._size = 0  # of all that was read, as if it were written without aliases
-        self._node_sizes: dict[yaml.Node | None, int] = {}
+        self._node_sizes: dict[yaml.Node, int] = {}
 
-    def compose_node(self, parent: Any, index: Any) -> yaml.Node | None:
+    def compose_node(self, parent: Any, index: Any) -> yaml.Node:
         is_alias, before = self.check_event(yaml.AliasEvent), self._size
         node = super().compose_node(parent, index)
         if is_alias:

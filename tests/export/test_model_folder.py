@@ -60,7 +60,9 @@ def test_a_photo_is_resized_and_cropped(tmp_path, version):
         code = task.loading_code(None, False).replace("    v2.Resize(32),\n    v2.CenterCrop(32),\n", "")
         task.loading_code = lambda *_: code.replace("any size", "32 x 32 pixels")
     export(task, tmp_path, "model")
-    transform = runpy.run_path(f"{tmp_path}/model/usage.py")["transform"]
+    pasted = {"__file__": __file__}  # into another script
+    exec((tmp_path / "model/usage.py").read_text(), pasted)
+    transform = pasted["transform"]
     photo = Image.new("RGB", (300, 100), "white")
     photo.paste("teal", (90, 0, 210, 100))
     assert transform(photo).equal(transform(Image.new("RGB", (32, 32), "teal")))
