@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from enum import IntEnum
 from types import FrameType
 from typing import Any, Literal
@@ -57,12 +57,12 @@ class Requests:
     """This learner's requests since `take` was last called.
 
     save_seconds: ask for a checkpoint after this long without one (0: never). by_signal: the signal that asked for
-    the end. end_notice: a line to print as soon as that signal arrives.
+    the end.
     """
 
     def __init__(self, save_seconds: float = 0.0) -> None:
         self.save_seconds = save_seconds
-        self.by_signal = self.end_notice = ""
+        self.by_signal = ""
         self._is_auto = False
         self._asked = Asked.NOTHING
         self._previous: dict[signal.Signals, Handler] = {}
@@ -126,9 +126,6 @@ class Requests:
         if SIGNALS[received] is Asked.END:
             self.by_signal = self.by_signal or received.name
             signal.signal(received, self._previous[received])
-            if self.end_notice:
-                with suppress(OSError):  # the terminal may be gone, and the checkpoint matters more
-                    os.write(2, f"{received.name}: {self.end_notice}\n".encode())  # `print` is not reentrant
 
 
 class DeferredSignals(Requests):

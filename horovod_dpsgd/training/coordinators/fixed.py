@@ -46,7 +46,6 @@ class FixedCoordinator(Coordinator):
     @contextmanager
     def running(self) -> Iterator[None]:
         self._requests.save_every(self.recipe.checkpoint_minutes)
-        self._note_checkpoint()
         yield
 
     def close(self) -> None:
@@ -120,16 +119,10 @@ class FixedCoordinator(Coordinator):
         with state.log.aside("saving a checkpoint"), self._requests.saving():
             self._save()
         self._requests.saved()
-        self._note_checkpoint()
         if not state.is_at_end:
             state.log.say(f"checkpoint after step {state.step}")
             if self._request is Asked.END:
                 raise Interrupted(next(filter(None, self.learners.gather(self._requests.by_signal))))
-
-    def _note_checkpoint(self) -> None:
-        if self.is_first:
-            fallback = f"If the launcher kills the job first, the run resumes from step {self.state.step}"
-            self._requests.end_notice = f"stopping after a checkpoint. {fallback}"
 
     def _save(self) -> None:
         state, learners = self.state, self.learners
@@ -174,7 +167,7 @@ class FixedCoordinator(Coordinator):
             return super().how_to_stop()
         return (
             f"`kill -USR2 {os.getpid()}` on {self.learners.hosts[self.learners.rank]} saves a checkpoint and stops. "
-            "At Ctrl-C, mpirun and horovodrun may kill the job before it has saved"
+            "At Ctrl-C, mpirun and horovodrun may kill the job first: it then resumes from its last checkpoint"
         )
 
 
