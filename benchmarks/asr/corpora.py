@@ -130,6 +130,8 @@ class _Corpus:
         parts = [rows for name in names for rows in self.manifests.rows(name)] if self.manifests else []
         utterances = [spoken for rows in parts if any(rows.cells["text"]) for spoken in from_rows(self.root, rows)]
         tables = abridged([rows.table.path for rows in parts], 2)
+        if parts and not utterances and names[0] != "test":
+            raise DataError(f"{tables}: the column {parts[0].table.columns['text']} has no transcripts")
         return _reported(sorted(utterances, key=lambda spoken: spoken.name), f"{tables} (manifest)")
 
 
@@ -156,11 +158,11 @@ def _hold_out(
 ) -> tuple[list[RecordedUtterance], list[RecordedUtterance]]:
     """Split by speaker, or by utterance if there is only one speaker."""
     groups, kind = [spoken.speaker.encode() for spoken in utterances], "speakers"
-    if len(set(groups)) == 1:
+    if len({spoken.speaker for spoken in utterances if spoken.words}) == 1:
         groups, kind = [spoken.name.encode() for spoken in utterances], "utterances of the only speaker"
-    sizes = Counter(groups)
-    if len(sizes) == 1:
-        raise DataError(f"{data} has a single utterance, so none can be held out")
+    sizes = Counter(group for group, spoken in zip(groups, utterances, strict=True) if spoken.words)
+    if len(sizes) < 2:
+        raise DataError(f"{data} has fewer than two transcripts, so none can be held out")
     # In a corpus of volunteers, one of them may have spoken far more than the whole fraction
     limit = max(fraction * len(groups), 2 * median_low(sizes.values()))
     eligible = [name for name, size in sizes.items() if size <= limit]

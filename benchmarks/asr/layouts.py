@@ -35,7 +35,7 @@ OTHER_AUDIO = {".m4a", ".mp4", ".aac", ".wma", ".amr", ".webm"}  # soundfile can
 Sound = tuple[Path | None, Excerpt]  # a file, and the excerpt of it
 NONE: Sound = None, WHOLE
 TRANSCRIPTS = (".txt", ".lab", ".normalized.txt")  # as the Montreal Forced Aligner and LibriTTS name them
-SECONDS = re.compile(r"\d*[.,]?\d+(e-\d+)?", re.IGNORECASE)
+SECONDS = re.compile(r"\d*[.,]?\d+(e[-+]?\d\d?)?", re.IGNORECASE)
 
 
 @dataclass(frozen=True)

@@ -48,8 +48,9 @@ class Columns(NamedTuple):
         for role, names in found.items():
             option = self.option.format(role)
             if not names and (role in ("file", self.target) or self.chosen.get(role)):
+                has = f"only {abridged(header, 12)[:200]}" if header else "nor any other"
                 raise tables.MissingColumn(
-                    f"{table} has no {self.chosen.get(role) or role} column, only {abridged(header, 12)[:200]}: "
+                    f"{table} has no {self.chosen.get(role) or role} column, {has}: "
                     f"name it in the first line, or with {option}"
                 )
         for role, names in found.items():

@@ -2,7 +2,7 @@
 
 import os
 import unicodedata
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache, cached_property
 from pathlib import Path
@@ -23,7 +23,7 @@ class Listing:
 
     def __init__(self, root: Path, suffixes: tuple[str, ...]) -> None:
         self.root, self.suffixes = root, suffixes
-        self.counts: Counter[str] = Counter()
+        self.counts: dict[str, int] = defaultdict(int)
         self.tables: list[str] = []
         self._absolute = f"{root.absolute()}/"
         self._indexes: dict[int, dict[str, str]] = {}
@@ -80,7 +80,9 @@ class Listing:
 
     def _ending_in(self, name: str, scope: str, split: str, label: str) -> list[str]:
         paths = self._index(name.count("/") + 1).get(self._key(name))
-        found = [path for path in paths.split("\0") if path.startswith(scope)] if paths else []
+        found = paths.split("\0") if paths else []
+        if scope:
+            found = [path for path in found if path.startswith(scope)]
         if self._splits_share_names and not splits.of_folder(scope):  # test/1.jpg must not replace a lost train/1.jpg
             allowed = (split if split and split in self._splits else "train", "")
             found = [path for path in found if split_of(path) in allowed]
@@ -100,6 +102,10 @@ class Listing:
                     if len({split_of(path), split_of(others.partition("\0")[0])} - {""}) > 1:
                         self._splits_share_names = True
         return self._indexes[depth]
+
+    def free_indexes(self) -> None:
+        """Free the memory that `locate` has taken."""
+        self._indexes.clear()
 
     def _key(self, name: str) -> str:
         """Remove the suffix, and what Windows, macOS and spreadsheets lose: case, Unicode form and leading zeros."""

@@ -78,9 +78,11 @@ class Manifests:
                 header = self.columns.header(path)
                 yield Table(path, self._split(path), self.columns.find(path, header))
             except tables.MissingColumn as error:
+                if not is_usual and not self.columns.candidates("file", header):
+                    continue
                 if self._split(path) == "test":
                     self.remarks.append(f"{path} has no {self.columns.target}s: it is left for prediction")
-                elif is_usual or self.columns.candidates("file", header):
+                else:
                     self.problems.append(str(error))
             except DataError as error:
                 # A damaged train.csv ends the run, but JSON files and spreadsheets may hold anything
@@ -115,6 +117,7 @@ class Manifests:
                 for table in unread:
                     self._read[table.path] = self._by_split(table)
                     progress.update()
+            self.listing.free_indexes()
         return [self._read[table.path][split] for table in needed if split in self._read[table.path]]
 
     def split_names(self) -> set[str]:
@@ -129,7 +132,7 @@ class Manifests:
         return {file for file in others if split_of(file) not in splits.HELD_OUT}
 
     def _by_split(self, table: Table) -> dict[str, Rows]:
-        # In JSON, a key such as offset may first appear in any row
+        # In JSON, a key such as offset may first appear after the rows that were inspected
         roles = table.columns if tables.reader_of(table.path) is not tables.json_rows else self.columns.usual
         others = {role: table.columns.get(role, role) for role in roles if role not in ("file", "split")}
         others = {role: column for role, column in others.items() if self.columns.chosen.get(role) != ""}
@@ -143,18 +146,24 @@ class Manifests:
             name, target = _text(record.get(table.columns["file"])), _text(record.get(others[self.columns.target]))
             split = splits.canonical(_text(record.get(table.columns["split"]))) if "split" in table.columns else ""
             file = self.listing.locate(name, table.path, scope, table.split or split, target) if name else None
-            above_class = (file or name).rsplit(f"{target}/", 1)[0] if target.lower() in splits.SPLITS else file or name
-            rows = by_split[split or table.split or split_of(above_class)]
+            rows = by_split[split or table.split or _split_by_folder(file or name, target)]
             if file is None:
                 rows.missing.add(len(rows.files))
             rows.files.append(file or name)
             for role, column in others.items():
                 rows.cells[role].append(sys.intern(_text(record.get(column))))
+        if not by_split and table.split != "test":
+            raise DataError(f"{table.path} has no rows")
         return dict(by_split)
 
 
 def has_usual_name(table: str) -> bool:
     return bool(USUAL.search(table) or splits.named_in(table))
+
+
+def _split_by_folder(file: str, label: str) -> str:
+    """Return the split whose folder holds a file. The folder of a class named train or test does not count."""
+    return split_of(file.rsplit(f"{label}/", 1)[0] if label.lower() in splits.SPLITS else file)
 
 
 def _text(cell: object) -> str:

@@ -40,17 +40,17 @@ def split_folders(root: Path) -> list[Path]:
     return folders if 2 * len(named) > len(folders) or any(map(subfolders, named)) else []
 
 
-def find(root: Path, classes: tuple[str, ...] | None = None) -> ImageFiles:
+def find(root: Path, classes: tuple[str, ...] | None = None, without: Sequence[str] = ()) -> ImageFiles:
     """Return the images below `root`. Raises DataError if there are none.
 
     classes: the classes of the training part; some of them may have no images here. By default every folder is a
-    class, and DataError is raised for a folder without images.
+    class, and DataError is raised for a folder without images. without: folders that are not classes.
     """
     if classes and (solved := _kaggle_validation(root)):
         return _labelled(root, solved, classes)
     by_class: dict[str, list[bytes]] = {}
     left_out: Counter[str] = Counter()
-    for name, folders in _class_folders(root).items():
+    for name, folders in _class_folders(root, without).items():
         by_class[name], others = _images_below(root, folders)
         if not by_class[name] and classes is None:
             if others[".tar"]:
@@ -85,13 +85,13 @@ def _counts_by_suffix(left_out: Counter[str]) -> str:
     return ", ".join(f"{left_out[suffix]:,} {suffix or 'without suffix'}" for suffix in sorted(left_out))
 
 
-def _class_folders(root: Path) -> dict[str, list[str]]:
+def _class_folders(root: Path, without: Sequence[str]) -> dict[str, list[str]]:
     """Return the folders of each class by its name, in the order of the folder names.
 
     A class has several folders if its accented name is stored in two Unicode forms: macOS decomposes accents (NFD),
     other systems do not (NFC).
     """
-    names = [path.name for path in subfolders(root)]
+    names = [path.name for path in subfolders(root) if path.name not in without]
     if not names:
         raise DataError(f"{root} has no class folders: {_advice(root)}")
     folders: dict[str, list[str]] = {}

@@ -33,6 +33,7 @@ from horovod_dpsgd.job.seeds import seed_for
 from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 from horovod_dpsgd.training.model_folder import ADAPTER_CONFIG, CLASS_CHECKSUMS, saved_classes
+from horovod_dpsgd.training.task_checks import check_classes
 
 log = logging.getLogger(__name__)
 
@@ -243,7 +244,9 @@ class ImageTask(Task):
         """
         if (folder / ADAPTER_CONFIG).exists():
             self.saved_adapter = folder
-        self._keep_class_folders(saved_classes(folder.parent))
+        trained = saved_classes(folder.parent)
+        self._keep_class_folders(trained)
+        check_classes(trained, self)  # names explain a change better than checksums do
         saved = json.loads(path.read_text()) if (path := folder / CLASS_CHECKSUMS).exists() else []
         for index, (old, new) in enumerate(zip(saved, self._class_checksums, strict=False)):
             if new not in (old, None) and new in saved:

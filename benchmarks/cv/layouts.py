@@ -137,7 +137,10 @@ class _Layout:
         rows = [some for split in names for some in self.manifests.rows(split)]
         images = image_tables.read(self.root, rows, self.options.missing_labels, for_training=not classes)
         if rows and not images:
-            self.remarks.append(f"{rows[0].table.path} has no labels for the {names[0]} split")
+            line = f"{rows[0].table.path}: the column {rows[0].table.columns['label']} has no labels"
+            if not classes:
+                raise DataError(line)
+            self.remarks.append(f"{line} for the {names[0]} split")
         return images.numbered_by(classes) if images and classes else images
 
     def _from_folders(self, split: str, classes: tuple[str, ...] | None = None) -> ImageFiles | None:
@@ -146,7 +149,8 @@ class _Layout:
         inner = subfolders(folder)
         if [path.name for path in inner] == [folder.name]:  # an archive was unpacked into a folder of its name
             folder, inner = inner[0], subfolders(inner[0])
-        if split == "test" and classes and len(inner) < 2 and not any(path.name in classes for path in inner):
+        is_unlabelled = classes and len(inner) < 2 and not any(path.name in classes for path in inner)
+        if is_unlabelled and (split == "test" or self.manifests.tables):
             self.remarks.append(f"{folder} has no class folders: it is left for prediction")
             return None
         if self.manifests.problems and not classes and len(inner) < 2:
@@ -160,14 +164,17 @@ class _Layout:
         if self.folders or self.manifests.tables:
             others = abridged(sorted(self.manifests.split_names() | {path.name for path in self.folders}))
             raise DataError(f"{self.root} has no {split} split with labels (its splits: {others or 'none'})")
-        return class_folders.find(self.top, classes)
+        tests = [path.name for path in subfolders(self.top) if splits.of_folder(path.name) == "test"]
+        tests = [name for name in tests if name not in (classes or ())]
+        self.remarks += [f"{self.top / name} is not taken for a class: it is left for prediction" for name in tests]
+        return class_folders.find(self.top, classes, without=tests)
 
     def _without(self, train: ImageFiles, heldout: ImageFiles) -> ImageFiles:
         """Leave out the training images that a manifest also holds out."""
         if not self.manifests.tables:
             return train
-        held = {os.fsencode(heldout.root) + b"/" + name for name in heldout.files}
-        root = os.fsencode(train.root) + b"/"
+        root, other_root = (os.fsencode(f"{part.root}/") for part in (train, heldout))
+        held = {other_root + name for name in heldout.files}
         common = np.fromiter((root + name in held for name in train.files), bool)
         if common.all():
             raise DataError(f"all images of {train.source} are also held out by {heldout.source}: {CHOICE}")

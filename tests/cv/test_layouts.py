@@ -100,7 +100,7 @@ def test_every_layout_holds_out_the_same_tenth(data):
     write(data / "folders", "train/{label}/{id}.png")
     write(data / "table", "{label}/{id}.png", "labels.csv", "file,label", "{id}.png,{label}")
     write(data / "kaggle", "train_images/{id}.png", "train.csv", "image_id,label", "{id},{label}")
-    for name in ("folders", "kaggle"):
+    for name in ("plain", "folders", "kaggle"):
         write(data / name, "test/{id}.png", "sample_submission.csv", "image_id,label", "{id},car")
     for shard in range(2):
         write_parquet(data / f"hub/data/train-0000{shard}-of-00002.parquet", SAMPLES[20 * shard :][:20])
