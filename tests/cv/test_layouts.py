@@ -100,7 +100,7 @@ def test_every_layout_holds_out_the_same_tenth(data):
     write(data / "folders", "train/{label}/{id}.png")
     write(data / "table", "{label}/{id}.png", "labels.csv", "file,label", "{id}.png,{label}")
     write(data / "kaggle", "train_images/{id}.png", "train.csv", "image_id,label", "{id},{label}")
-    for name in ("plain", "folders", "kaggle"):
+    for name in ("folders", "kaggle"):
         write(data / name, "test/{id}.png", "sample_submission.csv", "image_id,label", "{id},car")
     for shard in range(2):
         write_parquet(data / f"hub/data/train-0000{shard}-of-00002.parquet", SAMPLES[20 * shard :][:20])
@@ -113,6 +113,11 @@ def test_every_layout_holds_out_the_same_tenth(data):
     assert len(find(data / "kaggle", heldout_fraction=0.25)[1].files) == 10
     for unsplit in ("plain", "table", "kaggle/train.csv"):
         assert contents(layouts.read_split(data / unsplit, None, CLASSES)) == expected("train", "val")
+
+
+def test_an_unlabelled_test_folder_is_no_class(data):
+    train, _ = find(write(write(data, "kind{part}/{id}.png"), "Test/{id}.png"))
+    assert train.classes == ("kind0", "kind1", "kind2") and "left for prediction" in train.remarks[0]
 
 
 def test_a_lost_file_is_reported_and_not_replaced_by_its_namesake(data):
