@@ -18,6 +18,7 @@ from benchmarks.litter import is_litter
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 
+LAYOUT = "/CLASS/"  # in `ImageFiles.source`
 ANNOTATIONS = "val_annotations.txt"  # Tiny ImageNet's: a file of val/images/ and its class in each line
 SOLUTION = "LOC_val_solution.csv"  # the same for ImageNet's val/; Kaggle puts it up to four folders above
 UNSORTED = "ILSVRC2012_val_"  # how the names of ImageNet's validation images begin
@@ -77,7 +78,7 @@ def _labelled(
 ) -> ImageFiles:
     labels = np.repeat(np.arange(len(by_class)), [len(images) for images in by_class.values()])
     files = np.array([name for images in by_class.values() for name in images])
-    found = ImageFiles(root, tuple(by_class), files, labels, f"{root}/CLASS/", tuple(remarks))
+    found = ImageFiles(root, tuple(by_class), files, labels, f"{root}{LAYOUT}", tuple(remarks))
     return found.numbered_by(classes) if classes else found
 
 

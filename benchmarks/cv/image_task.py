@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from benchmarks.common.listing import subfolders
 from benchmarks.common.wording import abridged
-from benchmarks.cv import in_memory, models
+from benchmarks.cv import class_folders, in_memory, models
 from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles, holds_cifar10, to_decode
 from benchmarks.cv.exporting import ImageExport
 from benchmarks.cv.image_files import ImageFiles
@@ -25,6 +25,7 @@ from benchmarks.cv.images import BatchRequest, Images, first_of_each_class
 from benchmarks.cv.in_memory import InMemoryImages, RandomImages, Source
 from benchmarks.cv.layouts import LayoutOptions
 from benchmarks.cv.pixels import USUAL, Range, Ranges
+from benchmarks.cv.preprocessing import FILE as PREPROCESSING
 from benchmarks.cv.preprocessing import Preprocessing, shorter_side
 from benchmarks.options import parse
 from horovod_dpsgd.algorithms import ALGORITHMS
@@ -124,10 +125,31 @@ class ImageTask(Task):
     ranges = USUAL
     saved_adapter: Path | None = None
     _class_checksums: Sequence[int | None] = ()
+    _uses_tables = False
+    _table_error: DataError | None = None
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe, self.options = recipe, DataOptions.of(recipe)
-        self._open(may_fetch)
+        try:
+            self._open(may_fetch)
+        except DataError as error:
+            # Only `load_config` can tell whether this is an older run, which needs no table
+            self._table_error = error
+            if not self._class_folders():
+                raise
+            try:
+                self._open_without_tables()
+            except DataError:
+                raise error from None
+
+    def _class_folders(self) -> list[str]:
+        """Return the classes by DIR/train/CLASS/, the only layout up to version 0.6.0."""
+        train = self.recipe.data_dir and self.recipe.data_dir / "train"
+        return [path.name for path in subfolders(train)] if train and train.is_dir() else []
+
+    def _open_without_tables(self) -> None:
+        self.options = self.options.model_copy(update={"manifests": []})
+        self._open(may_fetch=False)
 
     def _open(self, may_fetch: bool) -> None:
         """Find the data, and derive the model's shape and preprocessing from them."""
@@ -193,6 +215,8 @@ class ImageTask(Task):
     def _use_files(self, parts: DataSetFiles, data_set: DataSet) -> list[str]:
         """Open both parts. Return lines for the user about files that are left out and about assumed pixel ranges."""
         self.data = parts.title
+        listed = [part for part in (parts.train, parts.heldout) if isinstance(part, ImageFiles)]
+        self._uses_tables = any(class_folders.LAYOUT not in part.source for part in listed)
         self.class_names = parts.train.classes if isinstance(parts.train, ImageFiles) else parts.classes
         self._class_checksums = parts.train.checksums() if isinstance(parts.train, ImageFiles) else []
         self.classes = len(self.class_names) or data_set.classes
@@ -235,6 +259,8 @@ class ImageTask(Task):
     # ---- model ----
 
     def make_model(self) -> nn.Module:
+        if self._table_error:
+            raise self._table_error
         return models.build(models.specify(**self.model_arguments), self.saved_adapter)
 
     def load_config(self, folder: Path) -> None:
@@ -245,7 +271,7 @@ class ImageTask(Task):
         if (folder / ADAPTER_CONFIG).exists():
             self.saved_adapter = folder
         trained = saved_classes(folder.parent)
-        self._keep_class_folders(trained)
+        self._keep_class_folders(trained, is_older=not (folder / PREPROCESSING).exists())
         check_classes(trained, self)  # names explain a change better than checksums do
         saved = json.loads(path.read_text()) if (path := folder / CLASS_CHECKSUMS).exists() else []
         for index, (old, new) in enumerate(zip(saved, self._class_checksums, strict=False)):
@@ -255,15 +281,13 @@ class ImageTask(Task):
                     f"now be output {index}: give the class folders names in their old order, or start a new run"
                 )
 
-    def _keep_class_folders(self, trained: list[str]) -> None:
+    def _keep_class_folders(self, trained: list[str], is_older: bool) -> None:
         """Ignore the tables if a run was trained on the class folders, as all runs up to version 0.6.0 were."""
-        if not trained or trained == list(self.class_names) or not self.recipe.data_dir:
-            return
-        train = self.recipe.data_dir / "train"
-        if train.is_dir() and trained == [path.name for path in subfolders(train)]:
-            log.warning("this run keeps the folders in %s as its classes; a new run would use the table", train)
-            self.options = self.options.model_copy(update={"manifests": []})
-            self._open(may_fetch=False)
+        folders = self._class_folders() if self._uses_tables or self._table_error else []
+        if folders and (is_older or list(self.class_names) != trained == folders):
+            log.warning("this run keeps the folders in train/ as its classes; a new run would read the tables")
+            self._table_error = None
+            self._open_without_tables()
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         if self._class_checksums:

@@ -3,6 +3,7 @@
 import io
 import json
 import pickle
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -211,3 +212,20 @@ def test_a_run_on_class_folders_resumes_on_them(data, tmp_path):
     assert task.class_names == CLASSES
     run_folder.resume_task(tmp_path / "run", task)
     assert task.class_names == ("part0", "part1", "part2") and task.model_arguments["classes"] == 3
+
+
+@pytest.mark.parametrize("header", ["file_name,label,notes", "file_name,label,class"])
+def test_an_older_run_resumes_on_its_folders_beside_a_table_that_differs_or_is_ambiguous(tmp_path, header):
+    rows = [header]
+    for split, label, number in product(("train", "val"), "ab", range(3)):
+        (tmp_path / "data" / split / label).mkdir(parents=True, exist_ok=True)
+        Image.new("RGB", (8, 8)).save(tmp_path / "data" / (name := f"{split}/{label}/{number}.png"))
+        rows += [f"{name},{'b' if number else 'a'},a"] * (split == "train")
+    (tmp_path / "data/train.csv").write_text("\n".join(rows))
+    task = image_task.ImageTask(recipe("folder", tmp_path / "data", data_options={"image_size": 8}))
+    if header.endswith("class"):
+        assert "could be label or class" in error_line(DataError, task.make_model)
+    else:
+        assert task.train.labels.tolist() == [0, 0, 1, 1, 1, 1]
+    run_folder.resume_task(tmp_path / "run", task)
+    assert task.make_model() and task.train.labels.tolist() == [0, 0, 0, 1, 1, 1]
