@@ -36,25 +36,29 @@ class ChatTask(LanguageTask):
         if self.recipe.synthetic or self.options.vocabulary:
             raise RecipeError("task chat takes neither --synthetic nor data_options.vocabulary: use --set task=text")
         train, heldout, title = self._text(may_fetch)
-        self.classes, self.train = train.vocabulary, self._conversations(train, "train")
+        self.classes, self.train = train.vocabulary, self._samples(train, "train")
         checksums = np.array([zlib.crc32(sample) for sample in self.train])
         if heldout:
-            self.heldout = self._conversations(heldout, self.options.heldout)
+            self.heldout = self._samples(heldout, self.options.heldout)
         else:  # unlike the end of a sorted file, this is a fair sample, and it keeps duplicates together
             chosen = checksums.argsort(kind="stable")[: math.ceil(HELD_OUT * len(checksums))]
             self.train, self.heldout = np.delete(self.train, chosen), self.train[chosen]
         self.samples, self.checksum = len(self.train), int(key_of(checksums.tolist())[:8], 16)
         self.recipe.steps_per_epoch(self.samples)  # raises if they do not fill a batch
+        self.mean_length = sum(np.count_nonzero(sample & ANSWER) for sample in self.train) / self.samples  # of answers
         self._choose_evaluated()
         predicted = np.concatenate([sample[sample & ANSWER > 0] & TOKEN for sample in self.heldout[self.evaluated]])
         self.entropy = unigram.entropy(train.counts)
         self.unigram_loss = unigram.cross_entropy(np.bincount(predicted, minlength=self.classes), train.counts)
         held_out = len(self.evaluated)
         self.data = f"{title}, {self.samples:,} conversations (checksum {self.checksum:08x}); held out: {held_out:,}"
+        if not self.options.equal_token_weights:
+            advice = "start new runs with --set data_options.equal_token_weights=true"
+            self.say(f"warning: a token weighs more in a batch that has few, which favors short answers: {advice}")
         if may_fetch:
             self.say(f"the first sample, with the trained tokens in [[ ]]: {self.marked(self.train[0])!r}")
 
-    def _conversations(self, tokens: Tokens, part: str) -> np.ndarray:
+    def _samples(self, tokens: Tokens, part: str) -> np.ndarray:
         """Return the truncated conversations that have an answer, as an array of views of the mapped file."""
         size = self.options.block_size
         whole = np.split(np.asarray(tokens.numbers), np.flatnonzero(tokens.numbers >= FIRST))[1:]
@@ -106,4 +110,9 @@ class ChatTask(LanguageTask):
         losses = [checkpoint(summed_loss, *chunk, use_reentrant=False) for chunk in chunks]
         # A mean over each micro-batch would make the tokens' weights depend on `accumulate`.
         *_, mean_lengths = batch
-        return torch.stack(losses).sum() / mean_lengths.sum()
+        mean = torch.stack(losses).sum() / mean_lengths.sum()
+        if not self.options.equal_token_weights:
+            return mean
+        # In that mean a token weighs more if the batch has few, which teaches short answers. So only the value is the
+        # mean. For the gradient, the sum is divided by the tokens of an average batch, which needs no communication.
+        return mean.detach() + (mean - mean.detach()) * (mean_lengths[0] / self.mean_length)

@@ -82,7 +82,7 @@ def find(
         raise DataError(f"unknown task {task!r}: choose one of {', '.join(CORPORA)}")
     corpus = CORPORA[task]
     if data_dir is None and task == "wikitext103":
-        data_dir = _fetched_wikitext(may_fetch)
+        data_dir = fetched_wikitext(may_fetch)
     if data_dir is None:
         raise DataError(f"task {task} needs --data-dir DIR (or --synthetic): {corpus.help}")
     folder, train = layouts.training_part(data_dir, corpus.folders, corpus.help)
@@ -101,7 +101,7 @@ def find(
     return CorpusFiles(corpus.title or layouts.title(folder, data_dir), train, kept)
 
 
-def _fetched_wikitext(may_fetch: bool) -> Path | None:
+def fetched_wikitext(may_fetch: bool) -> Path | None:
     """Return a cache folder with the parts of WikiText-103. One learner of each node downloads missing ones.
 
     If nodes share a cache, only the first one downloads. Otherwise files would change while another node reads them.

@@ -8,9 +8,9 @@ from typing import Any
 
 from benchmarks.common import tables
 from benchmarks.nlp import messages
-from benchmarks.nlp.chat_template import Conversation
+from benchmarks.nlp.chat_template import ANSWER_MARK, Conversation
 from benchmarks.nlp.texts import Part, Text
-from benchmarks.nlp.tokenizing import ExistingTokenizer, for_transformers
+from benchmarks.nlp.tokenizing import ExistingTokenizer, SavedTokenizer, for_transformers
 from horovod_dpsgd.errors import DataError
 
 FORMAT = 2  # increase it when the same records give another text
@@ -28,7 +28,7 @@ NO_TEMPLATE = (
 )
 
 
-def select(text: Text, named: tuple[str, ...] | None, tokenizing: ExistingTokenizer | None) -> Text:
+def select(text: Text, named: tuple[str, ...] | None, tokenizing: ExistingTokenizer | SavedTokenizer | None) -> Text:
     """Return the text in the named columns, or in the first known layout of the files. Text files need neither."""
     answers_only = bool(tokenizing and tokenizing.marks_answers)
     if not (text.reader or named or answers_only):
@@ -56,7 +56,7 @@ def _first_row(text: Text, layouts: Sequence[tuple[str, ...]]) -> tuple[tuple[st
         except tables.MissingColumn as error:
             errors.append(error)
     tried = "; ".join(" with ".join(columns) for columns in layouts)
-    raise DataError(f"{errors[0]}: {NAME_COLUMNS}. These were looked for: {tried}")
+    raise DataError(f"{errors[0]}: {NAME_COLUMNS}. These were looked for: {tried}") from errors[0]
 
 
 @dataclass(frozen=True)
@@ -99,6 +99,21 @@ class Dialogues(Text):
                 raise DataError(f"{place}: {error}") from error
             unread = [f"the column {name!r} is not read" for name, cell in others.items() if cell not in (None, "", [])]
             yield part._replace(warnings=(*part.warnings, *unread), place=place)
+
+    def with_open_answer(self, prompt: Any, others: dict[str, Any]) -> Part:
+        """Render a prompt or a conversation as in training, with a placeholder as its last and only marked answer."""
+        try:
+            if messages.is_chat(prompt):
+                if not self.template:
+                    raise ValueError("a conversation needs a chat template, but the run's tokenizer has none")
+                prompt = list(messages.read(prompt))
+                prompt = prompt[:-1] if prompt[-1]["role"] == "assistant" else prompt
+            part = self._rendered((prompt, ANSWER_MARK), dict(others))
+        except Exception as error:  # as in `parts`
+            raise DataError(str(error)) from error
+        if not part.answers:
+            raise DataError("; ".join(part.warnings))
+        return part._replace(answers=part.answers[-1:])
 
     def _rendered(self, values: Sequence[Any], others: dict[str, Any]) -> Part:
         """Render the values in `columns`. The record's other columns are removed from `others` as they are used."""

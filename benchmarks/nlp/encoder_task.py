@@ -14,6 +14,7 @@ from benchmarks import lora
 from benchmarks.common.labels import MISSING
 from benchmarks.nlp import exporting
 from benchmarks.nlp.models import hugging_face
+from benchmarks.nlp.tokenizing import SavedTokenizer
 from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
@@ -74,9 +75,12 @@ class EncoderTask(Task):
         """Return these samples of "train", "heldout" or "interim"."""
 
     def make_model(self) -> nn.Module:
-        model = hugging_face.classifier(self.encoder, self.classes, may_fetch=False)
-        head = [name for name, part in model.named_children() if part is not model.base_model and lora.layers(part)]
-        return lora.adapted(model, self.lora_rank, head)
+        return make_classifier(self.encoder, self.classes, self.lora_rank, may_fetch=False)
+
+    def check_init_from(self, folder: Path) -> None:
+        if self.tokenizer.is_fast and SavedTokenizer(folder).differs_from(self.tokenizer.backend_tokenizer):
+            advice = "name the model of its config.yaml with --set model=hf:NAME"
+            raise RecipeError(f"init_from: {folder.parent} was trained with another tokenizer: {advice}")
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         return exporting.save_config(model, self.tokenizer, folder, self.class_names)
@@ -94,13 +98,19 @@ class EncoderTask(Task):
         return (self.batch(part, chosen) for chosen in indices.split(EVALUATION_BATCH) if len(chosen))
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        return F.cross_entropy(_logits(model, batch).float(), batch[1])
+        return F.cross_entropy(logits_of(model, batch).float(), batch[1])
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
-        logits, labels = _logits(model, batch), batch[1]
+        logits, labels = logits_of(model, batch), batch[1]
         by_class = (Score.of(logits[labels == k], labels[labels == k]) for k in range(len(self.groups)))
         return Score.of(logits, labels)._replace(groups=tuple(by_class))
 
 
-def _logits(model: nn.Module, batch: Batch) -> Tensor:
+def make_classifier(encoder: str, classes: int, lora_rank: int, may_fetch: bool) -> nn.Module:
+    model = hugging_face.classifier(encoder, classes, may_fetch)
+    head = [name for name, part in model.named_children() if part is not model.base_model and lora.layers(part)]
+    return lora.adapted(model, lora_rank, head)
+
+
+def logits_of(model: nn.Module, batch: Batch) -> Tensor:
     return model(input_ids=batch[0], attention_mask=batch[2] if len(batch) > 2 else None).logits

@@ -37,9 +37,9 @@ def load(
     if heldout_part == "test" and not other_part:
         raise DataError(f"--data-dir {data} has no test part, which data_options.heldout asks for")
     unread = _unread(data, folder, train_part, other_part.paths if other_part else (), columns)
-    train = _samples(train_part, folder, "train", columns, say, missing)
+    train = read_part(train_part, folder, "train", columns, say, missing)
     if other_part:
-        heldout = _samples(other_part, folder, heldout_part, columns, say, missing)
+        heldout = read_part(other_part, folder, heldout_part, columns, say, missing)
     else:
         train, heldout = _split(train)
         say(f"there is no validation part: {splits.FRACTION:.0%} of each class are held out")
@@ -89,7 +89,7 @@ def _has(table: Text, columns: Sequence[str]) -> bool:
         return False
 
 
-def _samples(
+def read_part(
     part: Text, folder: Path, name: str, columns: Sequence[str], say: Say, missing: Collection[str]
 ) -> list[Sample]:
     """Return the samples that have both a text and a label. Report the files that were read, and skipped rows."""
@@ -107,7 +107,7 @@ def _samples(
     if not samples:
         raise DataError(f"{part.paths[0]} has no texts with labels; {EXPECTED}")
     files = [f"{path} ({size:,} {'files' if path.is_dir() else 'rows'})" for path, size in sizes.items()]
-    for line in (f"{name}: read {layouts.listed(files)}", *part.remarks):
+    for line in (f"{name or 'all'}: read {layouts.listed(files)}", *part.remarks):
         say(line)
     if skipped:
         say(f"warning: skipped {len(skipped):,} samples without a text or a label; the first is {skipped[0]}")
@@ -118,8 +118,9 @@ def _samples(
 
 
 def _rows(files: Text, folder: Path, part: str, columns: Sequence[str]) -> Iterator[Row]:
-    """Yield the samples of a part, in whichever form it has."""
-    roots = [base / name for base in (folder, folder / "data") for name in layouts.NAMES[part]]
+    """Yield the samples of a part, in whichever form it has. The part "" is all of `folder`, which may be a file."""
+    roots = [base / name for base in (folder, folder / "data") for name in layouts.NAMES.get(part, ())]
+    roots = [folder] if not part and folder.is_dir() else roots
     below = {path: path.relative_to(root).parts for root in roots for path in files.paths if path.is_relative_to(root)}
     if not below:
         _check_shards(files.paths, part)

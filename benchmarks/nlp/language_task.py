@@ -1,6 +1,7 @@
 """Causal language modeling: predict the next token, in blocks of a text."""
 
 import math
+import shlex
 from collections.abc import Iterable, Iterator
 from functools import cached_property
 from pathlib import Path
@@ -17,7 +18,14 @@ from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.models.transformer import Transformer
 from benchmarks.nlp.texts import Text, WholeText
 from benchmarks.nlp.token_files import Tokens
-from benchmarks.nlp.tokenizing import ExistingTokenizer, TokenizerSource, TrainedTokenizer, for_transformers
+from benchmarks.nlp.tokenizing import (
+    ExistingTokenizer,
+    SavedTokenizer,
+    TokenizerSource,
+    TrainedTokenizer,
+    for_transformers,
+    read_tokenizer,
+)
 from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
@@ -43,6 +51,7 @@ class DataOptions(Options):
         each learner reads its own stretches.
     heldout: the part of the text to evaluate on.
     heldout_blocks: evaluate on this many of its blocks, evenly spread (default: all).
+    equal_token_weights: whether a chat's token weighs the same in every batch. Runs up to version 0.6 resume without.
     """
 
     block_size: int = Field(256, ge=4)
@@ -54,6 +63,7 @@ class DataOptions(Options):
     order: Order = "random"
     heldout: Literal["valid", "test"] = "valid"
     heldout_blocks: int | None = Field(None, gt=0)
+    equal_token_weights: bool = False
 
     def columns(self) -> tuple[str, ...]:
         named = tuple(filter(None, (self.text_column, self.prompt_column, self.answer_column)))
@@ -69,6 +79,8 @@ class LanguageTask(Task):
 
     Loss and error are means over tokens. Diverged runs do not end at ln K here, but at the loss of guessing by token
     frequencies. So `chance_loss` is the entropy of these frequencies in the training text.
+
+    scored: tokens to evaluate a trained model on, in place of the recipe's data. Such a task cannot train.
     """
 
     answers_only = False
@@ -77,12 +89,15 @@ class LanguageTask(Task):
     tokenizer_file: Path | None = None  # the copy in the cache, beside the tokens
     largest_token: int | None = None  # that occurs in the text
 
-    def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
+    def __init__(self, recipe: Recipe, may_fetch: bool = True, scored: Tokens | None = None) -> None:
         self.recipe = recipe
         self.options = parse(DataOptions, "data_options", recipe.data_options)
         self.order, self.pretrained = self.options.order, bool(recipe.model_options.get("pretrained"))
         self.say = say if may_fetch else lambda _line: None
         self.by_lines = recipe.data_version == 1  # whether a text is tokenized line by line
+        if scored:
+            self._hold_out(scored)
+            return
         self._read(may_fetch)
         # Some tokenizers have a few more tokens than their pretrained models, for images or padding
         needed = self.largest_token + 1 if self.pretrained and self.largest_token else self.classes
@@ -96,7 +111,7 @@ class LanguageTask(Task):
             heldout_part = f"the last {HELD_OUT:.0%} of the text" if at <= last_block else "the end of the text"
             train, heldout = train.split(last_block if 0 < last_block < at else at)
         self.classes = train.vocabulary
-        self.train, self.heldout = self._blocks(train, title), self._blocks(heldout, f"{title}, {heldout_part}")
+        self.train, self.heldout = self._samples(train, title), self._samples(heldout, f"{title}, {heldout_part}")
         self.entropy = unigram.entropy(train.counts)
         self.tokens_per_word = heldout.per_word
         self.samples = SYNTHETIC_BLOCKS if recipe.synthetic else len(self.train)
@@ -109,6 +124,14 @@ class LanguageTask(Task):
             f"{title}, {len(train.numbers):,} tokens of {self.classes:,} different ones, unigram entropy "
             f"{self.entropy:.4f}; held out: {blocks} blocks of {self.options.block_size} of {heldout_part}"
         )
+
+    def _hold_out(self, tokens: Tokens) -> None:
+        size = self.options.block_size
+        size = size if self.answers_only else min(size, len(tokens.numbers))  # a short text is one block
+        self.options = self.options.model_copy(update={"block_size": size, "heldout_blocks": None})
+        self.classes, self.heldout = tokens.vocabulary, self._samples(tokens, "the data")
+        self.tokens_per_word, self.unigram_loss = math.nan if self.answers_only else tokens.per_word, math.nan
+        self._choose_evaluated()
 
     def _choose_evaluated(self) -> None:
         available = len(self.heldout)
@@ -173,13 +196,13 @@ class LanguageTask(Task):
         )
         return train, heldout, "synthetic text"
 
-    def _blocks(self, tokens: Tokens, title: str) -> np.ndarray:
+    def _samples(self, tokens: Tokens, part: str) -> np.ndarray:
         """Return the tokens as [blocks, block_size], a view of the mapped file."""
         size = self.options.block_size
         blocks = len(tokens.numbers) // size
         if not blocks:
             advice = "lower data_options.block_size, or for conversations use --set task=chat"
-            raise DataError(f"{title}: {len(tokens.numbers)} tokens are not enough for a block of {size}: {advice}")
+            raise DataError(f"{part}: {len(tokens.numbers)} tokens are not enough for a block of {size}: {advice}")
         return tokens.numbers[: blocks * size].reshape(blocks, size)
 
     def known_by(self) -> dict[str, float]:
@@ -207,9 +230,19 @@ class LanguageTask(Task):
         if is_from_scratch and (config := hugging_face.legacy_config(name, folder, self.classes)):
             self.maker = models.from_legacy_config(config, self.recipe.model_options)
 
+    def check_init_from(self, folder: Path) -> None:
+        if self.tokenizer_file and SavedTokenizer(folder).differs_from(read_tokenizer(self.tokenizer_file)):
+            raise RecipeError(
+                f"init_from: {folder.parent} was trained with another tokenizer. To use that one, add "
+                f"--set data_options.vocabulary=null --set {shlex.quote(f'data_options.tokenizer={folder.resolve()}')}"
+            )
+
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         if isinstance(model, Transformer):
-            return exporting.save_transformer(model, self.tokenizer_file, folder)
+            tensors = exporting.save_transformer(model, self.tokenizer_file, folder)
+            if self.records and self.records.tokenizer:  # with its chat template and its end token
+                self.records.tokenizer.save_pretrained(folder)
+            return tensors
         if self._tokenizer is not None and not self.pretrained:
             exporting.set_special_tokens(model, self._tokenizer)
         return exporting.save_config(model, self._tokenizer, folder)
@@ -272,6 +305,9 @@ class LanguageTask(Task):
             "word_perplexity": _exp(loss * self.tokens_per_word),
             "unigram_loss": self.unigram_loss,
         }
+
+    def describe_heldout(self, figures: dict[str, Any]) -> str:
+        return f"perplexity {figures['perplexity']:.5g}"
 
 
 def _exp(number: float) -> float:

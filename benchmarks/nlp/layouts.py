@@ -64,8 +64,31 @@ def training_part(
     return data, texts[0]
 
 
-def _home(data_dir: Path, names: Sequence[str], about: re.Pattern[str]) -> tuple[Path, Text] | None:
-    """Return the folder that holds the training files, and these files. about: as in `find`.
+def scored_part(
+    data: Path, names: Sequence[str], split: str | None, about: re.Pattern[str] = DOCUMENTATION
+) -> tuple[Path, str, Text]:
+    """Return the folder, the name and the files of a split. names, about: as in `_home`.
+
+    The default is the first of valid, test and train that exists, or else all files, whose name is "".
+    """
+    for part in ("valid", "test", "train"):
+        if split in (None, part) and (home := _home(data, names, about, part)):
+            return home[0], part, home[1]
+    if split:
+        raise DataError(f"{data} has no {split} split: without --split, a held-out part or else all of it is scored")
+    if data.is_file():
+        return data, "", (each_file([data], KINDS) or [Text((data,))])[0]
+    kinds = [text for end, paths in _by_suffix(_below(data)).items() if (text := _checked(paths, KINDS[end], about))]
+    if len(kinds) != 1:
+        found = abridged([text.paths[0].name for text in kinds]) or contents(data)
+        raise DataError(f"{data} must hold text files or tables of one format, but has {found}: name a single file")
+    return data, "", kinds[0]
+
+
+def _home(
+    data_dir: Path, names: Sequence[str], about: re.Pattern[str], split: str = "train"
+) -> tuple[Path, Text] | None:
+    """Return the folder that holds the files of a split, and these files. about: as in `find`.
 
     Each level below `data_dir` is searched in turn, folders called one of `names` first.
 
@@ -75,9 +98,9 @@ def _home(data_dir: Path, names: Sequence[str], about: re.Pattern[str]) -> tuple
     level = [data_dir]
     for _ in range(LEVELS):
         for named in (folder / name for name in names for folder in level):
-            if named.is_dir() and (part := find(named, "train", about)):
+            if named.is_dir() and (part := find(named, split, about)):
                 return named, part
-        texts = [(folder, part) for folder in level if (part := find(folder, "train", about))]
+        texts = [(folder, part) for folder in level if (part := find(folder, split, about))]
         if len(texts) > 1:
             inside = abridged([folder.relative_to(data_dir) for folder, _ in texts])
             raise DataError(f"--data-dir {data_dir} holds several texts: give the folder of one of them ({inside})")

@@ -13,7 +13,7 @@ from benchmarks.nlp import layouts, token_files
 from benchmarks.nlp.encoder_task import EncoderTask
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.texts import Text, WholeText
-from benchmarks.nlp.tokenizing import ExistingTokenizer
+from benchmarks.nlp.tokenizing import ExistingTokenizer, TokenizerSource
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch
@@ -47,16 +47,8 @@ class PassageTask(EncoderTask):
 
     def _passages(self, files: list[Path], most: int | None, may_fetch: bool) -> Batch:
         ends = self.tokenizer.cls_token_id, self.tokenizer.sep_token_id
-        size, texts = self.options.block_size - len(ends), []
         source = ExistingTokenizer(self.encoder, may_fetch, by_lines=self.by_lines)
-        for file in files:
-            text = Text((file,)) if self.by_lines else WholeText((file,))
-            tokens = token_files.load(text, source, file.stem, may_fetch).numbers
-            if not self.by_lines:
-                tokens = tokens[1:-1]  # each passage gets its own [CLS] and [SEP]
-            if len(tokens) < size:
-                raise DataError(f"{file}: {len(tokens)} tokens are not enough for a passage of {size}")
-            texts.append(tokens[: len(tokens) // size * size].reshape(-1, size))
+        texts = [cut(file, source, self.options.block_size - len(ends), self.by_lines, may_fetch) for file in files]
         each = min(min(len(text), most or len(text)) for text in texts)
         chosen = np.concatenate([text[np.arange(each) * len(text) // each] for text in texts], dtype=np.int64)
         if may_fetch:
@@ -67,6 +59,17 @@ class PassageTask(EncoderTask):
 
     def batch(self, part: str, indices: Tensor) -> Batch:
         return tuple(tensor[indices] for tensor in self.parts[part])
+
+
+def cut(file: Path, source: TokenizerSource, size: int, by_lines: bool, verify: bool) -> np.ndarray:
+    """Return the tokens of a running text as passages [N, size], without [CLS] and [SEP]."""
+    text = Text((file,)) if by_lines else WholeText((file,))
+    tokens = token_files.load(text, source, file.stem, verify).numbers
+    if not by_lines:
+        tokens = tokens[1:-1]  # each passage gets its own [CLS] and [SEP]
+    if len(tokens) < size:
+        raise DataError(f"{file}: {len(tokens)} tokens are not enough for a passage of {size}")
+    return tokens[: len(tokens) // size * size].reshape(-1, size)
 
 
 def class_files(data_dir: Path) -> tuple[Path, list[Path], list[Path]]:

@@ -69,7 +69,7 @@ class Text:
     def parts(self) -> Iterator[Part]:
         """Yield all lines, without padding (see `_bare`), and long ones in parts."""
         for path in self.paths:
-            yield from _parts(self._pieces(path))
+            yield from line_parts(self._pieces(path))
 
     def _pieces(self, path: Path) -> Iterator[str]:
         return _column(path, self.reader(path, self.columns)) if self.reader else text_files.pieces(path)
@@ -121,7 +121,7 @@ def _column(path: Path, rows: tables.Rows) -> Iterator[str]:
     return text_files.decoded(path, iter(lambda: b"".join(islice(lines, tables.ROWS)), b""))
 
 
-def _parts(pieces: Iterable[str]) -> Iterator[Part]:
+def line_parts(pieces: Iterable[str]) -> Iterator[Part]:
     """Split pieces of text into lines, and long lines into parts. Text after the last line end is a line, too.
 
     The cuts do not depend on the text that follows later.

@@ -22,7 +22,7 @@ from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.texts import Part, Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
-from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.system.files import sha256, write_whole
 from horovod_dpsgd.terminal.installed import require
 from horovod_dpsgd.terminal.progress import bar, say
 
@@ -86,14 +86,14 @@ class Encoder:
         for part, encoding in zip(parts, encodings, strict=True):
             numbers += encoding.ids
             if part.ends:
-                numbers += self._line_end
+                numbers += self.line_end
         return np.array(numbers, np.int64)
 
     def _ids(self, text: str) -> list[int]:
         return list(self.tokenizer.encode(text, add_special_tokens=False).ids)
 
     @cached_property
-    def _line_end(self) -> list[int]:
+    def line_end(self) -> list[int]:
         if (newline := self.tokenizer.token_to_id(NEWLINE)) is not None:
             return [newline]
         line = self._ids("a")  # with the space that some tokenizers add: it is not part of the line end
@@ -144,7 +144,7 @@ class TrainedTokenizer:
         folder = cache_folder("tokenizers") / f"bpe-{self.vocabulary}-{key_of(self.state())}"
         with locked(folder):
             try:
-                return Encoder(_read(folder / FILE))
+                return Encoder(read_tokenizer(folder / FILE))
             except DataError:  # missing or damaged
                 return Encoder(self._train(_library(), folder / FILE))
 
@@ -212,7 +212,7 @@ class ExistingTokenizer:
         file = path / FILE if path.is_dir() else path
         ignores_settings = self.by_lines and not self.marks_answers
         if file.is_file() and (ignores_settings or not self.is_of_transformers):
-            tokenizer = _read(file)
+            tokenizer = read_tokenizer(file)
         else:
             tokenizer = hugging_face.tokenizer_of(self.place, self.may_fetch).backend_tokenizer
         if self.adds_line_ends:
@@ -220,14 +220,38 @@ class ExistingTokenizer:
         return ChatEncoder(tokenizer) if self.marks_answers else Encoder(tokenizer)
 
 
+@dataclass(frozen=True)
+class SavedTokenizer:
+    """The tokenizer that a run has saved in `folder`, exactly as it was used. marks_answers: see `ChatEncoder`."""
+
+    folder: Path
+    marks_answers: bool = False
+    description = "the run's tokenizer"
+
+    def state(self) -> object:
+        return "saved", sha256(self.folder / FILE)
+
+    def encoder(self) -> Encoder:
+        return (ChatEncoder if self.marks_answers else Encoder)(read_tokenizer(self.folder / FILE))
+
+    def differs_from(self, other: tokenizers.Tokenizer) -> bool:
+        """Return whether `other` numbers its tokens differently. Warn if the run is too old to tell."""
+        if not (self.folder / FILE).exists():
+            say(f"warning: {self.folder.parent} has not saved a tokenizer, so it is assumed to be the same")
+            return False
+        return read_tokenizer(self.folder / FILE).get_vocab() != other.get_vocab()
+
+
 # The choice of a tokenizer, before it is loaded or trained. `description` is for results, and the repr of `state()`
 # is hashed for the cache. `encoder()` raises DataError if a file is missing or damaged. `by_lines` selects the
 # tokenizer and the cache of a run with data_version 1, which tokenizes each line separately.
-TokenizerSource = TrainedTokenizer | ExistingTokenizer
+TokenizerSource = TrainedTokenizer | ExistingTokenizer | SavedTokenizer
 
 
 def for_transformers(tokenizing: TokenizerSource) -> Any:
     """Return the tokenizer as transformers has it: with its special tokens and chat template, if it came with them."""
+    if isinstance(tokenizing, SavedTokenizer):
+        return hugging_face.saved_tokenizer(tokenizing.folder)
     if not (isinstance(tokenizing, ExistingTokenizer) and tokenizing.is_of_transformers):
         return _wrapped(tokenizing.encoder().tokenizer)
     loaded = hugging_face.tokenizer_of(tokenizing.place, tokenizing.may_fetch)
@@ -263,7 +287,7 @@ def _add_line_ends(tokenizer: tokenizers.Tokenizer) -> bool:
     return True
 
 
-def _read(path: Path) -> tokenizers.Tokenizer:
+def read_tokenizer(path: Path) -> tokenizers.Tokenizer:
     """Read a tokenizer.json. Raises DataError if it is missing or damaged."""
     content, library = text_files.read(path), _library()
     try:

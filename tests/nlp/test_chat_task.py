@@ -107,10 +107,21 @@ def small_model():
 
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_the_loss_is_that_of_transformers(tmp_path, accumulate):
-    made, model = chat_task(tmp_path, COUNTING), small_model()
+    made, model = chat_task(tmp_path, COUNTING, equal_token_weights=True), small_model()
     tokens, is_answer, _ = batch = next(made.train_batches([torch.tensor([0, 1, 9, 17])]))
     expected = model(tokens, attention_mask=tokens > 0, labels=tokens.where(is_answer, -100)).loss
     torch.testing.assert_close(sum(made.loss(model, part) for part in split(batch, accumulate)) / accumulate, expected)
+
+
+@pytest.mark.parametrize("is_new_run", [True, False])
+def test_a_token_weighs_the_same_in_every_learners_batch(tmp_path, is_new_run):
+    made, model = chat_task(tmp_path, COUNTING[:19], equal_token_weights=is_new_run), small_model()
+    everything = torch.arange(made.samples)
+    whole, *halves = made.train_batches([everything, *everything.chunk(2)])  # short answers, and long ones
+    references = [whole] if is_new_run else halves
+    expected = [model(tokens, labels=tokens.where(is_answer, -100)).loss for tokens, is_answer, _ in references]
+    actual, weights = [made.loss(model, half) for half in halves], list(model.parameters())
+    torch.testing.assert_close(*(torch.autograd.grad(torch.stack(each).mean(), weights) for each in (actual, expected)))
 
 
 @pytest.mark.parametrize(

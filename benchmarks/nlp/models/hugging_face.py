@@ -76,6 +76,28 @@ def end_tokens(name: str) -> list[int]:
     return ends if isinstance(ends, list) else [] if ends is None else [ends]
 
 
+def saved_config(folder: Path) -> PretrainedConfig:
+    return _read("AutoConfig", str(folder), may_fetch=False, trust_remote_code=False)
+
+
+def saved_model(kind: str, folder: Path) -> nn.Module:
+    """Return the model of a run's config.json, with new weights. kind: an Auto class of transformers."""
+    config = saved_config(folder)
+    try:
+        return getattr(_transformers(), kind).from_config(config, dtype=torch.float32, trust_remote_code=False).float()
+    except LIBRARY_ERRORS as error:
+        raise RecipeError(f"transformers cannot make the model of {folder}: {error}") from error
+
+
+def saved_tokenizer(folder: Path) -> Any:
+    """Return a run's tokenizer. AutoTokenizer might apply other rules than were saved, or run code from the folder."""
+    library = _transformers()
+    try:
+        return library.PreTrainedTokenizerFast.from_pretrained(folder, local_files_only=True)
+    except Exception as error:  # tokenizers raises plain Exception
+        raise DataError(f"the tokenizer in {folder} cannot be read ({error})") from error
+
+
 def legacy_config(name: str, folder: Path, vocabulary: int) -> PretrainedConfig | None:
     """Return the configuration of a run from scratch if new runs would get another. `folder` is the run's export.
 
@@ -84,7 +106,7 @@ def legacy_config(name: str, folder: Path, vocabulary: int) -> PretrainedConfig 
     """
     if not (folder / "config.json").exists():
         return None
-    saved, base = (_read("AutoConfig", place, may_fetch=False) for place in (str(folder), name))
+    saved, base = saved_config(folder), _read("AutoConfig", name, may_fetch=False)
     if _language_part(saved) is not saved:
         return saved
     text = _language_part(base)  # not `saved`: its padding token is the tokenizer's, and would freeze that embedding

@@ -8,6 +8,7 @@ model_options:
   activation_checkpointing: true  # TRL's default
 data_options:
   block_size: 1024          # TRL's default
+  equal_token_weights: true # the aim of Trainer's average_tokens_across_devices
 
 algo: dpsgd
 optimizer: adamw

@@ -1,0 +1,113 @@
+"""Score an encoder on labelled texts or on passages, and classify new texts."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from benchmarks.common import classification
+from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
+from benchmarks.nlp import labelled, layouts, passage_task
+from benchmarks.nlp.encoder_task import EVALUATION_BATCH, DataOptions, logits_of, make_classifier
+from benchmarks.nlp.inference import inputs
+from benchmarks.nlp.inference.text_model import TextModel
+from benchmarks.nlp.models import hugging_face
+from benchmarks.nlp.tokenizing import for_transformers
+from benchmarks.options import parse
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training import Batch, model_folder, saved_model
+from horovod_dpsgd.training.task import to_device
+
+Sample = tuple[Any, str]  # a text or the tokens of a passage, and the name of its class
+
+
+class TextClassifier(TextModel):
+    options = ("prompts", "top")
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._options = parse(DataOptions, "data_options", self.recipe.data_options)
+        self._is_of_passages = "loss of guessing" in saved_model.data_fingerprint(self.run)  # see the tasks' `known_by`
+
+    def evaluate_task(self, task: Any, learners: Learners, part: str = "heldout") -> Evaluation:
+        if task.tokenizer.is_fast:
+            learners.by_first(lambda: self.check_tokenizer(task.tokenizer.backend_tokenizer))
+        batches = self._logits(self.loaded(task.make_model()), task.shard_batches(part, learners.rank, learners.size))
+        samples = task.samples if part == "train" else task.heldout_samples
+        return classification.evaluate(batches, task.class_names, describe_part(task, part), samples, learners)
+
+    def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
+        data = data_dir or self.recipe.data_dir
+        if not data or (not data_dir and split == "train"):
+            return super().evaluate_data(None, split, learners)
+        samples = self.read_together(lambda: self._read(data, split, learners.rank == 0), learners)
+        if unknown := {label for _, label in samples}.difference(self._classes):
+            known = layouts.abridged(self._classes)
+            raise DataError(f"{data} has the labels {layouts.abridged(sorted(unknown))}, but the run only {known}")
+        own = samples[learners.rank :: learners.size]
+        batches = (self._batch(own[at : at + EVALUATION_BATCH]) for at in range(0, len(own), EVALUATION_BATCH))
+        logits, name = self._logits(self._make_model(), batches), f"{len(samples):,} samples from {data}"
+        return classification.evaluate(logits, self._classes, name, len(samples), learners)
+
+    def _read(self, data: Path, split: str | None, speaks: bool) -> Sequence[Sample]:
+        options, remark = self._options, say if speaks else lambda _line: None
+        folder, part, text = layouts.scored_part(data, ["passages"], split, labelled.NOT_A_CLASS)
+        names = {path: layouts.END.sub("", path.name) for path in text.paths}
+        if text.reader or not (self._is_of_passages and set(names.values()) & set(self._classes)):
+            columns = options.text_column, options.label_column
+            return labelled.read_part(text, folder, part, columns, remark, options.missing_labels)
+        remark(f"read {layouts.listed(text.paths)} as running text: all passages are used")
+        how = self.saved_tokenizer(), options.block_size - 2, self.recipe.data_version == 1, speaks
+        return [(passage, name) for path, name in names.items() for passage in passage_task.cut(path, *how)]
+
+    def _batch(self, samples: Sequence[Sample]) -> Batch:
+        texts, names = zip(*samples, strict=True)
+        labels = torch.tensor(list(map(self._classes.index, names)))
+        if isinstance(texts[0], str):
+            encoded = self._encoded(texts)
+            return encoded.input_ids, labels, encoded.attention_mask
+        ends = self._tokenizer.cls_token_id, self._tokenizer.sep_token_id
+        return torch.from_numpy(np.pad(np.array(texts, np.int64), ((0, 0), (1, 1)), constant_values=ends)), labels
+
+    def _logits(self, model: nn.Module, batches: Iterable[Batch]) -> Iterator[tuple[Tensor, Tensor]]:
+        for batch in (to_device(each, self.recipe.device) for each in batches):
+            yield logits_of(model, batch), batch[1]
+
+    def predict(self, request: Request) -> Iterator[Prediction]:
+        model, texts, truncated = self._make_model(), inputs.read(request, [self._options.text_column, "text"]), 0
+        while some := list(islice(texts, EVALUATION_BATCH)):
+            encoded = self._encoded([each.text.strip() for each in some]).to(self.recipe.device)
+            truncated += int((encoded.attention_mask.sum(1) == self._tokenizer.model_max_length).sum())
+            logits = model(input_ids=encoded.input_ids, attention_mask=encoded.attention_mask).logits
+            fields = [{"text": each.text, "input": each.source} for each in some]
+            yield from classification.predictions(fields, logits, self._classes, request.top)
+        if truncated:
+            say(f"{truncated:,} of the texts were classified by their first {self._tokenizer.model_max_length} tokens")
+
+    def _encoded(self, texts: Sequence[str]) -> Any:
+        return self._tokenizer(list(texts), padding=True, truncation=True, return_tensors="pt")
+
+    def _make_model(self) -> nn.Module:
+        if self.has_config:
+            return self.loaded(hugging_face.saved_model("AutoModelForSequenceClassification", self.files))
+        encoder, options = self.recipe.model.removeprefix(hugging_face.PREFIX), self.recipe.model_options
+        return self.loaded(make_classifier(encoder, len(self._classes), options.get("lora_rank", 0), may_fetch=True))
+
+    @cached_property
+    def _classes(self) -> list[str]:
+        self.file(model_folder.CLASSES, "the names of its classes")
+        return model_folder.saved_classes(self.run)
+
+    @cached_property
+    def _tokenizer(self) -> Any:
+        tokenizer = for_transformers(self.saved_tokenizer())
+        if self._is_of_passages:  # older runs saved the model's limit
+            tokenizer.model_max_length = self._options.block_size
+        return tokenizer

@@ -1,0 +1,53 @@
+"""What language models and text classifiers read of a run alike."""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+from benchmarks.common.tables import MissingColumn
+from benchmarks.common.trained_model import TrainedModel
+from benchmarks.nlp.models import hugging_face
+from benchmarks.nlp.tokenizing import FILE, SavedTokenizer
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.training import model_folder
+
+Data = TypeVar("Data")
+
+
+class TextModel(TrainedModel):
+    """has_config: whether the run describes its whole model, so that a pretrained one need not be read."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.has_config = (self.files / model_folder.MODEL_CONFIG).exists()
+        if (adapter := self.files / model_folder.ADAPTER_CONFIG).exists():
+            try:
+                base = json.loads(adapter.read_text())["base_model_name_or_path"]
+            except (OSError, ValueError, KeyError) as error:
+                raise DataError(f"cannot read {adapter}: {error}") from error
+            if Path(base).is_dir():  # the recipe's path may be relative to where the run was started
+                self.recipe.model = hugging_face.PREFIX + base
+
+    def saved_tokenizer(self, marks_answers: bool = False) -> SavedTokenizer:
+        return SavedTokenizer(self.file(FILE, "its tokenizer").parent, marks_answers)
+
+    def read_together(self, read: Callable[[], Data], learners: Learners) -> Data:
+        """Return what `read` returns on this rank. Collective."""
+
+        def without_options_of_training() -> Data:
+            try:
+                return read()
+            except DataError as error:
+                if isinstance(error.__cause__, MissingColumn):
+                    raise DataError(f"{error.__cause__}: name the columns as in the run's data") from error
+                raise
+
+        return learners.all_or_none(without_options_of_training, "reading the data")
+
+    def check_tokenizer(self, of_task: Any) -> None:
+        """Raise DataError if a task, which has trained or read its tokenizer again, has got another one."""
+        if SavedTokenizer(self.files).differs_from(of_task):
+            advice = "--split valid, --split test and other data are read with the saved one"
+            raise DataError(f"the recipe of {self.run} no longer gives the tokenizer of its training: {advice}")
