@@ -1,11 +1,11 @@
 """Set up the environment `.venv` with all that this repository needs. `make env`, `make demo` and `make test` run this.
 
-    python3 tools/bootstrap.py [--mpi openmpi|mpich|system] [--for-tests]
+    python3 tools/bootstrap.py [--mpi openmpi|mpich|system] [--horovod nccl|cpu] [--for-tests]
 
 Needs Python 3.10 or newer with venv, a C++ compiler and make, but neither root nor a GPU. All packages come from pip.
 Completed steps are skipped. Each leaves a file in `.venv/steps` with the versions it used, so that a changed version
 repeats only that step. The Horovod wheel is cached outside the clone, for other clones.
-To build Horovod for GPUs, set the variables of its own build, such as HOROVOD_GPU_OPERATIONS=NCCL, and keep them set.
+Horovod is built with NCCL if there is an NVIDIA GPU. The variables of its own build, such as HOROVOD_CUDA_HOME, apply.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import importlib.util
+import json
 import os
 import platform
 import re
@@ -49,7 +50,9 @@ hwloc_default_binding_policy = none
 }
 DISK_GB = 12  # needed while torch is installed; 7.5 GB remain in use
 # Prefixes of the variables that configure Horovod's build. Their values are part of the wheel's name in the cache.
-BUILD_VARIABLES = ("HOROVOD_GPU", "HOROVOD_NCCL", "HOROVOD_CUDA", "HOROVOD_ROCM", "HOROVOD_CPU", "HOROVOD_BUILD")
+GPU_VARIABLES = ("HOROVOD_GPU", "HOROVOD_NCCL", "HOROVOD_CUDA", "HOROVOD_ROCM")
+OTHER_VARIABLES = ("HOROVOD_CPU", "HOROVOD_BUILD")
+WITH_NCCL = {"HOROVOD_GPU_OPERATIONS": "NCCL"}
 
 
 class Failed(Exception):
@@ -60,6 +63,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Set up .venv: packages, MPI, Horovod, this library.")
     parser.add_argument("--mpi", choices=[*MPI_WHEELS, "system"], help="by default what .venv has, or openmpi")
     parser.add_argument("--for-tests", action="store_true", help="also install MPICH, in an environment of its own")
+    parser.add_argument("--horovod", choices=["nccl", "cpu"], help="by default the last choice, or nccl with a GPU")
+    parser.add_argument("--nccl-into", type=Path, metavar="FOLDER", help="only install Horovod with NCCL, into FOLDER")
     args = parser.parse_args()
     mpi = args.mpi or installed_mpi()
     editable = ("--no-deps", "--no-build-isolation", "-e", ROOT)
@@ -67,10 +72,14 @@ def main() -> int:
         shutil.rmtree(folder)
     try:
         check()
+        if args.nccl_into:
+            wheel = horovod_wheel(mpi, WITH_NCCL)
+            pip("install", "--no-deps", "--upgrade", "--target", args.nccl_into, wheel, log="horovod")
+            return 0
         run_step("venv", f"Python {platform.python_version()}", make_venv)
         run_step("packages", digest((ROOT / "requirements.txt").read_bytes()), install_packages)
         run_step("mpi", mpi_name(mpi), lambda: install_mpi(mpi))
-        run_step("horovod", horovod_name(mpi), lambda: install_horovod(mpi))
+        set_up_horovod(mpi, args.horovod)
         run_step("project", project_name(), lambda: pip("install", *editable, log="project"))
         if args.for_tests and mpi != "mpich":
             run_step("mpich", f"{MPI_WHEELS['mpich']} {MPI4PY}", install_mpich_beside)
@@ -152,18 +161,65 @@ def install_mpi(mpi: str) -> None:
                 file.write(settings)
 
 
-def install_horovod(mpi: str) -> None:
-    cached = WHEELS / horovod_name(mpi)
-    if not cached.exists():
-        build_horovod(mpi, cached)
-    pip("install", "--no-deps", "--force-reinstall", *cached.glob("*.whl"), log="horovod")
+def set_up_horovod(mpi: str, choice: str | None) -> None:
+    """Install the chosen build. If one for GPUs fails, say why, and install the one for CPUs."""
+    if gpu_variables := choose_gpu_variables(choice):
+        name = horovod_name(mpi, gpu_variables)
+        reason = STAMPS / f"{name}.failed"  # or every `make` would take minutes to fail again
+        if choice:
+            reason.unlink(missing_ok=True)
+        if not reason.exists():
+            try:
+                run_step("horovod", f"{name} for GPUs", lambda: install_horovod(mpi, gpu_variables))
+                return
+            except Failed as failure:
+                reason.write_text(str(failure))
+        print(f"horovod   the build for GPUs failed: {reason.read_text()}")
+        print("          Using the build for CPUs, so SSGD uses DDP on GPUs. To try again: make env HOROVOD=nccl")
+    run_step("horovod", horovod_name(mpi, {}), lambda: install_horovod(mpi, {}))
+
+
+def choose_gpu_variables(choice: str | None) -> dict[str, str]:
+    """Return the variables of Horovod's build for GPUs, or none for CPUs, and remember them for a plain `make`."""
+    remembered = STAMPS / "horovod-choice.json"
+    variables = given_variables(GPU_VARIABLES)
+    if choice == "cpu":
+        variables = {}
+    elif choice == "nccl":
+        variables |= WITH_NCCL
+    elif not given_variables(("HOROVOD_GPU",)):
+        if remembered.exists():
+            last = json.loads(remembered.read_text())
+            variables = last | variables if last else {}
+        elif has_gpu():
+            variables |= WITH_NCCL
+        else:
+            return {}  # not remembered: this may be a login node, and the next `make` may find a GPU
+    remembered.write_text(json.dumps(variables))
+    return variables
+
+
+def has_gpu() -> bool:
+    return shutil.which("nvidia-smi") is not None and "GPU " in output_of(["nvidia-smi", "-L"])
+
+
+def install_horovod(mpi: str, gpu_variables: dict[str, str]) -> None:
+    pip("install", "--no-deps", "--force-reinstall", horovod_wheel(mpi, gpu_variables), log="horovod")
     # check that it loads, and compile once the modules that every learner imports
     run([PYTHON, "-c", "import horovod.torch, torch._dynamo"], "horovod")
 
 
-def build_horovod(mpi: str, cached: Path) -> None:
+def horovod_wheel(mpi: str, gpu_variables: dict[str, str]) -> Path:
+    """Return the wheel in the cache, after building it if it is missing."""
+    cached = WHEELS / horovod_name(mpi, gpu_variables)
+    if not cached.exists():
+        build_horovod(mpi, gpu_variables, cached)
+    return next(cached.glob("*.whl"))
+
+
+def build_horovod(mpi: str, gpu_variables: dict[str, str], cached: Path) -> None:
     """Build in a temporary folder and rename the result into the cache, so that an entry is always complete."""
-    print("          building it, two to four minutes", flush=True)
+    print(f"          building it for {'GPUs' if gpu_variables else 'CPUs'}, a few minutes", flush=True)
     cached.parent.mkdir(parents=True, exist_ok=True)
     scratch = tempfile.TemporaryDirectory
     with scratch(prefix="horovod-", dir=VENV) as build, scratch(dir=cached.parent) as made:
@@ -173,7 +229,10 @@ def build_horovod(mpi: str, cached: Path) -> None:
         source = Path(build, f"horovod-{HOROVOD}")
         apply_patch(source)
         wheel = ("wheel", "--no-deps", "--no-build-isolation", "-v", "-w", made, source)
-        pip(*wheel, log="horovod", env=build_environment(mpi))
+        env = build_environment(mpi)
+        if gpu_variables and "HOROVOD_CUDA_HOME" not in gpu_variables and gpu_variables.get("HOROVOD_GPU") != "ROCM":
+            env |= assemble_cuda_toolkit(Path(build, "cuda"))
+        pip(*wheel, log="horovod", env=env | gpu_variables)
         os.chmod(made, 0o755)
         if not cached.exists():  # else another clone has built the same wheel meanwhile
             os.rename(made, cached)
@@ -205,6 +264,34 @@ def build_environment(mpi: str) -> dict[str, str]:
     return env
 
 
+def assemble_cuda_toolkit(folder: Path) -> dict[str, str]:
+    """Make a CUDA toolkit of NVIDIA's wheels, in PyTorch's versions. Return the variables with which Horovod uses it.
+
+    Only the build needs `folder`. Afterwards Horovod shares the CUDA runtime and the NCCL that PyTorch has loaded.
+    """
+    version = installed_version("cuda-toolkit")
+    major = int(version.partition(".")[0] or 0)
+    if major < 13:  # older wheels lack the compiler
+        raise Failed("PyTorch does not use NVIDIA's wheels of CUDA 13 or newer; set HOROVOD_CUDA_HOME to a toolkit")
+    pip("install", "--target", folder, f"cuda-toolkit[nvcc,cccl]=={version}", log="horovod")
+    home = folder / "nvidia" / f"cu{major}"
+    for package in (home.name, "nccl"):
+        for part in ("include", "lib"):
+            for installed in VENV.glob(f"lib/python3*/site-packages/nvidia/{package}/{part}/*"):
+                if not (link := home / part / installed.name).exists():
+                    link.symlink_to(installed)
+    # Wheels cannot hold links, so they lack these names, which nvcc and CMake look for
+    links = {"lib64": "lib", "lib/libcudart.so": f"libcudart.so.{major}", "lib/libnccl.so": "libnccl.so.2"}
+    for name, target in links.items():
+        if not (home / name).exists():
+            (home / name).symlink_to(target)
+    return dict.fromkeys(("CUDA_HOME", "HOROVOD_CUDA_HOME", "HOROVOD_NCCL_HOME"), str(home)) | {
+        "HOROVOD_CUDA_RUNTIME": "Shared",
+        "HOROVOD_NCCL_LINK": "SHARED",
+        "PATH": f"{home / 'bin'}{os.pathsep}{environment()['PATH']}",
+    }
+
+
 def install_mpich_beside() -> None:
     """Create an environment with MPICH and mpi4py, and the other packages of .venv, to test DPSGD with both MPIs."""
     run([PYTHON, "-m", "venv", "--clear", MPICH], "mpich")
@@ -232,14 +319,23 @@ def mpi_name(mpi: str) -> str:
     return f"system {os.path.realpath(compiler)} {digest(says.encode())} {MPI4PY}"
 
 
-def horovod_name(mpi: str) -> str:
+def horovod_name(mpi: str, gpu_variables: dict[str, str]) -> str:
     """Return the name of the wheel's folder in the cache, with all versions and settings that the build depends on."""
-    torch = output_of([PYTHON, "-c", "import importlib.metadata as m; print(m.version('torch'))"])
+    torch = installed_version("torch")
     library = MPI_WHEELS[mpi].replace("==", "") if mpi in MPI_WHEELS else "system" + digest(mpi_name(mpi).encode())
     python = f"cp{sys.version_info.major}{sys.version_info.minor}"
-    variables = sorted(f"{k}={v}" for k, v in os.environ.items() if k.startswith(BUILD_VARIABLES))
+    variables = sorted(f"{k}={v}" for k, v in (gpu_variables | given_variables(OTHER_VARIABLES)).items())
     parts = [HOROVOD, digest(PATCH.read_bytes()), f"torch{torch}", library, python, platform.machine()]
     return "horovod-" + "-".join(parts + ([digest(" ".join(variables).encode())] if variables else []))
+
+
+def given_variables(prefixes: tuple[str, ...]) -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if value and name.startswith(prefixes)}
+
+
+def installed_version(package: str) -> str:
+    """Return the version of a package in .venv, or "" if it is missing."""
+    return output_of([PYTHON, "-c", f"import importlib.metadata as m; print(m.version({package!r}))"])
 
 
 def project_name() -> str:
@@ -284,17 +380,21 @@ def run(command: list[object], log: str, cwd: Path | None = None, env: dict[str,
 
 def cause(output: str) -> str:
     """Return the line of a failed command's output that most likely has the cause."""
+    output = re.sub(r"CMake Error at .*:\n\s*", "CMake Error: ", output)  # its reason is in the next line
     lines = [line.strip() for line in output.splitlines() if line.strip()]
-    for pattern in (r"No space left", r"fatal error:|: error:|CMake Error", r"^(ERROR|error):|Error:"):
+    for pattern in (r"No space left", r"fatal error:|: error:|nvcc fatal", r"CMake Error", r"^(ERROR|error):|Error:"):
         if matches := [line for line in lines if re.search(pattern, line)]:
             return matches[0]
     return lines[-1] if lines else "no output"
 
 
 def environment() -> dict[str, str]:
-    """Return the variables as after `. .venv/bin/activate`, without those of an outer make or Python environment."""
+    """Return the variables as after `. .venv/bin/activate`, without those of an outer make or Python environment.
+
+    Those that choose Horovod's build for GPUs are left out too, so that they cannot reach a build for CPUs.
+    """
     outer = ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "PYTHONHOME", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE")
-    env = {k: v for k, v in os.environ.items() if k not in outer}
+    env = {k: v for k, v in os.environ.items() if k not in outer and not k.startswith(GPU_VARIABLES)}
     return env | {"VIRTUAL_ENV": str(VENV), "PATH": f"{VENV / 'bin'}{os.pathsep}{path_outside()}"}
 
 

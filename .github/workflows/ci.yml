@@ -7,7 +7,7 @@ on:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 70
     strategy:
       fail-fast: false
       matrix:
@@ -35,6 +35,8 @@ jobs:
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0 || true
       - run: sudo .ci/run packages
       - run: .ci/run tests
+      - if: matrix.python == '3.11' && matrix.mpi == 'openmpi'
+        run: .ci/run nccl
       # Only root gets a real sshd and Slurm on the emulated hosts
       - if: matrix.python == '3.11' && matrix.mpi == 'openmpi'
         run: sudo -E env "PATH=$PWD/.venv/bin:$PATH" python -m pytest tests/two_hosts

@@ -70,7 +70,11 @@ def library() -> Path:
 def environment() -> dict[str, str]:
     """The variables with which a process has simulated GPUs, and finds this package."""
     paths = [str(HERE.parents[1]), str(HERE.parent), *filter(None, [os.environ.get("PYTHONPATH")])]
-    return {"LD_PRELOAD": str(library()), "PYTHONPATH": os.pathsep.join(paths)}
+    return {
+        "LD_PRELOAD": str(library()),
+        "PYTHONPATH": os.pathsep.join(paths),
+        "HOROVOD_BATCH_D2D_MEMCOPIES": "0",  # or Horovod copies by a kernel of its own, which computes nothing here
+    }
 
 
 def count(name: str) -> int:

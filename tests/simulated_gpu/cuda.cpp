@@ -24,6 +24,7 @@ namespace {
 constexpr size_t DEVICE_MEMORY = 80ul << 30;
 
 thread_local int current_device = 0;
+thread_local bool has_context = false;
 auto& mutex = *new std::recursive_mutex;  // of the allocations, the clocks, and what events have recorded
 auto& allocations = *new std::map<void*, size_t>;
 auto& stream_clocks = *new std::map<cudaStream_t, Clock>;
@@ -141,6 +142,7 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
 
 cudaError_t cudaSetDevice(int device) {
   open_device(device);
+  has_context = true;
   return answer(&current_device, device);
 }
 
@@ -196,7 +198,7 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) {
 }
 
 cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
-  *least = 0;
+  if (least) *least = 0;
   return answer(greatest, -3);
 }
 
@@ -268,6 +270,7 @@ int cuDevicePrimaryCtxGetState(int device, unsigned* flags, int* is_active) {
 }
 
 int cuCtxGetCurrent(void** context) { return answer(context, &allocations); }
+int cuCtxGetDevice(int* device) { return has_context ? answer(device, current_device) : cudaErrorDeviceUninitialized; }
 
 #define UNSUPPORTED(function) \
   int function() { return cudaErrorNotSupported; }
