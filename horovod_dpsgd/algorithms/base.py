@@ -101,6 +101,7 @@ class Algorithm(ABC):
     exposed_seconds: exposed communication of the last step: the time that computation did not hide.
     asynchronous: whether learners take steps at their own pace, so that some take more than others.
     averages_on_node: whether the learners of a node average first, and together send one model.
+    gradient_backend: what averages the gradients of SSGD in the training loop, "horovod" or "ddp". Otherwise None.
     """
 
     name: str
@@ -108,6 +109,7 @@ class Algorithm(ABC):
     averages_on_node = False
     topology: Topology | None = None
     topology_name: str | None = None
+    gradient_backend: str | None = None
     exposed_seconds = 0.0
 
     def __init__(

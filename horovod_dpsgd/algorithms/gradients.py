@@ -20,10 +20,12 @@ from horovod_dpsgd.pytorch import ddp
 class Gradients(ABC):
     """Averages the gradients of an algorithm's parameters. Creating and closing an instance is collective.
 
+    backend: see `Algorithm.gradient_backend`.
     exposed_seconds: how long the last average took after the backward pass.
     uneven: the `Join` context manager, if DistributedDataParallel handles uneven inputs.
     """
 
+    backend: str | None = None
     exposed_seconds = 0.0
     uneven: Join | None = None
 

@@ -1,6 +1,4 @@
-"""SSGD's gradients, averaged by PyTorch's DistributedDataParallel, for learners that MPI does not connect.
-
-This runs SSGD on GPUs without building Horovod. Under MPI, SSGD uses Horovod.
+"""SSGD's gradients, averaged by PyTorch's DistributedDataParallel: under torchrun, or where Horovod cannot.
 
 For slow links PyTorch's PowerSGD (Vogels et al. 2019, arXiv 1905.13727) sends each gradient matrix as a product of two
 low-rank factors, and adds the approximation error to the next gradient.
@@ -17,16 +15,23 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.gradients import Gradients
+from horovod_dpsgd.job import process_group
+from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
+from horovod_dpsgd.pytorch.unused import reaching
 
 FIRST_COMPRESSED = 10  # the first compressed step. PyTorch allows 2, but early gradients change fastest
 
 
 class ByDDP(Gradients):
+    backend = "ddp"
     _compression: PowerSGDState | None = None
 
     def network(self, module: nn.Module) -> nn.Module:
         learners, parameters, settings = self.algorithm.learners, self.algorithm.parameters, self.algorithm.settings
         learners.group.make_default()
+        if not distributed.is_initialized():  # MPI connects the learners
+            has_nccl = can_use_nccl(learners.group, parameters.device if parameters.device.type == "cuda" else None)
+            process_group.start(learners, "cpu:gloo,cuda:nccl" if has_nccl else "gloo")
         limit = timedelta(seconds=learners.stall_timeout) if learners.stall_timeout else None
         for p in parameters.parameters:
             p.register_post_accumulate_grad_hook(self._note_gradient)
@@ -36,6 +41,8 @@ class ByDDP(Gradients):
         if "init_sync" in inspect.signature(DistributedDataParallel).parameters:  # PyTorch 2.4 lacks it
             options["init_sync"] = False  # the algorithm has made the weights equal
         network = _Accumulating(settings.accumulate, module, process_group=group, **options)
+        if learners.group.uses_mpi:  # in place of Horovod, which accepts unused parameters
+            network.register_forward_hook(lambda _module, _inputs, output: reaching(parameters.parameters, output))
         if rank:
             self._compression = PowerSGDState(group, rank, FIRST_COMPRESSED, random_seed=settings.seed)
             network.register_comm_hook(self._compression, powerSGD_hook)

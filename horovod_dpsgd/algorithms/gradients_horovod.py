@@ -9,25 +9,19 @@ from typing import Any
 
 import horovod.torch as hvd
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.algorithms.gradients import Gradients
-from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.gossip.buckets import grouped
 from horovod_dpsgd.system.processes import at_orderly_exit
 
 BUCKET_BYTES = 25 * 2**20  # the default of PyTorch's DistributedDataParallel
 
 
-def prepare(model: nn.Module) -> None:
-    """Check and adapt the model for Horovod, before anything is sent."""
-    check_built_for(next(model.parameters()).device)
-    for p in model.parameters():
-        p.data = p.data.contiguous()  # Horovod refuses gradients in any other layout (channels-last, transposed)
-
-
 class ByHorovod(Gradients):
+    backend = "horovod"
+
     def __init__(self, algorithm: Algorithm) -> None:
         super().__init__(algorithm)
         if not hvd.is_initialized():
@@ -77,15 +71,6 @@ def buckets(parameters: Sequence[Tensor], nbytes: int = BUCKET_BYTES) -> list[li
     repeatable, and still overlap with the backward pass.
     """
     return grouped(parameters[::-1], [p.nbytes for p in parameters[::-1]], nbytes)
-
-
-def check_built_for(device: torch.device) -> None:
-    """Raise MachineError for a GPU if Horovod was built for CPUs: the first all-reduce would end the job."""
-    if device.type == "cuda" and not (hvd.cuda_built() or hvd.rocm_built()):
-        raise MachineError(
-            "Horovod was built for CPUs, so SSGD trains only there: build it for GPUs (HOROVOD_GPU_OPERATIONS=NCCL make"
-            " env), or use another algorithm"
-        )
 
 
 def _configure(stall_timeout: float) -> None:

@@ -5,12 +5,14 @@
 | who trains | gradients are averaged |
 |---|---|
 | the training loop under mpirun | by Horovod (`gradients_horovod`) |
-| the training loop under torchrun | by DistributedDataParallel (`gradients_ddp`) |
+| the training loop under torchrun, or without a usable Horovod | by DistributedDataParallel (`gradients_ddp`) |
 | a script with DPSGD_ALGO=ssgd | after the backward pass, unless the script has DistributedDataParallel (`gradients`) |
 """
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from importlib.util import find_spec
 from typing import Any
 
 import torch
@@ -22,7 +24,10 @@ from horovod_dpsgd.algorithms.averaging import averaged
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.gradients import Gradients
 from horovod_dpsgd.algorithms.replica import Replica
+from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
 from horovod_dpsgd.job.learners import Learners
+
+log = logging.getLogger(__name__)
 
 
 class SSGD(Adaptable):
@@ -43,6 +48,7 @@ class SSGD(Adaptable):
         way = way or _prepare_default(model, learners)
         super().__init__(optimizer, model, learners, settings)
         self.gradients = way(self)
+        self.gradient_backend = self.gradients.backend
         self._is_updated = False
 
     def network(self, module: nn.Module) -> nn.Module:
@@ -92,12 +98,36 @@ class SSGD(Adaptable):
 
 
 def _prepare_default(model: nn.Module, learners: Learners) -> type[Gradients]:
-    """Return the default way, with the model ready for it. Import only what is used: Horovod need not be installed."""
+    """Return Horovod's way if all learners can use it, or else DDP's, with the model ready for it. Collective."""
     if learners.group.uses_mpi:
-        from horovod_dpsgd.algorithms.gradients_horovod import ByHorovod, prepare
+        # Horovod refuses other layouts, such as channels-last. DDP gets the same, so that either can resume a run
+        for p in model.parameters():
+            p.data = p.data.contiguous()
+        weight = next(model.parameters())
+        has_own_gpus = can_use_nccl(learners.group, weight.device if weight.is_cuda else None)
+        problems = learners.gather(_why_not_horovod(weight.is_cuda, has_own_gpus))
+        if not (problem := next(filter(None, problems), None)):
+            from horovod_dpsgd.algorithms.gradients_horovod import ByHorovod
 
-        prepare(model)
-        return ByHorovod
+            return ByHorovod
+        if learners.rank == 0:
+            where = "" if all(problems) else f" on rank {problems.index(problem)}"
+            log.warning("SSGD uses PyTorch's DDP, because Horovod%s %s", where, problem)
     from horovod_dpsgd.algorithms.gradients_ddp import ByDDP
 
     return ByDDP
+
+
+def _why_not_horovod(is_on_gpu: bool, has_own_gpus: bool) -> str | None:
+    """Return why Horovod cannot average this rank's gradients, or None if it can."""
+    if find_spec("horovod") is None:
+        return "is not installed"
+    try:
+        from horovod.torch import cuda_built, mpi_built, nccl_built, rocm_built
+    except Exception as error:  # a build for another PyTorch raises a class of Horovod's own
+        return "cannot be imported: " + str(error).partition("\n")[0]
+    if not mpi_built():
+        return "was built without MPI"
+    if is_on_gpu and not (cuda_built() or rocm_built()):
+        return "was built for CPUs (`make env HOROVOD=nccl` builds it for GPUs)"
+    return "needs a GPU for each rank" if is_on_gpu and nccl_built() and not has_own_gpus else None

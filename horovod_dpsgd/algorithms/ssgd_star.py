@@ -27,7 +27,6 @@ class SSGDStar(SSGD):
     def __init__(
         self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners, settings: Settings
     ) -> None:
-        learners.check_mpi(f"--algo {self.name}")
         super().__init__(optimizer, model, learners, settings)
         self.weights = self.parameters.gather()  # w_a, without noise
         self._views = self.parameters.views(self.weights)

@@ -4,8 +4,6 @@ import pytest
 import torch
 from conftest import find_program, placements
 
-from horovod_dpsgd.errors import MachineError
-
 pytestmark = pytest.mark.mpi
 
 
@@ -14,17 +12,6 @@ def test_buckets_hold_every_parameter_once_in_backward_order():
     parameters = [torch.zeros(size) for size in (10, 300, 5, 5, 40)]
     groups = ssgd.buckets(parameters, nbytes=4 * 50)
     assert [[p.numel() for p in group] for group in groups] == [[40, 5, 5], [300], [10]]
-
-
-def test_ssgd_on_a_gpu_wants_a_horovod_that_was_built_for_it(monkeypatch):
-    ssgd = pytest.importorskip("horovod_dpsgd.algorithms.gradients_horovod")
-    ssgd.check_built_for(torch.device("cpu"))
-    monkeypatch.setattr(ssgd.hvd, "cuda_built", lambda: True)
-    ssgd.check_built_for(torch.device("cuda"))
-    for kind in ("cuda_built", "rocm_built"):
-        monkeypatch.setattr(ssgd.hvd, kind, lambda: False)
-    with pytest.raises(MachineError, match="built for CPUs"):
-        ssgd.check_built_for(torch.device("cuda"))
 
 
 @placements

@@ -11,6 +11,7 @@ from torch import nn
 from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import Algorithm, Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.algorithms.gradients_ddp import ByDDP
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.algorithms.ssgd_star import SSGDStar
 from horovod_dpsgd.job.seeds import generator
@@ -80,17 +81,18 @@ class DroppingLayers(nn.Module):
         return sum(layer(inputs) for layer in self.layers[: self.depth])
 
 
-def check_dropped_layers(accumulate: int) -> None:
+def check_dropped_layers(accumulate: int, way: type[ByDDP] | None) -> None:
     """An unused parameter has a gradient of zero. In some steps one learner uses all layers, and the others do not."""
     torch.manual_seed(7)
     net, reference = DroppingLayers().double(), DroppingLayers().double()
     reference.load_state_dict(net.state_dict())
-    algorithm = SSGD(problems.OPTIMIZERS["sgd"](net.parameters()), net, learners, Settings(accumulate=accumulate))
+    algorithm = SSGD(problems.OPTIMIZERS["sgd"](net.parameters()), net, learners, Settings(accumulate=accumulate), way)
+    network = algorithm.network(net)
     opt = problems.OPTIMIZERS["sgd"](reference.parameters())
 
     def loss(model: DroppingLayers, step: int, part: int, rank: int) -> torch.Tensor:
         model.depth = 1 + (step + rank * (part + 1)) % 3
-        return problems.loss(model, problems.batch(2 * step + part, rank))
+        return problems.loss(network if model is net else model, problems.batch(2 * step + part, rank))
 
     for step in range(STEPS):
         algorithm.begin_step()
@@ -107,7 +109,8 @@ def check_dropped_layers(accumulate: int) -> None:
 
 
 for accumulate in (1, 2):
-    check_dropped_layers(accumulate)
+    for way in (None, ByDDP):
+        check_dropped_layers(accumulate, way)
 CLIP_NORM = {"momentum": 0.2}  # by optimizer; the others do not clip
 references = problems.divided(
     learners,
