@@ -42,9 +42,9 @@ def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bo
             weights = {id(t): t for t in (*trained, *held, *tensors, *moving)}
             floating = [t for t in weights.values() if t.is_floating_point()]
             frozen = {name: p for name, p in model.named_parameters() if id(p) not in weights}
-            until_done.enter_context(participant.frozen_base.protected(frozen))
             block = averaging.averaged(floating, [model, *modules], learners, algorithm.codes_means, keeps_mean)
             until_done.enter_context(block)
+            until_done.enter_context(participant.frozen_base.protected(model, frozen))
             participant.state_sync.positions.update(algorithm.step)  # the mean has the others' latest batches, too
             participant.checks.unaveraged.compare_buffers()
         with learners.whereabouts.busy("averaged()", learners.stall_timeout):

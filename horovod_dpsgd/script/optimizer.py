@@ -391,7 +391,8 @@ class DecentralizedOptimizer(Wrapper):
         """Inside the block the model holds the mean of all learners' weights and BatchNorm statistics. Collective.
 
         Changes to weights and buffers in the block are undone. Only a frozen base of more than 16 MiB is not: if the
-        block changes it, as by merging an adapter, the next `step()` or `averaged()` raises `RuntimeError`.
+        block changes it, as by merging an adapter, the next `step()` raises `RuntimeError`. If the block also removes
+        the adapter, as peft's `merge_and_unload()` does, a base of any size keeps its changes.
 
         Others wait without a time limit for a learner in the block.
         If `compression` is a number or `"auto"`, the mean is rounded a little, and equally on all learners.

@@ -30,7 +30,7 @@ def test_a_small_base_is_restored():
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_large_base_that_stays_merged_is_an_error_when_it_is_used_again(monkeypatch, dtype):
+def test_a_large_base_that_stays_merged_is_an_error_when_it_is_trained_again(monkeypatch, caplog, dtype):
     monkeypatch.setattr(frozen_base, "MAX_COPIED_BYTES", 0)
     with wrapped(model := adapted(dtype)) as optimizer:
         with optimizer.averaged():
@@ -38,11 +38,36 @@ def test_a_large_base_that_stays_merged_is_an_error_when_it_is_used_again(monkey
             model.base.data -= model.delta
         with optimizer.averaged():
             model.base.data += model.delta
-        for use in (optimizer.step, optimizer.averaged().__enter__):
-            with pytest.raises(RuntimeError, match=r"frozen base \(base\) was changed inside averaged"):
-                use()
+        assert "count twice" not in caplog.text
+        with optimizer.averaged():
+            assert "count twice" in caplog.text
+        with pytest.raises(RuntimeError, match=r"frozen base \(base\) was changed inside averaged"):
+            optimizer.step()
         model.load_state_dict(adapted(dtype).state_dict())
         optimizer.step()
+
+
+def test_a_final_merge_is_left_out_of_the_checkpoint(monkeypatch, tmp_path):
+    monkeypatch.setattr(frozen_base, "MAX_COPIED_BYTES", 0)
+    for _start in range(2):
+        base = nn.Parameter(torch.ones(80, 80), requires_grad=False)
+        model = nn.ParameterDict({"base": base, "delta": torch.zeros(1)})
+        with wrapped(model) as optimizer, optimizer.checkpointing(tmp_path, every=9):
+            while optimizer.steps_taken < 1:
+                (-1000 * model.delta).backward()
+                optimizer.step()
+            with optimizer.averaged():
+                model.base.data += model.delta
+        assert model.base.mean() == pytest.approx(2) and list(tmp_path.glob("checkpoint-*.pt"))
+
+
+@pytest.mark.parametrize("limit", [0, 2**24])
+@pytest.mark.parametrize("merge", [torch.Tensor.add_, torch.Tensor.add])
+def test_a_base_stays_merged_if_its_adapter_is_removed(monkeypatch, tmp_path, caplog, limit, merge):
+    monkeypatch.setattr(frozen_base, "MAX_COPIED_BYTES", limit)
+    with wrapped(model := adapted()) as optimizer, optimizer.checkpointing(tmp_path, every=9), optimizer.averaged():
+        model.base.data = merge(model.base.data, model.pop("delta").data)
+    assert torch.equal(model.base, adapted().base + adapted().delta) and "has removed delta" in caplog.text
 
 
 @pytest.mark.parametrize("limit", [0, 2**24])

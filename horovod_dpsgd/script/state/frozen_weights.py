@@ -9,6 +9,7 @@ from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, fingerprint, legacy_fingerprint
 from horovod_dpsgd.pytorch.state import own_names
 from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
+from horovod_dpsgd.script.checks.frozen_base import FrozenBase
 from horovod_dpsgd.script.warnings import listed, log
 
 LARGE = 4096  # numbers: fewer are not worth leaving out
@@ -17,8 +18,8 @@ LARGE = 4096  # numbers: fewer are not worth leaving out
 class SavedWeights:
     """Leaves out the frozen weights and buffers that training has not changed, if they are most of the model."""
 
-    def __init__(self, algorithm: Adaptable) -> None:
-        self._algorithm = algorithm
+    def __init__(self, algorithm: Adaptable, base: FrozenBase) -> None:
+        self._algorithm, self._base = algorithm, base
         self._at_start: dict[str, int] | None = None
         self.expected: dict[str, int] = {}  # what a loaded state has left out
         self.has_other_base = False  # than that state was trained with
@@ -63,12 +64,14 @@ class SavedWeights:
         self._at_start = {name: value for name, value in frozen.items() if not expected or name in expected}
 
     def save(self, with_base: bool = False) -> dict[str, Any]:
-        """with_base: whether to leave nothing out."""
+        """with_base: whether to leave nothing out, unless `averaged()` could not restore the base."""
         (model, wrapped), frozen = self._state(), self.frozen()
         at_start = frozen if self._at_start is None else self._at_start
-        unchanged = {name: value for name, value in frozen.items() if at_start.get(name) == value}
+        # A run that resumed with a merged base would have its adapter twice
+        merged = {name: at_start[name] for name in self._base.changed if name in at_start}
+        unchanged = {name: value for name, value in frozen.items() if at_start.get(name) == value} | merged
         base = {name: unchanged[name] for name in model | wrapped if name in unchanged}
-        if with_base:  # the learner that loads this must know what it can leave out of its own states
+        if with_base and not merged:  # the learner that loads this must know what it can leave out of its states
             return {"model": model, "wrapped": wrapped, "left_out": {}, "unchanged": base}
         model, wrapped = ({name: t for name, t in part.items() if name not in base} for part in (model, wrapped))
         return {"model": model, "wrapped": wrapped, "left_out": base}
