@@ -14,6 +14,7 @@ from horovod_dpsgd.system import processes
 
 SKIPPING = 0.25  # seconds for which a learner of an elastic job may discard batches while its partner waits
 MANY_ITERATIONS = 256  # of a loop over an interval. So many without a step suggest that it never takes one
+ENDLESS_ITERATIONS = 2**16  # in one step: more batches than any script accumulates
 
 Notify = Callable[[int], None]
 
@@ -127,6 +128,8 @@ class Epochs:
 class Intervals(Epochs):
     """Divides a run into equal numbers of steps, whatever the loader's length and the number of learners."""
 
+    _next_warning = MANY_ITERATIONS
+
     def _position(self) -> int:
         return self._step()
 
@@ -150,9 +153,11 @@ class Intervals(Epochs):
                 problem = f"the loop has run {iterations} times in step {step} without calling optimizer.step()"
                 if iterations == MANY_ITERATIONS:
                     deadline = time.monotonic() + (stall_timeout or math.inf)
-                    log.warning("%s, which alone advances `step`. %s", problem, HOW_TO_ACCUMULATE)
-                elif time.monotonic() > deadline:
+                if iterations >= ENDLESS_ITERATIONS and time.monotonic() > deadline:
                     raise RuntimeError(f"{problem}, for longer than stall_timeout. {HOW_TO_ACCUMULATE}")
+                if iterations >= self._next_warning:
+                    self._next_warning = 4 * iterations
+                    log.warning("%s, which alone advances `step`. %s", problem, HOW_TO_ACCUMULATE)
             # Not a list, since some loaders write each batch into the same tensor
             yield step, chain([batch], islice(batches, accumulate - 1)) if accumulate else batch
 

@@ -178,11 +178,20 @@ def test_a_script_that_reads_from_the_stream_itself_is_warned(optimizer, caplog,
 
 
 def test_a_loop_that_never_steps_is_warned_and_then_ended(optimizer, caplog, monkeypatch):
+    monkeypatch.setattr(epochs, "ENDLESS_ITERATIONS", 300)
     numbers = iter(range(1000))
     monkeypatch.setattr(epochs, "time", SimpleNamespace(monotonic=lambda: -numbers.__length_hint__()))  # 1 s a batch
     with pytest.raises(RuntimeError, match=r"in step 0 without calling optimizer.step.*accumulate=4"):
         list(next(optimizer.intervals(10, numbers, every=10)))
     assert next(numbers) == epochs.MANY_ITERATIONS + 62 and len(caplog.messages) == 1
+
+
+def test_a_long_and_slow_accumulation_trains_with_one_warning(optimizer, caplog, monkeypatch):
+    monkeypatch.setattr(epochs, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    for _, number in next(optimizer.intervals(2, itertools.count(1), every=2)):
+        if number % 600 == 0:
+            optimizer.step()
+    assert optimizer.steps_taken == 2 and caplog.text.count("without calling") == 1
 
 
 class Stateful:
