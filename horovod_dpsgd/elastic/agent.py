@@ -11,12 +11,14 @@ import fcntl
 import ipaddress
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -36,6 +38,8 @@ POLL_INTERVAL = 0.1  # seconds
 HEARTBEAT_INTERVAL = 2.0  # seconds. Through a shared connection (ControlMaster) ssh sends no keep-alives of its own
 STARTING, TRAINING = b"\0", b"\1"  # the heartbeats, before and after a learner of this host has begun to train
 SECRET, VARIABLES = "secret", "variables.json"  # in the job's folder on the host that has started it
+# These differ between any two shells
+SHELL_VARIABLES = re.compile(r"_|PWD|SHLVL|SHELL|TERM|MAIL|PS1|LS_COLORS|LANG|LC_.*")
 
 
 class LaunchRequest(NamedTuple):
@@ -43,6 +47,7 @@ class LaunchRequest(NamedTuple):
 
     addresses: those of all hosts. position: this host's index among them. port: that of the rendezvous.
     offset: the bytes of the log that have been shown already.
+    named: the variables of -x, which replace a host's own values without a message.
     """
 
     job: str
@@ -53,6 +58,7 @@ class LaunchRequest(NamedTuple):
     variables: dict[str, str]
     offset: int = 0
     may_start: bool = True
+    named: Sequence[str] = ()
 
 
 def job_folder(job: str) -> Path:
@@ -146,6 +152,7 @@ def _start_detached(request: LaunchRequest, state: int, log: Path) -> None:
             os.dup2(file.fileno(), descriptor)
     # A host that shuts down sends SIGTERM to all processes, and the launcher must have time to save
     signal.signal(signal.SIGTERM, lambda _number, _frame: None)
+    _report_replaced_variables(request)
     environment = os.environ | request.variables | {records.FILE_VARIABLE: (path := records.create_file())}
     launcher = launching.start(command, [signal.SIGUSR1], env=environment, stdin=subprocess.DEVNULL)
     _write(state, pid=launcher.pid, records=path)
@@ -155,6 +162,16 @@ def _start_detached(request: LaunchRequest, state: int, log: Path) -> None:
         delete_secrets(request.job)
     _write(state, status=status if status >= 0 else 128 - status)
     os._exit(0)
+
+
+def _report_replaced_variables(request: LaunchRequest) -> None:
+    """Name the variables that this host's login sets to other values. The values may be tokens, and are not shown."""
+    differing = (name for name, value in request.variables.items() if os.environ.get(name, value) != value)
+    if names := sorted(name for name in differing if name not in request.named and not SHELL_VARIABLES.fullmatch(name)):
+        say(
+            f"forwarded variables replace this host's own {', '.join(names)}. To keep the host's value, start the job "
+            f"with `env -u {names[0]}`. To confirm the forwarded one, pass -x {names[0]}"
+        )
 
 
 def network_options(request: LaunchRequest) -> list[str]:

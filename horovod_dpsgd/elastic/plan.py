@@ -66,9 +66,11 @@ def create_job(args: argparse.Namespace, port: int) -> str:
     words += [*["--no-encrypt"] * args.no_encrypt, *["-m"] * args.module, args.script, *args.arguments]
     gpus = {name: value for name, value in os.environ.items() if GPU_CHOICE.fullmatch(name) and name not in variables}
     addresses, hosts = _addresses(list(routes.values()), port), []
+    named = [word.partition("=")[0] for word in args.variables]
     for index, name in enumerate(slots):
         own = [f"--learners={learners[name]}", f"--first-place={sum(list(learners.values())[:index])}"]
-        request = LaunchRequest(job, addresses, index, port, own + words, gpus if routes[name].is_local else {})
+        own_variables = gpus if routes[name].is_local else {}
+        request = LaunchRequest(job, addresses, index, port, own + words, own_variables, named=named)
         hosts.append({"name": name, "learners": learners[name], "command": commands[name], "request": request})
     (folder := job_folder(job)).mkdir(0o700, parents=True)
     (folder / SECRET).write_text(variables["DPSGD_SECRET"])

@@ -102,6 +102,12 @@ def test_the_words_of_horovodrun_start_the_same_processes_with_the_same_variable
     assert not list(tmp_path.glob("horovod_dpsgd/*/secret"))
 
 
+def test_a_host_names_its_own_variables_that_are_replaced_without_x(command, tmp_path):
+    (tmp_path / "ssh").write_text(SSH.replace("env -i", "env -i ONE=private TWO=2 THREE=3 SHLVL=77"))
+    done = command("-H a -x TWO=other", "0", status=0)
+    assert "replace this host's own ONE. " in done.stdout and "private" not in done.stdout
+
+
 def test_without_hosts_np_counts_the_processes_of_this_host(command):
     assert [json.loads(line)[0] for line in printed(command("--num-proc 2 python", "0", status=0))] == ["0", "1"]
 
