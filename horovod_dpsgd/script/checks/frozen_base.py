@@ -55,7 +55,8 @@ class FrozenBase:
             raise RuntimeError(problem)
 
     def _problem(self) -> str | None:
-        self.changed = {name: pair for name, pair in self.changed.items() if _has_changed(*pair)}
+        for name in [name for name, pair in self.changed.items() if not _has_changed(*pair)]:
+            del self.changed[name]
         if not self.changed:
             return None
         return (

@@ -1,5 +1,6 @@
 """The model weights in the optimizer's state dict. A large frozen base is left out: the script loads it itself."""
 
+from collections.abc import Collection
 from typing import Any
 
 import torch
@@ -9,7 +10,6 @@ from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, fingerprint, legacy_fingerprint
 from horovod_dpsgd.pytorch.state import own_names
 from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
-from horovod_dpsgd.script.checks.frozen_base import FrozenBase
 from horovod_dpsgd.script.warnings import listed, log
 
 LARGE = 4096  # numbers: fewer are not worth leaving out
@@ -18,8 +18,9 @@ LARGE = 4096  # numbers: fewer are not worth leaving out
 class SavedWeights:
     """Leaves out the frozen weights and buffers that training has not changed, if they are most of the model."""
 
-    def __init__(self, algorithm: Adaptable, base: FrozenBase) -> None:
-        self._algorithm, self._base = algorithm, base
+    def __init__(self, algorithm: Adaptable, merged: Collection[str]) -> None:
+        """merged: a live view of the names of the frozen weights that `averaged()` could not restore."""
+        self._algorithm, self._merged = algorithm, merged
         self._at_start: dict[str, int] | None = None
         self.expected: dict[str, int] = {}  # what a loaded state has left out
         self.has_other_base = False  # than that state was trained with
@@ -68,7 +69,7 @@ class SavedWeights:
         (model, wrapped), frozen = self._state(), self.frozen()
         at_start = frozen if self._at_start is None else self._at_start
         # A run that resumed with a merged base would have its adapter twice
-        merged = {name: at_start[name] for name in self._base.changed if name in at_start}
+        merged = {name: at_start[name] for name in self._merged if name in at_start}
         unchanged = {name: value for name, value in frozen.items() if at_start.get(name) == value} | merged
         base = {name: unchanged[name] for name in model | wrapped if name in unchanged}
         if with_base and not merged:  # the learner that loads this must know what it can leave out of its states

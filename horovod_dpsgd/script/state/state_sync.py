@@ -5,7 +5,7 @@ Horovod, on rank 0 alone. So the learners agree on the state again when the firs
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -23,7 +23,6 @@ from horovod_dpsgd.parameters import RUNNING_STATISTICS, checksum, running_stati
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
 from horovod_dpsgd.pytorch.tensors import is_wrapper
-from horovod_dpsgd.script.checks.frozen_base import FrozenBase
 from horovod_dpsgd.script.state.data_positions import DataPositions
 from horovod_dpsgd.script.state.frozen_weights import SavedWeights
 from horovod_dpsgd.script.state.progress import Progress, progress_in
@@ -97,11 +96,11 @@ class StateSync:
     ranks: the number of processes that divide the data.
     """
 
-    def __init__(self, algorithm: Adaptable, weights_may_differ: bool, ranks: int, base: FrozenBase) -> None:
+    def __init__(self, algorithm: Adaptable, weights_may_differ: bool, ranks: int, merged: Collection[str]) -> None:
         self.algorithm = algorithm
         self.weights_may_differ = weights_may_differ
         self.is_reached = False
-        self.saved_weights = SavedWeights(algorithm, base)
+        self.saved_weights = SavedWeights(algorithm, merged)
         learners, topology = algorithm.learners, algorithm.topology
         mixing = f"{algorithm.topology_name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
         self.progress = Progress(ranks)

@@ -64,7 +64,7 @@ class Participant:
         self.timing = PublishTiming(algorithm)
         self.skips = SkipDetector(algorithm, is_enabled=replica.size == 1 or not processes.is_elastic())
         is_in_training = any(other.state_sync.weights_may_differ for other in self.of_model())
-        self.state_sync: StateSync = StateSync(algorithm, is_in_training, ranks, self.frozen_base)
+        self.state_sync: StateSync = StateSync(algorithm, is_in_training, ranks, self.frozen_base.changed.keys())
         self.uneven_inputs = UnevenInputs(algorithm.learners, partial(_steps_begun, algorithm.model, job))
         self.callers = StateDictCallers(algorithm.learners.fixed_group)
         is_first = not self.of_model()
