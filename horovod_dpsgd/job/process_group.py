@@ -1,5 +1,6 @@
 """Start PyTorch's default process group in a job of mpirun, which names no rendezvous address."""
 
+import os
 import socket
 from contextlib import ExitStack
 
@@ -20,6 +21,7 @@ def start(learners: Learners, backend: str) -> tuple[str, int]:
     own_store = distributed.TCPStore(host, 0, size, is_master=True, wait_for_workers=False) if rank == 0 else None
     port = learners.broadcast(own_store and own_store.port)  # a free port, which TCPStore has chosen
     store = own_store or distributed.TCPStore(host, port, size)
+    os.environ["LOCAL_RANK"] = str(learners.local_rank)  # or PyTorch chooses the GPU for NCCL by the global rank
     distributed.init_process_group(backend, store=store, rank=rank, world_size=size)
     processes.at_orderly_exit(end)
     return host, port

@@ -77,6 +77,9 @@ class ComputeOnCPU(TorchDispatchMode):
         def argument(value):
             if isinstance(value, torch.device):
                 return CPU if value.type == "cuda" else value
+            if isinstance(value, torch.Generator) and value.device.type == "cuda":
+                value.set_offset(value.get_offset() + 4)  # as a kernel does, so that the next one draws other numbers
+                return torch.Generator().manual_seed(hash((value.initial_seed(), value.get_offset())))
             if not isinstance(value, Tensor):
                 return value
             alias = on_cpu(value) if value.is_cuda else value

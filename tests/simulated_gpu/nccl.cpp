@@ -192,7 +192,10 @@ ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
 ncclResult_t ncclCommInitRank(ncclComm_t* comm, int size, ncclUniqueId id, int rank) {
   ++simulated_communicators;
   *comm = new ncclComm{id.internal, rank, size};
-  std::pair<int, int> gpu{atoi(getenv("GROUP_RANK") ?: "0"), 0};  // torchrun's number of the host, and the device
+  char name[256] = "";
+  gethostname(name, sizeof name);
+  auto host = std::string(name) + " " + (getenv("GROUP_RANK") ?: "0");  // with torchrun's number of the host
+  std::pair<int, int> gpu{static_cast<int>(std::hash<std::string>{}(host)), 0};
   cudaGetDevice(&gpu.second);
   auto gpus = gather_now(*comm, gpu);
   return std::count(gpus.begin(), gpus.end(), gpu) == 1 ? ncclSuccess : ncclInvalidUsage;

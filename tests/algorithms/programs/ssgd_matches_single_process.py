@@ -24,10 +24,11 @@ learners = problems.start()
 
 
 def train(algorithm: Algorithm, shared_batch: bool = False) -> torch.Tensor:
+    network = algorithm.network(algorithm.model)
     for step in range(STEPS):
         algorithm.begin_step()
         algorithm.optimizer.zero_grad()
-        problems.loss(algorithm.model, problems.batch(step, 0 if shared_batch else learners.rank)).backward()
+        problems.loss(network, problems.batch(step, 0 if shared_batch else learners.rank)).backward()
         algorithm.end_step()
     weights = problems.flat(algorithm.model)
     algorithm.close()
