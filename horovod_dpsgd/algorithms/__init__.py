@@ -19,18 +19,17 @@ class Entry:
     """An algorithm, described without importing its file, which imports PyTorch.
 
     kind: FILE:CLASS. asynchronous: the same as in the class. takes: the recipe keys that it accepts, of those that not
-    all algorithms do. needs: a package that it needs where MPI connects the learners.
+    all algorithms do.
     """
 
     kind: str
     asynchronous: bool = False
     takes: frozenset[str] = frozenset()
-    needs: str | None = None
 
 
 ALGORITHMS = {
-    "ssgd": Entry("ssgd:SSGD", takes=frozenset({"power_sgd_rank"}), needs="horovod"),
-    "ssgd-star": Entry("ssgd_star:SSGDStar", takes=frozenset({"noise_std"}), needs="horovod"),
+    "ssgd": Entry("ssgd:SSGD", takes=frozenset({"power_sgd_rank"})),
+    "ssgd-star": Entry("ssgd_star:SSGDStar", takes=frozenset({"noise_std"})),
     "dpsgd": Entry("dpsgd:DPSGD", takes=frozenset({"topology", "mix_moments", "ranks_per_learner", *mixing.DEFAULTS})),
     "adpsgd": Entry("adpsgd:ADPSGD", asynchronous=True, takes=frozenset({"topology", *mixing.ASYNCHRONOUS})),
 }

@@ -134,18 +134,18 @@ def compute(seconds: float) -> None:
 def check_horovod() -> Finding:
     """Report Horovod's build flags. It is imported, on this learner alone, but not started."""
     if importlib.util.find_spec("horovod") is None:
-        return Finding("warn", "Horovod", "not installed: --algo ssgd needs it, DPSGD does not")
+        return Finding("warn", "Horovod", "not installed: --algo ssgd uses DDP, and DPSGD does not need it")
     try:
         import horovod.torch as hvd
 
         built = {"MPI": hvd.mpi_built(), "Gloo": hvd.gloo_built(), "NCCL": hvd.nccl_built()}
     except Exception as error:
-        return Finding("warn", "Horovod", f"cannot be imported, and --algo ssgd needs it: {error}")
+        return Finding("warn", "Horovod", f"cannot be imported, so --algo ssgd uses DDP: {error}")
     detail = ", ".join(f"{'with' if yes else 'without'} {name}" for name, yes in built.items())
     detail = f"{installed.version('horovod')}, built {detail}"
     libraries = sorted(set(re.findall(r"/\S*/libmpi(?:ch)?\.so\S*", MAPS.read_text())))
     if len(libraries) > 1:
         return Finding("FAIL", "Horovod", f"{detail}, for another MPI than mpi4py's: {' and '.join(libraries)}")
     if not built["MPI"]:
-        return Finding("warn", "Horovod", f"{detail}: --algo ssgd needs MPI")
+        return Finding("warn", "Horovod", f"{detail}: without MPI, --algo ssgd uses DDP")
     return Finding("ok", "Horovod", detail)

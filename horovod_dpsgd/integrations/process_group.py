@@ -5,6 +5,7 @@ import os
 import torch
 from torch import distributed
 
+from horovod_dpsgd.job import process_group
 from horovod_dpsgd.job.connecting import connect_any
 from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
@@ -36,21 +37,15 @@ def imitate_torchrun() -> None:
         return
     if distributed.is_initialized():
         return
-    host = learners.hosts[0] if learners.nodes > 1 else "127.0.0.1"
-    own_store = distributed.TCPStore(host, 0, size, is_master=True, wait_for_workers=False) if rank == 0 else None
-    port = learners.broadcast(own_store and own_store.port)  # a free port, which TCPStore has chosen
+    host, port = process_group.start(learners, _backend(learners))
     os.environ |= {
         "RANK": str(rank),
         "WORLD_SIZE": str(size),
-        "LOCAL_RANK": str(learners.local_rank),
         "LOCAL_WORLD_SIZE": str(learners.local_size),
         "MASTER_ADDR": host,
         "MASTER_PORT": str(port),
         "OMP_NUM_THREADS": str(use_threads(learners)),  # or frameworks use all cores of the machine for each learner
     }
-    store = own_store or distributed.TCPStore(host, port, size)
-    distributed.init_process_group(_backend(learners), store=store, rank=rank, world_size=size)
-    processes.at_orderly_exit(_end)
 
 
 def _start_group_of_learner(learners: Learners) -> None:
@@ -62,7 +57,7 @@ def _start_group_of_learner(learners: Learners) -> None:
             distributed.init_process_group(backend, store=distributed.HashStore(), rank=0, world_size=1)
         else:
             distributed.init_process_group(backend)
-        processes.at_orderly_exit(_end)
+        processes.at_orderly_exit(process_group.end)
 
 
 def _backend(learners: Learners) -> str:
@@ -76,8 +71,3 @@ def _backend_without_nccl() -> str:
     device = other_accelerator() or ""
     backend = distributed.Backend.default_device_backend_map.get(device)
     return f"cpu:gloo,{device}:{backend}" if backend and distributed.is_backend_available(backend) else "gloo"
-
-
-def _end() -> None:
-    if distributed.is_initialized():  # a framework may have ended it already
-        distributed.destroy_process_group()

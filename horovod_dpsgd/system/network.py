@@ -25,10 +25,16 @@ def choose_interface_for_gloo(host: str) -> None:
     """
     if "GLOO_SOCKET_IFNAME" in os.environ or address_towards(socket.gethostname()):
         return
-    address = address_towards(host)
+    if name := interfaces().get(address_towards(host) or ""):
+        os.environ["GLOO_SOCKET_IFNAME"] = name
+
+
+def interfaces() -> dict[str, str]:
+    """Return the names of this host's interfaces by their IPv4 addresses."""
+    names = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # the interface has no IPv4 address
                 answer = fcntl.ioctl(probe, SIOCGIFADDR, struct.pack("40s", name.encode()))
-                if socket.inet_ntoa(answer[20:24]) == address:
-                    os.environ["GLOO_SOCKET_IFNAME"] = name
+                names[socket.inet_ntoa(answer[20:24])] = name
+    return names

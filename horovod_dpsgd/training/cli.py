@@ -81,7 +81,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     recipe = checked_recipe()
     with reporting_errors():
         learners = replace(connect(), stall_timeout=recipe.stall_timeout)
-        recipe.check_installed(learners.group.uses_mpi)
+        recipe.check_launcher(learners.group.uses_mpi)
     hardware.use_threads(learners)
     requests = Requests()
     with requests.listening():

@@ -7,7 +7,6 @@ import math
 import os
 import shutil
 from collections.abc import Collection, Mapping
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -214,12 +213,9 @@ class Recipe(BaseModel):
             raise ValueError("device cuda: PyTorch finds no GPU here")
         return self
 
-    def check_installed(self, uses_mpi: bool = True) -> None:
-        """Raise RecipeError if the algorithm needs a package that is not installed, or another launcher."""
+    def check_launcher(self, uses_mpi: bool = True) -> None:
+        """Raise RecipeError if the algorithm's options need another launcher."""
         algorithm = ALGORITHMS[self.algo]
-        needed = algorithm.needs if uses_mpi else None
-        if needed and find_spec(needed) is None:
-            raise RecipeError(f"algo {self.algo} needs the package {needed}: make env builds it in a git clone")
         if "power_sgd_rank" in algorithm.takes and uses_mpi and (self.power_sgd_rank or self.compression != "none"):
             key = "power_sgd_rank" if self.power_sgd_rank else "compression"
             raise RecipeError(f"{key} is an option of PyTorch's SSGD: start the learners with torchrun")

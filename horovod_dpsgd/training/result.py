@@ -45,6 +45,7 @@ def outcome_of(state: RunState, algorithm: Algorithm, samples: int, heldout: Hel
         "lr": recipe.lr,
         "seed": recipe.seed,
         "device": recipe.device,
+        "gradient_backend": algorithm.gradient_backend,
         "data": task.data,
         "data_fingerprint": task.known_by(),
         "classes": list(task.class_names) or None,

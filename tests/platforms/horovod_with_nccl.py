@@ -27,5 +27,7 @@ def test_horovod_trains_by_nccl_to_the_loss_of_ddp(tmp_path):
     expected, _ = train("torchrun --standalone --nproc-per-node 2 --no-python", tmp_path / "ddp")
     losses, errors = train("horovodrun -np 2", tmp_path / "horovod")
     assert "uses PyTorch's DDP" not in errors
+    for name in ("ddp", "horovod"):
+        assert json.loads((tmp_path / name / "run/result.json").read_text())["gradient_backend"] == name
     assert "NCCL_ALLREDUCE" in (tmp_path / "horovod/timeline.json").read_text()
     assert losses == expected and len(set(losses)) > 1

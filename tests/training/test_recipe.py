@@ -161,13 +161,6 @@ def test_parts_that_a_learner_s_batch_cannot_be_cut_into_are_refused(folder):
     assert [recipe.samples_at_once(learners) for learners in (1, 4, 1000)] == [20, 5, 1]
 
 
-def test_horovod_is_needed_by_who_trains_with_it(folder, monkeypatch):
-    monkeypatch.setattr(recipes, "find_spec", lambda package: None)
-    load(folder, BASE | {"algo": "dpsgd"}).check_installed()
-    without = load(folder, BASE | {"algo": "ssgd"})  # for example to read the results of such runs
-    assert "ssgd needs the package horovod: make env" in error_line(without.check_installed)
-
-
 def test_a_slow_learner_that_is_not_there_is_refused(folder):
     recipe = load(folder, BASE | {"slow_learner": "3:2.5"})
     assert recipe.slow_rank_and_factor == (3, 2.5)
@@ -233,6 +226,6 @@ def test_a_run_is_resumed_for_longer_unless_its_rates_would_have_been_others(fol
 def test_compressed_gradients_want_learners_of_torchrun(hook):
     pytest.importorskip("horovod")
     recipe = Recipe(**BASE, algo="ssgd", **hook)
-    recipe.check_installed(uses_mpi=False)
+    recipe.check_launcher(uses_mpi=False)
     with pytest.raises(RecipeError, match="torchrun"):
-        recipe.check_installed(uses_mpi=True)
+        recipe.check_launcher(uses_mpi=True)
