@@ -154,6 +154,7 @@ class ImageTask(Task):
     def _open(self, may_fetch: bool) -> None:
         """Find the data, and derive the model's shape and preprocessing from them."""
         recipe, data_set = self.recipe, data_set_of(self.recipe)
+        self.reported_as = "folder" if data_set is DATA_SETS["folder"] else ""
         self.channels, self.size = data_set.channels, self.options.image_size or data_set.size
         if self.options.pretrained_size and not self.options.image_size and recipe.model_options.get("pretrained"):
             self.size = models.pretrained_size(recipe.model)

@@ -33,7 +33,7 @@ def outcome_of(state: RunState, algorithm: Algorithm, samples: int, heldout: Hel
     ranks_per_learner = algorithm.replica.size if isinstance(algorithm, Decentralized) else 1
     ended = "completed" if state.is_at_end else "diverged"
     return {
-        "task": recipe.task,
+        "task": task.reported_as or recipe.task,
         "model": recipe.model,
         "algo": recipe.algo,
         "topology": algorithm.topology_name,

@@ -57,7 +57,7 @@ class SilentRunLog:
 class RunLog(SilentRunLog):
     """The log of rank 0, in `folder`. done: the steps of `total` that a resumed run has already taken."""
 
-    def __init__(self, folder: Path, recipe: Recipe, done: int, total: int) -> None:
+    def __init__(self, folder: Path, recipe: Recipe, done: int, total: int, task_name: str = "") -> None:
         from torch.utils.tensorboard import SummaryWriter
 
         self.folder = folder
@@ -68,7 +68,7 @@ class RunLog(SilentRunLog):
         _keep_lines_until(folder / METRICS, done)
         self._lines = (folder / METRICS).open("a")
         self._events = SummaryWriter(str(folder), purge_step=done + 1)
-        self._bar = progress.bar(f"{recipe.task} {recipe.algo}", total, done=done)
+        self._bar = progress.bar(f"{task_name or recipe.task} {recipe.algo}", total, done=done)
 
     def done(self, steps: int) -> None:
         self._bar.update(steps - self._bar.n)

@@ -14,7 +14,7 @@ from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.from_recipe import make_schedule
 from horovod_dpsgd.training.measured import StepRecord
 from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.run_log import SilentRunLog, git_revision
+from horovod_dpsgd.training.run_log import RunLog, SilentRunLog, git_revision
 from horovod_dpsgd.training.task import Task
 from horovod_dpsgd.training.task_checks import check_classes
 
@@ -49,6 +49,10 @@ class RunState:
     def seconds(self) -> float:
         """How long the run has taken, all its parts together."""
         return self._seconds_before + time.perf_counter() - self._started
+
+    def open_log(self) -> None:
+        """Make this process the one that logs, from the current step on."""
+        self.log = RunLog(self.folder, self.recipe, self.step, self.total_steps, self.task.reported_as)
 
     def begin(self) -> None:
         """Call it before the first step, when the run has been resumed."""

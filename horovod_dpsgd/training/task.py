@@ -53,6 +53,7 @@ class Task(ABC):
         heldout_samples: The size of the held-out set, for the progress bar; `None` if unknown.
         interim_samples: If set, evaluations during training read the part `"interim"`, a subset of the held-out set
             with this many samples. The final evaluation always reads the whole set.
+        reported_as: The name of the task in results, if its name in the recipe would mislead.
         network: A description of the model, if its name in the recipe is not enough.
         groups: Names of subsets of the held-out samples that are also scored separately.
         other_errors: Names of further errors to count, such as `"top5"`.
@@ -66,6 +67,7 @@ class Task(ABC):
     data: str
     heldout_samples: int | None = None
     interim_samples: int | None = None
+    reported_as: str = ""
     network: str = ""
     groups: tuple[str, ...] = ()
     other_errors: tuple[str, ...] = ()

@@ -209,7 +209,7 @@ class ElasticCoordinator(Coordinator):
         if is_first:
             with run_folder.writing(state.folder):
                 run_folder.write_metrics(state.folder, self._metrics)
-                state.log = RunLog(state.folder, self.recipe, state.step, state.total_steps)
+                state.open_log()
         return is_first
 
     def _close_log(self) -> None:

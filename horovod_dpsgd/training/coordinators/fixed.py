@@ -19,7 +19,7 @@ from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupt
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together, own_are_averaged
 from horovod_dpsgd.training.from_recipe import make_algorithm
 from horovod_dpsgd.training.result import measurements_of, staleness
-from horovod_dpsgd.training.run_log import RESULT, RunLog
+from horovod_dpsgd.training.run_log import RESULT
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.task import Batch, Part
 
@@ -41,7 +41,7 @@ class FixedCoordinator(Coordinator):
             self._resume(resume_from)
         self._logged = state.step  # up to which the mean losses are logged
         if self.is_first:
-            state.log = RunLog(state.folder, recipe, state.step, state.total_steps)
+            state.open_log()
 
     @contextmanager
     def running(self) -> Iterator[None]:
