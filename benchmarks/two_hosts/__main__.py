@@ -2,6 +2,7 @@
 
     python -m benchmarks.two_hosts --rate 1gbit mpirun -np 2 -H host1:1,host2:1 python -m horovod_dpsgd.doctor
 
+`--rate 1gbit+1ms,10gbit` makes two networks. One with a latency reports its rate as its speed, and others 10 Gbit/s.
 The exit status is that of the command, or 3 if this machine cannot emulate two hosts.
 """
 

@@ -1,28 +1,40 @@
 """A cable with a latency between two TAP devices, which it creates. Many kernels lack netem, which would do the same.
 
-    python cable.py ONE_END OTHER_END MILLISECONDS
+    python cable.py ONE_END OTHER_END MILLISECONDS [SPEED]
+
+SPEED: the Mbit/s that the devices report.
 """
 
+import array
 import errno
 import fcntl
 import os
 import select
+import socket
 import struct
 import sys
 import time
 from collections import deque
 
 TUNSETIFF, ETHERNET_FRAMES = 0x400454CA, 0x1002  # of linux/if_tun.h: IFF_TAP | IFF_NO_PI
+SIOCSIFNAME, SIOCETHTOOL, ETHTOOL_SSET = 0x8923, 0x8946, 2
 
 
-def _tap(name: str) -> int:
-    device = os.open("/dev/net/tun", os.O_RDWR)
-    fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name.encode(), ETHERNET_FRAMES))
+def _tap(name: str, speed: str = "") -> int:
+    """Create a device. It gets its name last, because world.sh then moves it to a host."""
+    device, first_name = os.open("/dev/net/tun", os.O_RDWR), f"tap{os.getpid()}".encode()
+    fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", first_name, ETHERNET_FRAMES))
+    with socket.socket() as control:
+        if speed:
+            high, low = divmod(round(float(speed)), 2**16)
+            settings = array.array("B", struct.pack("I8xH14xH14x", ETHTOOL_SSET, low, high))
+            fcntl.ioctl(control, SIOCETHTOOL, struct.pack("16sP16x", first_name, settings.buffer_info()[0]))
+        fcntl.ioctl(control, SIOCSIFNAME, struct.pack("16s24s", first_name, name.encode()))
     return device
 
 
 def main() -> None:
-    ends, latency = [_tap(name) for name in sys.argv[1:3]], float(sys.argv[3]) / 1000
+    ends, latency = [_tap(name, *sys.argv[4:]) for name in sys.argv[1:3]], float(sys.argv[3]) / 1000
     frames: deque[tuple[float, int, bytes]] = deque()  # when and where each arrives
     while True:
         timeout = max(0, frames[0][0] - time.monotonic()) if frames else None

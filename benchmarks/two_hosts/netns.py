@@ -63,7 +63,7 @@ def run_on_host1(
 ) -> subprocess.CompletedProcess[str]:
     """Run `cmd` on host1, as a user logged in there, and return its status and text output.
 
-    rate: limit of each cable in each direction, as for `tc` ("1gbit"); needs the kernel's tbf.
+    rate: limit of each cable in each direction, as for `tc` ("1gbit"); needs the kernel's tbf. See world.sh.
     hosts: how many there are.
     env: added to this process's environment. HOME is a temporary folder, because horovodrun keeps the results of its
     network checks in ~/.horovod for an hour, and they would be those of another world. XDG_CACHE_HOME is unchanged.

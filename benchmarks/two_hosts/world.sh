@@ -4,12 +4,12 @@
 # ends with this script.
 #   world.sh SCRATCH RATE SSHD "CORES1 CORES2 ..." COMMAND...
 #       RATE: for `tc`, such as 1gbit; "-" for no limit; 2mbit+50ms adds a one-way latency between hosts.
+#           Rates with commas between them make several networks: eth0, then eth1 with 10.78.0.1 and so on.
 #       SSHD: the ssh server for all hosts; "-" for fake_ssh.sh.
 #       CORES1 ...: the cores of each host, for `taskset --cpu-list`
 set -eu
 here=$(dirname "$0")
-scratch=$1 rate=${2%+*} sshd=$3 cores=$4
-latency=$(echo "$2" | sed -n 's/.*+\([0-9]*\)ms$/\1/p')
+scratch=$1 links=$2 sshd=$3 cores=$4
 shift 4
 
 echo '127.0.0.1 localhost' >"$scratch/hosts"
@@ -31,37 +31,51 @@ start_host() { # NAME; sets $pid to a process that holds the host's namespaces
     done
 }
 on() { nsenter --target "$1" --net -- sh -c "$2"; }
-# A veth pair passes packets of up to 64 kB, and needs a large burst. With a latency, TCP needs a longer queue
-if [ "$latency" ]; then queue="burst 4k latency $((4 * latency))ms"; else queue="burst 256k latency 50ms"; fi
 limit() { [ "$rate" = - ] || echo "tc qdisc add dev $1 root tbf rate $rate $queue"; }
-cable() { # PORT PID
-    [ "$latency" ] || { ip link add "$1" type veth peer name eth0 netns "$2"; return; }
-    python3 "$here/cable.py" "$1" eth0 "$((5 * latency))e-1" & # half of it on each of the two cables
-    until ip link show eth0 >/dev/null 2>&1; do
+cable() { # PORT DEVICE PID
+    [ "$latency" ] || { ip link add "$1" type veth peer name "$2" netns "$3"; return; }
+    python3 "$here/cable.py" "$1" "$2" "$((5 * latency))e-1" "$speed" & # half of it on each of the two cables
+    until ip link show "$2" >/dev/null 2>&1; do
         kill -0 $! 2>/dev/null || { echo "two hosts: a latency needs /dev/net/tun" >&2; exit 90; }
         sleep 0.02
     done
-    ip link set eth0 netns "$2"
+    ip link set "$2" netns "$3"
 }
 
-# A switch with a cable to each host. The hosts' ends are called eth0, because Horovod needs an interface name that all
-# have. Both ends have the limit, or a host could receive from several others at more than the rate.
-ip link add switch type bridge && ip link set switch up
+# A switch with a cable to each host. The hosts' ends have the same name, because Horovod needs an interface name that
+# all have. Both ends have the limit, or a host could receive from several others at more than the rate.
+network() { # INDEX LINK
+    rate=${2%+*} latency=$(echo "$2" | sed -n 's/.*+\([0-9]*\)ms$/\1/p')
+    # MPI chooses among several networks by the speeds that they report. A veth pair always reports 10 Gbit/s
+    if [ "$2" = "$links" ]; then speed=; else speed=$(echo "$rate" | sed -n 's/gbit$/e3/p; s/mbit$//p'); fi
+    # A veth pair passes packets of up to 64 kB, and needs a large burst. With a latency, TCP needs a longer queue
+    if [ "$latency" ]; then queue="burst 4k latency $((4 * latency))ms"; else queue="burst 256k latency 50ms"; fi
+    switch=switch${1#0}
+    ip link add "$switch" type bridge && ip link set "$switch" up
+    while read -r name pid _; do
+        number=${name#host} port=port$((100 * $1 + ${name#host}))
+        cable "$port" "eth$1" "$pid"
+        ip link set "$port" master "$switch" up
+        on "$pid" "ip addr add 10.$((77 + $1)).0.$number/24 dev eth$1 && ip link set eth$1 up; $(limit "eth$1")"
+        sh -c "$(limit "$port")"
+    done <"$scratch/started"
+    # the state changes a moment after "up"; until then UCX finds no network
+    while read -r _ pid _; do
+        until on "$pid" "ip link show eth$1" | grep -Eq "state (UP|UNKNOWN)"; do sleep 0.05; done
+    done <"$scratch/started"
+}
+
 number=0
 for own in $cores; do
     number=$((number + 1))
     start_host "host$number"
     echo "host$number $pid $own" >>"$scratch/started"
-    cable "port$number" $pid
-    ip link set "port$number" master switch up
-    on $pid "ip addr add 10.77.0.$number/24 dev eth0 && ip link set eth0 up; $(limit eth0)"
-    sh -c "$(limit "port$number")"
 done
-
-# the state changes a moment after "up"; until then UCX finds no network
-while read -r _ pid _; do
-    until on "$pid" "ip link show eth0" | grep -Eq "state (UP|UNKNOWN)"; do sleep 0.05; done
-done <"$scratch/started"
+index=0
+for link in $(echo "$links" | tr , ' '); do
+    network $index "$link"
+    index=$((index + 1))
+done
 
 # Launchers name their session folders in TMPDIR by process id. Process ids begin with 1 in every world, so in a common
 # /tmp Open MPI would find the folder of a killed world, and stop.
