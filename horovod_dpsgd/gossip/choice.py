@@ -35,8 +35,8 @@ def create(
     """Return a new exchange for a topology. Collective.
 
     compressed, ahead, delay: see `Exchange`.
-    Raises ValueError for `hierarchical` on a GPU, for `compressed` with a topology that sums weights on the way, and
-    for a delay that is not below the topology's local steps.
+    Raises ValueError for `compressed` with a topology that sums weights on the way, and for a delay that is not below
+    the topology's local steps.
     """
     if delay >= topology.local_steps:
         raise ValueError(f"mixing_delay {delay} must be below local_steps, which are {topology.local_steps}")
@@ -46,7 +46,8 @@ def create(
     try:
         return kind(learners, parameters, topology, compressed, ahead, delay)
     except NoSharedMemory:  # these two can do without
-        kind = AllReduceExchange if isinstance(topology.graph, Complete) and learners.nodes > 1 else HostMemoryExchange
+        are_copies_costly = learners.nodes > 1 or parameters.device.type != "cpu"  # of every other learner's weights
+        kind = AllReduceExchange if isinstance(topology.graph, Complete) and are_copies_costly else HostMemoryExchange
         return kind(learners, parameters, topology, compressed, ahead, delay)
 
 
@@ -68,6 +69,6 @@ def _kind(
     few = learners.size <= 2 or parameters.numel < DIVIDE_FROM
     if not everyone or (learners.nodes == 1 and few):
         return HostMemoryExchange
-    if compressed or parameters.device.type != "cpu" or not mixes_everyone(learners):
+    if compressed or not mixes_everyone(learners):
         return AllReduceExchange
     return NodeExchange if learners.size > 2 else HostMemoryExchange  # a node of one learner has nothing to average

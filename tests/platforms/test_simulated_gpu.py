@@ -91,6 +91,12 @@ def test_weights_are_staged_through_main_memory_under_mpirun(mpirun):
     assert "kept" in mpirun(3, *COMPUTING, find_program("mixing_keeps_the_mean.py"), *options).stdout
 
 
+def test_the_mean_of_two_equal_hosts_is_one_sided(mpirun):
+    options = (40, "complete", 1031, "--device", "cuda", "--nodes", "0011")
+    done = mpirun(4, *COMPUTING, find_program("no_torn_reads.py"), *options)
+    assert "by shared memory and one-sided MPI, none torn or stale" in done.stdout and "not pinned" not in done.stderr
+
+
 def test_the_doctor_names_the_way_and_the_memory(torchrun):
     printed = torchrun(2, *COMPUTING, "-m", "horovod_dpsgd.doctor", "--model-size", "15MB", "--compression", 1).stdout
     assert "by NCCL: 6 steps equal eq. 2" in printed

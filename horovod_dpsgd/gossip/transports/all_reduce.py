@@ -1,6 +1,6 @@
 """The exchange of all learners' weights by an all-reduce that runs during forward and backward.
 
-Used for the topology `complete` on three or more nodes or unequal ones, with GPUs, and under torch.distributed.
+Used for the topology `complete` on three or more nodes or unequal ones, and under torch.distributed.
 """
 
 from contextlib import suppress
@@ -27,8 +27,9 @@ class AllReduceExchange(Exchange):
         dtype = torch.promote_types(self.parameters.dtype, torch.float32)  # MPI cannot add 16-bit floats
         # A group of its own: learners may start this and other collective calls in another order
         self._group = duplicate_for(self.learners.group, self.parameters.device)
-        self._sent = torch.zeros(self.parameters.numel, dtype=dtype, device=self._group.device)
-        self._sum = torch.zeros_like(self._sent)
+        is_pinned = self.parameters.device.type == "cuda" and self._group.uses_mpi
+        self._sent = torch.zeros(self.parameters.numel, dtype=dtype, device=self._group.device, pin_memory=is_pinned)
+        self._sum = torch.zeros_like(self._sent, pin_memory=is_pinned)
         if self._group.uses_mpi:
             self._engine = ProgressEngine(self.learners)
 

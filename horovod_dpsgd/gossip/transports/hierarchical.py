@@ -7,7 +7,8 @@ The weights are cut into as many segments as the node has learners, and each lea
     3. w_j       = mixed, all segments                                 read in place
 
 A learner thus reads twice the size of the model, however many learners its node has, and a node receives the model only
-once. With several nodes, 1 and 2 run in the progress engine, during forward and backward.
+once. With several nodes, 1 and 2 run in the progress engine, during forward and backward. Weights on a GPU are copied
+to and from the pinned shared memory, and 1 and 2 run on the CPU.
 """
 
 from functools import partial
@@ -21,6 +22,7 @@ from horovod_dpsgd.gossip.rounding import group_threshold
 from horovod_dpsgd.gossip.transports import one_sided
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine, describe_route
 from horovod_dpsgd.gossip.transports.messages import IDLE, Job
+from horovod_dpsgd.gossip.transports.staging import staging
 from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.tensors import difference
@@ -39,8 +41,6 @@ class NodeExchange(Exchange):
 
     def _allocate(self) -> None:
         learners, parameters = self.learners, self.parameters
-        if parameters.device.type != "cpu":
-            raise ValueError("the hierarchical exchange supports only weights on the CPU")
         graph = self.topology.graph
         node_of = learners.node_of if mixes_everyone(learners) else ()
         self._nodes = graph if isinstance(graph, Hierarchical) else Hierarchical(graph.size, node_of=node_of)
@@ -58,6 +58,9 @@ class NodeExchange(Exchange):
         sizes = [(parameters.numel, width * (stop - start)) for start, stop in self._segments]
         self.window = Window(learners, sizes.__getitem__, parameters.dtype)
         self.window.touch()
+        self._staging = staging(parameters.device)
+        if parameters.device.type == "cuda":
+            self.window.pin()
         if learners.nodes > 1:
             message = self.window.areas[WEIGHTS][self.start : self.stop]
             puts = one_sided.connect(learners, message, count=1)
@@ -87,7 +90,8 @@ class NodeExchange(Exchange):
         return self.window.areas[WEIGHTS]  # this step begins only when all have mixed the last one's weights
 
     def _start(self) -> None:
-        self.window.post(PUBLISHED, self._due + 1)
+        if self._staging.at_once:
+            self.window.post(PUBLISHED, self._due + 1)
         exchange = self.topology.exchange(self._due)
         assert exchange is not None
         job = self._average(self._due, exchange)
@@ -95,6 +99,7 @@ class NodeExchange(Exchange):
         self._transfers = {done: lambda: self._nothing_from(self._waits_for)}
 
     def _wait_for_others(self) -> None:
+        self._staging.finish_copy_out()
         self._finish_transfers()  # the progress engine does 1 and 2; without an engine they are done here
         for k in self._locals:
             has_mixed = partial(self.window.has_reached, k, MIXED, self.step + 1)
@@ -118,6 +123,13 @@ class NodeExchange(Exchange):
             strength, mean = 1.0, self._rounded_mean(mean, self._threshold(), block.start)
         mix_into(block.weights, [as_types_of(block.weights, block.split(mean)), published], [strength, 1 - strength])
 
+    def _terms(self) -> list[tuple[Tensor, float]]:
+        mean = self._staging.copy_in_joined([self._mean_of(k) for k in self._locals])
+        strength = self.topology.strength(self.step)
+        if self._rounding.is_needed:
+            strength, mean = 1.0, self._rounded_mean(mean, self._threshold())
+        return [(mean, strength), (self._own, 1 - strength)]
+
     def _threshold(self) -> float:
         """Partner nodes use opposite thresholds, so that one loses by rounding what the other gains."""
         exchange = self._number(self.step)
@@ -130,6 +142,10 @@ class NodeExchange(Exchange):
 
         The mean may be overwritten: the learners that read the last one have published new weights since.
         """
+        if not self._staging.at_once:
+            while not self._staging.copied_out():
+                yield IDLE
+            self.window.post(PUBLISHED, step + 1)
         for k in self._locals:
             self._waits_for = [k]
             while not self.window.has_reached(k, PUBLISHED, step + 1):

@@ -34,6 +34,10 @@ class Staging:
         """Return `areas` on the weights' device. Copies stay valid until the next copy out has ended."""
         return [area.to(self._device) for area in areas]
 
+    def copy_in_joined(self, parts: list[Tensor]) -> Tensor:
+        """Like `copy_in`, for the consecutive parts of one tensor."""
+        return torch.cat(parts).to(self._device)
+
 
 def staging(device: torch.device) -> Staging:
     return _OnGPU(device) if device.type == "cuda" else Staging(device)
@@ -61,12 +65,25 @@ class _OnGPU(Staging):
         self._out.synchronize()
 
     def copy_in(self, areas: list[Tensor]) -> list[Tensor]:
+        return self._fill(self._buffers(len(areas), len(areas[0]), areas[0].dtype), areas) if areas else []
+
+    def copy_in_joined(self, parts: list[Tensor]) -> Tensor:
+        sizes = [len(part) for part in parts]
+        (joined,) = self._buffers(1, sum(sizes), parts[0].dtype)
+        self._fill(list(joined.split(sizes)), parts)
+        return joined
+
+    def _buffers(self, count: int, numel: int, dtype: torch.dtype) -> list[Tensor]:
+        # Allocated on this stream: other memory may be reused while queued computation still needs it
         with torch.cuda.stream(self._stream):
-            while len(self._copies) < len(areas):
-                # Allocated on this stream: other memory may be reused while queued computation still needs it
-                self._copies.append(torch.empty_like(areas[0], device=self._device))
-            for copy, area in zip(self._copies, areas, strict=False):
+            while len(self._copies) < count:
+                self._copies.append(torch.empty(numel, dtype=dtype, device=self._device))
+        return self._copies[:count]
+
+    def _fill(self, copies: list[Tensor], areas: list[Tensor]) -> list[Tensor]:
+        with torch.cuda.stream(self._stream):
+            for copy, area in zip(copies, areas, strict=True):
                 copy.copy_(area, non_blocking=True)
             self._in.record()
         self._in.synchronize()
-        return self._copies[: len(areas)]
+        return copies

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from horovod_dpsgd import gossip, topology
-from horovod_dpsgd.gossip.transports import host_memory, shared_memory
+from horovod_dpsgd.gossip.transports import hierarchical, host_memory, shared_memory
 from horovod_dpsgd.gossip.transports.staging import Staging
 from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.learners import Learners
@@ -55,6 +55,11 @@ def late(learners, parameters, graph):
         return gossip.HostMemoryExchange(learners, parameters, graph)
 
 
+def late_by_nodes(learners, parameters, graph):
+    with mock.patch.object(hierarchical, "staging", return_value=LateCopies()):
+        return gossip.NodeExchange(learners, parameters, graph)
+
+
 def without_memory(learners, parameters, graph):
     """The last learner finds no space, so that its node uses messages. Other nodes keep their shared memory."""
     free = 0 if learners.rank == learners.size - 1 else 2**40
@@ -76,6 +81,7 @@ EXCHANGES = {
     "by partners": (gossip.HostMemoryExchange, 1e-12, SUMS),
     "without memory": (without_memory, 1e-12, ("ring", "hierarchical")),
     "copied late": (late, 1e-12, ALL),
+    "copied late, by nodes": (late_by_nodes, 1e-12, ("hierarchical",)),
     "compressed": (partial(gossip.HostMemoryExchange, compressed=True), 6 * 2 * BFLOAT16 * 4, ALL),  # steps, sides, |w|
 }
 
@@ -127,7 +133,7 @@ def check_masks_in_pairs(learners: Learners) -> None:
 
 def check_16_bit_sums(learners: Learners) -> None:
     """Learners that differ in the last places keep their sum, and come together. A mask and a power of two stay."""
-    makers = {name: gossip.create for name in problems.topologies(ALL)}
+    makers = dict.fromkeys(ALL, gossip.create)
     makers["complete, summed"] = gossip.AllReduceExchange
     makers["complete, rounded"] = partial(gossip.create, compressed=True)
     for (name, make), dtypes in itertools.product(makers.items(), NARROW):
@@ -157,11 +163,11 @@ def check_16_bit_sums(learners: Learners) -> None:
 
 def check(learners: Learners) -> None:
     for kind, (make, tolerance, names) in EXCHANGES.items():
-        if kind in ("copied late", "without memory") and problems.DEVICE != "cpu":
+        if kind.startswith(("copied late", "without memory")) and problems.DEVICE != "cpu":
             continue
-        if kind == "by nodes" and (learners.nodes > 1 or problems.DEVICE != "cpu"):
+        if kind == "by nodes" and learners.nodes > 1:
             continue
-        for name in problems.topologies(names):
+        for name in names:
             net = problems.model()
             problems.seed(learners.rank)
             for p in net.parameters():
