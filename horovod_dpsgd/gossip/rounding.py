@@ -36,9 +36,10 @@ class Rounding:
     def change(
         self, own: Tensor, other: Tensor, share: float, is_first: bool, start: int = 0, overwrites: bool = False
     ) -> Tensor:
-        """Return share x (other - own), rounded so that both partners can add their result exactly.
+        """Return share x (other - own), rounded so that the first partner's new weights fit their dtype.
 
-        It is 0 where one of the two is not finite. is_first: true on exactly one of the partners.
+        The other partner gets the opposite. Its new weights may need rounding, mostly where the two are far apart.
+        The result is 0 where one of the two is not finite. is_first: true on exactly one of the partners.
         overwrites: whether the result may take the memory of `own` or `other`.
         """
         first, second = (t.to(self._dtype) for t in ((own, other) if is_first else (other, own)))

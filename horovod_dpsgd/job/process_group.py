@@ -42,7 +42,8 @@ def _reach_first_host(learners: Learners) -> str:
         if learners.rank == 0:
             family = socket.AF_INET6 if (has_both := socket.has_dualstack_ipv6()) else socket.AF_INET
             listener = socket.create_server(("", 0), family=family, dualstack_ipv6=has_both, backlog=socket.SOMAXCONN)
-            offer = [learners.hosts[0], *network.interfaces()], stack.enter_context(listener).getsockname()[1]
+            stack.enter_context(listener)
+            offer = [learners.hosts[0], *network.addresses().values()], listener.getsockname()[1]
         hosts, port = learners.broadcast(offer)
         host = next((host for host in hosts if all(learners.gather(_can_connect(host, port)))), None)
     if host is None:

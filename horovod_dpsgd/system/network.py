@@ -1,12 +1,15 @@
-"""Find the network interface by which other hosts reach this one. Only the routing table is read: nothing is sent."""
+"""This host's network interfaces: their speeds, and which one other hosts reach. Nothing is sent."""
 
+import array
 import fcntl
 import os
 import socket
 import struct
 from contextlib import suppress
 
-SIOCGIFADDR = 0x8915  # <linux/sockios.h>
+SIOCGIFADDR, SIOCETHTOOL = 0x8915, 0x8946  # <linux/sockios.h>
+# <linux/ethtool.h>: a command, and of its struct the command and the two halves of the speed, which is -1 if unknown
+ETHTOOL_GSET, ETHTOOL_CMD = 1, struct.Struct("I8xH14xh14x")
 
 
 def address_towards(host: str) -> str | None:
@@ -25,16 +28,37 @@ def choose_interface_for_gloo(host: str) -> None:
     """
     if "GLOO_SOCKET_IFNAME" in os.environ or address_towards(socket.gethostname()):
         return
-    if name := interfaces().get(address_towards(host) or ""):
-        os.environ["GLOO_SOCKET_IFNAME"] = name
+    address = address_towards(host)
+    for name, its_address in addresses().items():
+        if its_address == address:
+            os.environ["GLOO_SOCKET_IFNAME"] = name
 
 
-def interfaces() -> dict[str, str]:
-    """Return the names of this host's interfaces by their IPv4 addresses."""
-    names = {}
+def interface_speeds() -> dict[str, int]:
+    """Return the Mbit/s of the interfaces that have an IPv4 address and report a speed.
+
+    Not from /sys/class/net, which may show the interfaces of another network namespace.
+    """
+    speeds = {}
+    for name in addresses():
+        settings = array.array("B", ETHTOOL_CMD.pack(ETHTOOL_GSET, 0, 0))
+        with suppress(OSError):  # the driver reports nothing
+            _ask_interface(name, SIOCETHTOOL, settings.buffer_info()[0])
+        _, low, high = ETHTOOL_CMD.unpack(settings)
+        if (speed := high << 16 | low) > 0:
+            speeds[name] = speed
+    return speeds
+
+
+def addresses() -> dict[str, str]:
+    """Return the IPv4 address of each interface that has one."""
+    found = {}
+    for _, name in socket.if_nameindex():
+        with suppress(OSError):  # the interface has no IPv4 address
+            found[name] = socket.inet_ntoa(_ask_interface(name, SIOCGIFADDR)[20:24])
+    return found
+
+
+def _ask_interface(name: str, request: int, pointer: int = 0) -> bytes:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in socket.if_nameindex():
-            with suppress(OSError):  # the interface has no IPv4 address
-                answer = fcntl.ioctl(probe, SIOCGIFADDR, struct.pack("40s", name.encode()))
-                names[socket.inet_ntoa(answer[20:24])] = name
-    return names
+        return fcntl.ioctl(probe, request, struct.pack("16sP16x", name.encode(), pointer))

@@ -1,157 +1,116 @@
-"""One-sided MPI between nodes: a learner puts its weights into its partner's window, and then raises a counter there.
+"""One-sided MPI between nodes: a learner puts its weights into its partner's memory. Nobody but the partners waits.
 
-    receiver                                   sender
-    Put an invitation: step, inbox      ->     polls its own window
-                                        <-     Put the weights into that inbox; Flush
-    polls its own window                <-     Put the counter: step + 1
+A small message is one packet (see `packets`), which crosses the link once. For a large one, the slots and the copies of
+packets would cost more than they save. It goes straight into the partner's only inbox:
 
-Both partners play both parts at the same time. A learner sends the invitation when it has finished reading the inbox,
-so an inbox is never written while it is read, and nobody but the partners waits.
+    1. swap packets that say where the inboxes are: each learner has finished reading its own
+    2. Put the weights there, and Flush
+    3. swap empty packets: the weights have arrived
 
 Weights are put rather than fetched, because with Open MPI 5.0.11 a Get sends three bytes over TCP for every byte.
 """
-
-from __future__ import annotations
 
 import functools
 import logging
 import os
 import re
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from itertools import chain
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.gossip.transports.messages import MOVING, Job, MPIMessages, completion
-from horovod_dpsgd.job.groups.mpi import all_done
+from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.messages import MOVING, Job, MPIMessages
+from horovod_dpsgd.gossip.transports.packets import SLOTS, Packets
+from horovod_dpsgd.gossip.transports.put_window import PutWindow
+from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
 
 log = logging.getLogger(__name__)
 
 VARIABLE = "DPSGD_TRANSPORT"  # in the environment of rank 0
 TRANSPORTS = ONE_SIDED, MESSAGES = "one-sided", "messages"
-# Open MPI 4.1 may abort the job when it creates a window over several nodes (open-mpi/ompi#11466)
-TESTED_LIBRARIES = re.compile(r"Open MPI v5\.|MPICH Version:\s*4\.")
+# Open MPI may abort the job: 4.1 when it creates a window over several nodes (open-mpi/ompi#11466), and versions
+# before 5.0.10 when a second thread puts under UCX (open-mpi/ompi#13347)
+TESTED_LIBRARIES = re.compile(r"Open MPI v5\.(?!0\.\d(?!\d))|MPICH Version:\s*[45]\.")
 
-# The window begins with a cache line of int64 for each learner, which only that learner puts into. The inboxes follow
-LINE_BYTES = 64
-COUNTER, INVITATION = slice(0, 1), slice(1, 7)
-# Over TCP, Open MPI copies all that is put into buffers of its own, and keeps them: one Put would cost a copy of the
-# model. Linux's TCP has at most 4 MB in flight anyway
-PIECE_BYTES, PIECES_IN_FLIGHT = 2**19, 8
+MAX_PACKET_BYTES = 2**22  # more takes TCP several round trips anyway
+MAX_BYTES_OF_SLOTS = 2**27  # of one learner
+CACHE_LINE = 64
+
+TRIAL_BYTES, TRIAL_SWAPS = 2**23, 4
+TOLERATED_SLOWDOWN = 1.25  # of Put against messages
+TIMING_NOISE = 2e-3  # seconds: waiting learners sleep for up to half of that
+
+
+class _UseMessages(Exception):
+    """Says why one-sided MPI does not suit this job."""
 
 
 class OneSidedMessages(MPIMessages):
     """Swaps weights by MPI_Put. Create it with `connect`. Closing it is collective.
 
-    inboxes: this learner's part of the window. `swap` receives only into these tensors, or parts of them.
+    inboxes: `swap` receives only into these tensors, or parts of them.
+    largest: the bytes of the largest message of any learner.
     """
 
     name = "one-sided MPI"
 
-    def __init__(self, learners: Learners, like: Tensor, count: int, is_pinned: bool) -> None:
+    def __init__(self, learners: Learners, like: Tensor, count: int, largest: int, is_pinned: bool = False) -> None:
         super().__init__(learners)
-        header, stride = learners.size * LINE_BYTES, -(-like.nbytes // LINE_BYTES) * LINE_BYTES
-        self._memory = torch.empty(header + count * stride, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
-        self._lines = self._memory[:header].zero_().view(torch.int64).view(learners.size, -1).numpy()
-        self.inboxes = [self._memory[header + i * stride :][: like.nbytes].view(like.dtype) for i in range(count)]
-        self._signals = np.zeros_like(self._lines)
-        self._locked: set[int] = set()
-
-    def open(self) -> str:
-        """Create the window; return MPI's reason if it refuses, else "". Collective."""
-        from mpi4py import MPI
-
-        try:
-            # Not Win.Allocate, for which Open MPI takes room in /dev/shm, and which cannot pin memory for a GPU
-            self._window = MPI.Win.Create(self._memory.numpy(), comm=self.world)
-        except MPI.Exception as error:
-            return str(error)
-        self._lock(self.world.rank)
-        return "" if self._window.model == MPI.WIN_UNIFIED else "a learner cannot poll its own window"
+        stride = -(-max(1, like.nbytes) // CACHE_LINE) * CACHE_LINE
+        memory = torch.empty(count * stride, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
+        self.inboxes = [memory[i * stride :][: like.nbytes].view(like.dtype) for i in range(count)]
+        is_small = largest <= min(MAX_PACKET_BYTES, MAX_BYTES_OF_SLOTS // (SLOTS * learners.size))
+        self._packets = Packets(self.world, largest if is_small else CACHE_LINE)
+        self._inbox_window = None if is_small else PutWindow(self.world, memory.numpy())
+        self._windows = [window for window in (*self._packets.windows, self._inbox_window) if window]
+        refusals = learners.gather([window.refusal for window in self._windows], "the start of the exchange")
+        if refusal := next(filter(None, chain(*refusals)), None):
+            self.world.Free()  # but not a window that only some learners have: freeing it is collective
+            raise _UseMessages(f"MPI refuses a window: {refusal}")
 
     def swap(self, outgoing: Mapping[int, Tensor], incoming: Mapping[int, Tensor], tag: int) -> Job:
-        """Return the job that puts `outgoing` into other learners' inboxes, and waits for `incoming`. tag: the step."""
-        # Invitations come first, or over TCP they would queue behind the weights
-        jobs = [self._receive(inbox, rank, tag) for rank, inbox in incoming.items()]
-        jobs += [self._send(weights, rank, tag) for rank, weights in outgoing.items()]
+        """Return the job that swaps tensors of equal size with other learners, by rank. tag: the step."""
+        jobs = [self._swap_with(rank, _bytes(outgoing[rank]), _bytes(inbox), tag) for rank, inbox in incoming.items()]
         while jobs := [job for job in jobs if next(job, None) is not None]:
             yield MOVING
-            self.progress()  # polling the window is no call that lets MPI write to it
-            self._window.Sync()
+            self.world.Iprobe()  # polling the window is no call that lets MPI write to it
 
-    def _receive(self, inbox: Tensor, rank: int, step: int) -> Job:
-        self._lines[rank, COUNTER] = 0  # a restarted exchange repeats steps
-        self._window.Sync()  # orders this learner's own reads and writes with those of MPI
-        words = [step, inbox.data_ptr() - self._memory.data_ptr(), inbox.nbytes]
-        self._signal(rank, INVITATION, [*words, *(~word for word in words)])
-        yield from completion(lambda: self._lines[rank, COUNTER].item() == step + 1)
-        self._window.Sync()
+    def _swap_with(self, rank: int, weights: np.ndarray, inbox: np.ndarray, step: int) -> Job:
+        if (window := self._inbox_window) is None:
+            inbox[:] = yield from self._packets.swap(weights, rank, step)
+            return
+        window.sync()
+        place = np.array([inbox.ctypes.data - window.memory.ctypes.data, len(inbox)], np.int64)
+        its_place = yield from self._packets.swap(place.view(np.uint8), rank, step)
+        offset, nbytes = its_place.view(np.int64).tolist()
+        if nbytes != len(weights):
+            raise RuntimeError(f"learner {rank} expects {nbytes} bytes of weights, not {len(weights)}")
+        yield from window.put(weights, rank, offset)
+        yield from window.flush(rank)
+        yield from self._packets.swap(np.empty(0, np.uint8), rank, step)
+        window.sync()
 
-    def _send(self, weights: Tensor, rank: int, step: int) -> Job:
-        while (inbox := self._take_invitation(rank, step)) is None:
-            yield MOVING
-        offset, nbytes = inbox
-        if nbytes != weights.nbytes:
-            raise RuntimeError(f"learner {rank} expects {nbytes} bytes of weights, not {weights.nbytes}")
-        self._lock(rank)
-        data = weights.view(torch.uint8).numpy()
-        requests: list[MPI.Request] = []
-        for start in range(0, nbytes, PIECE_BYTES):
-            if len(requests) == PIECES_IN_FLIGHT:
-                yield from completion(requests.pop(0).Test)
-            requests.append(self._window.Rput(data[start : start + PIECE_BYTES], rank, offset + start))
-        yield from completion(all_done(requests))
-        # The counter must not overtake the weights. Flush spins, but after the requests for one round trip at most
-        self._window.Flush(rank)
-        self._signal(rank, COUNTER, [step + 1])
-
-    def _take_invitation(self, rank: int, step: int) -> tuple[int, int] | None:
-        """Return offset and size of the inbox that a partner offers for a step, or None if it has not done so yet.
-
-        A Put may become visible byte by byte. Each word is therefore followed by its complement, and they replace
-        zeros: a word that matches its complement is complete.
-        """
-        its_step, offset, nbytes, *complements = self._lines[rank, INVITATION].tolist()
-        if its_step != step or complements != [~step, ~offset, ~nbytes]:
-            return None
-        self._lines[rank, INVITATION] = 0
-        self._window.Sync()
-        return offset, nbytes
-
-    def _signal(self, rank: int, place: slice, words: list[int]) -> None:
-        """Put words into this learner's line of a partner's window.
-
-        MPI sends them at once. A Flush would only spin until the partner's progress engine wakes up.
-        """
-        self._lock(rank)
-        self._signals[rank, place] = words  # the partner has answered the last ones, so MPI has sent them
-        self._window.Put(self._signals[rank, place], rank, self.world.rank * LINE_BYTES + 8 * place.start)
-
-    def _lock(self, rank: int) -> None:
-        """Begin the access epoch for a learner, which lasts until `close`. It excludes nobody.
-
-        Not Lock_all: under it Open MPI's Flush for one partner would also wait for the others.
-        """
-        from mpi4py import MPI
-
-        if rank not in self._locked:
-            self._locked.add(rank)
-            self._window.Lock(rank, MPI.LOCK_SHARED, MPI.MODE_NOCHECK)
+    def progress(self) -> float:
+        """A swap ends when the partner's packet is here. This learner's own may still have to leave."""
+        are_sending = [window.progress() for window in self._packets.windows]
+        return MOVING if any(are_sending) else super().progress()
 
     def close(self) -> None:
-        for rank in self._locked:
-            self._window.Unlock(rank)
-        self._window.Free()
-        del self._memory, self._lines, self.inboxes  # a closed exchange may live on
+        for window in self._windows:
+            window.free()
+        del self.inboxes  # a closed exchange may live on
         super().close()
+
+
+def _bytes(tensor: Tensor) -> np.ndarray:
+    return tensor.view(torch.uint8).numpy()
 
 
 def chosen(learners: Learners) -> str:
@@ -184,14 +143,44 @@ def connect(learners: Learners, like: Tensor, count: int, is_pinned: bool = Fals
     """
     if not learners.group.uses_mpi or chosen(learners) == MESSAGES:
         return None
-    messages = OneSidedMessages(learners, like, count, is_pinned)
-    refusals = learners.gather(messages.open(), "the start of the exchange")
-    if not any(refusals):
-        return messages
-    messages.world.Free()  # but not a window that only some learners have: freeing it is collective
-    if learners.rank == 0:
-        _warn_once(f"weights are sent as messages, because MPI refuses a window: {next(filter(None, refusals))}")
-    return None
+    own = like.nbytes, openmpi.may_divide_messages(), bool(os.environ.get(VARIABLE))
+    sizes, have_several_networks, have_chosen = zip(*learners.gather(own, "the start of the exchange"), strict=True)
+    try:
+        if any(have_several_networks) and not have_chosen[0]:
+            _compare_with_messages(learners, min(max(sizes), TRIAL_BYTES))
+        return OneSidedMessages(learners, like, count, max(sizes), is_pinned)
+    except _UseMessages as reason:
+        if learners.rank == 0:
+            _warn_once(f"weights are sent as messages, because {reason}")
+        return None
+
+
+def _compare_with_messages(learners: Learners, nbytes: int) -> None:
+    """Time both transports. Raises _UseMessages, on all learners, if Put is too slow."""
+    message = torch.zeros(nbytes, dtype=torch.uint8, device="cpu")
+    puts = OneSidedMessages(learners, message, 1, nbytes)
+    inbox = puts.inboxes[0]
+    by_puts, by_messages = (_swap_seconds(learners, way, message, inbox) for way in (puts, MPIMessages(learners)))
+    if by_puts > TOLERATED_SLOWDOWN * by_messages + TIMING_NOISE:
+        raise _UseMessages(
+            f"MPI_Put uses only one of the hosts' networks: {nbytes / 1e6:.2g} MB took {1e3 * by_puts:.0f} ms, "
+            f"and {1e3 * by_messages:.0f} ms as messages"
+        )
+
+
+def _swap_seconds(learners: Learners, transport: MPIMessages, message: Tensor, inbox: Tensor) -> float:
+    """Return the best time of a few swaps between the first learners of pairs of nodes. Closes the transport."""
+    other_node = learners.node_of[learners.rank] ^ 1
+    has_partner = learners.local_rank == 0 and other_node < learners.nodes
+    inboxes = {learners.node_of.index(other_node): inbox} if has_partner else {}
+    engine, seconds = ProgressEngine(learners, transport), []
+    for step in range(TRIAL_SWAPS):
+        start = time.perf_counter()
+        learners.wait_until(engine.swap(message, inboxes, step).done, "the choice of a transport")
+        seconds.append(time.perf_counter() - start)
+    slowest = np.max(learners.gather(seconds, "the choice of a transport"), axis=0)
+    engine.close()
+    return float(slowest.min())
 
 
 _warn_once = functools.cache(log.warning)

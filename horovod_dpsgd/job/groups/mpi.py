@@ -153,12 +153,16 @@ def everyone() -> MPIGroup:
         # Let Open MPI yield the core while it waits. By itself it does so only if there are more learners than slots,
         # which may be more than the cores
         os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
+    if processes.is_launched():
+        openmpi.configure_tcp()
     installed.load_mpi()
     from mpi4py import MPI
 
     _wait_for_all(MPI.COMM_WORLD)
     world = MPI.COMM_WORLD.Dup()
     local = cast("MPI.Intracomm", world.Split_type(MPI.COMM_TYPE_SHARED, key=world.rank))
+    if local.size < world.size and MPI.get_vendor()[0] == "Open MPI":
+        openmpi.check_tcp(world)
     openmpi.silence_ucx()
     _keep_running()
     return MPIGroup(world, local)

@@ -1,6 +1,68 @@
-"""Change Open MPI's settings after it has started, by MPI's tools interface (MPI_T)."""
+"""Open MPI's settings: by environment variables before it starts, and by its tools interface (MPI_T) afterwards.
+
+Over TCP, Open MPI divides messages among the network interfaces with the lowest nominal latency, by their speeds. A Put
+takes only the first of these interfaces. By default all have the same latency.
+"""
+
+from __future__ import annotations
 
 import ctypes
+import math
+import os
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.system import network
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+PREFIX = "OMPI_MCA_"
+LATENCY, FRAGMENT_SIZE = "btl_tcp_latency", "btl_tcp_max_send_size"
+DEFAULT_LATENCY = 100
+MUCH_SLOWER = 4  # times. Messages lose at most a fifth of their bandwidth without such an interface
+# Each fragment of a Put is acknowledged, which costs much CPU time with the default of 128 kB
+FRAGMENT_BYTES, HEADER_BYTES = 2**20, 1024
+
+_latencies: list[int] = []  # of the interfaces that Open MPI uses, in a job of several hosts
+
+
+def configure_tcp() -> None:
+    """Before MPI starts, choose fast networks and large fragments, unless the user has set these variables."""
+    os.environ.setdefault(PREFIX + FRAGMENT_SIZE, str(FRAGMENT_BYTES + HEADER_BYTES))
+    if not any(name.startswith(PREFIX + LATENCY) for name in os.environ):
+        for interface, latency in _latencies_of_slow(network.interface_speeds()).items():
+            os.environ[f"{PREFIX}{LATENCY}_{interface}"] = str(latency)
+
+
+def _latencies_of_slow(speeds: Mapping[str, int]) -> dict[str, int]:
+    """Rank the much slower interfaces behind the others. Open MPI still takes them where no other reaches a host."""
+    ranks = {name: int(math.log(max(speeds.values()) / speed, MUCH_SLOWER)) for name, speed in speeds.items()}
+    return {name: DEFAULT_LATENCY + rank for name, rank in ranks.items() if rank}
+
+
+def check_tcp(world: MPI.Intracomm) -> None:
+    """Read the settings in force, which lack those of `configure_tcp` if the script has started MPI. Collective.
+
+    Raises MachineError if the size of fragments differs between ranks: Open MPI would overrun the smaller buffers.
+    """
+    with _tools() as mpi:
+        size = _read(mpi, FRAGMENT_SIZE, ctypes.c_size_t())
+        latencies = [_read(mpi, f"{LATENCY}_{name}", ctypes.c_int()) for _, name in socket.if_nameindex()]
+    _latencies[:] = [latency for latency in latencies if latency is not None]
+    if len(sizes := set(world.allgather(size)) - {None}) > 1:
+        raise MachineError(
+            f"the ranks differ in Open MPI's {FRAGMENT_SIZE}, as when only some start MPI before dpsgd.init(): "
+            f"export {PREFIX}{FRAGMENT_SIZE}={max(sizes)}"
+        )
+
+
+def may_divide_messages() -> bool:
+    """Return whether this host has several networks that messages use together, whereas a Put takes any one."""
+    return len(set(_latencies)) < len(_latencies)
 
 
 def silence_ucx() -> None:
@@ -8,16 +70,36 @@ def silence_ucx() -> None:
 
     A level that the user has set is kept. Other MPI libraries do not have this variable.
     """
+    name = "opal_common_ucx_verbose"
+    with _tools() as mpi:
+        if _read(mpi, name, ctypes.c_int()) == 0:
+            with _handle(mpi, name) as handle:
+                mpi.MPI_T_cvar_write(handle, ctypes.byref(ctypes.c_int(-1)))
+
+
+@contextmanager
+def _tools() -> Iterator[ctypes.CDLL]:
+    """Yield the MPI library, with MPI_T started. If that fails, it finds no variables."""
     from mpi4py import MPI
 
     mpi = ctypes.CDLL(MPI.__file__)  # this also finds the functions of the MPI library that mpi4py has loaded
-    index, handle, count, level = ctypes.c_int(), ctypes.c_void_p(), ctypes.c_int(), ctypes.c_int()
-    if mpi.MPI_T_init_thread(MPI.Query_thread(), ctypes.byref(ctypes.c_int())) != MPI.SUCCESS:
-        return
-    if mpi.MPI_T_cvar_get_index(b"opal_common_ucx_verbose", ctypes.byref(index)) == MPI.SUCCESS:
-        mpi.MPI_T_cvar_handle_alloc(index, None, ctypes.byref(handle), ctypes.byref(count))
-        mpi.MPI_T_cvar_read(handle, ctypes.byref(level))
-        if level.value == 0:
-            mpi.MPI_T_cvar_write(handle, ctypes.byref(ctypes.c_int(-1)))
+    has_started = mpi.MPI_T_init_thread(MPI.Query_thread(), ctypes.byref(ctypes.c_int())) == MPI.SUCCESS
+    yield mpi
+    if has_started:
+        mpi.MPI_T_finalize()
+
+
+@contextmanager
+def _handle(mpi: ctypes.CDLL, name: str) -> Iterator[ctypes.c_void_p]:
+    """Yield the handle of a variable, which is null if there is none of this name."""
+    index, handle = ctypes.c_int(), ctypes.c_void_p()
+    if mpi.MPI_T_cvar_get_index(name.encode(), ctypes.byref(index)) == 0:
+        mpi.MPI_T_cvar_handle_alloc(index, None, ctypes.byref(handle), ctypes.byref(ctypes.c_int()))
+    yield handle
+    if handle:
         mpi.MPI_T_cvar_handle_free(ctypes.byref(handle))
-    mpi.MPI_T_finalize()
+
+
+def _read(mpi: ctypes.CDLL, name: str, out: ctypes.c_int | ctypes.c_size_t) -> int | None:
+    with _handle(mpi, name) as handle:
+        return out.value if handle and mpi.MPI_T_cvar_read(handle, ctypes.byref(out)) == 0 else None

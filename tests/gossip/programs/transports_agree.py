@@ -15,14 +15,15 @@ from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.algorithms import Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.gossip.transports import one_sided, shared_memory
+from horovod_dpsgd.gossip.transports import one_sided, put_window, shared_memory
 from horovod_dpsgd.gossip.transports.messages import MPIMessages
+from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters
 from tests.support import problems
 
-one_sided.PIECE_BYTES = 500  # so that weights travel in more pieces than may be in flight
+put_window.PIECE_BYTES = 500  # so that weights travel in more pieces than may be in flight
 CASES = [
     ("matching", Mixing()),
     ("exponential", Mixing("bfloat16")),
@@ -92,15 +93,49 @@ def check_choices(learners: Learners) -> None:
         route(learners, ring)
 
 
+def check_several_networks(learners: Learners) -> None:
+    """If one host has them, all learners time both transports, unless the user has chosen."""
+    ring, timed = topology.create("ring", learners.size), one_sided._swap_seconds
+    cases = [(1.2, "", "one-sided MPI"), (1.3, "", "MPI messages"), (9, "one-sided", "one-sided MPI")]
+    for slowdown, choice, expected in cases:
+
+        def seconds(learners, transport, *buffers, slowdown=slowdown):
+            assert len(set(learners.gather(timed(learners, transport, *buffers)))) == 1
+            return slowdown if transport.name == "one-sided MPI" else 1
+
+        with (
+            mock.patch.object(openmpi, "may_divide_messages", return_value=learners.rank == 1),
+            mock.patch.object(one_sided, "_swap_seconds", seconds),
+            one_sided.choosing(choice),
+        ):
+            assert route(learners, ring) == expected
+
+
+def check_unequal_messages(learners: Learners) -> None:
+    """Weights that do not fit the partner's inbox are not put."""
+    message, last = torch.zeros(50 + learners.rank), learners.size - 1
+    with mock.patch.object(one_sided, "MAX_PACKET_BYTES", 0):
+        puts = one_sided.connect(learners, message, count=1)
+    if learners.rank in (0, last):
+        other = last - learners.rank
+        with pytest.raises(RuntimeError, match=f"learner {other} expects {200 + 4 * other} bytes of weights"):
+            list(puts.swap({other: message}, {other: puts.inboxes[0]}, 0))
+    puts.close()
+
+
 def check(learners: Learners) -> None:
     for case in CASES:
         with mock.patch.object(MPIMessages, "swap", side_effect=AssertionError("a two-sided message")):
             by_puts, way = train(learners, *case)
+            with mock.patch.object(one_sided, "MAX_PACKET_BYTES", 0):
+                as_if_large, _ = train(learners, *case)
         with one_sided.choosing("messages"):
             by_messages, other_way = train(learners, *case)
         assert way.endswith("one-sided MPI") and other_way.endswith("MPI messages"), (case, way, other_way)
-        assert torch.equal(by_puts, by_messages), case
+        assert torch.equal(by_puts, by_messages) and torch.equal(as_if_large, by_messages), case
     check_choices(learners)
+    check_several_networks(learners)
+    check_unequal_messages(learners)
     if learners.rank == 0:
         print("the transports agree")
 

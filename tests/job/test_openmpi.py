@@ -1,0 +1,35 @@
+"""The variables that Open MPI is started with. tests/two_hosts/test_network.py has their effect."""
+
+import os
+
+import pytest
+
+from horovod_dpsgd.job.groups import openmpi
+from horovod_dpsgd.system import network
+
+
+def configured(monkeypatch, speeds, variables):
+    with monkeypatch.context() as patch:
+        patch.setattr(network, "interface_speeds", lambda: speeds)
+        patch.setattr(os, "environ", dict(variables))
+        openmpi.configure_tcp()
+        return os.environ
+
+
+@pytest.mark.parametrize(
+    ("speeds", "latencies"),
+    [
+        ({}, {}),
+        ({"eth0": 10_000, "eth1": 25_000}, {}),
+        ({"eth0": 100_000, "eth1": 25_000}, {"eth1": "101"}),
+        ({"eth0": 1000, "ib0": 100_000, "eth1": 10_000}, {"eth1": "101", "eth0": "103"}),
+    ],
+)
+def test_much_slower_interfaces_are_ranked_behind_the_others(monkeypatch, speeds, latencies):
+    variables = configured(monkeypatch, speeds, {})
+    assert {name.split("_")[-1]: value for name, value in variables.items() if "latency" in name} == latencies
+
+
+def test_the_users_variables_are_kept(monkeypatch):
+    own = {"OMPI_MCA_btl_tcp_latency_eth1": "101", "OMPI_MCA_btl_tcp_max_send_size": "65536"}
+    assert configured(monkeypatch, {"eth0": 1000, "eth1": 10_000}, own) == own
