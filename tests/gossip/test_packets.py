@@ -14,13 +14,13 @@ CAPACITY = 21
 
 
 class LateWindow:
-    """Stands for MPI.Win. comm.windows: the windows of each rank. late: the (rank, offset, byte) yet to arrive."""
+    """Stands for MPI.Win. comm.windows: that of each rank. late: the (rank, offset, byte) yet to arrive."""
 
     model = "unified"
 
     def __init__(self, memory, comm):
-        self.memory, self.late, self._windows, self._index = memory, [], comm.windows, len(comm.windows[comm.rank])
-        comm.windows[comm.rank].append(self)
+        self.memory, self.late, self.flushes, self._windows = memory, [], 0, comm.windows
+        comm.windows.append(self)
         self.Lock = self.Sync = lambda *_: None
 
     def Rput(self, data, rank, offset):  # noqa: N802
@@ -28,25 +28,27 @@ class LateWindow:
         return SimpleNamespace(Test=lambda: True)
 
     def Flush(self, rank):  # noqa: N802
+        self.flushes += 1
         self.deliver(lambda target, _: target == rank)
 
     def deliver(self, arrives):
         late, self.late = self.late, []
         for rank, offset, byte in late:
             if arrives(rank, byte):
-                self._windows[rank][self._index].memory[offset] = byte
+                self._windows[rank].memory[offset] = byte
             else:
                 self.late.append((rank, offset, byte))
 
 
 @pytest.fixture
 def job(monkeypatch):
-    """The Packets of four learners, and all their MPI windows."""
+    """The Packets of four learners, and their MPI windows."""
     mpi = SimpleNamespace(Win=SimpleNamespace(Create=LateWindow), WIN_UNIFIED="unified", LOCK_SHARED=0, MODE_NOCHECK=0)
     monkeypatch.setitem(sys.modules, "mpi4py", SimpleNamespace(MPI=mpi))
-    windows = [[] for _ in range(4)]
+    monkeypatch.setattr(packets, "MAX_SLOTS", 5)
+    windows = []
     learners = [Packets(SimpleNamespace(rank=rank, size=4, windows=windows), CAPACITY) for rank in range(4)]
-    return learners, [window for own in windows for window in own]
+    return learners, windows
 
 
 def payload(rank, step):
@@ -68,24 +70,21 @@ def test_random_partners_get_whole_packets_of_the_right_step(job, monkeypatch, c
     for rank in random.integers(4, size=3000):
         if rank in running and next(running[rank], None) is None:
             del running[rank]
-        for window in learners[rank].windows:
-            window.progress()
+        learners[rank].window.progress()
         for window in windows:  # nobody waits for zeros, which could spoil a later packet
             window.deliver(lambda _, byte: random.random() < (chance if byte else chance / 30))
     assert not running
 
 
-def test_a_swap_takes_one_crossing_and_flushes_only_what_is_two_swaps_old(job):
+def test_a_swap_takes_one_crossing_and_few_are_flushed(job):
     (first, second, *_), windows = job
     for step in range(10):
-        unacknowledged = windows[(step - 1) % 2]
-        unacknowledged.Flush = lambda _: pytest.fail("this would wait for a round trip")
         pair = [first.swap(payload(0, step), 1, step), second.swap(payload(1, step), 0, step)]
         assert all([next(swap) for swap in pair])
         for window in windows:
             window.deliver(lambda *_: True)
         assert [next(swap, None) for swap in pair] == [None, None]
-        del unacknowledged.Flush
+    assert windows[0].flushes == 3
 
 
 def test_a_packet_that_lacks_any_byte_is_not_whole():

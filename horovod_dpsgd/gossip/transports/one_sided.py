@@ -26,7 +26,7 @@ from torch import Tensor
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine
 from horovod_dpsgd.gossip.transports.messages import MOVING, Job, MPIMessages
-from horovod_dpsgd.gossip.transports.packets import SLOTS, Packets
+from horovod_dpsgd.gossip.transports.packets import Packets, largest_payload
 from horovod_dpsgd.gossip.transports.put_window import PutWindow
 from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners
@@ -39,8 +39,6 @@ TRANSPORTS = ONE_SIDED, MESSAGES = "one-sided", "messages"
 # before 5.0.10 when a second thread puts under UCX (open-mpi/ompi#13347)
 TESTED_LIBRARIES = re.compile(r"Open MPI v5\.(?!0\.\d(?!\d))|MPICH Version:\s*[45]\.")
 
-MAX_PACKET_BYTES = 2**22  # more takes TCP several round trips anyway
-MAX_BYTES_OF_SLOTS = 2**27  # of one learner
 CACHE_LINE = 64
 
 TRIAL_BYTES, TRIAL_SWAPS = 2**23, 4
@@ -66,10 +64,10 @@ class OneSidedMessages(MPIMessages):
         stride = -(-max(1, like.nbytes) // CACHE_LINE) * CACHE_LINE
         memory = torch.empty(count * stride, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
         self.inboxes = [memory[i * stride :][: like.nbytes].view(like.dtype) for i in range(count)]
-        is_small = largest <= min(MAX_PACKET_BYTES, MAX_BYTES_OF_SLOTS // (SLOTS * learners.size))
+        is_small = largest <= largest_payload(learners.size)
         self._packets = Packets(self.world, largest if is_small else CACHE_LINE)
         self._inbox_window = None if is_small else PutWindow(self.world, memory.numpy())
-        self._windows = [window for window in (*self._packets.windows, self._inbox_window) if window]
+        self._windows = [window for window in (self._packets.window, self._inbox_window) if window]
         refusals = learners.gather([window.refusal for window in self._windows], "the start of the exchange")
         if refusal := next(filter(None, chain(*refusals)), None):
             self.world.Free()  # but not a window that only some learners have: freeing it is collective
@@ -99,8 +97,7 @@ class OneSidedMessages(MPIMessages):
 
     def progress(self) -> float:
         """A swap ends when the partner's packet is here. This learner's own may still have to leave."""
-        are_sending = [window.progress() for window in self._packets.windows]
-        return MOVING if any(are_sending) else super().progress()
+        return MOVING if self._packets.window.progress() else super().progress()
 
     def close(self) -> None:
         for window in self._windows:

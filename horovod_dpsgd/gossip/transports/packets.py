@@ -5,14 +5,13 @@ order, but a byte that has appeared stays. They replace zeros, so sums over a sl
 seal that brings its sum to exactly WHOLE, and any missing byte that is not zero leaves the sum below that (a Berger
 code). Unlike a hash, this cannot match by chance.
 
-The sender knows without asking that a slot is free. Every learner has four slots for each other one, which are used in
-turn, and two partners number their packets alike:
+The sender knows without asking that a slot is free. Every learner has a ring of F + 2 slots for each other one, and two
+partners number their packets alike. A Put may be incomplete until it is flushed, even if its packet looks whole. A
+Flush can take a round trip, so only every F-th packet is preceded by one:
 
-    the sender flushes packet n, and puts packet n + 2
-    the receiver gets n + 2, clears the slot of n, and later puts its own packet n + 3
-    the sender gets that, and may put n + 4 into the slot of n
-
-Even and odd packets have separate windows, so that the flush of packet n need not wait for packet n + 1.
+    the sender has flushed packet n - F when it puts packet n
+    the receiver gets n, clears the slot of n - F, and later puts its own packet n + 1
+    the sender gets that, and may put n + 2 into the cleared slot
 """
 
 from __future__ import annotations
@@ -29,9 +28,15 @@ from horovod_dpsgd.gossip.transports.put_window import PutWindow
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-SLOTS = 4  # half of them in each window
+MIN_SLOTS, MAX_SLOTS = 4, 18  # of a ring
+MAX_WINDOW_BYTES = 2**27
+MAX_PAYLOAD_BYTES = 2**22  # more takes TCP several round trips anyway
 WHOLE = 2**64 - 1
 TRAILER = np.dtype([("step", np.int64), ("nbytes", np.int64), ("seal", np.uint64)])
+
+
+def largest_payload(learners: int) -> int:
+    return min(MAX_PAYLOAD_BYTES, MAX_WINDOW_BYTES // (MIN_SLOTS * learners))
 
 
 class Packets:
@@ -39,8 +44,9 @@ class Packets:
 
     def __init__(self, world: MPI.Intracomm, capacity: int) -> None:
         self._rank, self._slot_bytes = world.rank, _packet_bytes(capacity)
-        nbytes = world.size * SLOTS // 2 * self._slot_bytes
-        self.windows = [PutWindow(world, np.zeros(nbytes, np.uint8)) for _ in range(2)]
+        fitting = MAX_WINDOW_BYTES // (world.size * self._slot_bytes)
+        self._slots = min(max(fitting, MIN_SLOTS), MAX_SLOTS)
+        self.window = PutWindow(world, np.zeros(world.size * self._slots * self._slot_bytes, np.uint8))
         self._swapped: Counter[int] = Counter()  # by rank. Not the step, which a restarted exchange repeats
 
     def swap(self, payload: np.ndarray, rank: int, step: int) -> Generator[float, None, np.ndarray]:
@@ -49,15 +55,16 @@ class Packets:
         Raises RuntimeError if the two differ in their step, or in the number of bytes.
         """
         number = self._swapped[rank]
-        window, packet = self.windows[number % 2], _sealed(payload, step)
-        yield from window.flush(rank)
+        window, packet = self.window, _sealed(payload, step)
+        if number % (self._slots - 2) == 0:
+            yield from window.flush(rank)
         # At the end of the slot, so that the trailer has a fixed place
         yield from window.put(packet, rank, self._slot(self._rank, number).stop - len(packet))
         slot = window.memory[self._slot(rank, number)]
         while not _is_whole(slot):
             yield MOVING
             window.sync()
-        window.memory[self._slot(rank, number - 2)] = 0
+        window.memory[self._slot(rank, number + 2)] = 0
         window.sync()
         self._swapped[rank] += 1
         its_step, nbytes, _ = _trailer(slot).item()
@@ -66,8 +73,8 @@ class Packets:
         return slot[-len(packet) :][:nbytes]
 
     def _slot(self, sender: int, number: int) -> slice:
-        """Return the place of a packet in its window."""
-        index = (sender * SLOTS + number % SLOTS) // 2
+        """Return the place of a packet in the window."""
+        index = sender * self._slots + number % self._slots
         return slice(index * self._slot_bytes, (index + 1) * self._slot_bytes)
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 # model. Linux's TCP has at most 4 MB in flight anyway
 PIECE_BYTES, PIECES_IN_FLIGHT = openmpi.FRAGMENT_BYTES, 8
 # MPI may hold a Put back until it is flushed. No tested library does, and a Flush spins for up to a round trip
-FLUSH_AFTER = 0.5  # seconds
+FLUSH_AFTER = 2.0  # seconds
 
 
 class PutWindow:

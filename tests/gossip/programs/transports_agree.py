@@ -114,7 +114,7 @@ def check_several_networks(learners: Learners) -> None:
 def check_unequal_messages(learners: Learners) -> None:
     """Weights that do not fit the partner's inbox are not put."""
     message, last = torch.zeros(50 + learners.rank), learners.size - 1
-    with mock.patch.object(one_sided, "MAX_PACKET_BYTES", 0):
+    with mock.patch.object(one_sided, "largest_payload", return_value=0):
         puts = one_sided.connect(learners, message, count=1)
     if learners.rank in (0, last):
         other = last - learners.rank
@@ -127,7 +127,7 @@ def check(learners: Learners) -> None:
     for case in CASES:
         with mock.patch.object(MPIMessages, "swap", side_effect=AssertionError("a two-sided message")):
             by_puts, way = train(learners, *case)
-            with mock.patch.object(one_sided, "MAX_PACKET_BYTES", 0):
+            with mock.patch.object(one_sided, "largest_payload", return_value=0):
                 as_if_large, _ = train(learners, *case)
         with one_sided.choosing("messages"):
             by_messages, other_way = train(learners, *case)
