@@ -9,11 +9,16 @@ from benchmarks.mpi import mpirun, mpirun_on
 from benchmarks.timing.output import REPOSITORY, Lines
 from benchmarks.two_hosts import netns
 
-EXCHANGE, STEP, TRANSPORTS = "exchange.py", "step_overhead.py", "transports.py"
+EXCHANGE, STEP, TRANSPORTS, NETWORK = "exchange.py", "step_overhead.py", "transports.py", "network.py"
 ALGOS, PEER = "floor,dpsgd,script,dpsgd-gloo,ssgd-gloo,ssgd", "decent-dp"
 FAST_LINK, SLOW_LINK, NO_LIMIT = "1gbit", "100mbit", "-"  # between emulated hosts, as for `tc`
 FEW_SIZES = ("--sizes", "1KB,1MB", "--turns", "3", "--budget", "5")
 SMALL_STEPS = ("--model", "squeezenet1_1", "--batch-size", "2", "--image-size", "64", "--num-iters", "3")
+NETWORKS = {  # the link, and the options
+    "latency": ("10gbit+100ms", ("--sizes", "6KB,256KB,1MB", "--latency", "100")),
+    "slow-and-fast": ("1gbit+1ms,10gbit", ("--sizes", "16MB")),
+    "unlimited": (NO_LIMIT, ("--sizes", "100MB", "--step", "200")),
+}
 
 
 @dataclass(frozen=True)
@@ -70,6 +75,7 @@ def all_jobs() -> list[Job]:
         _exchange("exchange-n4", 4, "1KB,1MB,44MB"),
         _exchange(f"exchange-two-hosts-{FAST_LINK}", 2, "1KB,64KB,1MB,44MB", FAST_LINK),
         *(_transports(learners, link) for link in (FAST_LINK, NO_LIMIT) for learners in (2, 4)),
+        *(_network(name, learners) for name in NETWORKS for learners in (2, 4)),
         _steps(PEER, budget=240, algos=PEER, at_once=10),  # it continues averaging for a moment after its last step
     ]
 
@@ -89,6 +95,11 @@ def _steps(name: str, budget: int, link: str | None = None, algos: str = ALGOS, 
 
 def _exchange(name: str, learners: int, sizes: str, link: str | None = None) -> Job:
     return Job(name, EXCHANGE, learners, ("--sizes", sizes, "--budget", "15"), FEW_SIZES, link)
+
+
+def _network(name: str, learners: int) -> Job:
+    link, options = NETWORKS[name]
+    return Job(f"network-n{learners}-{name}", NETWORK, learners, options, ("--sizes", "6KB", "--turns", "1"), link)
 
 
 def _transports(learners: int, link: str) -> Job:

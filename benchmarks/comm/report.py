@@ -1,10 +1,10 @@
-"""Write the results as Markdown: steps.md, exchange.md and transports.md, with commands, machine and versions."""
+"""Write the results as Markdown, a page for each script, with commands, machine and versions."""
 
 import statistics
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.comm.measurements import EXCHANGE, STEP, TRANSPORTS, Job
+from benchmarks.comm.measurements import EXCHANGE, NETWORK, STEP, TRANSPORTS, Job
 from benchmarks.comm.methods import FLOOR
 from benchmarks.timing.measure import has_thread
 from benchmarks.timing.output import Lines, Row, duration, size_name, with_quartiles
@@ -12,7 +12,12 @@ from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import grouped
 
 Measured = dict[Job, Lines]
-TITLES = {STEP: "# A training step", EXCHANGE: "# One exchange of weights", TRANSPORTS: "# One-sided MPI and messages"}
+TITLES = {
+    STEP: "# A training step",
+    EXCHANGE: "# One exchange of weights",
+    TRANSPORTS: "# One-sided MPI and messages",
+    NETWORK: "# One-sided MPI with latency, two networks and large models",
+}
 NAMES = {  # of algorithms, in the order of the table
     "floor": "the floor: one copy of the weights, one mix",
     "dpsgd": "DPSGD, by MPI",
@@ -22,6 +27,13 @@ NAMES = {  # of algorithms, in the order of the table
     "ssgd-gloo": "SSGD: DistributedDataParallel, by gloo",
     "decent-dp": "decent-dp, by gloo",
 }
+NETWORK_COLUMNS = {  # the key in a row, and the unit
+    "step, ms": ("seconds", 1e-3),
+    "ratio": ("ratios", 1),
+    "crossings": ("crossings", 1),
+    "on the slower network, %": ("slow_share", 0.01),
+    "CPU, ms": ("cpu", 1e-3),
+}
 
 
 def write(measured: Measured, folder: Path) -> list[Path]:
@@ -29,6 +41,7 @@ def write(measured: Measured, folder: Path) -> list[Path]:
     folder.mkdir(parents=True, exist_ok=True)
     pages = {folder / "steps.md": (STEP, steps), folder / "exchange.md": (EXCHANGE, exchange)}
     pages[folder / "transports.md"] = TRANSPORTS, transports
+    pages[folder / "network.md"] = NETWORK, network
     for file, (script, text_of) in pages.items():
         chosen = {job: result for job, result in measured.items() if job.script == script}
         done = {job: result for job, result in chosen.items() if result.rows}
@@ -85,13 +98,28 @@ def transports(measured: Measured) -> str:
 
 
 def transports_table(rows: Sequence[Row]) -> str:
-    def cell(rounds: list[float], unit: float) -> str:
-        median, lowest, highest = (pick(rounds) / unit for pick in (statistics.median, min, max))
-        return f"{median:.4g} ({lowest:.4g} - {highest:.4g})" if len(rounds) > 1 else f"{median:.4g}"
-
     units = {"seconds": 1e-3, "ratios": 1, "sent": 1e6, "memory": 1e6}
-    lines = [[row["model"], row["transport"], *(cell(row[key], unit) for key, unit in units.items())] for row in rows]
+    lines = [[row["model"], row["transport"], *(_spread(row[key], units[key]) for key in units)] for row in rows]
     return table.markdown(["model", "transport", "step, ms", "ratio", "sent, MB", "memory, MB"], lines)
+
+
+def network(measured: Measured) -> str:
+    tables = (f"## {job.learners} learners, {job.place}\n\n{network_table(of.rows)}" for job, of in measured.items())
+    return "\n\n".join([NETWORKS, *tables])
+
+
+def network_table(rows: Sequence[Row]) -> str:
+    columns = {title: column for title, column in NETWORK_COLUMNS.items() if column[0] in rows[0]}
+    lines = [
+        [size_name(row["bytes"]), row["transport"], *(_spread(row[key], unit) for key, unit in columns.values())]
+        for row in rows
+    ]
+    return table.markdown(["size", "transport", *columns], lines)
+
+
+def _spread(rounds: list[float], unit: float) -> str:
+    median, lowest, highest = (pick(rounds) / unit for pick in (statistics.median, min, max))
+    return f"{median:.4g} ({lowest:.4g} - {highest:.4g})" if len(rounds) > 1 else f"{median:.4g}"
 
 
 def not_measured(measured: Measured) -> str:
@@ -121,6 +149,11 @@ STEPS = (
 EXCHANGES = (
     "Median time, and its ratio to the floor: one `torch.lerp` in private memory, by all learners at once. Horovod has "
     "a floor of its own. `sends` is what a host sends over the network, in sizes of the buffer."
+)
+NETWORKS = (
+    "Median (range) of the rounds, on learner 0. A step sleeps, as if a GPU computed, and partners are random. The "
+    "ratio is to messages in the same round. `crossings` is the time of a step with a partner on the other host, in "
+    "one-way latencies. `CPU` is what the progress engine takes in such a step, polling included."
 )
 ROUNDS = (
     "Median (range) of the rounds. The ratio is taken within a round: to the all-reduce for `mnist`, the default "

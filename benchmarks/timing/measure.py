@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -125,10 +125,11 @@ def fits_in_memory(learners: Learners, nbytes: int) -> bool:
     return all(learners.gather(sharing * nbytes <= 0.7 * available))
 
 
-def bytes_sent() -> int:
+def bytes_sent(interfaces: Container[str] | None = None) -> int:
     """Return the bytes that this host has sent to others so far: with headers, ACKs and retransmissions."""
     lines = [line.replace(":", " ").split() for line in Path("/proc/net/dev").read_text().splitlines()[2:]]
-    return sum(int(fields[9]) for fields in lines if fields[0] != "lo")
+    counted = [fields for fields in lines if interfaces is None or fields[0] in interfaces]
+    return sum(int(fields[9]) for fields in counted if fields[0] != "lo")
 
 
 def has_thread(algo: str, nodes: int) -> bool:

@@ -39,6 +39,7 @@ cable() { # PORT DEVICE PID
         kill -0 $! 2>/dev/null || { echo "two hosts: a latency needs /dev/net/tun" >&2; exit 90; }
         sleep 0.02
     done
+    for end in "$1" "$2"; do ip link set "$end" mtu "$mtu" txqueuelen 20000; done # or bursts would lose frames
     ip link set "$2" netns "$3"
 }
 
@@ -48,8 +49,10 @@ network() { # INDEX LINK
     rate=${2%+*} latency=$(echo "$2" | sed -n 's/.*+\([0-9]*\)ms$/\1/p')
     # MPI chooses among several networks by the speeds that they report. A veth pair always reports 10 Gbit/s
     if [ "$2" = "$links" ]; then speed=; else speed=$(echo "$rate" | sed -n 's/gbit$/e3/p; s/mbit$//p'); fi
+    # Jumbo frames from 10 Gbit/s on, where the time that cable.py takes for a frame is the real limit
+    case $rate in *[0-9][0-9]gbit) mtu=9000 burst=256k ;; *) mtu=1500 burst=4k ;; esac
     # A veth pair passes packets of up to 64 kB, and needs a large burst. With a latency, TCP needs a longer queue
-    if [ "$latency" ]; then queue="burst 4k latency $((4 * latency))ms"; else queue="burst 256k latency 50ms"; fi
+    if [ "$latency" ]; then queue="burst $burst latency $((4 * latency))ms"; else queue="burst 256k latency 50ms"; fi
     switch=switch${1#0}
     ip link add "$switch" type bridge && ip link set "$switch" up
     while read -r name pid _; do

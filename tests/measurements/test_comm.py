@@ -336,6 +336,17 @@ def test_transports_are_compared_in_one_run_and_send_the_model_once(tmp_path):
     assert done.stdout.count("| mnist ") == 3
 
 
+@pytest.mark.mpi
+@two_hosts
+def test_crossings_count_the_sleep_of_a_step_in_latencies(tmp_path):
+    file, options = tmp_path / "network.jsonl", ["--sizes", "6KB", "--turns", "1", "--step", "10", "--latency", "5"]
+    script = [python_with_pytorch(), str(COMM / "network.py"), *options, "--output", str(file)]
+    assert run([*netns.mpirun(2, "-"), *script], HUNG, 0).stdout.count("| 6 KB ") == 2
+    assert [row["transport"] for row in lines(file)] == ["messages", "one-sided"]
+    for row in lines(file):
+        assert 2 <= row["crossings"][0] == pytest.approx(row["seconds"][0] / 0.005, rel=1e-3)
+
+
 def test_real_hosts_are_for_what_is_measured_between_hosts_and_have_no_limit():
     here = [job for job in measurements.all_jobs() if (job.link, job.learners) == (measurements.FAST_LINK, 2)]
     there = measurements.jobs_between("node1:1,node2:1")
