@@ -7,12 +7,11 @@ from itertools import islice
 from typing import cast
 
 import torch
-from pydantic import ValidationError
 
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.recipe import ELSEWHERE, Recipe
+from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.task import Task, to_device
 
 EXCHANGE_COPIES = 3  # of the trained weights that the exchange and an evaluated mean hold on the GPU, about
@@ -28,7 +27,7 @@ def choose(recipe: Recipe, learners: Learners, make_task: Callable[[Recipe], Tas
         hardware.use_device(learners, recipe.device)
         return recipe, make_task(recipe)
     on_gpu = recipe.model_copy(update={"device": "cuda"})
-    obstacle = _unsupported_option(on_gpu) or _lack_of_gpus(learners)
+    obstacle = _lack_of_gpus(learners)
     if not obstacle:
         task = make_task(on_gpu)
         obstacle = next(filter(None, ranks.gather(_failure_of_trial(on_gpu, task, learners))), None)
@@ -43,14 +42,6 @@ def describe(device: str) -> str:
     if device == "cuda":
         return f"cuda ({torch.cuda.get_device_name()})"
     return "cpu (the GPUs are not used)" if torch.cuda.is_available() else "cpu"
-
-
-def _unsupported_option(recipe: Recipe) -> str | None:
-    try:
-        Recipe.model_validate(recipe.model_dump(), context=ELSEWHERE)
-    except ValidationError as error:
-        return error.errors()[0]["msg"].removeprefix("Value error, ")
-    return None
 
 
 def _lack_of_gpus(learners: Learners) -> str | None:

@@ -172,9 +172,6 @@ class Recipe(BaseModel):
             raise ValueError("nesterov needs momentum")
         if self.optimizer != "sgd" and self.momentum:
             raise ValueError(f"momentum is for sgd; {self.optimizer} has betas")
-        in_step = "topology" in algorithm.takes and not algorithm.asynchronous
-        if self.device == "cuda" and in_step and self.topology == "hierarchical":
-            raise ValueError("topology hierarchical is for device cpu")
         return self
 
     @property

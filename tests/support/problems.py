@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import numpy as np
@@ -13,7 +13,7 @@ from torch import nn
 from horovod_dpsgd.job import connecting
 from horovod_dpsgd.job.groups.mpi import MPIGroup
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.topology import TOPOLOGIES, Topology
+from horovod_dpsgd.topology import Topology
 
 OPTIMIZERS = {
     "sgd": lambda weights: torch.optim.SGD(weights, lr=0.1),
@@ -81,11 +81,6 @@ def _use_device(name: str) -> str:
     global DEVICE
     DEVICE = name
     return name
-
-
-def topologies(names: Iterable[str] = TOPOLOGIES) -> list[str]:
-    """The names of those topologies that the device supports."""
-    return [name for name in names if name != "hierarchical" or DEVICE == "cpu"]
 
 
 def seed(number: int) -> None:

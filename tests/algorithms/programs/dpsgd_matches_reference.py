@@ -23,7 +23,7 @@ def expected(optimizer: str, graph: topology.Topology) -> torch.Tensor:
 
 def check(learners: Learners) -> None:
     graphs = {
-        name: topology.create(name, learners.size, seed=3, node_of=learners.node_of) for name in problems.topologies()
+        name: topology.create(name, learners.size, seed=3, node_of=learners.node_of) for name in topology.TOPOLOGIES
     }
     wanted = [(name, "momentum") for name in graphs] + [("matching", "sgd"), ("matching", "adam")]
     references = {f"{name} {optimizer}": partial(expected, optimizer, graphs[name]) for name, optimizer in wanted}

@@ -40,7 +40,7 @@ def expected(learners: Learners, name: str, optimizer: str) -> torch.Tensor:
 
 
 def check(learners: Learners) -> None:
-    cases = [f"{name} {optimizer}" for name in problems.topologies(TOPOLOGIES) for optimizer in ("momentum", "adam")]
+    cases = [f"{name} {optimizer}" for name in TOPOLOGIES for optimizer in ("momentum", "adam")]
     for case, reference in problems.divided(
         learners, {case: partial(expected, learners, *case.split()) for case in cases}
     ).items():

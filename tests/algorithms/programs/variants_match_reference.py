@@ -88,7 +88,7 @@ def check(job: Learners) -> None:
     connecting.connect = lambda: job  # with the placement of this check
     cases = {}
     for name, variant in VARIANTS.items():
-        every = problems.topologies(("matching", "complete", "hierarchical"))
+        every = ["matching", "complete", "hierarchical"]
         for graph_name in every if name in WITH_EVERY_EXCHANGE else ("matching",):
             cases[f"{name}, {graph_name}"] = topology.create(graph_name, job.size, seed=3, node_of=job.node_of), variant
     references = problems.divided(job, {case: partial(reference, *how) for case, how in cases.items()})

@@ -181,7 +181,7 @@ def check_weights_that_are_restored_after_publishing() -> None:
 
 def check_one_learner_may_go_back_after_a_loss_that_is_not_finite() -> None:
     """Its partners see the bad weights first, and do not take them over."""
-    ways = [{"topology": name} for name in problems.topologies(("ring", "complete"))]
+    ways = [{"topology": name} for name in ("ring", "complete")]
     for way in [*ways, *([{"asynchronous": True}] if learners.group.uses_mpi else [])]:
         model = problems.model()
         optimizer = wrap(model, **way)
@@ -309,7 +309,7 @@ def check_weights_that_are_frozen_after_training_are_averaged() -> None:
 
 def check_another_default_device() -> None:
     """Scripts set it to "cuda". Here "meta" takes its place, whose tensors have no data."""
-    for topology in problems.topologies(("matching", "complete", "hierarchical")):
+    for topology in ("matching", "complete", "hierarchical"):
         _check_default_device(topology)
 
 
