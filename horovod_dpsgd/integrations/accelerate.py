@@ -84,6 +84,7 @@ class DecentralizedAccelerator(Accelerator):
         warn_if_older(accelerate, "1.10")
         self.options = options
         self.mean = Mean()
+        self.max_norm_factor = 1.0
         self._is_elastic, self._trainer_accumulates = processes.is_elastic(), trainer_accumulates
         self.awaits_training_loader = trainer_accumulates is None
         self.training_loader: TrainingLoader | None = None
@@ -111,6 +112,10 @@ class DecentralizedAccelerator(Accelerator):
             model: Ignored, since it applies to all prepared models.
         """
         return self.mean.no_sync()
+
+    def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
+        """As in `Accelerator`. Trainer adapts the limit to the tokens of each step, by `max_norm_factor`."""
+        return super().clip_grad_norm_(parameters, max_norm * self.max_norm_factor, norm_type)
 
     # Preparing
 

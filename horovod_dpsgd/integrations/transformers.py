@@ -10,9 +10,12 @@
 As always with Trainer, the data is divided among the learners, and learner 0 writes the files.
 """
 
+import math
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, ClassVar, TypeVar, cast
 
+import torch
 import transformers
 from torch import Tensor
 from transformers import Trainer, TrainerCallback
@@ -22,6 +25,7 @@ from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 from horovod_dpsgd.integrations.elastic.trainer import ElasticTrainer
 from horovod_dpsgd.integrations.mean import Mean
+from horovod_dpsgd.integrations.token_weights import TokenWeights
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.system import processes
 
@@ -65,27 +69,53 @@ class _Decentralized(Trainer):
 
     dpsgd_options: ClassVar[Mapping[str, Any]]
     _is_local_save_due = False  # by a signal, in an elastic job
+    _weighs_tokens = False
 
     def create_accelerator_and_postprocess(self) -> None:
         """Called when a trainer is created. Raises ValueError if its arguments were created too early."""
         if self.args.world_size != dpsgd.size() and not processes.is_elastic():
             raise ValueError("make TrainingArguments after decentralized(Trainer): these do not see the other learners")
-        # Each learner counts its own tokens. With this option all would wait for their sum in every step
-        self.args.average_tokens_across_devices = False
+        # With this option all would wait for the sum of their tokens in every step, so `TokenWeights` replaces it.
+        # The arguments remember it, because a script may give them to another trainer
+        is_lost = processes.is_elastic() and transformers.__version__.startswith("4.")  # it sees no other process
+        if self.args.average_tokens_across_devices or is_lost:
+            vars(self.args).update(average_tokens_across_devices=False, _dpsgd_weighs_tokens=True)
+        self._weighs_tokens = hasattr(self.args, "_dpsgd_weighs_tokens") and dpsgd.size() > 1
+        self._token_weights = TokenWeights()
         super().create_accelerator_and_postprocess()
         self.accelerator.__class__ = DecentralizedAccelerator  # Trainer has no option for another accelerator
         self.accelerator.decentralize(self.dpsgd_options, self.args.gradient_accumulation_steps)
 
     def get_batch_samples(self, *args: Any, **kwargs: Any) -> Any:
         batches, num_items = super().get_batch_samples(*args, **kwargs)
+        if self._weighs_tokens and batches and num_items is not None:
+            return batches, self._token_weights.divisor(num_items, len(batches))
         return batches, _at_least_one(num_items)
 
     def _get_num_items_in_batch(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluation calls this instead of `get_batch_samples`."""
-        return _at_least_one(super()._get_num_items_in_batch(*args, **kwargs))
+        num_items = super()._get_num_items_in_batch(*args, **kwargs)
+        return num_items if torch.is_grad_enabled() else _at_least_one(num_items)
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Tensor:
+        loss = super().training_step(*args, **kwargs)
+        # Clipping all steps to one norm would undo their weights. The norm of a sum of noisy gradients grows with the
+        # square root of their number, so this limit shrinks small and large batches alike
+        self.accelerator.max_norm_factor = math.sqrt(self._token_weights.note_backward() or 1)
+        return loss
+
+    def _maybe_log_save_evaluate(self, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
+        """Make the loss a mean per token before Trainer reports it. Trainer gathers it from all ranks anyway."""
+        is_logged = self.control.should_log and self.state.global_step > self._globalstep_last_logged
+        is_reported = is_logged or self.control.should_training_stop
+        if is_reported and (weight := self._token_weights.pop_mean_weight()) is not None:
+            losses, weights = self.accelerator.gather(tr_loss.new_tensor([[tr_loss.item(), weight]])).sum(0).tolist()
+            tr_loss.fill_(losses / (weights or 1))
+        super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train, then end DPSGD: the model holds the mean of the learners, or the best checkpoint."""
+        self._token_weights = TokenWeights()
         self.callback_handler.callbacks.insert(0, _MeanAtTheEnd(self.accelerator.mean))
         try:
             output = super().train(*args, **kwargs)
@@ -130,9 +160,11 @@ class _Decentralized(Trainer):
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         with self.accelerator.mean.off():
             super()._save_optimizer_and_scheduler(output_dir)
+            self._token_weights.save(Path(output_dir), self.args.process_index, self._train_batch_size)
             self.accelerator.save_own(output_dir)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)
         if checkpoint is not None:
             self.accelerator.load_own(checkpoint)
+            self._token_weights.load(Path(checkpoint), self.args.process_index, self._train_batch_size)

@@ -37,6 +37,12 @@ def test_transformers_trainer(mpirun, tmp_path):
 
 
 @pytest.mark.mpi
+def test_trainer_gives_every_token_the_same_weight(mpirun, tmp_path):
+    pytest.importorskip("accelerate")
+    mpirun(2, find_program("trainer_tokens.py"), tmp_path)
+
+
+@pytest.mark.mpi
 def test_accelerate(mpirun, tmp_path):
     pytest.importorskip("accelerate")
     done = mpirun(2, find_program("framework_accelerate.py"), tmp_path)

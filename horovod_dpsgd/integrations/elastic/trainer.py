@@ -25,6 +25,7 @@ from horovod_dpsgd.integrations.elastic.saving import (
     save_locally,
     trainer_state,
 )
+from horovod_dpsgd.integrations.token_weights import TokenWeights
 from horovod_dpsgd.job.signals import DeferredSignals
 from horovod_dpsgd.script.checkpoints.checkpoint import write_once
 
@@ -36,6 +37,7 @@ class ElasticTrainer(Trainer):
 
     _hidden_output_dir = ""  # replaces `output_dir` while this learner writes a local checkpoint
     _is_local_save_due: bool
+    _token_weights: TokenWeights
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -145,7 +147,7 @@ class _JobFlow(DefaultFlowCallback):
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         (self._optimizer,) = self._trainer.accelerator.mean.optimizers
-        self._optimizer.register_state(self._trainer.lr_scheduler, self)
+        self._optimizer.register_state(self._trainer.lr_scheduler, self, self._trainer._token_weights)
         self._max_steps, scheduler = state.max_steps, self._trainer.lr_scheduler
         self._follow_job(args, state)
         is_by_epochs = args.max_steps <= 0 and self._trainer._created_lr_scheduler
