@@ -323,8 +323,8 @@ class DecentralizedOptimizer(Wrapper):
             every: The number of steps in an interval. The last one may be shorter.
             accumulate: The number of micro-batches in a step. If it is given, an interval yields `(step, batches)`,
                 where `batches` is an iterator over them. Call `step()` once after it.
-            batch_size: The number of samples in one of the loader's batches (default: `loader.batch_size`). It is
-                needed to continue after the same sample if the run is resumed on another number of ranks.
+            batch_size: The number of samples in one of the loader's batches (default: that of the loader or its
+                sampler). It is needed to resume at the same sample with another batch size or number of ranks.
         """
         for name, value in {"accumulate": accumulate, "batch_size": batch_size}.items():
             if value is not None and not (isinstance(value, int) and value > 0):

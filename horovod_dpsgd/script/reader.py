@@ -32,7 +32,7 @@ class Reader:
 
     def __init__(self, loader: Any, positions: DataPositions, ranks: int, batch_size: int | None = None) -> None:
         self.loader, self.positions = loader, positions
-        self._ranks, self._batch_size = ranks, batch_size or getattr(loader, "batch_size", None)
+        self._ranks, self._batch_size = ranks, batch_size or batch_size_of(loader)
         self._batches: Iterator[Any] | None = None
         self._pass = self._taken = 0  # the number of the current pass, and the batches of all passes so far
         self._pass_length = 0  # of a function's batches, once they have ended
@@ -132,6 +132,14 @@ def _marks(iterator: Any) -> list[int]:
 
 def _is_function(loader: Any) -> bool:
     return callable(loader) and not isinstance(loader, Iterable)
+
+
+def batch_size_of(loader: Any) -> int | None:
+    """A `DataLoader` has no batch size of its own if one of its samplers makes the batches."""
+    if getattr(getattr(loader, "batch_sampler", None), "split_batches", False):  # accelerate's, for all ranks together
+        return int(loader.batch_sampler.batch_size // loader.batch_sampler.num_processes)
+    parts = (loader, getattr(loader, "batch_sampler", None), getattr(loader, "sampler", None))
+    return next(filter(None, (getattr(part, "batch_size", None) for part in parts)), None)
 
 
 def length_of(loader: Any) -> int:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.script import epochs
@@ -218,3 +218,23 @@ def test_a_loader_with_a_loaded_state_continues_in_its_pass(kind):
     seen, states, _ = train(by_intervals, kind())
     for step in (1, 4, 8, 9):
         assert train(by_intervals, kind((2 * step - 1) % 8 + 1), states[step])[0] == seen[2 * step :]
+
+
+@pytest.mark.parametrize("loop", ["intervals", "epochs", "unknown size"])
+def test_a_resume_with_smaller_micro_batches_continues_at_the_same_row(loop, caplog):
+    def three_steps(size, state=None):
+        model, rows, sampler = torch.nn.Linear(1, 1), [], BatchSampler(range(60), size, drop_last=True)
+        loader = DataLoader(range(60), batch_sampler=list(sampler) if loop == "unknown size" else sampler)
+        with closing(dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters()), model)) as optimizer:
+            if state:
+                optimizer.load_state_dict(state)
+            parts = by_epochs(optimizer, loader, 1, 10) if loop == "epochs" else by_intervals(optimizer, loader)
+            for batch in itertools.islice(next(parts), 18 // size):
+                rows += batch.tolist()
+                if len(rows) % 6 == 0:
+                    optimizer.step()
+            return rows, optimizer.state_dict()
+
+    rows, _ = three_steps(2, three_steps(6)[1])
+    assert ("position in the data is not known" in caplog.text) == (loop == "unknown size")
+    assert loop == "unknown size" or rows == list(range(18, 36))

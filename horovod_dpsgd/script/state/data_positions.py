@@ -41,7 +41,8 @@ class DataPositions:
         size = self._learners.size
         self.batches, self.steps = [step] * size, [step] * size
         self.width = self.per_step = self.most_per_step = self.origin = self.ranks = self.passes = 0
-        self.has_batch_size = False
+        self.has_batch_size = self._is_size_assumed = False
+        self._is_loaded = True  # and no step has followed yet
         vars(self).update({name: value for name, value in state.get("data_positions", {}).items() if name in SAVED})
         was_asynchronous = self.origin or len(set(self.steps)) > 1
         if len(self.batches) != size or (was_asynchronous and not self._leader):
@@ -51,6 +52,7 @@ class DataPositions:
         """If the data is now divided differently, let all continue after the last sample that any has read."""
         width, is_known = ranks * (batch_size or 1), self.has_batch_size and batch_size
         before, now = (self.width, width) if is_known else (self.ranks, ranks)
+        self._is_size_assumed |= self._is_loaded and not is_known
         if before not in (0, now) and any(self.batches):
             if not is_known:
                 log.warning(
@@ -66,6 +68,13 @@ class DataPositions:
         self.batches, self.most_per_step = [0] * len(self.batches), 0
 
     def note_step(self, step: int, batches: int) -> None:
+        if self._is_size_assumed and self.per_step and batches not in (self.per_step, self.most_per_step):
+            log.warning(
+                "the position in the data is not known: a step has %d batches instead of the checkpoint's %d. If their "
+                "size has changed, samples are now repeated or skipped. Pass intervals(..., batch_size=N) in both runs",
+                batches, self.per_step,
+            )  # fmt: skip
+        self._is_loaded = self._is_size_assumed = False
         self.per_step, self.most_per_step = batches, max(batches, self.most_per_step)
         self.update(step)
 

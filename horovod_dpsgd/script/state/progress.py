@@ -47,7 +47,7 @@ class Progress:
                     "the checkpoint of %d learners does not record its epoch: assuming that an epoch had %d steps, too",
                     self.size, epoch_steps,
                 )  # fmt: skip
-        elif self.size != self._learners:
+        elif self.size != self._learners or epoch_steps == self.epoch_steps:  # a step may have more, smaller batches
             self.offset = (step + self.offset) * epoch_steps // self.epoch_steps - step
             self.read = self.read * epoch_batches // self.epoch_batches
         self.size, self.epoch_steps, self.epoch_batches = self._learners, epoch_steps, epoch_batches
