@@ -6,6 +6,7 @@ from itertools import zip_longest
 from horovod_dpsgd.job.elastic.mean import MeanIndex
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
+from horovod_dpsgd.job.elastic.swap import MEAN, advance
 
 
 class BatchCount:
@@ -99,6 +100,10 @@ class BatchCount:
         self.saved_for = network.status.saves
         return True
 
+    def note_end(self, step: int) -> None:
+        """Call it after the last batch of an epoch. The next mean then waits for the learners that are still in it."""
+        advance(self._network, MEAN, list(MeanIndex(MeanIndex.last(self._network.status).stop, end=step)))
+
     def mean_index(self, step: int) -> list[int]:
         """Return the index before the next means. Learners reach them at different steps, so they are numbered instead.
 
@@ -110,6 +115,8 @@ class BatchCount:
             is_over = status is own or status.step < step
             if last.calls:
                 indices.append(MeanIndex(stop=last.stop + is_over))
+            elif last.end > step and status is not own:  # this learner has yet to finish that epoch
+                indices.append(MeanIndex(stop=last.stop))
             else:
-                indices.append(MeanIndex(stop=last.stop, batch=last.batch + (last.metrics > 0 and is_over)))
+                indices.append(last._replace(batch=last.batch + (last.metrics > 0 and is_over), metrics=0))
         return list(max(indices))

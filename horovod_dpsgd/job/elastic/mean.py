@@ -43,12 +43,15 @@ class MeanIndex(NamedTuple):
 
     stop: the step after which the weights are averaged. An asynchronous job numbers its stops instead.
     calls: how many means this stop has had, beginning with that of the weights.
-    batch: the number of the batch, since the last stop, after which a metric such as the loss is averaged.
+    end: in an asynchronous job, the step at which the last epoch or interval since that stop has ended. Learners
+        take different numbers of batches in it, and begin to count anew here.
+    batch: the number of the batch, since that stop or end, after which a metric such as the loss is averaged.
     metrics: how many means have followed that batch.
     """
 
     stop: int = 0
     calls: int = 0
+    end: int = 0
     batch: int = 0
     metrics: int = 0
 
@@ -56,6 +59,10 @@ class MeanIndex(NamedTuple):
     def last(cls, status: Status) -> "MeanIndex":
         """Return the index of the last mean that a learner has begun."""
         return cls(*status.sent.get(MEAN, [])[: len(cls._fields)])
+
+    def is_before_end(self, status: Status) -> bool:
+        """Return whether this is a mean of numbers in an epoch that another learner has finished."""
+        return not self.calls and self.end < self.last(status).end
 
     def next(self, is_of_weights: bool) -> "MeanIndex":
         if is_of_weights or self.calls:
@@ -108,6 +115,8 @@ def mean(
         is_finished = call.by_pieces(attempt, sizes) if attempt < ATTEMPTS else call.by_pairs(attempt)
     members = call.agreeing_members() if index.calls else None
     advance(network, MEAN, [*index, ATTEMPTS + 2])
+    # A learner that has finished the epoch has no loss for the batches that this one still takes
+    expected -= {place for place, peer in network.training().items() if index.is_before_end(peer.status)}
     if absent := sorted(expected - call.members.keys()):
         log.warning("learner %d, step %d: this mean is without learners %s", call.place, network.status.step, absent)
     return MeanResult(call.tensor, call.counted, members)

@@ -41,6 +41,8 @@ class AsynchronousRun(ElasticRun):
             self._membership.count.stops.add(step)
 
     def note_ends(self, ends: int) -> None:
+        if self._membership:
+            self._membership.count.note_end(self.algorithm.step)
         for schedule in self._schedules.values():
             schedule.note_ends(ends)
 
