@@ -38,7 +38,7 @@ from horovod_dpsgd.job.signals import Asked, DeferredSignals
 from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch import dtensor, samplers
 from horovod_dpsgd.script import mean
-from horovod_dpsgd.script.elastic import rank_states
+from horovod_dpsgd.script.elastic import rank_states, trained_parameters
 from horovod_dpsgd.script.elastic.joining import PROGRESS, WEIGHTS, WHOLE, Joining, is_ahead
 from horovod_dpsgd.script.elastic.schedules import has_unregistered_scheduler
 from horovod_dpsgd.script.run import Run, stateful
@@ -364,6 +364,7 @@ class ElasticRun(Run):
             "step": self.algorithm.step,
             "progress": self.progress.state_dict(),
             "groups": [{key: value for key, value in group.items() if key != "params"} for group in groups],
+            "trained": trained_parameters.describe(self.participant),
             **self.registered_states(),
         }
         if part == WEIGHTS:
@@ -409,8 +410,9 @@ class ElasticRun(Run):
 
     def load_weights(self, state: dict[str, Any]) -> None:
         """Load only the weights of a part `WEIGHTS`."""
+        trained_parameters.adopt(self.participant, state["trained"], may_freeze=True)
         weights = self.algorithm.parameters.named()
-        for name in weights.keys() & state["weights"]:  # the job may have unfrozen more since
+        for name in weights.keys() & state["weights"]:  # this learner may have unfrozen more already
             weights[name].detach().copy_(state["weights"][name])
         self.algorithm.masters.write_back(updated=False)
         self._accept_weights()
@@ -418,6 +420,7 @@ class ElasticRun(Run):
     @torch.inference_mode(False)  # the first use may be in an evaluation, whose tensors cannot be trained
     def load_part(self, state: dict[str, Any], keeps_exchanges: bool = False) -> None:
         """Load another learner's `state_part`, and go to its step. keeps_exchanges: the asynchronous ones in flight."""
+        trained_parameters.adopt(self.participant, state["trained"], may_freeze=self._leader.stage > Stage.READY)
         if "optimizer" in state:
             super().load_optimizer(state["optimizer"])
             self.start_from_own()

@@ -121,7 +121,7 @@ class Participant:
         """Do the part of `follow` that may give this learner other weights."""
         keeps_weights = run.prepare_step() if (run := self.run()) else self.agree()
         self.is_stepping = True  # learners without batches learn of it, and take part in what follows
-        return self._take_new_parameters() and keeps_weights
+        return self.take_new_parameters() and keeps_weights
 
     def agree(self) -> bool:
         """Agree on the state to start from, if that is due. Returns whether this learner has kept its weights.
@@ -138,7 +138,7 @@ class Participant:
     def _agree_alone(self) -> bool:
         # The first call may be in an evaluation under inference mode. Tensors made there cannot be trained
         with torch.inference_mode(False):
-            keeps_weights = self._take_new_parameters()  # a loaded state may concern them, too
+            keeps_weights = self.take_new_parameters()  # a loaded state may concern them, too
             keeps_weights = self.state_sync.reach() and keeps_weights
             self.state_sync.saved_weights.begin()
             if self.algorithm.masters.of:  # a loaded state may have replaced the copies
@@ -150,7 +150,7 @@ class Participant:
             other.state_sync.weights_may_differ = True
         return keeps_weights
 
-    def _take_new_parameters(self) -> bool:
+    def take_new_parameters(self) -> bool:
         if not self.algorithm.has_new_parameters():
             return True
         keeps_weights = self.algorithm.take_new_parameters()
@@ -222,7 +222,7 @@ class Participant:
     def _step_in_join(self, together: list[Participant]) -> None:
         self.skips.note_followed_step()
         if self.algorithm.step == self._joined_at:  # it had no batches: the others do this in step()
-            self._take_new_parameters()
+            self.take_new_parameters()
         self._follow_weights(self.timing.observe())
         for other in together:  # another learner may wait for them in another order
             if other.state_sync.is_reached and not other.shares_parameters:
