@@ -31,6 +31,7 @@ from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolate, should_log
+from horovod_dpsgd.integrations.elastic.handover import register_checkpointed
 from horovod_dpsgd.integrations.elastic.saving import load_locally, numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
@@ -170,6 +171,8 @@ class DecentralizedAccelerator(Accelerator):
         wrapped.participant.checks.partners.rates_may_differ = self.scaler is not None  # overflows differ
         if self._is_elastic:  # its checkpoints hold only rank 0's state, so no rank may have a part of its own
             wrapped._updates = LocalUpdates(optimizer, is_trusted=is_of_pytorch(optimizer))
+            with_models = self._trainer_accumulates is None  # Trainer saves only the model that it trains
+            wrapped._run.before_training.append(partial(register_checkpointed, self, wrapped, with_models))
         wrapped.register_state(*filter(None, [self.scaler]))
         self.mean.optimizers.append(wrapped)
         prepared = super().prepare_optimizer(wrapped, device_placement=False)

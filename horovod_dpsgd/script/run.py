@@ -51,6 +51,7 @@ class Run:
     local_checkpoints: whether each learner saves its own state in periodic checkpoints, instead of the mean.
     awaits_mean: whether a signal that has had its local checkpoint takes effect only after the mean is saved, too.
     on_step: if set, it is called when a step begins, with the job's step at the last call and now.
+    before_training: functions that are called once, when an elastic script has set everything up.
     """
 
     local_checkpoints = omits_frozen = awaits_mean = False
@@ -60,6 +61,7 @@ class Run:
         self.everyone, self.progress = everyone, participant.state_sync.progress
         self.registered: list[Any] = []
         self.on_step: Callable[[int, int], None] | None = None
+        self.before_training: list[Callable[[], None]] = []
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
         self._reader: Reader | None = None
         self._last_step = 0
@@ -99,6 +101,10 @@ class Run:
         return self._reader
 
     # The state
+
+    def begin_training(self) -> None:
+        while self.before_training:
+            self.before_training.pop(0)()
 
     def register(self, thing: Any) -> None:
         self.registered.append(stateful(thing))

@@ -29,7 +29,8 @@ from horovod_dpsgd.integrations.token_weights import TokenWeights
 from horovod_dpsgd.job.signals import DeferredSignals
 from horovod_dpsgd.script.checkpoints.checkpoint import write_once
 
-BEST = ("best_metric", "best_global_step", "best_model_checkpoint")  # of TrainerState
+# The fields of TrainerState that do not follow from the step and the arguments, except for the history
+FIELDS = ("best_metric", "best_global_step", "best_model_checkpoint", "num_input_tokens_seen", "total_flos")
 
 
 class ElasticTrainer(Trainer):
@@ -197,14 +198,14 @@ class _JobFlow(DefaultFlowCallback):
         return [each for each in self._trainer.callback_handler.callbacks if isinstance(each, ExportableState)]
 
     def state_dict(self) -> dict[str, Any]:
-        best = {key: value for key, value in vars(self._trainer.state).items() if key in BEST}
+        fields = {key: value for key, value in vars(self._trainer.state).items() if key in FIELDS}
         callbacks = [each.state()["attributes"] for each in self._stateful()]
         # A long history would not fit into the header of a message, so it travels as a tensor
         history = bytearray(zlib.compress(json.dumps(self._trainer.state.log_history, default=str).encode()))
-        return {"best": best, "callbacks": callbacks, "history": torch.frombuffer(history, dtype=torch.uint8)}
+        return {"fields": fields, "callbacks": callbacks, "history": torch.frombuffer(history, dtype=torch.uint8)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        vars(self._trainer.state).update(state["best"])
+        vars(self._trainer.state).update(state["fields"])
         self._trainer.state.log_history = json.loads(zlib.decompress(state["history"].numpy().tobytes()))
         for callback, attributes in zip(self._stateful(), state["callbacks"], strict=True):
             vars(callback).update(attributes)

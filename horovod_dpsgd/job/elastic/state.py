@@ -28,6 +28,11 @@ def pack(state: Any) -> Message:
     return Message(header, payload)
 
 
+def check_packable(state: Any) -> None:
+    """Raise the TypeError that `pack` would raise, without copying any tensor."""
+    _outline(state, [])
+
+
 def _outline(value: Any, tensors: list[Tensor]) -> Any:
     """Return what JSON can hold of `value`, and append its tensors to `tensors`."""
     if isinstance(value, np.generic):

@@ -31,7 +31,7 @@ from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.job.elastic.records import HAS_TRAINED
-from horovod_dpsgd.job.elastic.state import pack
+from horovod_dpsgd.job.elastic.state import check_packable
 from horovod_dpsgd.job.elastic.timeouts import ALLOWANCE, Tolerances
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
@@ -256,6 +256,7 @@ class ElasticRun(Run):
     # Around each step
 
     def prepare_step(self) -> bool:
+        self.begin_training()
         keeps_weights = not self._enter()
         if self.progress.own_steps == 0:
             self._check_registered()
@@ -439,7 +440,7 @@ class ElasticRun(Run):
 
     def _check_registered(self) -> None:
         """Find mistakes in the first step that would otherwise show after the first death."""
-        pack(self.state_part(PROGRESS, False))
+        check_packable(self.state_part(PROGRESS, False))
         if self._membership and has_unregistered_scheduler(self.replica.script_optimizer, self.registered):
             log.warning("a new learner would restart the LR schedule: call optimizer.register_state(scheduler)")
 
