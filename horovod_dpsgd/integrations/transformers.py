@@ -30,6 +30,7 @@ from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.system import processes
 
 AnyTrainer = TypeVar("AnyTrainer", bound=Trainer)
+GATHER_REWARDS = {"GRPOTrainer", "AsyncGRPOTrainer", "RLOOTrainer"}  # of TRL. A prompt's completions span the ranks
 
 
 def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]:
@@ -45,6 +46,8 @@ def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]
     if processes.is_elastic() and not hasattr(Trainer, "set_initial_training_values"):  # see ElasticTrainer
         refuse(f"transformers {transformers.__version__}", "pip install --upgrade transformers")
     process_group.imitate_torchrun()
+    if processes.is_elastic() and dpsgd.size() > 1 and GATHER_REWARDS & {base.__name__ for base in trainer.__mro__}:
+        refuse(trainer.__name__, "it gathers the rewards of all ranks, so start a fixed group with torchrun or mpirun")
     bases = (_Decentralized, ElasticTrainer, trainer) if processes.is_elastic() else (_Decentralized, trainer)
     return cast("type[AnyTrainer]", type(f"Decentralized{trainer.__name__}", bases, {"dpsgd_options": options}))
 

@@ -97,6 +97,17 @@ def test_a_trainer_that_would_count_its_own_steps_is_refused_in_an_elastic_job(m
         decentralized(Trainer)
 
 
+def test_a_trainer_that_gathers_rewards_is_refused_in_an_elastic_job(monkeypatch):
+    pytest.importorskip("accelerate")
+    from horovod_dpsgd.integrations.transformers import Trainer, decentralized
+
+    monkeypatch.setenv("DPSGD_MEET", "127.0.0.1:29400")
+    monkeypatch.setattr(process_group, "imitate_torchrun", lambda: None)
+    monkeypatch.setattr("horovod_dpsgd.size", lambda: 2)
+    with pytest.raises(MachineError, match=r"Custom cannot work in an elastic job.*torchrun"):
+        decentralized(type("Custom", (type("GRPOTrainer", (Trainer,), {}),), {}))
+
+
 @pytest.mark.parametrize(("has_xpu", "backend"), [(False, "gloo"), (True, "cpu:gloo,xpu:xccl")])
 def test_frameworks_get_the_cpu_only_without_any_accelerator(has_xpu, backend):
     with (
