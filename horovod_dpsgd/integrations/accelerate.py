@@ -13,6 +13,7 @@ As always with accelerate, the data is divided among the learners, and learner 0
 
 import copy
 import inspect
+import sys
 from collections.abc import Callable, Mapping, Sized
 from contextlib import AbstractContextManager
 from functools import partial
@@ -34,6 +35,7 @@ from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolat
 from horovod_dpsgd.integrations.elastic.handover import register_checkpointed
 from horovod_dpsgd.integrations.elastic.saving import load_locally, numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
+from horovod_dpsgd.integrations.prepared_optimizer import PreparedOptimizer
 from horovod_dpsgd.integrations.resuming import load_own
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments
@@ -46,13 +48,6 @@ from horovod_dpsgd.system.files import is_half_moved
 
 OPTIONS = inspect.signature(DecentralizedOptimizer).parameters.keys() - {"optimizer", "model"}
 DIVIDE_THE_MODEL = (DistributedType.DEEPSPEED, DistributedType.FSDP, DistributedType.MEGATRON_LM)
-
-
-class _Prepared(AcceleratedOptimizer):
-    @property
-    def step_was_skipped(self) -> bool:
-        """Report an overflow to schedulers. accelerate infers one from a skipped `step()`, but here it always runs."""
-        return bool(self.optimizer.has_overflowed)
 
 
 class DecentralizedAccelerator(Accelerator):
@@ -97,6 +92,15 @@ class DecentralizedAccelerator(Accelerator):
     def steps_accumulated(self) -> int:
         """The batches of an optimizer step."""
         return self._trainer_accumulates or self.gradient_accumulation_steps
+
+    @property
+    def is_main_process(self) -> bool:
+        """As in `Accelerator`. In an elastic job the role can move, so read it each time that you need it."""
+        caller = sys._getframe(1)
+        is_script = caller.f_globals.get("__name__") == "__main__"
+        if is_script and hasattr(self, "mean") and self.mean.optimizers and self.mean.optimizers[0]._script_check:
+            self.mean.optimizers[0]._script_check.note_role_read(caller)
+        return bool(super().is_main_process)
 
     def averaged(self, *others: Weights) -> AbstractContextManager[None]:
         """Inside the block the prepared models, and `others`, hold the mean of all learners. Collective.
@@ -176,7 +180,7 @@ class DecentralizedAccelerator(Accelerator):
         wrapped.register_state(*filter(None, [self.scaler]))
         self.mean.optimizers.append(wrapped)
         prepared = super().prepare_optimizer(wrapped, device_placement=False)
-        prepared.__class__ = _Prepared
+        prepared.__class__ = PreparedOptimizer
         return prepared
 
     def _model_of(self, optimizer: torch.optim.Optimizer) -> nn.Module:

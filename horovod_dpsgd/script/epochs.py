@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import Any
 
-from horovod_dpsgd.script.reader import HOW_TO_ACCUMULATE, Reader, can_seek, length_of, without_first
+from horovod_dpsgd.script.reader import HOW_TO_ACCUMULATE, Reader, can_seek, length_of, set_epoch, without_first
 from horovod_dpsgd.script.state import registered
 from horovod_dpsgd.script.state.progress import Progress
 from horovod_dpsgd.script.warnings import log
@@ -107,8 +107,8 @@ class Epochs:
         epoch, batches = self._position() // self._steps, None
         while True:
             wanted, epoch_before, epoch = progress.read + progress.pending, epoch, self._position() // self._steps
-            if epoch != epoch_before and hasattr(getattr(loader, "sampler", None), "set_epoch"):
-                loader.sampler.set_epoch(epoch)  # the script does not see this epoch begin
+            if epoch != epoch_before:  # the script does not see this epoch begin
+                set_epoch(loader, epoch)
             is_elsewhere = wanted < progress.taken or (wanted > progress.taken and can_seek(loader))
             try:
                 with registered.reading_data():

@@ -95,10 +95,8 @@ class Reader:
     def _open(self, first: int = 0) -> Iterator[Any]:
         """Begin the current pass. Its order must depend on its number alone, or a replacement would get another one."""
         loader = self.loader
-        parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
-        for part in (loader, *parts, getattr(parts[-1], "sampler", None)):
-            if self._taken and hasattr(part, "set_epoch"):
-                part.set_epoch(self._pass)
+        if self._taken:
+            set_epoch(loader, self._pass)
         return self._call_function() if _is_function(loader) else iter(without_first(first, loader))
 
     def _call_function(self) -> Iterator[Any]:
@@ -132,6 +130,14 @@ def _marks(iterator: Any) -> list[int]:
 
 def _is_function(loader: Any) -> bool:
     return callable(loader) and not isinstance(loader, Iterable)
+
+
+def set_epoch(loader: Any, epoch: int) -> None:
+    """Call this method on every part of the loader that has it."""
+    parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
+    for part in (loader, *parts, getattr(parts[-1], "sampler", None)):
+        if hasattr(part, "set_epoch"):
+            part.set_epoch(epoch)
 
 
 def batch_size_of(loader: Any) -> int | None:

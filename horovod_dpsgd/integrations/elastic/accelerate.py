@@ -8,8 +8,8 @@ from types import FunctionType
 from typing import Any
 
 import torch
-from accelerate.data_loader import skip_first_batches
-from accelerate.state import AcceleratorState, PartialState
+from accelerate.data_loader import DataLoaderAdapter, skip_first_batches
+from accelerate.state import AcceleratorState, GradientState, PartialState
 from accelerate.utils import DistributedType
 from torch.utils.data import IterableDataset
 
@@ -19,6 +19,11 @@ from horovod_dpsgd.script.epochs import Epochs
 from horovod_dpsgd.script.warnings import log
 
 PLAIN_SKIP = FunctionType(skip_first_batches.__code__, skip_first_batches.__globals__)
+OWN_LOOP = (
+    "the script loops over the training loader itself, so a new learner will run the job's earlier epochs without "
+    "batches. If the script counts its own steps, it will also save and end at the wrong ones. Write `for epoch, "
+    "batches in optimizer.epochs(count, loader):` or use optimizer.intervals(), and name saves by optimizer.steps_taken"
+)
 
 
 def isolate(accelerator: Any) -> None:
@@ -75,6 +80,33 @@ def _skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:
     return dataloader.without_first(num_batches) if is_ours else PLAIN_SKIP(dataloader, num_batches)
 
 
+def seekable(loader: Any) -> Any:
+    """Return accelerate's own loader, which `reader.without_first` can now position without loading any batch."""
+    loader = loader._loader if type(loader) is TrainingLoader else loader
+    if issubclass(type(loader), DataLoaderAdapter) and not isinstance(loader.dataset, IterableDataset):
+        loader.dpsgd_seek = functools.partial(_seek, loader)
+    return loader
+
+
+def _seek(loader: Any, count: int) -> Any:
+    rest = PLAIN_SKIP(loader, count)
+    rest.set_epoch(loader.iteration)
+    return rest
+
+
+def epochs_of(optimizer: Any, loader: Any, count: int, steps: int) -> Iterator[tuple[int, Iterator[Any]]]:
+    """Like `optimizer.epochs`, for epochs that are known to be whole passes."""
+    run = optimizer._run
+    return Epochs(loader, steps, run.progress, lambda: optimizer.steps_taken).until(count, run.stop_at, run.note_ends)
+
+
+def end_pass(loader: Any) -> None:
+    """Tell accelerate that a loader is no longer in use, although it was not read to its end."""
+    state, dataset = GradientState(), getattr(loader, "dataset", None)
+    while (active := state.active_dataloader) is not None and active.dataset is dataset:
+        active.end()
+
+
 class TrainingLoader:
     """Wraps a prepared loader. Iterating over it ends when the job, not this learner, finishes the epoch.
 
@@ -83,10 +115,8 @@ class TrainingLoader:
     """
 
     def __init__(self, loader: Any, accelerator: Any, passes: int | None) -> None:
-        self._loader, self._accelerator, self.passes = loader, accelerator, passes
+        self._loader, self._accelerator, self.passes = seekable(loader), accelerator, passes
         self._stream = (batch for _, batches in self._epochs() for batch in batches)
-        if not isinstance(loader.dataset, IterableDataset):
-            loader.dpsgd_seek = self._seek
         self._loaded: tuple[int, int] | None = None  # the checkpoint's step, and its batches since the epoch began
 
     @property  # type: ignore[misc]
@@ -119,8 +149,6 @@ class TrainingLoader:
         into_epoch = (step + progress.offset) % (progress.epoch_steps or self.steps)
         self._loaded = step, into_epoch * self._accelerator.steps_accumulated
         self.passes = self.position(step) // self.steps
-        if self.passes != step // self.steps:
-            log.warning("the number of places has changed: start the loop at epoch %d, not by the step", self.passes)
 
     def without_first(self, count: int) -> Any:
         """Replaces `skip_first_batches`. After a resume this loader skips by itself, to where the job is now."""
@@ -135,29 +163,26 @@ class TrainingLoader:
             self.passes = self.position(step) // self.steps - 1  # it resumes at the very end of the epoch before
         return self
 
-    def _seek(self, count: int) -> Any:
-        rest = PLAIN_SKIP(self._loader, count)
-        rest.set_epoch(self._loader.iteration)
-        return rest
-
     def __iter__(self) -> Iterator[Any]:
         if not (self._accelerator.mean.optimizers and torch.is_grad_enabled()):
             return iter(self._loader)
         return self._stream if self.passes is None else self._one_pass(self.passes)
 
     def _epochs(self) -> Iterator[tuple[int, Iterator[Any]]]:
-        optimizer = self._accelerator.mean.optimizers[0]
-        epochs = Epochs(self._loader, self.steps, optimizer._run.progress, lambda: optimizer.steps_taken)
-        for epoch, batches in epochs.until(sys.maxsize, optimizer._run.stop_at, optimizer._run.note_ends):
+        for epoch, batches in epochs_of(self._accelerator.mean.optimizers[0], self._loader, sys.maxsize, self.steps):
             self._loader.set_epoch(epoch)
             yield epoch, batches
 
     def _one_pass(self, number: int) -> Iterator[Any]:
-        usage, (epoch, batches) = self._accelerator.mean.optimizers[0].participant.usage, next(self._epochs())
+        if self._loaded and (first := self.position(self._loaded[0]) // self.steps) != self._loaded[0] // self.steps:
+            log.warning("the number of places has changed: start the loop at epoch %d, not by the step", first)
+        optimizer, (epoch, batches) = self._accelerator.mean.optimizers[0], next(self._epochs())
+        usage = optimizer.participant.usage
         before = usage.steps
-        if number >= epoch:
-            yield from batches
-        while (active := self._loader.gradient_state.active_dataloader) is not None and active.dataset is self.dataset:
-            active.end()  # it was not read to its end
+        for batch in batches if number >= epoch else ():
+            yield batch
+            if optimizer._script_check and usage.steps == before + 1:
+                optimizer._script_check.warn(OWN_LOOP)
+        end_pass(self._loader)
         if number < epoch or usage.steps > before:  # else the script has only looked at the data
             self.passes, self._loaded = number + 1, None

@@ -21,6 +21,10 @@ from horovod_dpsgd.system.files import is_half_moved, move_folder, sync
 log = logging.getLogger(__name__)
 
 TRAINER_STATE = "trainer_state.json"
+NOT_WRITTEN = (
+    "this save_state() has written nothing to %s, because the main process did not make the same call. Learners are "
+    "sure to meet only after each of optimizer.intervals() or optimizer.epochs(), so save there"
+)
 
 
 def numbered_folders(parent: Path, prefix: str) -> dict[int, Path]:
@@ -66,7 +70,10 @@ def save_state_atomically(accelerator: Any, output_dir: Any, save: Callable[[str
     project.automatic_checkpoint_naming, is_local = False, accelerator.mean.has_local_checkpoints
     try:
         with accelerator.mean.saving(is_local), accelerator.mean.pinned():
-            save_locally(accelerator, folder, save, outdated) if is_local else write_once(connect(), is_writer, write)
+            if is_local:
+                save_locally(accelerator, folder, save, outdated)
+            elif not write_once(connect(), is_writer, write):
+                log.warning(NOT_WRITTEN, folder)
     finally:
         project.automatic_checkpoint_naming = is_numbered
     project.iteration = iteration + folder.exists()

@@ -27,7 +27,7 @@ NOT_REGISTERED = (
 KEPT_ROLE = (
     "%s reads optimizer.is_first before the training loop, but the role moves to another learner when the first one "
     "dies. Write `if optimizer.is_first:` wherever the script logs or saves, and open a logger there when it is first "
-    "needed, as examples/elastic.py does"
+    "needed, as examples/elastic.py does. The same holds for accelerator.is_main_process"
 )
 
 
@@ -69,7 +69,7 @@ class ElasticScriptCheck(StepObserver):
         for leaf in leaves:
             tensors = [*leaf.parameters(), *leaf.buffers()] if isinstance(leaf, nn.Module) else [leaf]
             if any(t not in known and t.shape in shapes for t in tensors):
-                self._warn(NOT_REGISTERED, type(leaf).__name__)
+                self.warn(NOT_REGISTERED, type(leaf).__name__)
 
     def _note_inputs(self, inputs: object) -> None:
         if self._participant.usage.steps < FIRST_STEPS:
@@ -79,9 +79,9 @@ class ElasticScriptCheck(StepObserver):
         partners, reports = self._participant.checks.partners, list(iter(self._mailbox.receive, None))
         if self._participant.usage.steps == FIRST_STEPS - 1:
             if not self._follows_job:
-                self._warn(OWN_STEPS)
+                self.warn(OWN_STEPS)
             if line := self._role_reads.find_kept():
-                self._warn(KEPT_ROLE, line)
+                self.warn(KEPT_ROLE, line)
             if len(set(self._inputs)) > 1:  # inputs that never change are not the data
                 report = {"checksum": hash(tuple(self._inputs))}
                 self._mailbox.send(report, self._learners.training()[0])
@@ -90,7 +90,7 @@ class ElasticScriptCheck(StepObserver):
             if (other := self._readers.setdefault(report["checksum"], sender)) != sender:
                 partners.warn_about_batches(other, sender, "inputs")
 
-    def _warn(self, message: str, *arguments: object) -> None:
+    def warn(self, message: str, *arguments: object) -> None:
         is_speaker = self._participant.replica.rank == 0 and self._learners.rank == self._learners.training()[0]
         if is_speaker and message not in self._warned:
             log.warning(message, *arguments)

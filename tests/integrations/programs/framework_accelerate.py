@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import runpy
 import sys
+from itertools import chain, islice
 from pathlib import Path
 
 import pytest
@@ -52,10 +53,13 @@ class Script:
 
     def train(self, epoch: int) -> list[int]:
         """Trains for an epoch; returns the numbers of the samples that this learner saw."""
+        self.loader.set_epoch(epoch)
+        return self.train_on(self.loader)
+
+    def train_on(self, batches) -> list[int]:
         seen = []
         self.net.train()
-        self.loader.set_epoch(epoch)
-        for number, inputs, targets in self.loader:
+        for number, inputs, targets in batches:
             with self.accelerator.accumulate(self.net):
                 seen += number.tolist()
                 self.accelerator.backward(self.loss(inputs, targets))
@@ -114,6 +118,26 @@ again = Script()
 again.accelerator.load_state(FOLDER / "state")
 again.train(2)
 assert torch.equal(problems.flat(again.net), uninterrupted), "a resumed run repeats the steps bit for bit"
+
+
+def by_epochs(run: Script):
+    return chain.from_iterable(batches for _, batches in run.optimizer.epochs(2, run.loader))
+
+
+def by_intervals(run: Script):
+    return (batch for interval in run.optimizer.intervals(6, run.loader, every=2) for _, batch in interval)
+
+
+expected = torch.cat([seen.view(learners.size, -1)[learners.rank] for seen in (first, second)]).tolist()
+for loop in (by_epochs, by_intervals):
+    for stop in (1, 3, 4):
+        stopped = Script()
+        seen = stopped.train_on(islice(loop(stopped), 2 * stop))
+        stopped.accelerator.save_state(FOLDER / "loop")
+        resumed = Script()
+        resumed.accelerator.load_state(FOLDER / "loop")
+        assert seen + resumed.train_on(loop(resumed)) == expected, f"{loop.__name__} resumes after step {stop}"
+        assert resumed.optimizer.steps_taken == 6
 
 with pytest.raises(ValueError, match="prepare the model together with its optimizer"):
     again.accelerator.prepare(torch.optim.SGD(nn.Linear(2, 2).parameters()))
