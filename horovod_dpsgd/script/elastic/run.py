@@ -411,7 +411,8 @@ class ElasticRun(Run):
 
     def load_weights(self, state: dict[str, Any]) -> None:
         """Load only the weights of a part `WEIGHTS`."""
-        trained_parameters.adopt(self.participant, state["trained"], may_freeze=True)
+        if state["step"] >= self.algorithm.step:  # else its sender may have yet to begin this learner's epoch
+            trained_parameters.adopt(self.participant, state["trained"], may_freeze=True)
         weights = self.algorithm.parameters.named()
         for name in weights.keys() & state["weights"]:  # this learner may have unfrozen more already
             weights[name].detach().copy_(state["weights"][name])
