@@ -193,12 +193,29 @@ class KaldiPart:
             if name not in seen:
                 writer.skip(name, "no alignment")
 
-    def _joined(self, name: str, states: np.ndarray, dimensions: dict[str, int]) -> Utterance:
-        """Return an utterance with its streams concatenated. Raises UnusableUtterance if it cannot be used."""
-        streams = self._streams(name, len(states))
+    def frames(self, name: str, dimensions: dict[str, int], length: int | None = None) -> np.ndarray:
+        """Return the concatenated streams of an utterance, [T, D]. Raises UnusableUtterance if it cannot be used.
+
+        length: T, if an alignment gives it.
+        """
+        if not (length := len(self.tables[0][name]) if length is None else length):
+            raise UnusableUtterance("no frames")
+        streams = self._streams(name, length)
         if different := [stream for stream, frames in streams.items() if frames.shape[1] != dimensions[stream]]:
             raise UnusableUtterance(f"another dimension in {different[0]}")
         frames = np.concatenate(list(streams.values()), 1)
+        if not np.isfinite(frames).all():
+            raise UnusableUtterance("a feature that is not finite")
+        return frames
+
+    def reads(self, archive: Path) -> bool:
+        """Return whether one of the tables points into this file."""
+        tables = [each for each in (*self.tables, *self.statistics, self.ivector_table) if isinstance(each, Table)]
+        files = {(OFFSET_AND_ROWS.sub("", entry), each.path.parent) for each in tables for entry in each.data.values()}
+        return any(archive.resolve() == resolve_path(file, folder).resolve() for file, folder in files)
+
+    def _joined(self, name: str, states: np.ndarray, dimensions: dict[str, int]) -> Utterance:
+        frames = self.frames(name, dimensions, len(states))
         inputs = hashlib.sha256(np.ascontiguousarray(frames, "<f4").data)
         inputs.update(np.ascontiguousarray(states, "<i4").data)
         return Utterance(name, self.speakers[name], frames, states, inputs.digest())

@@ -13,6 +13,7 @@ from benchmarks.common import splits
 from benchmarks.common.trained_model import Evaluation, TrainedModel
 from horovod_dpsgd.errors import DataError, RecipeError, UserError
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.terminal import installed
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Task, recipe_file, saved_model
 from horovod_dpsgd.training.cli import TaskFactory
@@ -39,6 +40,8 @@ def open_run(args: argparse.Namespace, own_task: str | None = None) -> TrainedMo
             f"{run} has a task of your own, {recipe.task!r}: evaluate needs its class, as in --task train.py:MyTask. "
             "A Task does not say how to read an input, so for predictions export the model"
         ) from None
+    if program == "asr":
+        installed.check_extra("train", "asr")
     saved = saved_model.load([args.run], args.step, args.best)
     kind = import_module(f"benchmarks.{program}.inference").MODELS[recipe.task]
     return kind(run, recipe, saved, tasks.find(recipe.task))
