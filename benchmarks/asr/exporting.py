@@ -1,16 +1,18 @@
 """What an exported acoustic model needs besides its weights: which features it expects, and what its outputs are."""
 
-import shutil
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from benchmarks import network_source
+from benchmarks.asr.decoding import count_transitions
 from benchmarks.asr.model import AcousticModel
-from benchmarks.asr.prepared import MANIFEST, SENONES, Prepared
+from benchmarks.asr.prepared import SENONES, Prepared
+from benchmarks.asr.targets import COUNTS, PHONE_NAMES, Targets
 
-COUNTS = "state_counts.npy"
+TRANSITIONS = "transition_counts.npy"  # between phone states: the bigram of phones, and their durations
 # What features.py and audio.py do
 AUDIO_FEATURES = '''import torch
 from torchaudio.compliance.kaldi import fbank
@@ -26,17 +28,16 @@ def features(recordings):
     return [(frames - mean) / variance.clamp(min=1e-6).sqrt() for frames in all_frames]'''
 
 
-def save_files(prepared: Prepared | None, folder: Path) -> None:
+def save_files(prepared: Prepared | None, targets: Targets | None, folder: Path) -> None:
     """Write the network's source and, unless the data are synthetic, their description."""
     network_source.write(AcousticModel.__module__, folder)
-    if prepared:
-        np.save(folder / COUNTS, prepared.counts("train"))
-        for name in (MANIFEST, SENONES):
-            if (prepared.folder / name).exists():
-                shutil.copyfile(prepared.folder / name, folder / name)
+    if prepared and targets:
+        targets.save(folder)
+        if prepared.manifest.is_from_audio and find_spec("pocketsphinx"):  # a host that only trains may lack it
+            np.save(folder / TRANSITIONS, count_transitions(prepared))
 
 
-def loading_code(dimensions: dict[str, Any], unroll: int, prepared: Prepared | None) -> str:
+def loading_code(dimensions: dict[str, Any], unroll: int, targets: Targets | None) -> str:
     """Implement `Task.loading_code`. dimensions: the arguments of `AcousticModel`."""
     lines = [
         network_source.import_code(AcousticModel.__module__, "AcousticModel"),
@@ -46,20 +47,23 @@ def loading_code(dimensions: dict[str, Any], unroll: int, prepared: Prepared | N
         f"# model(frames [batch, time, {dimensions['input']}]) gives logits [batch, time, {dimensions['states']}].",
         f"# It was trained and evaluated on sequences of {unroll} frames.",
     ]
-    return "\n".join(lines + (_inputs_and_outputs(prepared) if prepared else []))
+    return "\n".join(lines + (_inputs_and_outputs(targets) if targets else []))
 
 
-def _inputs_and_outputs(prepared: Prepared) -> list[str]:
-    streams, made_by = prepared.manifest.streams, prepared.manifest.made_by
+def _inputs_and_outputs(targets: Targets) -> list[str]:
+    streams, made_by = targets.manifest.streams, targets.manifest.made_by
     lines = [
         f"# A frame joins these features: {', '.join(f'{name} ({size})' for name, size in streams.items())}.",
         f"# {COUNTS} has the number of training frames of each output, for the priors of a hybrid decoder.",
     ]
-    if "rate" in made_by:
-        lines.append(f"# Output k is the senone {SENONES}[k] of PocketSphinx's English model.")
+    if targets.manifest.is_from_audio:
+        if targets.are_phone_states:
+            lines.append(f"# Output k is state k % 3 of the phone in line k // 3 of {PHONE_NAMES}, counted from 0.")
+        else:
+            lines.append(f"# Output k is the senone {SENONES}[k] of PocketSphinx's English model.")
         lines.append(AUDIO_FEATURES.format(rate=made_by["rate"], mels=streams["logmel"]))
     elif "alignments" in made_by:
-        options = [f"--stream {stream}" for stream in made_by["streams"] or ["feats:feats.scp"]]
+        options = [f"--stream {stream}" for stream in targets.manifest.kaldi_streams]
         options += [f"--ivectors {made_by['ivectors']}"] if made_by["ivectors"] else []
         lines.append(f"# They were made by: prepare asr kaldi {' '.join(options)}")
         lines.append(f"# Output k is the pdf-id k of the alignments {made_by['alignments']}.")

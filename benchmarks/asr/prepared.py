@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import json
 import mmap
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -68,6 +68,23 @@ class Manifest:
     @property
     def dimension(self) -> int:
         return sum(self.streams.values())
+
+    @property
+    def is_from_audio(self) -> bool:
+        return "rate" in self.made_by
+
+    @property
+    def kaldi_streams(self) -> list[str]:
+        """The values of --stream."""
+        return self.made_by.get("streams") or ["feats:feats.scp"]
+
+    def describe_features(self) -> str:
+        """Return the settings that determine the features and their normalization, without the names of files."""
+        if self.is_from_audio:
+            kept = self.made_by["keep_silence"]
+            return f"audio with --rate {self.made_by['rate']} --keep-silence {-1 if kept is None else kept}"
+        options = [sorted(word.partition("=")[0] for word in text.split(":")[2:]) for text in self.kaldi_streams]
+        return f"Kaldi's streams of the dimensions {list(self.streams.values())} with the options {options}"
 
     def text(self) -> str:
         return json.dumps(asdict(self), indent=1) + "\n"
@@ -154,6 +171,12 @@ class Part:
         self.frames = MappedRows([frames for frames, _ in files], shards, frame)
         self.states = MappedRows([states for _, states in files], shards, np.dtype("<i4"))
 
+    def utterances(self, rows: MappedRows, shard: int = 0, shards: int = 1) -> Iterator[np.ndarray]:
+        """Yield the `frames` or `states` of every `shards`-th utterance from `shard` on."""
+        starts = np.cumsum(self.lengths, dtype=np.int64) - self.lengths
+        for number in range(shard, len(starts), shards):
+            yield from rows.sequences(starts[number : number + 1], int(self.lengths[number]))
+
 
 class SubSequences:
     """The utterances of a part, cut into non-overlapping sequences of `length` frames.
@@ -199,6 +222,10 @@ class Prepared:
     def counts(self, part: str) -> np.ndarray:
         """Return how many frames of the part are in each state, int64 [states]."""
         return load_array(self.folder / part / "counts.npy")
+
+    def senones(self) -> np.ndarray:
+        """Return the senone of each state, if the speech was prepared from audio."""
+        return load_array(self.folder / SENONES)
 
 
 def load_array(path: Path) -> np.ndarray:

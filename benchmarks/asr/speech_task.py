@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -12,7 +13,9 @@ from torch.nn import functional as F
 from benchmarks.asr import exporting
 from benchmarks.asr.levels import levels
 from benchmarks.asr.model import AcousticModel
+from benchmarks.asr.phones import PHONE_STATES
 from benchmarks.asr.prepared import Prepared, SubSequences
+from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets, merge_counts
 from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
@@ -27,11 +30,15 @@ SYNTHETIC_HELDOUT = 200
 class DataOptions(Options):
     """A recipe's data_options.
 
-    unroll: frames in a sub-sequence; heldout: evaluate on this many held-out ones, evenly spread (default: all).
+    unroll: frames in a sub-sequence; heldout: evaluate on this many held-out ones, evenly spread (default: all);
+    targets: classify frames by tied state, or by phone state (phones.py); frequency_mask: in training, hide two bands
+    of up to this many mel bins, as SpecAugment does. Phone states and masks need speech that was prepared from audio.
     """
 
     unroll: int = Field(21, gt=0)
     heldout: int | None = Field(None, gt=0)
+    targets: Literal["tied-states", "phone-states"] = "tied-states"
+    frequency_mask: int = Field(0, ge=0, le=20)
 
 
 class Dimensions(Options):
@@ -42,6 +49,8 @@ class Dimensions(Options):
     layers: int = Field(6, ge=1)
     cells: int = Field(1024, ge=2, multiple_of=2)
     bottleneck: int | None = Field(256, ge=1)
+    stack: int = Field(1, ge=1)
+    dropout: float = Field(0.0, ge=0, lt=1)
 
 
 class SpeechTask(Task):
@@ -51,11 +60,11 @@ class SpeechTask(Task):
     over frames. If it is known which states are silence, frames of speech are also scored separately. `levels` holds
     the losses of guessing by frequency on the evaluated frames.
 
-    model: "bilstm". model_options: layers, cells, bottleneck, states and input, as in `AcousticModel`. The defaults of
-    states and input are those of the data.
+    model: "bilstm". model_options: the arguments of `AcousticModel`. The defaults of states and input are those of the
+    data. targets: those of a trained model, to score it on other data. Frames in states that it lacks are left out.
     """
 
-    def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
+    def __init__(self, recipe: Recipe, may_fetch: bool = True, targets: Targets | None = None) -> None:
         self.options = parse(DataOptions, "data_options", recipe.data_options)
         if recipe.model != "bilstm":
             raise RecipeError(f"task {recipe.task} supports only the model bilstm")
@@ -65,6 +74,7 @@ class SpeechTask(Task):
         self.silence: Tensor | None = None  # whether each state is silence, bool [K]
         self.levels: dict[str, float] = {}
         self.prepared: Prepared | None = None
+        self.targets = targets
         if recipe.synthetic:
             self._use_synthetic()
         else:
@@ -72,11 +82,13 @@ class SpeechTask(Task):
         self.samples = len(self.train)
 
     def _use_synthetic(self) -> None:
-        self._choose_model(input=SYNTHETIC_INPUT, states=SYNTHETIC_STATES)
+        states = PHONE_STATES if self.options.targets == "phone-states" else SYNTHETIC_STATES
+        self._choose_model(input=SYNTHETIC_INPUT, states=states)
         sizes = self.options.unroll, self.dimensions.input, self.classes
         samples = SYNTHETIC_SAMPLES.get(self.recipe.task, 50_000)
         self.train, self.heldout = (RandomSpeech(count, *sizes) for count in (samples, SYNTHETIC_HELDOUT))
         self.data = "synthetic speech"
+        self._outputs: np.ndarray = np.arange(self.classes)  # the model's output for each state of the data
         self._choose_heldout()
 
     def _use_prepared(self) -> None:
@@ -88,30 +100,37 @@ class SpeechTask(Task):
         self.prepared = prepared = Prepared(folder if folder.is_dir() else self.recipe.data_dir)
         manifest = prepared.manifest
         hours, expected = manifest.parts["train"].hours, HOURS.get(self.recipe.task, 0)
-        if hours < expected / 2:  # so that results on other speech are not reported under its name
+        if hours < expected / 2 and not self.targets:  # so that results on other speech are not reported under its name
             raise DataError(
                 f"{prepared.folder} has {hours:.3g} hours to train on, but {self.recipe.task} has {expected}: is it "
                 f"another data set? (task speech accepts any; DIR/{self.recipe.task} is used if it exists)"
             )
-        self._choose_model(input=manifest.dimension, states=manifest.states)
+        self.targets = targets = self.targets or Targets.of(prepared, self.options.targets == "phone-states")
+        self._outputs, used = targets.outputs_for(prepared), len(targets.counts)
+        if self.options.frequency_mask and not manifest.is_from_audio:
+            raise RecipeError("the mel bins of Kaldi's features are unknown: --set data_options.frequency_mask=0")
+        self._choose_model(input=manifest.dimension, states=used)
         features, states = self.dimensions.input, self.classes
         if features != manifest.dimension:
             streams = ", ".join(f"{name} {dimension}" for name, dimension in manifest.streams.items())
             raise RecipeError(f"model_options.input: {features}, but the data have {manifest.dimension} ({streams})")
-        if states < manifest.states:
-            raise RecipeError(f"model_options.states: {states}, but the data have {manifest.states}")
+        if states < used:
+            raise RecipeError(f"model_options.states: {states}, but the data have {used}")
         train, heldout = (SubSequences(part, self.options.unroll) for part in (prepared.train, prepared.heldout))
         if not len(train) or not len(heldout):
             raise DataError(f"{prepared.folder} has no utterance of {self.options.unroll} frames in one of its parts")
-        if manifest.silence is not None:
+        if targets.silence is not None:
             self.silence = torch.zeros(self.classes, dtype=torch.bool)
-            self.silence[manifest.silence] = True
+            self.silence[targets.silence] = True
             self.groups = ("speech",)
-        self.data = f"{manifest.data}, {len(train):,} x {self.options.unroll} frames, {manifest.states:,} tied states"
+        kind = self.options.targets.replace("-", " ")
+        self.data = f"{manifest.data}, {len(train):,} x {self.options.unroll} frames, {used:,} {kind}"
         self.train, self.heldout = train, heldout
         self._choose_heldout()
-        evaluated = heldout.counts(self.chosen_heldout, manifest.states)
-        self.levels = levels(prepared.counts("train"), evaluated, manifest.silence)
+        evaluated = merge_counts(heldout.counts(self.chosen_heldout, manifest.states), self._outputs, used)
+        if not evaluated.any():
+            raise DataError(f"the model has none of the held-out states of {prepared.folder}")
+        self.levels = levels(targets.counts, evaluated, targets.silence)
 
     def _choose_model(self, **of_data: int) -> None:
         self.dimensions = parse(Dimensions, "model_options", of_data | self.recipe.model_options)
@@ -128,17 +147,26 @@ class SpeechTask(Task):
         return AcousticModel(**dict(self.dimensions))
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
-        exporting.save_files(self.prepared, folder)
+        exporting.save_files(self.prepared, self.targets, folder)
         return {key: key for key in model.state_dict()}
 
     def loading_code(self, model: nn.Module, single_file: bool) -> str:
-        return exporting.loading_code(dict(self.dimensions), self.options.unroll, self.prepared)
+        return exporting.loading_code(dict(self.dimensions), self.options.unroll, self.targets)
+
+    def check_init_from(self, folder: Path) -> None:
+        if not (self.prepared and self.targets and (folder / COUNTS).exists()):
+            return  # synthetic data, or a run that has not stored its states
+        if not np.array_equal(Targets.read(folder).outputs_for(self.prepared), self._outputs):
+            raise DataError(
+                f"init_from: the outputs of {folder.parent} stand for other states than this run's (with "
+                "data_options.targets=phone-states they are the same for all audio)"
+            )
 
     # ---- data ----
 
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
         for chosen in indices:
-            yield tuple(map(torch.from_numpy, self.train.take(chosen.numpy())))
+            yield self._batch(*self.train.take(chosen.numpy()))
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         batch = max(1, EVALUATION_LOGITS[self.recipe.device] // (self.options.unroll * self.classes))
@@ -149,12 +177,20 @@ class SpeechTask(Task):
             source, chosen = self.heldout, self.chosen_heldout
         local = chosen[shard::shards]
         for at in range(0, len(local), batch):
-            yield tuple(map(torch.from_numpy, source.take(local[at : at + batch])))
+            yield self._batch(*source.take(local[at : at + batch]))
+
+    def _batch(self, frames: np.ndarray, states: np.ndarray) -> Batch:
+        return torch.from_numpy(frames), torch.from_numpy(self._outputs[states])
 
     # ---- loss ----
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         frames, states = batch
+        if 1 < (stack := self.dimensions.stack) <= self.options.unroll and model.training:
+            first = int(torch.randint(stack, ()))  # so that each epoch stacks other frames together
+            frames, states = (each.narrow(1, first, self.options.unroll - stack + 1) for each in batch)
+        if self.options.frequency_mask and model.training:
+            frames = mask_frequencies(frames, self.options.frequency_mask)
         return F.cross_entropy(model(frames).flatten(0, 1), states.flatten())
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
@@ -162,6 +198,8 @@ class SpeechTask(Task):
         logits, states = model(frames).float().flatten(0, 1), states.flatten()
         losses = F.cross_entropy(logits, states, reduction="none")
         wrong = logits.argmax(1) != states
+        known = states != UNKNOWN
+        losses, wrong, states = losses[known], wrong[known], states[known]
         everything = Score(float(losses.double().sum()), float(wrong.sum()), len(states))
         if self.silence is None:
             return everything
@@ -176,6 +214,22 @@ class SpeechTask(Task):
         A model has learned phonetics only if it beats the baselines that are told which frames are silence.
         """
         return self.levels
+
+    def describe_heldout(self, figures: dict[str, Any]) -> str:
+        """Put the frames of speech first: a model that only ever says "silence" gets many of the others right."""
+        if not figures.get("groups"):
+            return f"frame error {figures['error_percent']:.2f} %"
+        speech = figures["groups"]["speech"]["error_percent"]
+        return f"error on frames of speech {speech:.2f} %, on all frames {figures['error_percent']:.2f} %"
+
+
+def mask_frequencies(frames: Tensor, widest: int) -> Tensor:
+    """Set two random bands of each sequence [B, T, 3 * mel bins] to 0, the mean, in the energies and in both deltas."""
+    mels, device = frames.shape[2] // 3, frames.device
+    widths = torch.randint(widest + 1, (len(frames), 2, 1), device=device)
+    firsts = (torch.rand(widths.shape, device=device) * (mels + 1 - widths)).long()
+    bins = torch.arange(frames.shape[2], device=device) % mels
+    return frames.masked_fill(((bins >= firsts) & (bins < firsts + widths)).any(1, keepdim=True), 0)
 
 
 class RandomSpeech:

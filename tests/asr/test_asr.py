@@ -53,6 +53,13 @@ def test_logits_are_those_of_pytorch_s_modules_one_after_the_other():
     torch.testing.assert_close(model(frames), expected @ model.output.weight.T + model.output.bias)
 
 
+def test_stacked_frames_are_one_step_of_a_wider_model():
+    model, wide, frames = AcousticModel(5, 7, 1, 6, stack=3), AcousticModel(15, 21, 1, 6), torch.randn(4, 9, 5)
+    wide.load_state_dict(model.state_dict())
+    frames[:, 8] = 0
+    torch.testing.assert_close(model(frames[:, :8]), wide(frames.view(4, 3, 15)).view(4, 9, 7)[:, :8])
+
+
 def test_no_sequence_sees_another():
     model, frames = AcousticModel(5, 7, 2, 6, None), torch.randn(4, 9, 5)
     torch.testing.assert_close(model(frames)[2:3], model(frames[2:3]))
