@@ -1,0 +1,159 @@
+"""`evaluate` and `predict` for acoustic models."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import kaldiio
+import torch
+from rapidfuzz.distance import Levenshtein
+from torch import nn
+
+from benchmarks.asr import decoding
+from benchmarks.asr.exporting import TRANSITIONS
+from benchmarks.asr.kaldi import KaldiPart, Stream
+from benchmarks.asr.layouts import AUDIO, OTHER_AUDIO
+from benchmarks.asr.model import AcousticModel
+from benchmarks.asr.phones import phone_states_of_senones, phones_of
+from benchmarks.asr.prepared import Prepared, load_array
+from benchmarks.asr.recognizer import PhoneRecognizer
+from benchmarks.asr.speech_task import Dimensions, SpeechTask
+from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets
+from benchmarks.asr.tasks import TASKS
+from benchmarks.asr.writing import UnusableUtterance
+from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, progress
+from benchmarks.options import parse
+from horovod_dpsgd.errors import DataError, UserError
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system.files import atomic_file
+from horovod_dpsgd.training import saved_model
+
+
+class SpeechModel(TrainedModel):
+    own_formats = (".ark",)
+
+    def evaluate_task(self, task: Any, learners: Learners, part: str = "heldout") -> Evaluation:
+        self.recipe.data_dir = task.recipe.data_dir  # the training data may have moved
+        return self._evaluate(task, learners, part)
+
+    def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
+        if split not in (None, "train", "valid", "test"):
+            raise DataError(f"prepared speech has only the splits train and heldout, and no {split}")
+        options = self.recipe.data_options | {"heldout": None}
+        recipe = self.recipe.model_copy(update={"data_dir": data_dir or self.recipe.data_dir, "data_options": options})
+        task = learners.all_or_none(lambda: SpeechTask(recipe, targets=self._targets), "reading the data")
+        return self._evaluate(task, learners, "train" if split == "train" else "heldout")
+
+    def _evaluate(self, task: SpeechTask, learners: Learners, part: str) -> Evaluation:
+        if part == "train":
+            task.levels = {}  # they are of held-out frames
+        data, summary, figures, _ = super().evaluate_task(task, learners, part)
+        if prepared := task.prepared:
+            if unknown := int(prepared.counts(part)[self._targets.outputs_for(prepared) == UNKNOWN].sum()):
+                data += f"; loss and frame error leave out {unknown:,} frames in states that the model lacks"
+            if skipped := sum(prepared.manifest.parts[part].skipped.values()):
+                data += f"; {skipped:,} utterances could not be prepared, and are not scored ({part}/skipped.tsv)"
+            figures |= {"unknown_frames": unknown, "skipped_utterances": skipped}
+            if prepared.manifest.is_from_audio:
+                figures |= self._phone_errors(prepared, part, learners)
+                summary += f", phone error rate {figures['phone_error_percent']:.2f} % of {figures['phones']:,} phones"
+        return Evaluation(data, summary, figures)
+
+    def _phone_errors(self, prepared: Prepared, name: str, learners: Learners) -> dict[str, float]:
+        """Decode every utterance of a part, and compare with the phones of its alignment. Collective."""
+        part, phone_states = getattr(prepared, name), phone_states_of_senones()[prepared.senones()]
+        recognizer, errors, phones = self._make_recognizer(), 0, 0
+        shard = (part.utterances(rows, learners.rank, learners.size) for rows in (part.frames, part.states))
+        with progress(learners, len(part.lengths), "utterance") as advance:
+            for frames, states in zip(*shard, strict=True):
+                reference = phones_of(phone_states[states])
+                errors += Levenshtein.distance(reference, recognizer.recognize(frames))
+                phones += len(reference)
+                advance(1)
+        sums = learners.sum(torch.tensor([errors, phones], dtype=torch.float64))
+        return {"phone_error_percent": float(100 * sums[0] / sums[1]), "phones": int(sums[1])}
+
+    def predict(self, request: Request) -> Iterator[Prediction]:
+        archive = request.output if request.output and request.output.suffix.lower() == ".ark" else None
+        if self._targets.manifest.is_from_audio:
+            if archive:
+                raise UserError(f"{self.run} was trained on audio, so it gives phones, and no archive by pdf-id")
+            return self._recognize(request)
+        if not archive:
+            raise UserError(f"{self.run} was trained on Kaldi's features: give it such, and --output FILE.ark")
+        return self._write_likelihoods(request, archive)
+
+    def _recognize(self, request: Request) -> Iterator[Prediction]:
+        recognizer = self._make_recognizer()
+        for file in request.files(tuple(AUDIO | OTHER_AUDIO)):
+            try:
+                phones = " ".join(recognizer.recognize_file(Path(file)))
+            except DataError as problem:
+                request.skip(str(problem))
+            else:
+                yield Prediction({"file": file, "phones": phones}, f"{file}: {phones}")
+
+    def _write_likelihoods(self, request: Request, archive: Path) -> Iterator[Prediction]:
+        model = self._make_model()
+        parts = [self._kaldi_part(path) for path in request.paths]
+        if any(part.reads(archive) for part in parts):
+            raise UserError(f"{archive} would replace an input: choose another name")
+        try:
+            with atomic_file(archive) as file:
+                for part, name in ((each, key) for each in parts for key in each.tables[0]):
+                    try:
+                        frames = part.frames(name, self._targets.manifest.streams)
+                    except (UnusableUtterance, DataError) as problem:
+                        request.skip(f"{name} of {part.folder}: {problem}")
+                        continue
+                    posteriors = torch.cat(list(decoding.log_posteriors(model, frames)))
+                    kaldiio.save_ark(file, {name: decoding.log_likelihoods(posteriors, self._targets.counts)})
+                    yield Prediction({"utterance": name}, name)
+                if not file.tell():
+                    raise DataError(
+                        f"no utterance can be used: {self._targets.manifest.describe_features()} are needed"
+                    )
+        except OSError as error:
+            raise UserError(f"cannot write {archive}: {error.strerror}") from error
+
+    def _kaldi_part(self, path: Path) -> KaldiPart:
+        """Open a data folder with the streams of training. Another table in it stands for that of the first stream."""
+        manifest = self._targets.manifest
+        streams = [Stream.of(text) for text in manifest.kaldi_streams]
+        if not path.is_dir() and all(stream.file != path.name for stream in streams):
+            streams = [replace(each, file=path.name) if each.file == streams[0].file else each for each in streams]
+        return KaldiPart(path if path.is_dir() else path.parent, tuple(streams), manifest.made_by.get("ivectors"), "")
+
+    def _make_model(self) -> nn.Module:
+        of_data = {"input": self._targets.manifest.dimension, "states": len(self._targets.counts)}
+        dimensions = parse(Dimensions, "model_options", of_data | self.recipe.model_options)
+        return self.loaded(AcousticModel(**dict(dimensions)))
+
+    def _make_recognizer(self) -> PhoneRecognizer:
+        if (self.files / TRANSITIONS).exists():
+            counts = load_array(self.files / TRANSITIONS)
+        else:
+            counts = decoding.count_transitions(self._training_task("the bigram of phones").prepared)
+        return PhoneRecognizer(self._make_model(), self._targets, counts)
+
+    @cached_property
+    def _targets(self) -> Targets:
+        return Targets.read(self.files) if (self.files / COUNTS).exists() else self._training_task("its states").targets
+
+    def _training_task(self, lacking: str) -> Any:
+        """Return the task on the training data, which have what earlier versions did not store in the run."""
+        if self.recipe.synthetic:
+            raise DataError(f"{self.run} was trained on synthetic data, so its outputs stand for no states")
+        problem = f"{self.run} has not stored {lacking}, and so needs its training data in {self.recipe.data_dir}"
+        try:
+            task = SpeechTask(self.recipe)
+        except UserError as error:
+            raise DataError(f"{problem}: {error}") from error
+        if (trained_on := saved_model.data_fingerprint(self.run)) and not task.continues(trained_on):
+            raise DataError(f"{problem}, which holds other data now")
+        return task
+
+
+MODELS = dict.fromkeys(TASKS, SpeechModel)
