@@ -24,6 +24,6 @@ def test_every_algorithm_trains_and_a_resumed_run_equals_the_uninterrupted_one(m
 def test_the_command_line_trains_on_synthetic_speech(mpirun, tmp_path):
     options = ["--algo", "dpsgd", "--synthetic", "--batch-size", 8, "--max-steps", 3, *SMALL]
     done = mpirun(2, TRAIN, *options, "--output", tmp_path / "run")
-    assert "speech dpsgd: 3 steps, held-out error" in done.stdout
+    assert "speech dpsgd: 3 steps, held-out loss" in done.stdout
     result = json.loads((tmp_path / "run" / "result.json").read_text())
     assert (result["data"], result["task"], result["heldout"]["groups"]) == ("synthetic speech", "speech", None)
