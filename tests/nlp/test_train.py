@@ -35,7 +35,7 @@ def test_every_form_of_model_trains_by_every_algorithm(mpirun, tmp_path):
 
 def test_blocks_in_sequential_order_are_each_taken_once_an_epoch_and_resumed(mpirun, tmp_path):
     done = mpirun(2, find_program("blocks_in_order.py"), tmp_path)
-    assert done.stdout.split() == ["dpsgd", "resumed", "adpsgd"]
+    assert [line for line in done.stdout.splitlines() if line.isalpha()] == ["dpsgd", "resumed", "adpsgd"]
 
 
 def test_a_run_on_text_is_resumed_bit_for_bit_and_says_what_it_found(mpirun, tmp_path, small):

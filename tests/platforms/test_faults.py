@@ -88,6 +88,6 @@ def test_stopped_learners_end_with_their_launcher(tmp_path):
 def test_without_a_fault_the_same_job_ends_well(loaded_python, tmp_path):
     """The tests above are meaningful only if the job succeeds without a fault."""
     outcome = faults.inject(
-        faults.Fault("none", "none", faults.DPSGD, "held-out error"), tmp_path, python=loaded_python
+        faults.Fault("none", "none", faults.DPSGD, "held-out loss"), tmp_path, python=loaded_python
     )
     assert (outcome.status, outcome.left, outcome.intact) == (0, [], 60)

@@ -15,7 +15,6 @@ from horovod_dpsgd.training.recipe import Recipe
 from tests.support import problems
 
 image_task.SYNTHETIC_HELDOUT = 8
-Trainer._save_checkpoint = Trainer._log_interval  # saves no checkpoints, which would take gigabytes
 PLAIN = ("mlp", "vgg16-plain")  # not models of these tasks; other tests cover them
 BY_ALL = ("efficientnet-b0",)  # chosen because it has unused parameters
 SMALL_FOR_IMAGENET = "mobilenet_v3_small"  # torchvision's, like those of the paper
@@ -31,7 +30,7 @@ def train(name: str, algo: str) -> None:
     task["eval_own"] = name in BY_ALL
     # BatchNorm over two samples gives huge gradients, which depend on rounding. Clipping bounds each update
     steps = {"lr": 1e-3, "clip_norm": 1.0, "batch_size": 2 * learners.size, "max_steps": STEPS}
-    recipe = Recipe(**task, **steps, algo=algo, synthetic=True, checkpoint_every=0)
+    recipe = Recipe(**task, **steps, algo=algo, synthetic=True, checkpoint_every=0, checkpoint_at_end=False)
     run = folder / f"{name}-{algo}"
     run.mkdir(exist_ok=True)
     learners.barrier()
