@@ -86,10 +86,12 @@ def save(
     learners: Learners,
     keep: int = 0,
     data: dict[str, float] | None = None,
+    replaces: Path | None = None,
 ) -> Path:
     """Write all learners' `state` as the checkpoint of `step`. Collective.
 
     keep: how many of the newest checkpoints stay (0: all). data: the fingerprint of the data set.
+    replaces: an earlier checkpoint that is deleted in any case.
 
     Waits however slow the file system is. Raises CheckpointError on the learner that cannot write its file; older
     checkpoints stay as they are.
@@ -115,6 +117,8 @@ def save(
         sync(folder)
         if old is not None:
             shutil.rmtree(old)
+        if replaces and replaces.exists():
+            shutil.rmtree(_rename_for_deletion(replaces))
         # Later ones do not count: they were damaged when this run was resumed.
         passed = [path for path in folders(folder) if step_of(path) <= step]
         for path in passed[keep:] if keep else []:

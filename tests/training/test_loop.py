@@ -14,6 +14,9 @@ from conftest import HUNG, environment, error_line, find_program, run
 
 from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.errors import DataError, ModelError, UserError
+from horovod_dpsgd.job import signals
+from horovod_dpsgd.job.signals import Requests
+from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
 from horovod_dpsgd.training import checkpoint, recipe_file, saved_model
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.run_folder import read_result
@@ -118,6 +121,21 @@ def train(learners, tmp_path):
         return folder
 
     return train
+
+
+@pytest.mark.parametrize(("keep", "steps"), [(0, [26, 13]), (1, [26])])
+def test_the_default_clock_adds_one_checkpoint_to_those_that_were_asked_for(train, monkeypatch, keep, steps):
+    monkeypatch.setattr(Requests, "is_overdue", lambda _: True)
+    monkeypatch.setattr(signals, "ROUND_SECONDS", 0)  # every third step then follows a request
+    folder = train("run", checkpoint_minutes="auto", checkpoint_every=13, checkpoint_at_end=False, keep=keep)
+    assert list(map(checkpoint.step_of, checkpoint.folders(folder / "checkpoints"))) == [30, *steps]
+
+
+@pytest.mark.parametrize(("keep", "counts"), [(0, [1, 2, 3, 4]), (1, [4]), (3, [2, 3, 4])])
+def test_local_checkpoints_obey_keep(tmp_path, keep, counts):
+    folder = CheckpointFolder(tmp_path, "job", keep=keep)
+    paths = {count: folder.save_local({"step": count}, count) for count in range(1, 5)}
+    assert [count for count, path in paths.items() if path.exists()] == counts
 
 
 def test_a_best_model_that_is_newer_than_the_checkpoint_stays(train):

@@ -8,6 +8,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
@@ -37,6 +38,7 @@ class FixedCoordinator(Coordinator):
         seed_everything(seed_for("learner", recipe.seed, learners.rank))  # dropout, augmentation
         self._requests, self._request = requests, Asked.NOTHING
         self._writes_base = recipe.save_frozen and self.is_first
+        self._temporary: Path | None = None  # a checkpoint that the next one replaces
         if resume_from is not None:
             self._resume(resume_from)
         self._logged = state.step  # up to which the mean losses are logged
@@ -109,8 +111,10 @@ class FixedCoordinator(Coordinator):
     # Storage
 
     def _is_save_due(self) -> bool:
-        is_final = self.state.is_at_end and self.recipe.checkpoint_at_end
-        return self._is_due(self.recipe.checkpoint_every) or is_final or bool(self._request)
+        return self._is_scheduled() or bool(self._request)
+
+    def _is_scheduled(self) -> bool:
+        return self._is_due(self.recipe.checkpoint_every) or (self.state.is_at_end and self.recipe.checkpoint_at_end)
 
     def save_if_due(self) -> None:
         state = self.state
@@ -131,8 +135,12 @@ class FixedCoordinator(Coordinator):
         base = learners.patient().by_first(partial(model_folder.base_weights, state.folder, state.model))
         frozen_base.leave_out(saved["algorithm"], base, state.folder if self._writes_base else None)
         self._writes_base = False
-        folder = state.folder / "checkpoints"
-        checkpoint.save(folder, state.step, saved, learners, self.recipe.keep, self.task.known_by())
+        # Those of the default clock must neither displace the checkpoints that the user has asked for, nor pile up
+        is_by_default = self.recipe.checkpoint_minutes == "auto" and not self._is_scheduled()
+        is_temporary = is_by_default and any(learners.gather(self._requests.is_overdue()))
+        folder, keep = state.folder / "checkpoints", 0 if is_temporary else self.recipe.keep
+        path = checkpoint.save(folder, state.step, saved, learners, keep, self.task.known_by(), self._temporary)
+        self._temporary = path if is_temporary else None
 
     def _resume(self, manifest: checkpoint.Manifest) -> None:
         state, learners = self.state, self.learners
