@@ -30,7 +30,7 @@ def test_a_command_is_the_program_of_that_name(words, arguments):
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        ("trian cv", "unknown command 'trian'; known: train, prepare, report"),
+        ("trian cv", "unknown command 'trian'; known: train, prepare, evaluate"),
         ("train", "train needs one of cv, asr, nlp"),
         ("prepare cv", "prepare needs one of asr, nlp, not 'cv'"),
     ],

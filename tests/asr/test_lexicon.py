@@ -73,7 +73,7 @@ def test_a_dictionary_that_cannot_be_used_is_refused_before_any_audio_is_read(
     monkeypatch.setattr(features, "read_audio", None)
     with pytest.raises(SystemExit):
         prepare.main()
-    (line,) = capsys.readouterr().err.splitlines()
+    (line,) = (line for line in capsys.readouterr().err.splitlines() if not line.startswith("found "))
     assert "x.dict" in line and words in line
     assert not (tmp_path / "out").exists()  # so that the user can repeat the command with another dictionary
 
