@@ -197,7 +197,7 @@ def the_learner_that_has_trained_longest_takes_over_and_no_step_is_logged_twice(
     assert [script.membership.place for script in final_writers(job)] == [1]
 
 
-@scenario(steps=12, latency=0.06, saves_in_loop=True, keywords=ASYNCHRONOUS)
+@scenario(steps=12, latency=0.11, saves_in_loop=True, keywords=ASYNCHRONOUS)
 def a_late_answer_is_part_of_the_mean(job):
     assert len({tuple(script.blocks[-1].counts) for script in job.scripts}) == 1
 
