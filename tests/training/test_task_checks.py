@@ -39,7 +39,8 @@ def test_batch_norm_refuses_one_sample_only_where_it_is_one_value():
     recipe = Recipe(task="cifar10", synthetic=True, model="torchvision/resnet18", lr=1, max_steps=1, batch_size=2)
     task = ImageTask(recipe)
     assert "--batch-size 4" in error_line(RecipeError, check_batch_norm, task.make_model(), task, recipe, 2)
+    larger = recipe.model_copy(update={"task": "imagenet", "data_options": {"image_size": 64}})
+    task = ImageTask(larger)  # the last layers then get 2 x 2 values
     model = task.make_model()
-    task.size = 64  # the last layers then get 2 x 2 values
     check_batch_norm(model, task, recipe, 2)
     assert model.training and model.bn1.num_batches_tracked == 0
