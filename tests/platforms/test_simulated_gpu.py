@@ -103,12 +103,16 @@ def test_the_doctor_names_the_way_and_the_memory(torchrun):
     assert 2 < float(re.search(r"([\d.]+) times the weights, on the GPU", printed)[1]) < 2.5
 
 
-@pytest.mark.parametrize("algo", ["dpsgd", "ssgd"])
-def test_the_training_program_gives_the_loss_of_cpus(torchrun, tmp_path, algo):
+SMALL_LSTM = "model_options={layers: 1, cells: 8, bottleneck: null, states: 30, input: 6}"
+SMALL = {"cv": (), "asr": ("--batch-size", 8, "--warmup", 0, "--set", SMALL_LSTM)}
+
+
+@pytest.mark.parametrize(("area", "algo"), [("cv", "dpsgd"), ("cv", "ssgd"), ("asr", "dpsgd")])
+def test_the_training_program_gives_the_loss_of_cpus(torchrun, tmp_path, area, algo):
     losses = []
     for device in ("cpu", "cuda"):
         options = ("--algo", algo, "--synthetic", "--max-steps", 4, "--device", device, "--output", tmp_path / device)
-        torchrun(2, *COMPUTING, REPOSITORY / "benchmarks/cv/train.py", *options)
+        torchrun(2, *COMPUTING, REPOSITORY / f"benchmarks/{area}/train.py", *options, *SMALL[area])
         losses.append(json.loads((tmp_path / device / "result.json").read_text())["heldout"]["loss"])
     assert losses[1] == pytest.approx(losses[0], abs=1e-5)
 

@@ -16,7 +16,7 @@ from torch._subclasses import FakeTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
-from simulated_gpu import races
+from simulated_gpu import lstm, races
 
 aten = torch.ops.aten
 CPU = torch.device("cpu")
@@ -97,7 +97,7 @@ class ComputeOnCPU(TorchDispatchMode):
 
         drain(torch.cuda.current_stream().cuda_stream)
         cpu_args, cpu_kwargs = tree_map(argument, (args, kwargs))
-        results = tree_map_only(Tensor, result, operator(*cpu_args, **cpu_kwargs))
+        results = tree_map_only(Tensor, result, lstm.OPERATORS.get(operator, operator)(*cpu_args, **cpu_kwargs))
         races.check(operator, args, kwargs, results)
         return results
 
