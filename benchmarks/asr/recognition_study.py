@@ -9,7 +9,6 @@ import json
 import subprocess
 import sys
 from pathlib import Path
-from statistics import median
 
 from pocketsphinx import get_model_path
 from rapidfuzz.distance import Levenshtein
@@ -64,7 +63,7 @@ def error_rates(run: Path, references: dict[str, list[str]]) -> list[float]:
 
 
 def cell(values: tuple[float, ...]) -> str:
-    return f"{median(values):.1f} ({min(values):.1f} - {max(values):.1f})"
+    return table.median_and_range(values, 1)
 
 
 if __name__ == "__main__":

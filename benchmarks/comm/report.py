@@ -1,6 +1,5 @@
 """Write the results as Markdown, a page for each script, with commands, machine and versions."""
 
-import statistics
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -118,8 +117,7 @@ def network_table(rows: Sequence[Row]) -> str:
 
 
 def _spread(rounds: list[float], unit: float) -> str:
-    median, lowest, highest = (pick(rounds) / unit for pick in (statistics.median, min, max))
-    return f"{median:.4g} ({lowest:.4g} - {highest:.4g})" if len(rounds) > 1 else f"{median:.4g}"
+    return table.median_and_range([value / unit for value in rounds], 4, "g")
 
 
 def not_measured(measured: Measured) -> str:
