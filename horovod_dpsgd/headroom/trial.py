@@ -160,7 +160,7 @@ class Trial:
         if self._spec.algo != "dpsgd" or not isinstance(optimizer, Optimizer):
             return False
         try:
-            return any(rule is not Rule.LINEAR for rule in OptimizerTraits(optimizer, may_warn=False).rules)
+            return any(p.rule is not Rule.LINEAR for p in OptimizerTraits(optimizer, may_warn=False).parameters)
         except ValueError:  # it chooses its own step size, and is tried as it is
             self.record.facts["refuses_rescaling"] = True
             return False

@@ -17,7 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
 from horovod_dpsgd.algorithms.rescaling.optimizers import OptimizerTraits, Rule
-from horovod_dpsgd.algorithms.rescaling.signal import SignalShare
+from horovod_dpsgd.algorithms.rescaling.signal import SignalEstimator
 from horovod_dpsgd.lamb import LAMB
 from horovod_dpsgd.topology import Matching
 
@@ -304,7 +304,7 @@ def test_trial_steps_leave_the_optimizer_its_hooks_and_the_random_numbers_alone(
     give_gradients(model, 0)
     before = copy.deepcopy(optimizer.state_dict()), generators()
     with register_optimizer_step_post_hook(lambda *_: calls.append("global")):
-        assert OptimizerTraits(optimizer).rules == [Rule.DECOUPLED] * 4
+        assert [traits.rule for traits in OptimizerTraits(optimizer).parameters] == [Rule.DECOUPLED] * 4
         assert (optimizer.state_dict(), generators()) == before and (optimizer.calls, calls) == (0, [])
         assert all(map(torch.equal, model, weights()))
         optimizer.step()
@@ -568,16 +568,19 @@ def test_the_mean_weights_make_ddps_progress(name):
 
 def test_a_signal_that_has_grown_lately_is_not_taken_for_shared_noise():
     torch.manual_seed(0)
-    signal, weight, shares = torch.randn(1024), nn.Parameter(torch.zeros(1024)), [SignalShare(), SignalShare()]
+    signal, weight, learners = (
+        torch.randn(1024),
+        nn.Parameter(torch.zeros(1024)),
+        [SignalEstimator(), SignalEstimator()],
+    )
     for step in range(60):
-        for share in shares:
+        for learner in learners:
             weight.grad = signal * (step >= 49) + torch.randn(1024)
-            share.observe([weight], [0.0], [(0.0, 0.0)], step)
+            learner.observe([weight], [0.0], [(0.0, 0.0)], step)
             if step % 10 == 9:
-                share.collect([weight], [0.999], [(0.0, 0.0)])
-    shares[0].compare(shares[0].sketch, shares[1].sketch)
-    _, shared, _ = shares[0].estimate([weight])
-    assert shared == 0
+                learner.collect([weight], [0.999], [(0.0, 0.0)])
+    learners[0].compare(learners[0].sketch, learners[1].sketch)
+    assert learners[0].estimate([weight]).shared_noise == 0
 
 
 @pytest.mark.parametrize("make", [optim.SparseAdam, optim.Adagrad])

@@ -1,7 +1,7 @@
 """`rescale_updates`: give a learner's Adam the step size that it would have under DistributedDataParallel.
 
 Adam divides by the root mean square of the gradient. A learner's own gradient has n times the variance of the mean
-gradient of n learners. If the share r of its squared norm is signal and the rest is noise, its step is therefore
+gradient of n learners. If the fraction r of its squared norm is signal and the rest is noise, its step is therefore
 shorter than under DDP by the factor
 
     c = 1 / sqrt(r + (1 - r) / n),        1 <= c <= sqrt(n).

@@ -10,13 +10,13 @@ from torch import Tensor
 from horovod_dpsgd.pytorch.tensors import version
 
 Group = dict[str, Any]
-TENSORS = ("params", "param_names")  # the keys of a group that have an entry for each tensor
-RATES = ("lr", "weight_decay")
+PER_TENSOR_KEYS = ("params", "param_names")  # the keys of a group that have an entry for each tensor
+RATE_KEYS = ("lr", "weight_decay")
 
-_self_scheduling: set[type] = set()  # the classes of optimizers whose step has changed RATES, in a trial or since
+_self_scheduling: set[type] = set()  # optimizer classes whose step has changed RATE_KEYS, in a trial or since
 
 
-class LongerMemory(NamedTuple):
+class LongerHorizon(NamedTuple):
     """The beta_2 to use instead of the script's.
 
     correction: multiplies the learning rate and eps, so that Adam's bias correction stays that of the script's beta_2.
@@ -38,7 +38,7 @@ class SplitGroups:
 
     factors: one for each parameter, in the order of the groups.
     divisors: of each parameter's weight decay, for optimizers that multiply it by the learning rate.
-    memories: one for each parameter, or None where the script's beta_2 stays. Only for PyTorch's own optimizers.
+    horizons: one for each parameter, or None where the script's beta_2 stays. Only for PyTorch's own optimizers.
     """
 
     def __init__(
@@ -46,16 +46,16 @@ class SplitGroups:
         optimizer: torch.optim.Optimizer,
         factors: Sequence[float],
         divisors: Sequence[float],
-        memories: Sequence[LongerMemory | None] = (),
+        horizons: Sequence[LongerHorizon | None] = (),
     ) -> None:
         self._optimizer = optimizer
         self._list = optimizer.param_groups  # changed in place, because wrappers share it with the optimizer inside
         self._groups = list(self._list)
         self._parts: list[list[Group]] = []
-        remaining = zip(factors, divisors, memories or [None] * len(factors), strict=True)
-        self._has_memories = any(memories)
+        remaining = zip(factors, divisors, horizons or [None] * len(factors), strict=True)
+        self._has_horizons = any(horizons)
         for group in self._groups:
-            positions: dict[tuple[float, float, LongerMemory | None], list[int]] = defaultdict(list)
+            positions: dict[tuple[float, float, LongerHorizon | None], list[int]] = defaultdict(list)
             positions[1.0, 1.0, None] = []
             for position in range(len(group["params"])):
                 positions[next(remaining)].append(position)
@@ -69,7 +69,7 @@ class SplitGroups:
             vars(optimizer)["state_dict"] = lambda *args, **kwargs: self._unsplit(optimizer).state_dict(*args, **kwargs)
         keeps_empty = type(optimizer) in _self_scheduling
         self._given = [[part for part in parts if part["params"] or keeps_empty] or parts for parts in self._parts]
-        self._rates = [{key: _with_version(given[0].get(key)) for key in RATES} for given in self._given]
+        self._rates = [{key: _with_version(given[0].get(key)) for key in RATE_KEYS} for given in self._given]
         self._list[:] = [given[0] for given in self._given] + [part for given in self._given for part in given[1:]]
 
     def restore(self) -> None:
@@ -84,12 +84,12 @@ class SplitGroups:
                     if first is not parts[0] and first[key] is not rate and rate:  # later than its trial has shown
                         parts[0][key] = group[key] * (first[key] / rate)
             stored = _shared(_main(parts))
-            for key in stored.keys() & {"betas", "eps"} if self._has_memories else ():
-                del stored[key]  # they may be those of a `LongerMemory`, which must not replace the script's
+            for key in stored.keys() & {"betas", "eps"} if self._has_horizons else ():
+                del stored[key]  # they may be those of a `LongerHorizon`, which must not replace the script's
             for key, value in stored.items():
                 if isinstance(value, Tensor) or key not in group or value is not group[key]:
                     parts[0][key] = value
-            group.update({key: value for key, value in parts[0].items() if key not in TENSORS})
+            group.update({key: value for key, value in parts[0].items() if key not in PER_TENSOR_KEYS})
 
     def is_consistent(self) -> bool:
         """Return whether the optimizer has stored the same in all parts of a group, so that `restore` loses nothing."""
@@ -116,14 +116,14 @@ def _with_version(value: Any) -> tuple[Any, int]:
 
 
 def _shared(part: Group) -> Group:
-    return {key: value for key, value in part.items() if key not in (*TENSORS, *RATES)}
+    return {key: value for key, value in part.items() if key not in (*PER_TENSOR_KEYS, *RATE_KEYS)}
 
 
-def _part(group: Group, factor: float, divisor: float, memory: LongerMemory | None, positions: list[int]) -> Group:
-    part = group | {key: [group[key][i] for i in positions] for key in TENSORS if key in group}
-    if memory:
-        part |= {"betas": (group["betas"][0], memory.beta), "eps": group["eps"] * memory.correction}
-        factor *= memory.correction
+def _part(group: Group, factor: float, divisor: float, horizon: LongerHorizon | None, positions: list[int]) -> Group:
+    part = group | {key: [group[key][i] for i in positions] for key in PER_TENSOR_KEYS if key in group}
+    if horizon:
+        part |= {"betas": (group["betas"][0], horizon.beta), "eps": group["eps"] * horizon.correction}
+        factor *= horizon.correction
     if factor != 1:  # a learning rate that is a tensor stays the same object
         part["lr"] = group["lr"] * factor
     if divisor != 1:

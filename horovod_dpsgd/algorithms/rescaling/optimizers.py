@@ -7,7 +7,7 @@ import logging
 from enum import Enum, auto
 from functools import partial
 from itertools import accumulate, compress, pairwise, starmap
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 import torch
 from torch import Tensor
@@ -25,14 +25,22 @@ PROBE_DECAY = 0.02
 TINY_DECAY = 1e-12  # has no effect, but LARS and LAMB divide by a norm only in groups with weight decay
 GRADIENT_SCALE = 1e5  # gradients this much larger outweigh any initial value of a second moment
 TOLERANCE = 0.1
-STEPS, SKIPPED = 40, 8  # steps in which progress is measured, and initial steps that are ignored
-N, NOISES = 4, (0.5, 2.0, 8.0)  # learners, and the noise of one relative to the signal
+PROGRESS_STEPS, WARMUP_STEPS = 40, 8  # steps in which progress is measured, and initial steps that are ignored
+LEARNERS, NOISE_LEVELS = 4, (0.5, 2.0, 8.0)  # learners, and the noise of one relative to the signal
 PROGRESS_TOLERANCE = 0.13
 MIN_ELEMENTS = 256  # elements of a tensor whose progress is precise enough to reject all forms
-PULL = 0.005  # the share of a change to the weights that most steps may take back
-FADING_PULL = 0.9  # the same for a schedule-free optimizer, whose pull fades after its first steps
+MAX_PULL = 0.005  # the fraction of a change to the weights that most steps may take back
+MAX_FADING_PULL = 0.9  # the same for a schedule-free optimizer, whose pull fades after its first steps
 
-Momentum = tuple[float, float]  # (b, c): what is normalized is b m + (1 - b) g, and then m <- c m + (1 - c) g
+
+class Momentum(NamedTuple):
+    """The update normalizes lerp(g, m, update_beta). Then m <- lerp(g, m, stored_beta)."""
+
+    update_beta: float
+    stored_beta: float
+
+
+NO_MOMENTUM = Momentum(0.0, 0.0)
 
 
 class Rule(Enum):
@@ -62,61 +70,71 @@ KNOWN: dict[str, tuple[Rule, Form | None]] = {
     **dict.fromkeys(("Muon", "LAMB"), (Rule.DECOUPLED, Form.AVERAGE)),
     "SparseAdam": (Rule.INDEPENDENT, Form.GRADIENT),
 }
-WITH_MEMORY = ("Adam", "AdamW", "NAdam")
-WITH_PROFILES = (*WITH_MEMORY, "RAdam")  # RAdam derives its warm-up from beta_2, which must therefore stay
+WITH_HORIZON = ("Adam", "AdamW", "NAdam")
+WITH_PROFILES = (*WITH_HORIZON, "RAdam")  # RAdam derives its warm-up from beta_2, which must therefore stay
 NORMALIZING = ("adam", "rmsprop", "adafactor", "lion", "muon", "lamb")  # parts of the names of other libraries' classes
 
 
-class OptimizerTraits:
-    """How an optimizer updates its current parameters. Each list has an entry for each, in the order of the groups.
+class ParameterTraits(NamedTuple):
+    """How an optimizer updates one parameter."""
 
-    is_rescaled: whether to find `rules` and `forms`. Raises ValueError if the optimizer's step cannot be rescaled.
+    optimizer_name: str | None  # of the class that defines the step, if that is PyTorch's or this library's
+    rule: Rule
+    form: Form | None  # None if the step is not rescaled
+    erases: bool | None  # whether it steadily undoes changes to the weights, such as averages. None if that is unknown
+    is_adafactor: bool  # PyTorch's, or a subclass
+
+
+class OptimizerTraits:
+    """How an optimizer updates its current `parameters`, which are in the order of the groups.
+
+    is_rescaled: whether to find their rules and forms. Raises ValueError if the optimizer's step cannot be rescaled.
     may_warn: whether to log, once, what trial steps could not find out.
-    names: of the class that defines the step, if that is PyTorch's or this library's.
     is_like_adam: whether each group has Adam's `betas`, and so a momentum and updates of bounded size.
-    forms: None where the step is not rescaled.
     unsplittable: the positions of each group that shares a state, and so must keep one learning rate.
     has_profiles: whether there is a second moment whose `profiles` partners can average.
-    is_adafactor: whether the optimizer is PyTorch's Adafactor, or a subclass.
-    erases: whether the optimizer steadily undoes changes to the weights, such as averages. None if that is unknown.
     """
 
     def __init__(self, optimizer: Optimizer, is_rescaled: bool = True, may_warn: bool = True) -> None:
         self.may_warn = may_warn
-        self.counts = [len(group["params"]) for group in optimizer.param_groups]
-        self.names: list[str | None] = []
-        self.rules: list[Rule] = []
-        self.forms: list[Form | None] = []
-        self.erases: list[bool] | None = []
-        self.is_adafactor: list[bool] = []
+        self.group_sizes = [len(group["params"]) for group in optimizer.param_groups]
+        self.parameters: list[ParameterTraits] = []
         self.unsplittable: list[slice] = []
         self.is_like_adam = True
         for member in members_of(optimizer):
             self._add(member, is_rescaled)
-        self.has_profiles = any(name in WITH_PROFILES for name in self.names)
+        self.optimizer_names = {traits.optimizer_name for traits in self.parameters}
+        self.has_profiles = not self.optimizer_names.isdisjoint(WITH_PROFILES)
+
+    @property
+    def erases(self) -> list[bool | None] | None:
+        """Whether the optimizer undoes changes to each parameter. None if that is unknown for any."""
+        erases = [traits.erases for traits in self.parameters]
+        return None if None in erases else erases
 
     def _add(self, optimizer: Optimizer, is_rescaled: bool) -> None:
         self._optimizer, kind = optimizer, class_of_step(optimizer)
         name = kind.__name__ if kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")) else None
         groups = [group for group in optimizer.param_groups for _ in group["params"]]
-        self.names += [name] * len(groups)
-        self.is_adafactor += [isinstance(optimizer, getattr(torch.optim, "Adafactor", ()))] * len(groups)
         self.is_like_adam &= all("betas" in group for group in groups)
+        updates: list[tuple[Rule, Form | None]] = [(Rule.UNKNOWN, None)] * len(groups)
         if is_rescaled:
             if any(not isinstance(group.get("lr"), int | float | Tensor) for group in groups):
                 _refuse(optimizer, "its parameter groups have no learning rate")
-            self._look_up(name, groups) if name else self._measure(groups)
+            updates = [self._look_up(name, group) for group in groups] if name else self._measure(groups)
         erases = [False] * len(groups) if name else self._erases()
-        self.erases = None if erases is None or self.erases is None else self.erases + erases
+        is_adafactor = isinstance(optimizer, getattr(torch.optim, "Adafactor", ()))
+        for i, (rule, form) in enumerate(updates):
+            self.parameters.append(ParameterTraits(name, rule, form, erases[i] if erases else None, is_adafactor))
 
-    def _look_up(self, name: str, groups: list[Group]) -> None:
+    def _look_up(self, name: str, group: Group) -> tuple[Rule, Form | None]:
         if name not in KNOWN:
             _refuse(self._optimizer, "it chooses its own step size")
         rule, form = KNOWN[name]
-        self.rules += [Rule.DECOUPLED if group.get("decoupled_weight_decay") else rule for group in groups]
-        self.forms += [Form.NESTEROV if form is Form.AVERAGE and group.get("nesterov") else form for group in groups]
+        rule = Rule.DECOUPLED if group.get("decoupled_weight_decay") else rule
+        return rule, Form.NESTEROV if form is Form.AVERAGE and group.get("nesterov") else form
 
-    def _measure(self, groups: list[Group]) -> None:
+    def _measure(self, groups: list[Group]) -> list[tuple[Rule, Form | None]]:
         reason = "in trial steps no factor gave DDP's progress"
         try:
             rules = _probe(self._optimizer, TINY_DECAY)
@@ -128,19 +146,19 @@ class OptimizerTraits:
             reason = f"a trial step on a small copy of it failed ({type(cause).__name__}: {cause})"
             rules = [Rule.UNKNOWN for _ in _probe(self._optimizer, 0)]  # what fails this too is refused
             forms, shares_state = [None] * len(groups), []
-        bounds = accumulate((len(group["params"]) for group in self._optimizer.param_groups), initial=len(self.rules))
+        sizes = [len(group["params"]) for group in self._optimizer.param_groups]
+        bounds = accumulate(sizes, initial=len(self.parameters))
         self.unsplittable += starmap(slice, compress(pairwise(bounds), shares_state))
-        self.rules += rules
-        self.forms += forms
         if alone := forms.count(None) - rules.count(Rule.LINEAR):
             self._warn(
                 "rescale_updates leaves the step of %s alone for %d of %d tensors: %s. Their steps may be shorter than "
                 "under DDP, so tune the learning rate",
                 alone, len(groups), reason,
             )  # fmt: skip
+        return list(zip(rules, forms, strict=True))
 
     def _erases(self) -> list[bool] | None:
-        pull = FADING_PULL if hasattr(self._optimizer, "train") else PULL
+        pull = MAX_FADING_PULL if hasattr(self._optimizer, "train") else MAX_PULL
         run = partial(trial, self._optimizer, 2 * PROBE_STEPS)
         for keeps_state in (False, True):  # some optimizers make their state in the constructor
             try:
@@ -173,12 +191,12 @@ def would_gain(optimizer: Optimizer) -> bool:
 def momentum_of(form: Form | None, group: Group) -> Momentum:
     """Return the coefficients for a group's current settings, which schedulers may change."""
     if form in (None, Form.GRADIENT):
-        return 0.0, 0.0
+        return NO_MOMENTUM
     first, second = (*group.get("betas", ()), 0.0, 0.0)[:2]
     beta = float(group.get("momentum") or first or 0)
     if form is Form.INTERPOLATION:
-        return float(first or 0), float(second or 0)
-    return beta**2 if form is Form.NESTEROV else beta, beta
+        return Momentum(float(first or 0), float(second or 0))
+    return Momentum(beta**2 if form is Form.NESTEROV else beta, beta)
 
 
 def _probe(optimizer: Optimizer, min_decay: float) -> list[Rule]:
@@ -211,17 +229,17 @@ def _probe(optimizer: Optimizer, min_decay: float) -> list[Rule]:
 
 
 def _fitted(optimizer: Optimizer, groups: list[Group], rules: list[Rule]) -> list[Form | None]:
-    """Return the forms whose factors give one learner the progress against a known signal that the mean of N makes."""
+    """Return the forms whose factors give one learner the progress of the mean of LEARNERS, on a known signal."""
     if set(rules) <= {Rule.LINEAR}:
         return [None] * len(rules)
     progress = []
-    for noise in (k * noise for k in (1, N**-0.5) for noise in NOISES):
-        run = trial(optimizer, STEPS, 1e-2 * noise, signal=1e-2, min_decay=TINY_DECAY)
-        progress.append((run.moves * run.signals).sum(2).diff(dim=0)[SKIPPED - 1 :])
+    for noise in (k * noise for k in (1, LEARNERS**-0.5) for noise in NOISE_LEVELS):
+        run = trial(optimizer, PROGRESS_STEPS, 1e-2 * noise, signal=1e-2, min_decay=TINY_DECAY)
+        progress.append((run.moves * run.signals).sum(2).diff(dim=0)[WARMUP_STEPS - 1 :])
     alone, together = torch.stack(progress).chunk(2)
     forms: dict[int, Form | None] = {}
     for i, group in dict(zip(run.stand_ins, groups, strict=True)).items():
-        rescaled = {form: _factors(momentum_of(form, group))[:, SKIPPED:] * alone[:, :, i] for form in Form}
+        rescaled = {form: _factors(momentum_of(form, group))[:, WARMUP_STEPS:] * alone[:, :, i] for form in Form}
         errors = {form: (t.sum(1) / together[:, :, i].sum(1) - 1).abs().tolist() for form, t in rescaled.items()}
         # A form must fit the largest noise, where the step is shortest. With little noise none fits CAME or SOAP
         is_imprecise = run.signals[i].count_nonzero() < MIN_ELEMENTS
@@ -232,13 +250,14 @@ def _fitted(optimizer: Optimizer, groups: list[Group], rules: list[Rule]) -> lis
 
 
 def _factors(momentum: Momentum) -> Tensor:
-    """Return the factors that a trial's steps would get, [len(NOISES), STEPS]."""
-    (used, kept), mean, variance, ratios = momentum, 0.0, 0.0, []
-    for _ in range(STEPS):
-        ratios.append((used**2 * variance + (1 - used) ** 2) / max((used * mean + 1 - used) ** 2, 1e-30))
-        mean, variance = kept * mean + 1 - kept, kept**2 * variance + (1 - kept) ** 2
-    noise = torch.tensor([[ratio * noise**2 for ratio in ratios] for noise in NOISES], device="cpu")
-    return ((1 + noise) / (1 + noise / N)).sqrt()
+    """Return the factors that a trial's steps would get, [len(NOISE_LEVELS), PROGRESS_STEPS]."""
+    (update_beta, stored_beta), mean, variance, ratios = momentum, 0.0, 0.0, []
+    for _ in range(PROGRESS_STEPS):
+        signal = update_beta * mean + 1 - update_beta
+        ratios.append((update_beta**2 * variance + (1 - update_beta) ** 2) / max(signal**2, 1e-30))
+        mean, variance = stored_beta * mean + 1 - stored_beta, stored_beta**2 * variance + (1 - stored_beta) ** 2
+    noise = torch.tensor([[ratio * noise**2 for ratio in ratios] for noise in NOISE_LEVELS], device="cpu")
+    return ((1 + noise) / (1 + noise / LEARNERS)).sqrt()
 
 
 def _is_near(actual: Tensor, expected: Tensor) -> bool:

@@ -14,15 +14,15 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.rescaling import profiles
-from horovod_dpsgd.algorithms.rescaling.rescaler import FIRST, Rescaler
+from horovod_dpsgd.algorithms.rescaling.rescaler import REFRESH_OFFSET, Rescaler
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import Topology
 
-EARLY, LATER = 100, 50  # sketches are compared every WINDOW steps in the first EARLY steps, and then every LATER steps
+EARLY_STEPS, LATE_SKETCH_PERIOD = 100, 50  # in the early steps, sketches are compared every WINDOW steps
 MPI_EAGER_BYTES = 3000  # MPI delivers messages up to this size without further calls by the sender
-FIELDS = {"number": int, "sketch_bytes": int, "share": int, "piece": bytes, "is_last": bool}  # of a piece of a message
-KEPT = 16  # sketches that wait for the other learner's sketch of the same batches
+PIECE_FIELDS = {"number": int, "sketch_bytes": int, "subset": int, "piece": bytes, "is_last": bool}
+MAX_WAITING_SKETCHES = 16  # they wait for the other learner's sketch of the same batches
 
 
 class Message(NamedTuple):
@@ -40,12 +40,12 @@ def is_due(topology: Topology, step: int) -> bool:
 
 def are_profiles_due(topology: Topology, step: int) -> bool:
     """Return the same for profiles."""
-    is_first_exchange = topology.exchange(step) is not None and (step - FIRST) % WINDOW < topology.local_steps
+    is_first_exchange = topology.exchange(step) is not None and (step - REFRESH_OFFSET) % WINDOW < topology.local_steps
     return is_first_exchange and profiles.have_begun(step)
 
 
 def _since_sketch(step: int) -> int:
-    return (step - FIRST) % (WINDOW if step < EARLY else LATER)
+    return (step - REFRESH_OFFSET) % (WINDOW if step < EARLY_STEPS else LATE_SKETCH_PERIOD)
 
 
 def rounded(sketch: Tensor) -> Tensor:
@@ -61,7 +61,7 @@ class Sketches:
 
     def __init__(self, rescaler: Rescaler, learners: Learners, topology: Topology, has_profiles: bool) -> None:
         self._rescaler, self._learners, self._topology, self._has_profiles = rescaler, learners, topology, has_profiles
-        self._mailbox = learners.mailbox("sketch", FIELDS)
+        self._mailbox = learners.mailbox("sketch", PIECE_FIELDS)
         self._sent: int | None = None  # the number of the last message, until its step has ended
         self._pieces = defaultdict[int, list[bytes]](list)  # of incomplete messages, by sender
         self._arrived: list[Message] = []
@@ -88,11 +88,11 @@ class Sketches:
         self.begin(step + 1)
 
     def _send(self, number: int, has_sketch: bool, receivers: list[int]) -> None:
-        self._sent, sketch, (share, codes) = number, b"", self._rescaler.profiles.outgoing
+        self._sent, sketch, (subset, codes) = number, b"", self._rescaler.profiles.outgoing
         if has_sketch:
-            self._own = dict([*self._own.items(), (number, self._rescaler.sketch)][-KEPT:])
+            self._own = dict([*self._own.items(), (number, self._rescaler.sketch)][-MAX_WAITING_SKETCHES:])
             sketch = rounded(self._rescaler.sketch).numpy().tobytes()
-        header, payload = {"number": number, "sketch_bytes": len(sketch), "share": share}, sketch + codes
+        header, payload = {"number": number, "sketch_bytes": len(sketch), "subset": subset}, sketch + codes
         size = MPI_EAGER_BYTES if self._learners.group.uses_mpi else max(1, len(payload))
         for receiver in receivers:
             for start in range(0, max(1, len(payload)), size):
@@ -103,12 +103,13 @@ class Sketches:
         """Take one piece from the mailbox. Returns whether there was one."""
         if not (received := self._mailbox.receive()):
             return False
-        sender, (number, sketch_bytes, share, piece, is_last) = received[0], map(received[1].get, FIELDS)
+        sender, fields = received
+        number, sketch_bytes, subset, piece, is_last = map(fields.get, PIECE_FIELDS)
         self._pieces[sender].append(piece)
         if is_last:
             payload = b"".join(self._pieces.pop(sender))
             sketch, codes = payload[:sketch_bytes], payload[sketch_bytes:]
-            self._arrived.append(Message(number, sketch, profiles.Message(share, codes)))
+            self._arrived.append(Message(number, sketch, profiles.Message(subset, codes)))
         return True
 
     def _has_arrived(self, step: int) -> bool:
@@ -127,7 +128,7 @@ class Sketches:
             if len(other) == own.numel():
                 self._rescaler.compare(own, torch.frombuffer(bytearray(other), dtype=torch.int8).view(own.shape))
         still_to_come = sorted(number for number in self._others if number > max(self._own, default=-1))
-        self._others = {number: self._others[number] for number in still_to_come[:KEPT]}
+        self._others = {number: self._others[number] for number in still_to_come[:MAX_WAITING_SKETCHES]}
 
     def close(self) -> None:
         while self._learners.group.uses_mpi and self._mailbox.receive():
@@ -139,7 +140,7 @@ class AsynchronousSketches(Sketches):
     """Each learner sends by its own number of updates, and then uses whatever has arrived.
 
     Two sketches are compared if they have the same number, since that is when scripts draw the same random numbers.
-    Learners that are more than `KEPT` sketches apart keep the estimates that they have.
+    Learners that are more than `MAX_WAITING_SKETCHES` sketches apart keep the estimates that they have.
     """
 
     def begin(self, step: int) -> None:
@@ -148,8 +149,8 @@ class AsynchronousSketches(Sketches):
     def end(self, step: int) -> None:
         """step: the one by which this learner has chosen its last partner."""
         updates = self._rescaler.updates
-        number = updates - (updates - FIRST) % WINDOW  # when the rescaler made its last sketch and profiles
-        if number < FIRST or number == self._sent or self._topology.exchange(step) is None:
+        number = updates - (updates - REFRESH_OFFSET) % WINDOW  # when the rescaler made its last sketch and profiles
+        if number < REFRESH_OFFSET or number == self._sent or self._topology.exchange(step) is None:
             return
         partner, has_sketch = self._topology.partner(step, self._learners.rank), _since_sketch(number) == 0
         has_news = has_sketch or bool(self._rescaler.profiles.outgoing.codes)

@@ -3,7 +3,7 @@
 A learner may not have seen a rare token or class for a long time, while its partners have. Such a token is a row of a
 table, a column of a transposed one, or an element of a bias. A tensor's *profile* has the mean of the moment over each
 row and over each column, relative to its mean over the whole tensor. So profiles do not depend on a learner's step
-count, and averaging them leaves each learner its own level (see `memory`). A profile takes one byte for each number.
+count, and averaging them leaves each learner its own level (see `horizon`). A profile takes one byte for each number.
 """
 
 import math
@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.algorithms.rescaling.memory import Moment
+from horovod_dpsgd.algorithms.rescaling.horizon import Moment
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
 from horovod_dpsgd.gossip.rounding import GOLDEN_RATIO
 from horovod_dpsgd.pytorch.devices import Readback
@@ -24,20 +24,20 @@ from horovod_dpsgd.pytorch.dtensor import count_ranks, is_sharded, local, part_o
 FIRST_STEP = 200
 MAX_BYTES = 2**19  # of a message, on average. Large models send the profiles of some of their tensors in turn
 MAX_GROWTH = 2  # a row is multiplied by at most this, and the rest is added: the row of an unseen token is zero
-CODES_PER_OCTAVE, CODE_OF_MEAN, UNKNOWN = 5, 150, 255  # the code 0 stands for zero
+CODES_PER_OCTAVE, CODE_OF_MEAN, UNKNOWN_CODE = 5, 150, 255  # the code 0 stands for zero
 
 
 class Message(NamedTuple):
-    """share: which of the tensors it describes. codes: their profiles, one after the other."""
+    """subset: which of the tensors it describes. codes: their profiles, one after the other."""
 
-    share: int = 0
+    subset: int = 0
     codes: bytes = b""
 
 
 class Means(NamedTuple):
-    """The means over the rows and the columns of a share's moments, on their way to the host."""
+    """The means over the rows and the columns of a subset's moments, on their way to the host."""
 
-    share: int
+    subset: int
     moments: dict[int, Moment]
     values: Readback
 
@@ -57,28 +57,28 @@ class Profiles:
     def __init__(self, bytes_per_weight: float) -> None:
         self._bytes_per_weight = bytes_per_weight
         self.outgoing = Message()
-        self._received: dict[int, bytes] = {}  # by share
-        self._shares = 0
+        self._received: dict[int, bytes] = {}  # by subset
+        self._subset_count = 0
 
     def receive(self, message: Message) -> None:
-        """Keep a partner's profiles until this learner next measures the same share."""
-        if message.codes and 0 <= message.share < self._shares:
-            self._received[message.share] = message.codes
+        """Keep a partner's profiles until this learner next measures the same subset."""
+        if message.codes and 0 <= message.subset < self._subset_count:
+            self._received[message.subset] = message.codes
 
     def measure(self, moments: dict[int, Moment], number: int) -> Means | None:
         """Start what `average` needs, for this learner's `number`-th message. Collective among the ranks of shards."""
         parameters = [moment.parameter for moment in moments.values()]
         ranks = max(map(count_ranks, parameters))  # each rank of a sharded learner sends the whole message
         budget = min(MAX_BYTES, self._bytes_per_weight * sum(p.numel() for p in parameters) / ranks)
-        self._shares = max(1, math.ceil(sum(sum(p.shape[:2]) for p in parameters) / budget))
-        # Not simply in turn: with `local_steps`, the messages of some shares would never be sent
-        share = int(number * GOLDEN_RATIO % 1 * self._shares)
+        self._subset_count = max(1, math.ceil(sum(sum(p.shape[:2]) for p in parameters) / budget))
+        # Not simply in turn: with `local_steps`, the messages of some subsets would never be sent
+        subset = int(number * GOLDEN_RATIO % 1 * self._subset_count)
         self.outgoing = Message()
-        chosen = dict(list(moments.items())[share :: self._shares])
+        chosen = dict(list(moments.items())[subset :: self._subset_count])
         if not (means := [_means(moment, axis) for _, moment, axis in _axes(chosen)]):
             return None
         owners = [moment.parameter for _, moment, _ in _axes(chosen)]
-        return Means(share, chosen, Readback(sum_over_shards(torch.cat(means), owners, list(map(len, means)))))
+        return Means(subset, chosen, Readback(sum_over_shards(torch.cat(means), owners, list(map(len, means)))))
 
     def average(self, measurement: Means, scales: dict[int, float]) -> bool:
         """Average with the profiles received, if any, and make the next message. Returns whether moments have changed.
@@ -90,7 +90,7 @@ class Profiles:
         means, repeats = measurement.values.result(), torch.tensor(sizes, device="cpu")
         levels = torch.stack([part.mean() for part in means.split(sizes)]).nan_to_num(math.nan, math.nan)
         own = target = means / levels.repeat_interleave(repeats)  # NaN where a moment is missing, zero or infinite
-        codes = self._received.pop(measurement.share, b"")
+        codes = self._received.pop(measurement.subset, b"")
         if has_partner := len(codes) == len(own):
             other = _decoded(codes)
             target = torch.where(other.isnan(), own, (own + other) / 2)
@@ -99,20 +99,20 @@ class Profiles:
             terms = ((target - MAX_GROWTH * own) * levels.repeat_interleave(repeats)).nan_to_num(0, 0, 0).clamp(min=0)
             changes = torch.stack([factors, terms]).to(moments[0].parameter.device, non_blocking=True)
             _apply(list(zip(moments, axes, changes.split(sizes, 1), strict=True)))
-        self.outgoing = Message(measurement.share, _encoded(target))
+        self.outgoing = Message(measurement.subset, _encoded(target))
         return has_partner
 
     def state_dict(self) -> dict[str, Any]:
         return {
-            "shares": self._shares,
-            "outgoing": [self.outgoing.share, _as_tensor(self.outgoing.codes)],
-            "received": [[share, _as_tensor(codes)] for share, codes in self._received.items()],
+            "shares": self._subset_count,
+            "outgoing": [self.outgoing.subset, _as_tensor(self.outgoing.codes)],
+            "received": [[subset, _as_tensor(codes)] for subset, codes in self._received.items()],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        share, codes = state.get("outgoing", (0, _as_tensor(b"")))
-        self._shares, self.outgoing = state.get("shares", 0), Message(share, codes.numpy().tobytes())
-        self._received = {share: codes.numpy().tobytes() for share, codes in state.get("received", ())}
+        subset, codes = state.get("outgoing", (0, _as_tensor(b"")))
+        self._subset_count, self.outgoing = state.get("shares", 0), Message(subset, codes.numpy().tobytes())
+        self._received = {subset: codes.numpy().tobytes() for subset, codes in state.get("received", ())}
 
 
 def _axes(moments: dict[int, Moment]) -> Iterator[tuple[int, Moment, int]]:
@@ -164,10 +164,11 @@ def _as_tensor(data: bytes) -> Tensor:
 
 
 def _encoded(profile: Tensor) -> bytes:
-    codes = (CODES_PER_OCTAVE * profile.log2() + CODE_OF_MEAN).round().clamp(0, UNKNOWN - 1)
-    return codes.nan_to_num(UNKNOWN).to(torch.uint8).numpy().tobytes()
+    codes = (CODES_PER_OCTAVE * profile.log2() + CODE_OF_MEAN).round().clamp(0, UNKNOWN_CODE - 1)
+    return codes.nan_to_num(UNKNOWN_CODE).to(torch.uint8).numpy().tobytes()
 
 
 def _decoded(data: bytes) -> Tensor:
     codes = _as_tensor(data).float()
-    return torch.exp2((codes - CODE_OF_MEAN) / CODES_PER_OCTAVE).where(codes > 0, 0).where(codes < UNKNOWN, math.nan)
+    profile = torch.exp2((codes - CODE_OF_MEAN) / CODES_PER_OCTAVE)
+    return profile.where(codes > 0, 0).where(codes < UNKNOWN_CODE, math.nan)

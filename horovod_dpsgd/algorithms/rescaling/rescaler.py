@@ -4,33 +4,46 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import compress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import copy_state
-from horovod_dpsgd.algorithms.rescaling.groups import Group, LongerMemory, SplitGroups
-from horovod_dpsgd.algorithms.rescaling.optimizers import Form, Momentum, OptimizerTraits, Rule, momentum_of, would_gain
-from horovod_dpsgd.algorithms.rescaling.rows import RareRows, frequency
+from horovod_dpsgd.algorithms.rescaling.groups import Group, LongerHorizon, SplitGroups
+from horovod_dpsgd.algorithms.rescaling.optimizers import (
+    Momentum,
+    OptimizerTraits,
+    ParameterTraits,
+    Rule,
+    momentum_of,
+    would_gain,
+)
+from horovod_dpsgd.algorithms.rescaling.rows import Fractions, RareRows, update_rate_ratio
 from horovod_dpsgd.algorithms.rescaling.second_moment import SecondMoment
-from horovod_dpsgd.algorithms.rescaling.signal import WINDOW, SignalShare
+from horovod_dpsgd.algorithms.rescaling.signal import WINDOW, SignalEstimator
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.combined import members_of
 from horovod_dpsgd.pytorch.optimizers import inside_step_hooks, parameters_of
 
 log = logging.getLogger(__name__)
 
-FIRST = 5  # factors are renewed at steps 5, 15, 25, ..., since the host has to wait for a GPU to read them
-LEVELS = 6  # factors are rounded to sqrt(n)^(k/6), since each value takes a parameter group, and so a kernel launch
-SUM = "initial_accumulator_value"  # a key of optimizers that sum the squared gradients, and forget none, as Adagrad
-SPARSE = {"SparseAdam", "Adagrad"}  # they update only the rows that a sparse gradient has
-# The share of an exchange's bytes that profiles may add. With the sketches it stays below a tenth
-PROFILE_SHARE = 0.07
+REFRESH_OFFSET = 5  # factors are renewed at steps 5, 15, 25, ..., since the host has to wait for a GPU to read them
+FACTOR_LEVELS = 6  # factors are rounded to sqrt(n)^(k/6), since each value takes a parameter group and a kernel launch
+ACCUMULATOR_KEY = "initial_accumulator_value"  # of optimizers that sum all squared gradients, as Adagrad does
+SPARSE_OPTIMIZERS = {"SparseAdam", "Adagrad"}  # they update only the rows that a sparse gradient has
+PROFILE_OVERHEAD = 0.07  # what profiles may add to an exchange's bytes. With the sketches it stays below a tenth
 ADAFACTOR_SHORTFALL = 1.15  # a step that is shorter than DDP's by this factor gets a warning
+NO_PEAKS = torch.zeros(2, 0, dtype=torch.float64, device="cpu")
 
 Closure = Callable[[], Any]
+
+
+class MeanSquares(NamedTuple):
+    """For each tensor, the second moment of a learner's gradient, and that of the mean gradient of all learners."""
+
+    local: Tensor
+    ddp: Tensor
 
 
 class Rescaler:
@@ -65,30 +78,29 @@ class Rescaler:
         self.updates, self._are_factors_stale = 0, False
         self._step, self._is_asynchronous = step or (lambda: self.updates), is_asynchronous
         self._traits = OptimizerTraits(optimizer, is_enabled, may_warn)
-        self._signal, self._rows = SignalShare(), RareRows()
+        self._signal, self._rows = SignalEstimator(), RareRows()
         self.factors: list[float] = []
-        self._frequencies: list[float] = []  # the part of each factor that makes up for steps without a gradient
-        self._peaks = torch.zeros(2, 0, dtype=torch.float64, device="cpu")  # see `_mean_squares`
-        self._adjusts_moments, self._memories = adjusts_moments, dict[int, LongerMemory]()
-        self._second_moment = SecondMoment(optimizer, model, PROFILE_SHARE * WINDOW * exchanged_bytes)
+        self._rate_ratios: list[float] = []  # the part of each factor that makes up for steps without a gradient
+        self._amsgrad_peaks = MeanSquares(*NO_PEAKS)
+        self._adjusts_moments, self._horizons = adjusts_moments, dict[int, LongerHorizon]()
+        self._second_moment = SecondMoment(optimizer, model, PROFILE_OVERHEAD * WINDOW * exchanged_bytes)
         self.profiles = self._second_moment.profiles
 
     @property
     def traits(self) -> OptimizerTraits:
         """The description of the optimizer. It is renewed if the script has added or removed parameters."""
-        if [len(group["params"]) for group in self._optimizer.param_groups] != self._traits.counts:
+        if [len(group["params"]) for group in self._optimizer.param_groups] != self._traits.group_sizes:
             self._traits = OptimizerTraits(self._optimizer, self._is_enabled, self._traits.may_warn)
         return self._traits
 
-    def _held(self) -> list[tuple[Tensor, Group, Rule, Form | None]]:
-        traits = self.traits
-        pairs = zip(traits.rules, traits.forms, strict=True)
-        return [(p, group, *next(pairs)) for group in self._optimizer.param_groups for p in group["params"]]
+    def _held(self) -> list[tuple[Tensor, Group, ParameterTraits]]:
+        traits = iter(self.traits.parameters)
+        return [(p, group, next(traits)) for group in self._optimizer.param_groups for p in group["params"]]
 
     @property
     def is_active(self) -> bool:
         """Whether the step of any tensor is rescaled."""
-        return self._is_enabled and any(self.traits.forms)
+        return self._is_enabled and any(traits.form for traits in self.traits.parameters)
 
     @property
     def has_profiles(self) -> bool:
@@ -125,12 +137,12 @@ class Rescaler:
                 self.observe()
                 self._note_rows()
             if has_gradients and not splits:
-                memories = [self._memories.get(i) for i in range(len(self.factors))]
-                divisors = list(map(_decay_divisor, self._traits.rules, self.factors, self._frequencies, memories))
+                horizons = [self._horizons.get(i) for i in range(len(self.factors))]
+                divisors = list(map(_decay_divisor, self._traits.parameters, self.factors, self._rate_ratios, horizons))
                 own = slice(0)
                 for member in members_of(self._optimizer):
                     own = slice(own.stop, own.stop + len(parameters_of(member)))
-                    splits.append(SplitGroups(member, self.factors[own], divisors[own], memories[own]))
+                    splits.append(SplitGroups(member, self.factors[own], divisors[own], horizons[own]))
 
         def end() -> None:
             if splits:
@@ -157,32 +169,33 @@ class Rescaler:
         """Take this step's gradients into the estimate. Update `factors` and the moments if that is due."""
         held, job_step = self._held(), self._step()
         step = self.updates if self._is_asynchronous else job_step
-        parameters, momenta = [p for p, *_ in held], [momentum_of(form, group) for _, group, _, form in held]
-        squares = self._signal.observe(parameters, [_penalty(group, rule) for _, group, rule, _ in held], momenta, step)
+        parameters = [p for p, _, _ in held]
+        momenta = [momentum_of(traits.form, group) for _, group, traits in held]
+        penalties = [_penalty(group, traits.rule) for _, group, traits in held]
+        squares = self._signal.observe(parameters, penalties, momenta, step)
         self.updates += 1
         ones = [1.0] * len(held)
-        self.factors, self._frequencies = (self.factors + ones)[: len(held)], (self._frequencies + ones)[: len(held)]
-        is_due = (step + 1) % WINDOW == FIRST or self._signal.is_overdue
+        self.factors, self._rate_ratios = (self.factors + ones)[: len(held)], (self._rate_ratios + ones)[: len(held)]
+        is_due = (step + 1) % WINDOW == REFRESH_OFFSET or self._signal.is_overdue
         if self.has_profiles:  # before `collect`, so that the host waits for a GPU only once
-            self._second_moment.measure(self._traits.names, squares, job_step, is_due)
+            self._second_moment.measure(self._traits.parameters, squares, job_step, is_due)
         if is_due:
-            betas = [_beta(group, momentum) for (_, group, _, _), momentum in zip(held, momenta, strict=True)]
+            betas = [_beta(group, momentum) for (_, group, _), momentum in zip(held, momenta, strict=True)]
             self._signal.collect(parameters, betas, momenta)
             self._are_factors_stale = True
-        self._memories = self._second_moment.adjust(self._learners())
+        self._horizons = self._second_moment.adjust(self._learners())
         if self._are_factors_stale:
             self._are_factors_stale = False
             self._update_factors()
-            if any(self._traits.is_adafactor):
-                self._check_adafactor()
+            self._check_adafactor()
 
     def _note_rows(self) -> None:
-        if not SPARSE.isdisjoint(self._traits.names) and (n := self._learners()) > 1:
+        if not SPARSE_OPTIMIZERS.isdisjoint(self._traits.optimizer_names) and (n := self._learners()) > 1:
             tables = {
                 i: (p, group, self.factors[i])
-                for i, (p, group, _, _) in enumerate(self._held())
-                if p.grad is not None and p.grad.is_sparse and not group.get(SUM)
-                if self._traits.names[i] in SPARSE and id(p) not in ddp.ignored(self._model)
+                for i, (p, group, traits) in enumerate(self._held())
+                if p.grad is not None and p.grad.is_sparse and not group.get(ACCUMULATOR_KEY)
+                if traits.optimizer_name in SPARSE_OPTIMIZERS and id(p) not in ddp.ignored(self._model)
             }
             self._rows.before_update(tables, n)
 
@@ -198,44 +211,44 @@ class Rescaler:
 
     def _update_factors(self) -> None:
         held, n = self._held(), self._learners()
-        share, shared, square = self._signal.estimate([p for p, *_ in held])
-        self._rows.shares = {i: [float(share[i]), float(shared[i])] for i in self._rows.hits if i < len(held)}
-        is_adamax = torch.tensor([name == "Adamax" for name in self._traits.names], device="cpu")
-        share = torch.where(is_adamax, share / (2 - share), share)  # noise weighs more in the largest gradient
-        floors = square.new_tensor([_floors(group, self.updates) for _, group, _, _ in held])
-        own = ddp.ignored(self._model)  # DDP does not average their gradients either
-        is_rescaled = torch.tensor([bool(form) and id(p) not in own for p, _, _, form in held], device="cpu")
-        often = frequency(self._signal.chance(), n)
+        signal, shared_noise, mean_square = self._signal.estimate([p for p, _, _ in held])
+        tables = [i for i in self._rows.hits if i < len(held)]
+        self._rows.fractions = {i: Fractions(float(signal[i]), float(shared_noise[i])) for i in tables}
+        is_adamax = torch.tensor([traits.optimizer_name == "Adamax" for _, _, traits in held], device="cpu")
+        signal = torch.where(is_adamax, signal / (2 - signal), signal)  # noise weighs more in the largest gradient
+
+        rate_ratio = update_rate_ratio(self._signal.chance(), n)
         # The k-th step of Adagrad has the length 1 / sqrt(k), so DDP's more frequent steps are shorter
-        more = often ** often.new_tensor([0.5 if SUM in group else 1 for _, group, _, _ in held])
-        inner, outer = floors.T
-        of_learner, of_ddp = (self._mean_squares(share, square, n / often) + inner).sqrt() + outer
-        # That is 1 / sqrt(r + (1 - r) / n), unless the floors are so large that the optimizer acts like SGD
-        factors = more * (of_learner / of_ddp).nan_to_num(1.0)
-        both = torch.stack([factors, often]).where(is_rescaled, 1)
-        for positions in self._traits.unsplittable:
-            both[:, positions] = both[:, positions].log().mean(1, keepdim=True).exp()
-        self.factors, self._frequencies = (_rounded(row, n) for row in both)
+        exponents = rate_ratio.new_tensor([0.5 if ACCUMULATOR_KEY in group else 1 for _, group, _ in held])
+        squares = MeanSquares(local=mean_square, ddp=mean_square * (signal + (1 - signal) / (n / rate_ratio)))
+        square_floor, root_floor = mean_square.new_tensor([_floors(group, self.updates) for _, group, _ in held]).T
+        local_rms, ddp_rms = ((square + square_floor).sqrt() + root_floor for square in self._with_amsgrad(squares))
+        # Their ratio is 1 / sqrt(r + (1 - r) / n), unless the floors are so large that the optimizer acts like SGD
+        factors = rate_ratio**exponents * (local_rms / ddp_rms).nan_to_num(1.0)
 
-    def _mean_squares(self, share: Tensor, square: Tensor, n: Tensor) -> Tensor:
-        """Return the second moment of a learner's gradient, and that of the mean gradient of n learners: [2, tensors].
+        ignored = ddp.ignored(self._model)  # DDP does not average their gradients either
+        is_rescaled = torch.tensor([bool(traits.form) and id(p) not in ignored for p, _, traits in held], device="cpu")
+        self.factors = _rounded(factors.where(is_rescaled, 1), n, self._traits.unsplittable)
+        self._rate_ratios = _rounded(rate_ratio.where(is_rescaled, 1), n, self._traits.unsplittable)
 
-        For AMSGrad these are the largest moments so far. Its first gradients are often the largest, and mostly signal.
-        """
-        squares = torch.stack([square, square * (share + (1 - share) / n)])
-        groups = [group for _, group, _, _ in self._held()]
+    def _with_amsgrad(self, squares: MeanSquares) -> MeanSquares:
+        """Give AMSGrad the largest moments so far. Its first gradients are often the largest, and mostly signal."""
+        groups = [group for _, group, _ in self._held()]
         if not any(group.get("amsgrad") for group in groups):
             return squares
+        now, peaks = torch.stack(squares), torch.stack(self._amsgrad_peaks)
         # The maximum is taken before the bias correction
-        bias = square.new_tensor([1 - float(g["betas"][1]) ** self.updates if g.get("amsgrad") else 0 for g in groups])
-        self._peaks = torch.nn.functional.pad(self._peaks, (0, len(groups) - self._peaks.shape[1])).fmax(bias * squares)
-        return torch.where(bias > 0, self._peaks / bias, squares)
+        bias = now.new_tensor([1 - float(g["betas"][1]) ** self.updates if g.get("amsgrad") else 0 for g in groups])
+        peaks = torch.nn.functional.pad(peaks, (0, len(groups) - peaks.shape[1])).fmax(bias * now)
+        self._amsgrad_peaks = MeanSquares(*peaks)
+        return MeanSquares(*torch.where(bias > 0, peaks / bias, now))
 
     def _check_adafactor(self) -> None:
         """PyTorch's Adafactor steps by min(lr, 1 / sqrt(step)), which no factor of the learning rate gets past."""
-        states, held = self._optimizer.state, zip(self._held(), self.factors, strict=True)
-        for (p, group, _, _), factor in compress(held, self._traits.is_adafactor):
-            step = float(states.get(p, {}).get("step", 0))
+        for (p, group, traits), factor in zip(self._held(), self.factors, strict=True):
+            if not traits.is_adafactor:
+                continue
+            step = float(self._optimizer.state.get(p, {}).get("step", 0))
             if self._traits.may_warn and min(factor, factor * group["lr"] * step**0.5) > ADAFACTOR_SHORTFALL:
                 self._traits.may_warn = False
                 log.warning(
@@ -247,32 +260,42 @@ class Rescaler:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state in host memory, under one key; nothing before the first rescaled update."""
-        state = {"updates": self.updates, "factors": self.factors, "signal": self._signal.state_dict()}
-        state |= {"frequencies": self._frequencies, "has_news": self._are_factors_stale, "peaks": self._peaks}
-        state |= {"rows": self._rows.state_dict(), "second_moment": self._second_moment.state_dict()}
+        state = {
+            "updates": self.updates,
+            "factors": self.factors,
+            "signal": self._signal.state_dict(),
+            "frequencies": self._rate_ratios,
+            "has_news": self._are_factors_stale,
+            "peaks": torch.stack(self._amsgrad_peaks),
+            "rows": self._rows.state_dict(),
+            "second_moment": self._second_moment.state_dict(),
+        }
         return {"rescaling": copy_state(state)} if self.updates else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`, among other keys. Without one the estimate starts anew."""
         own = copy_state(state.get("rescaling", {})) if self._is_enabled else {}
         self.updates, self._are_factors_stale = own.get("updates", 0), own.get("has_news", False)
-        self.factors, self._frequencies = own.get("factors", []), own.get("frequencies", [])
-        self._signal, self._rows = SignalShare(), RareRows(**own.get("rows", {}))
-        self._peaks = own.get("peaks", self._peaks[:, :0])
+        self.factors, self._rate_ratios = own.get("factors", []), own.get("frequencies", [])
+        self._signal, self._rows = SignalEstimator(), RareRows()
+        self._rows.load_state_dict(own.get("rows", {}))
+        self._amsgrad_peaks = MeanSquares(*own.get("peaks", NO_PEAKS))
         self._second_moment.load_state_dict(own.get("second_moment", {}))
         if own:
             self._signal.load_state_dict(own["signal"])
 
 
-def _decay_divisor(rule: Rule, factor: float, frequency: float, memory: LongerMemory | None) -> float:
+def _decay_divisor(traits: ParameterTraits, factor: float, rate_ratio: float, horizon: LongerHorizon | None) -> float:
     """Return by what to divide the weight decay, so that only more frequent updates make it stronger."""
-    return factor / frequency * (memory.correction if memory else 1) if rule is Rule.DECOUPLED else 1.0
+    return factor / rate_ratio * (horizon.correction if horizon else 1) if traits.rule is Rule.DECOUPLED else 1.0
 
 
-def _rounded(factors: Tensor, n: float) -> list[float]:
+def _rounded(factors: Tensor, n: float, unsplittable: list[slice]) -> list[float]:
     if n <= 1:
         return [1.0] * len(factors)
-    level = math.log(n) / 2 / LEVELS
+    for positions in unsplittable:
+        factors[positions] = factors[positions].log().mean().exp()
+    level = math.log(n) / 2 / FACTOR_LEVELS
     return [math.exp(level * k) for k in (factors.log() / level).round().tolist()]
 
 
@@ -287,7 +310,7 @@ def _beta(group: Group, momentum: Momentum) -> float:
         return 0.9
     betas = group.get("betas")
     beta = betas[1] if isinstance(betas, tuple | list) and len(betas) > 1 else group.get("alpha")
-    return max(beta, 0.99) if isinstance(beta, float) and beta < 1 else 0.999 if SUM in group else 0.99
+    return max(beta, 0.99) if isinstance(beta, float) and beta < 1 else 0.999 if ACCUMULATOR_KEY in group else 0.99
 
 
 def _floors(group: Group, updates: int) -> tuple[float, float]:
@@ -295,4 +318,4 @@ def _floors(group: Group, updates: int) -> tuple[float, float]:
     eps = group["eps"] if isinstance(group.get("eps"), float) else 0.0
     if "rho" in group and "betas" not in group:  # Adadelta's numerator grows from eps, which acts like more eps
         return eps * min(1 + (1 - group["rho"]) * updates / 2, 10), 0.0
-    return group.get(SUM, 0.0) / updates, eps
+    return group.get(ACCUMULATOR_KEY, 0.0) / updates, eps

@@ -6,34 +6,40 @@ So its factor is K times that for n / K learners: about n if it is rare. Rows ar
 """
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.rescaling.groups import Group
 
-SURPRISE = 4  # a row whose last gaps suggest this many times its long-term rate has become popular
+POPULARITY_JUMP = 4  # a row whose last gaps suggest this many times its long-term rate has become popular
 
 
-def frequency(chance: Tensor, n: float) -> Tensor:
+def update_rate_ratio(chance: Tensor, n: float) -> Tensor:
     """Return K for each p in `chance`."""
     chance = chance.clamp(1e-9, 1)
     return (1 - (1 - chance) ** n) / chance
+
+
+class Fractions(NamedTuple):
+    """The parts of a table's squared gradient that do not average out among learners."""
+
+    signal: float = 1.0
+    shared_noise: float = 0.0
 
 
 @dataclass
 class RareRows:
     """hits: by a parameter's position, how many of the `updates` had each of its rows.
 
-    shares: by position, the share of the gradient that is signal, and the share that is noise common to all learners.
     recent: by position, the last update that had each row, and a short average of the gaps between such updates. Both
         are 0 while they are unknown: [rows, 2].
     """
 
     hits: dict[int, Tensor] = field(default_factory=dict)
     updates: int = 0
-    shares: dict[int, list[float]] = field(default_factory=dict)
+    fractions: dict[int, Fractions] = field(default_factory=dict)
     recent: dict[int, Tensor] = field(default_factory=dict)
     _noted: list[tuple[Tensor, Tensor, Tensor, Tensor]] = field(default_factory=list)
 
@@ -47,14 +53,14 @@ class RareRows:
             rows = p.grad.coalesce().indices()[0].unique()
             hits = self.hits[i][rows].double()
             self.hits[i][rows] += 1
-            signal, shared = self.shares.get(i, (1.0, 0.0))
-            independent = n / (1 + shared * (n - 1))  # learners that have the same rows count as one
+            signal, shared_noise = self.fractions.get(i, Fractions())
+            independent = n / (1 + shared_noise * (n - 1))  # learners that have the same rows count as one
             chance, lately = (hits / max(1, self.updates)).clamp(1e-9, 1), self._recent_rate(i, p, rows)
-            chance = torch.where(lately > SURPRISE * chance, lately, chance)
-            often = frequency(chance, independent)
-            share = (signal / chance).clamp(max=1)  # in the steps that have the row
-            wanted = often * (share + (1 - share) * often / independent).rsqrt()
-            wanted *= _length(group, often * (hits + 0.5) + 0.5) / _length(group, hits + 1)
+            chance = torch.where(lately > POPULARITY_JUMP * chance, lately, chance)
+            rate_ratio = update_rate_ratio(chance, independent)
+            row_signal = (signal / chance).clamp(max=1)  # in the steps that have the row
+            wanted = rate_ratio * (row_signal + (1 - row_signal) * rate_ratio / independent).rsqrt()
+            wanted *= _length(group, rate_ratio * (hits + 0.5) + 0.5) / _length(group, hits + 1)
             self._noted.append((p, rows, p[rows], (wanted / factor).to(p).view(-1, *[1] * (p.dim() - 1))))
         self.updates += 1
 
@@ -62,16 +68,20 @@ class RareRows:
         """Note that these rows have a gradient, and return how often they had one lately. That is 0 for a new row."""
         known = self.recent.get(position, torch.zeros(0, 2, dtype=torch.int32)).to(p.device)
         recent = known if len(known) == len(p) else torch.nn.functional.pad(known, (0, 0, 0, len(p) - len(known)))
-        last, average = recent[rows].double().T
-        gap = torch.where(last > 0, self.updates + 1 - last, 0)
+        last_update, average = recent[rows].double().T
+        gap = torch.where(last_update > 0, self.updates + 1 - last_update, 0)
         average = torch.where(average > 0, (average * gap).sqrt(), gap)  # a geometric mean soon forgets a long gap
         recent[rows] = torch.stack([torch.full_like(gap, self.updates + 1), average.round()], 1).to(recent)
         self.recent[position] = recent
         return torch.where(average > 0, 1 / average, 0)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the arguments that make the same object."""
-        return {"hits": self.hits, "updates": self.updates, "shares": self.shares, "recent": self.recent}
+        fractions = {i: list(each) for i, each in self.fractions.items()}
+        return {"hits": self.hits, "updates": self.updates, "shares": fractions, "recent": self.recent}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.hits, self.updates, self.recent = state.get("hits", {}), state.get("updates", 0), state.get("recent", {})
+        self.fractions = {i: Fractions(*each) for i, each in state.get("shares", {}).items()}
 
     @torch.no_grad()
     def after_update(self) -> None:

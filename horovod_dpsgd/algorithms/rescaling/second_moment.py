@@ -1,13 +1,13 @@
-"""Give Adam's second moment as many samples as it has under DDP: by a longer `memory`, and by partners' `profiles`."""
+"""Give Adam's second moment as many samples as under DDP: by a longer `horizon`, and by partners' `profiles`."""
 
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from horovod_dpsgd.algorithms.rescaling.groups import LongerMemory
-from horovod_dpsgd.algorithms.rescaling.memory import Moment, MomentMemory, Sums
-from horovod_dpsgd.algorithms.rescaling.optimizers import WITH_MEMORY, WITH_PROFILES
+from horovod_dpsgd.algorithms.rescaling.groups import LongerHorizon
+from horovod_dpsgd.algorithms.rescaling.horizon import Moment, MomentHorizons, Sums
+from horovod_dpsgd.algorithms.rescaling.optimizers import WITH_HORIZON, WITH_PROFILES, ParameterTraits
 from horovod_dpsgd.algorithms.rescaling.profiles import Means, Profiles, have_begun
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
 from horovod_dpsgd.pytorch import ddp
@@ -23,66 +23,66 @@ class SecondMoment:
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, bytes_per_weight: float) -> None:
         self._optimizer, self._model = optimizer, model
-        self._memory, self.profiles = MomentMemory(), Profiles(bytes_per_weight)
-        self._remembering: dict[int, Moment] = {}  # the moments that can have a longer memory, by position
+        self._horizons, self.profiles = MomentHorizons(), Profiles(bytes_per_weight)
+        self._with_horizon: dict[int, Moment] = {}  # the moments that can have a longer horizon, by position
         self._not_averaged: set[int] | None = None
         self._sums: Sums | None = None
         self._means: Means | None = None
 
-    def measure(self, names: list[str | None], squares: Tensor, step: int, is_due: bool) -> None:
+    def measure(self, traits: list[ParameterTraits], squares: Tensor, step: int, is_due: bool) -> None:
         """Start reading the moments if that `is_due`, or after a surge. The host does not wait for a GPU.
 
-        names: of each parameter's optimizer. squares: the result of `SignalShare.observe`.
+        squares: the result of `SignalEstimator.observe`.
         """
         if is_due or self._not_averaged is None:  # this walks through all modules
             self._not_averaged = ddp.ignored(self._model)
-        moments = self._find(names, self._not_averaged)
-        self._remembering = {i: moment for i, moment in moments.items() if _can_remember(moment, names[i])}
-        self._memory.forget_changed(self._remembering)
-        if self._remembering:
+        moments = self._find(traits, self._not_averaged)
+        self._with_horizon = {i: moment for i, moment in moments.items() if _allows_longer_horizon(moment, traits[i])}
+        self._horizons.forget_changed(self._with_horizon)
+        if self._with_horizon:
             # All ranks must decide alike, so the squares of unsharded parameters are summed over them too
             widest = max(parameters_of(self._optimizer), key=count_ranks)
-            has_surged = self._memory.has_surged(sum_over_shards(squares, [widest], [len(names)]))
-            self._sums = self._memory.measure(self._remembering) if has_surged or is_due else None
+            has_surged = self._horizons.has_surged(sum_over_shards(squares, [widest], [len(traits)]))
+            self._sums = self._horizons.measure(self._with_horizon) if has_surged or is_due else None
         if moments and is_due and have_begun(step):
             self._means = self.profiles.measure(moments, step // WINDOW)
 
-    def adjust(self, n: float) -> dict[int, LongerMemory]:
+    def adjust(self, n: float) -> dict[int, LongerHorizon]:
         """Change the moments by what was measured, and return this update's settings by the parameters' positions."""
-        scales = self._memory.correct_levels(self._sums, n) if self._sums else {}
-        if self._means and self.profiles.average(self._means, scales) and self._remembering:
-            self._memory.note_changed_sums(self._remembering)
+        scales = self._horizons.correct_levels(self._sums, n) if self._sums else {}
+        if self._means and self.profiles.average(self._means, scales) and self._with_horizon:
+            self._horizons.note_changed_sums(self._with_horizon)
         self._sums = self._means = None
-        return self._memory.begin_update(self._remembering)
+        return self._horizons.begin_update(self._with_horizon)
 
     def end_update(self) -> None:
-        self._memory.note_versions(self._remembering)
+        self._horizons.note_versions(self._with_horizon)
 
-    def _find(self, names: list[str | None], not_averaged: set[int]) -> dict[int, Moment]:
+    def _find(self, traits: list[ParameterTraits], not_averaged: set[int]) -> dict[int, Moment]:
         """AMSGrad is left out: it divides by the largest moment so far, which neither forgets nor can be averaged."""
         states = self._optimizer.state
         held = ((p, group) for group in self._optimizer.param_groups for p in group["params"])
         return {
             i: Moment(p, group, state if "exp_avg_sq" in (state := states.get(p, {})) else {})
-            for i, ((p, group), name) in enumerate(zip(held, names, strict=True))
-            if name in WITH_PROFILES and not group.get("amsgrad") and id(p) not in not_averaged
+            for i, ((p, group), own) in enumerate(zip(held, traits, strict=True))
+            if own.optimizer_name in WITH_PROFILES and not group.get("amsgrad") and id(p) not in not_averaged
             if p.requires_grad and p.is_floating_point() and p.numel()
         }
 
     def state_dict(self) -> dict[str, Any]:
-        return {"memory": self._memory.state_dict(), "profiles": self.profiles.state_dict()}
+        return {"memory": self._horizons.state_dict(), "profiles": self.profiles.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._memory = MomentMemory()
-        self._memory.load_state_dict(state.get("memory", {}))
+        self._horizons = MomentHorizons()
+        self._horizons.load_state_dict(state.get("memory", {}))
         self.profiles.load_state_dict(state.get("profiles", {}))
 
 
-def _can_remember(moment: Moment, name: str | None) -> bool:
-    """Return whether a moment can be given a longer memory.
+def _allows_longer_horizon(moment: Moment, traits: ParameterTraits) -> bool:
+    """Return whether a moment can be given a longer horizon.
 
     In 16 bits it would stop decaying with a beta_2 so close to 1. And a beta_2 that is a tensor may be on the GPU,
     for which the host would have to wait in every step.
     """
     has_precision = bool(moment.state) and moment.values.dtype in (torch.float32, torch.float64)
-    return has_precision and name in WITH_MEMORY and isinstance(moment.group["betas"][1], float)
+    return has_precision and traits.optimizer_name in WITH_HORIZON and isinstance(moment.group["betas"][1], float)

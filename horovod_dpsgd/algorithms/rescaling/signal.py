@@ -1,4 +1,4 @@
-"""Estimate, for each tensor, the share of a learner's squared gradient that is signal and not sampling noise.
+"""Estimate, for each tensor, the fraction of a learner's squared gradient that is signal and not sampling noise.
 
 The noise of two batches is independent, so it cancels in the inner product of two successive gradients:
 
@@ -11,7 +11,7 @@ moment miss this, and training collapses with them. |p| would count the noise of
 
 Two corrections follow. Noise that learners share, such as the task of a step, does not average out either. It shows in
 the inner product with a partner's gradient of the same step, where that is clearly larger than <g_t, g_t-1>. And Lion,
-Muon and LAMB normalize the momentum m = sum_k a_k g_t-k, in which the share of the noise is smaller:
+Muon and LAMB normalize the momentum m = sum_k a_k g_t-k, in which the fraction of the noise is smaller:
 
     1 - r_m = (1 - r) sum_k a_k^2 |g_t-k|^2 / |m|^2
 """
@@ -19,44 +19,65 @@ Muon and LAMB normalize the momentum m = sum_k a_k g_t-k, in which the share of 
 import math
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn import functional
 
 from horovod_dpsgd.algorithms.rescaling.optimizers import Momentum
+from horovod_dpsgd.algorithms.rescaling.statistics import GradientStats, PartnerStats, Products, UsageCounts
 from horovod_dpsgd.pytorch.dtensor import local, sum_over_shards
 
 SAMPLES = 1024  # elements of each tensor
-SMOOTHING = 0.2  # the weight of the newest inner product in p
 WINDOW, PROJECTIONS = 10, 16  # a sketch has this many steps, and this many random projections of each step's sample
-SIGNIFICANT = 2.5  # standard errors by which a partner's estimate must be larger
-SKETCH_DECAY = 0.9  # from one comparison with a partner to the next
+MIN_STANDARD_ERRORS = 2.5  # by which a partner's estimate must be larger
 SAMPLED_ROWS = 32  # of a tensor in which the ordinary sample finds no gradient
-PRIOR = 4  # observations: the most that the guess of independent learners weighs in `chance`
+MAX_PRIOR_WEIGHT = 4  # observations: the most that the guess of independent learners weighs in `chance`
 
 
-class SignalShare:
+class ObservedStep(NamedTuple):
+    """A step that waits for `collect`."""
+
+    products: Tensor  # the stacked `Products`, each summed in parts: [4, PROJECTIONS, tensors]
+    has_gradient: list[bool]
+    slot: int  # in the sketch
+
+
+class Estimate(NamedTuple):
+    """Vectors with an entry for each tensor."""
+
+    signal: Tensor  # r_m, or 1 where nothing is known
+    shared_noise: Tensor  # the part of r that only a partner shows
+    mean_square: Tensor  # of the gradient
+
+
+class SignalEstimator:
     """The running estimate for a list of parameters. `observe` stays on their device; only `collect` waits for it.
 
-    sketch: projections of the gradients that were collected last, [WINDOW * PROJECTIONS, tensors]. WINDOW more rows
-        are positive where a step had a gradient, negative where it had none, and zero if it was not observed.
+    sketch: the projections of the gradients that were collected last, [WINDOW * PROJECTIONS, tensors], followed by
+        their usage, [WINDOW, tensors]: positive with a gradient, negative without, zero if the step was not observed.
     """
 
     def __init__(self) -> None:
-        self._last = torch.zeros(0, SAMPLES, dtype=torch.float32, device="cpu")  # the latest sample of each gradient
-        self._momentum = self._last.clone()  # of the samples
-        # For each step since `collect`: <g_t, g_t-1>, |g_t|^2, |m_t|^2 and g_t with random signs, each summed in parts,
-        # [4, PROJECTIONS, tensors]; which tensors had a gradient; the step's place in the sketch
-        self._pending: list[tuple[Tensor, list[bool], int]] = []
-        self._sums = torch.zeros(10, 0, dtype=torch.float64, device="cpu")  # see `_updated`
-        self._shared = torch.zeros(4, 0, dtype=torch.float64, device="cpu")  # see `compare`
-        self._recent = torch.zeros(1, 0, dtype=torch.float64, device="cpu")  # r in the steps of the sketch
-        self._uses = torch.zeros(3, 0, dtype=torch.float64, device="cpu")  # see `chance`
-        self.sketch = torch.zeros(WINDOW * (PROJECTIONS + 1), 0, dtype=torch.float64, device="cpu")
-        self._misses = torch.zeros(1, 0, dtype=torch.float64, device="cpu")  # see `_find_trained_rows`
+        self._pending: list[ObservedStep] = []
         self._trained_rows: dict[int, Tensor] = {}
+        self._set_tensors({}, 0)
+
+    def _set_tensors(self, state: dict[str, Any], count: int) -> None:
+        """Take the tensors of a `state_dict`, cut or padded for `count` parameters. What is missing starts at zero."""
+        empty = torch.zeros(0, 0, dtype=torch.float32, device="cpu")
+
+        def rows(key: str, length: int) -> Tensor:
+            return _padded(state.get(key, empty).to("cpu", torch.float64), length, count)
+
+        self._last = _padded(state.get("last", empty), count, SAMPLES)  # the latest sample of each gradient
+        self._momentum = _padded(state.get("momentum", empty), count, SAMPLES)  # of the samples
+        self._stats = GradientStats(*rows("sums", len(GradientStats._fields)))
+        self._partner_stats = PartnerStats(*rows("shared", len(PartnerStats._fields)))
+        self._usage = UsageCounts(*rows("uses", len(UsageCounts._fields)))
+        self.sketch = rows("sketch", WINDOW * PROJECTIONS + WINDOW)
+        (self._sketch_signal,) = rows("recent", 1)  # r in the steps of the sketch
+        (self._misses,) = rows("misses", 1)  # see `_find_trained_rows`
 
     @torch.no_grad()
     def observe(
@@ -76,15 +97,17 @@ class SignalShare:
         present = [p.grad is not None for p in parameters]
         if not all(present):  # optimizers skip these tensors, so their next gradient is paired with their last one
             now = torch.where(_vector(present, now.device)[:, None], now, last)
-        terms = torch.stack([last, now, now, _signs(now.device)[step % WINDOW].expand_as(now)]).mul_(now)
+        signs = _signs(now.device)[step % WINDOW].expand_as(now)
+        terms = torch.stack(Products(with_last=last, square=now, momentum_square=now, projection=signs)).mul_(now)
         if any(map(any, momenta)):
             betas = _vector([m if there else (1, 1) for m, there in zip(momenta, present, strict=True)], now.device)
             finite = now.nan_to_num(0, 0, 0)
             used, self._momentum = finite.addcmul(self._momentum.to(now) - finite, betas.to(now).T[:, :, None])
-            terms[2] = used.square()
-        self._pending.append((terms.view(4, len(now), -1, PROJECTIONS).sum(2).mT, present, step % WINDOW))
+            Products(*terms).momentum_square.copy_(used.square())
+        products = terms.view(len(terms), len(now), -1, PROJECTIONS).sum(2).mT
+        self._pending.append(ObservedStep(products, present, step % WINDOW))
         self._last = now
-        return self._pending[-1][0][1]
+        return Products(*products).square
 
     def _sampled_part(self, position: int, gradient: Tensor | None) -> Tensor | None:
         rows = self._trained_rows.get(position)
@@ -100,7 +123,7 @@ class SignalShare:
         """
         self._misses = (self._misses + 1) * has_missed
         # The search reads a whole gradient, so it backs off exponentially
-        is_due = (self._misses[0] > 1) & ((self._misses[0] + 1).log2().frac() == 0)  # one less than a power of two
+        is_due = (self._misses > 1) & ((self._misses + 1).log2().frac() == 0)  # one less than a power of two
         for i in is_due.nonzero()[:, 0].tolist():
             gradient = local(parameters[i].grad)
             if gradient is not None and gradient.layout == torch.strided and gradient.numel() > SAMPLES:
@@ -119,107 +142,104 @@ class SignalShare:
         betas: for each parameter, the decay rate of A and B.
         """
         rates = torch.tensor([(b, *m) for b, m in zip(betas, momenta, strict=True)], dtype=torch.float64, device="cpu")
-        (steps, present, places), self._pending = zip(*self._pending, strict=True), []
-        pending = torch.stack([step.to(self._last.device).mT for step in steps]).mT.contiguous()
-        products = sum_over_shards(pending, parameters).to("cpu", torch.float64)
-        usable = torch.tensor(present, device="cpu") & products.isfinite().all(2).all(1)
-        sketch = torch.zeros_like(self.sketch)
-        for rows, is_usable, place in zip(products, usable, places, strict=True):
-            self._sums = torch.where(is_usable, _updated(self._sums, *rows[:3].sum(1), *rates.T), self._sums)
-            sketch.split(PROJECTIONS)[place].copy_(rows[3].where(is_usable, 0))
-        scale = sketch.abs().amax(0)  # so that rounding the sketch loses neither these rows nor the others
-        for has_gradient, place in zip(torch.tensor(present, device="cpu"), places, strict=True):
-            sketch[place - WINDOW] = scale.where(scale > 0, 1) * (2 * has_gradient - 1)
-        with_last, with_itself = products[:, :2].sum(2).where(usable[:, None], 0).sum(0, keepdim=True).unbind(1)
-        self.sketch, self._recent = sketch, (with_last / with_itself).nan_to_num(0).clamp(0, 1)
-        self._find_trained_rows(parameters, usable.any(0) & (with_itself == 0))
+        beta, update_beta, stored_beta = rates.T
+        steps, self._pending = self._pending, []
+        parts = torch.stack([step.products.to(self._last.device).mT for step in steps]).mT.contiguous()
+        parts = sum_over_shards(parts, parameters).to("cpu", torch.float64)  # [steps, 4, PROJECTIONS, tensors]
+        has_gradient = torch.tensor([step.has_gradient for step in steps], device="cpu")
+        usable = has_gradient & parts.isfinite().all(2).all(1)
+        parts = parts.where(usable[:, None, None], 0)
+        totals = parts.sum(2)
+        for products, is_usable in zip(totals, usable, strict=True):
+            self._stats = self._stats.updated(Products(*products), is_usable, beta, update_beta, stored_beta)
+        self.sketch = _sketch(Products(*parts.unbind(1)).projection, has_gradient, [step.slot for step in steps])
+        by_step = Products(*totals.unbind(1))
+        with_last, square = torch.stack([by_step.with_last, by_step.square], 1).sum(0)
+        self._sketch_signal = (with_last / square).nan_to_num(0).clamp(0, 1)
+        self._find_trained_rows(parameters, usable.any(0) & (square == 0))
 
     def compare(self, own: Tensor, other: Tensor) -> None:
         """Take into the estimate how an own sketch agrees with a partner's of the same steps, which has any scale."""
         if own.shape == other.shape == self.sketch.shape:
-            (own, here), (other, there) = (t.to(own).split(WINDOW * PROJECTIONS) for t in (own, other))
-            counts = torch.stack([here != 0, here > 0, (here > 0) & (there < 0)]) & (there != 0)
-            self._uses = counts.sum(1) + self._uses * SKETCH_DECAY
-            products = (own * other * own.norm(dim=0) / other.norm(dim=0)).nan_to_num(0)
-            power = own.square().sum(0) * other.any(0)
-            new = torch.stack([products.sum(0), self._recent[0] * power, power, products.square().sum(0)])
-            self._shared = new + self._shared * SKETCH_DECAY ** own.new_tensor([1, 1, 1, 2])[:, None]
+            own_projections, own_usage = own.split(WINDOW * PROJECTIONS)
+            other_projections, other_usage = other.to(own).split(WINDOW * PROJECTIONS)
+            self._usage = self._usage.updated(own_usage, other_usage)
+            self._partner_stats = self._partner_stats.updated(own_projections, other_projections, self._sketch_signal)
 
     def chance(self) -> Tensor:
         """Return for each tensor the probability that a partner has a gradient in a step in which this learner has one.
 
         It is 1 until a partner has lacked one. Then few observations are drawn towards this learner's own rate.
         """
-        steps, used, used_alone = self._uses
-        prior = used_alone.clamp(max=PRIOR)
-        return ((used - used_alone + prior * used / steps) / (used + prior)).nan_to_num(1.0)
+        observed, used, used_alone = self._usage
+        prior = used_alone.clamp(max=MAX_PRIOR_WEIGHT)
+        return ((used - used_alone + prior * used / observed) / (used + prior)).nan_to_num(1.0)
 
-    def estimate(self, parameters: Sequence[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
-        """Return for each tensor r_m, the part of r that only a partner shows, and the mean square of the gradient.
-
-        r_m is 1 where nothing is known.
-        """
-        signal, square, weight, _, white, normalized = self._sums[4:]
-        own = (signal / square).nan_to_num(1.0).clamp(0, 1)
-        product, expected, power, variance = self._shared
-        excess = product - expected.maximum(own * power)  # a signal that has grown lately is no shared noise
-        shared = (excess / power).where(excess > SIGNIFICANT * variance.sqrt(), 0)
-        noise = (1 - own - shared) * (white / normalized).nan_to_num(1.0)
+    def estimate(self, parameters: Sequence[Tensor]) -> Estimate:
+        stats, partners = self._stats, self._partner_stats
+        signal_fraction = (stats.signal_power / stats.gradient_power).nan_to_num(1.0).clamp(0, 1)
+        # A signal that has grown lately is no shared noise
+        excess = partners.product - partners.expected_product.maximum(signal_fraction * partners.gradient_power)
+        is_significant = excess > MIN_STANDARD_ERRORS * partners.product_variance.sqrt()
+        shared_noise = (excess / partners.gradient_power).where(is_significant, 0)
+        kept_by_momentum = (stats.momentum_noise_power / stats.momentum_power).nan_to_num(1.0)
+        noise = (1 - signal_fraction - shared_noise) * kept_by_momentum
         sampled = torch.tensor([min(SAMPLES, p.numel()) for p in parameters], device="cpu")
-        return (1 - noise).clamp(0, 1), shared, (square / weight / sampled).nan_to_num(0.0)
+        mean_square = (stats.gradient_power / stats.total_weight / sampled).nan_to_num(0.0)
+        return Estimate((1 - noise).clamp(0, 1), shared_noise, mean_square)
 
     def _resize(self, count: int) -> None:
         """Follow an optimizer that has gained or lost parameters at the end, as by `add_param_group`."""
-        self._last, self._momentum = (_padded(t, count, SAMPLES) for t in (self._last, self._momentum))
-        self._sums, self._shared, self._recent, self._uses, self.sketch = (
-            _padded(t, len(t), count) for t in (self._sums, self._shared, self._recent, self._uses, self.sketch)
-        )
-        self._pending, self._misses, self._trained_rows = [], _padded(self._misses, 1, count), {}
+        self._set_tensors(self.state_dict(), count)
+        self._pending, self._trained_rows = [], {}
 
     def state_dict(self) -> dict[str, Any]:
-        lists = {key: [step[i] for step in self._pending] for i, key in enumerate(("pending", "present", "places"))}
-        tensors = {"last": self._last, "momentum": self._momentum, "sums": self._sums, "shared": self._shared}
-        rows = {"misses": self._misses, "trained_rows": [[i, rows] for i, rows in self._trained_rows.items()]}
-        return lists | tensors | rows | {"recent": self._recent, "uses": self._uses, "sketch": self.sketch}
+        return {
+            "pending": [step.products for step in self._pending],
+            "present": [step.has_gradient for step in self._pending],
+            "places": [step.slot for step in self._pending],
+            "last": self._last,
+            "momentum": self._momentum,
+            "sums": torch.stack(self._stats),
+            "shared": torch.stack(self._partner_stats),
+            "misses": self._misses[None],
+            "trained_rows": [[i, rows] for i, rows in self._trained_rows.items()],
+            "recent": self._sketch_signal[None],
+            "uses": torch.stack(self._usage),
+            "sketch": self.sketch,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of `state_dict`. What earlier versions did not save starts at zero."""
-        count = len(state["last"])
-        self._resize(count)
-        self._last, self._momentum = state["last"], state.get("momentum", self._momentum)
-        zeros = dict(sums=self._sums, shared=self._shared, recent=self._recent, uses=self._uses, sketch=self.sketch)
-        self._sums, self._shared, self._recent, self._uses, self.sketch = (
-            _padded(state.get(key, zero).to(zero), *zero.shape) for key, zero in zeros.items()
-        )
-        self._misses, self._trained_rows = state.get("misses", self._misses), dict(state.get("trained_rows", ()))
-        # The steps of version 0.2.0 have only <g_t, g_t-1> and |g_t|^2, and these in one part
-        steps = [t if t.dim() == 3 else _padded(t[[0, 1, 1], None], 4, PROJECTIONS, count) for t in state["pending"]]
-        self._pending = list(zip(steps, state["present"], state.get("places", [0] * len(steps)), strict=True))
+        """Load the result of `state_dict`, also that of an earlier version."""
+        self._set_tensors(state, len(state["last"]))
+        self._trained_rows = dict(state.get("trained_rows", ()))
+        products = [t if t.dim() == 3 else _upgraded_products(*t) for t in state["pending"]]
+        self._pending = list(map(ObservedStep, products, state["present"], state.get("places", [0] * len(products))))
 
 
-def _updated(
-    sums: Tensor, product: Tensor, square: Tensor, normalized: Tensor, beta: Tensor, used: Tensor, kept: Tensor
-) -> Tensor:
-    """Return `sums`, [10, tensors], after a step with these <g_t, g_t-1>, |g_t|^2 and |m_t|^2.
+def _upgraded_products(with_last: Tensor, square: Tensor) -> Tensor:
+    """Version 0.2.0 saved only these two products of a step, and each in one part."""
+    products = Products(with_last, square, momentum_square=square, projection=torch.zeros_like(square))
+    return _padded(torch.stack(products)[:, None], len(products), PROJECTIONS, len(square))
 
-    Its rows are the number of gradients seen, the last product, the variance of the products, p, A, B, the sum of the
-    weights in A and B, sum_k a_k^2 |g_t-k|^2 of the stored momentum, and the sums of the two sides of r_m's fraction.
-    used, kept: the `Momentum`.
-    """
-    count, previous, variance, p, a, b, weight, stored, white, total = sums
-    rate = count.reciprocal().clamp(min=SMOOTHING)  # a plain mean of the first few
-    p = p.lerp(product, rate)
-    variance = variance.lerp((product - previous).square() / 2, count.reciprocal().clamp(min=SMOOTHING / 2))
-    error = (variance * rate / (2 - rate)).sqrt()
-    signal = p + 2 * (-p - error).clamp(min=0)
-    new = torch.stack([product, variance, p, beta * a + signal, beta * b + square, beta * weight + 1])
-    now, stored = [c.square() * stored + (1 - c).square() * square for c in (used, kept)]
-    of_momentum = torch.stack([stored, beta * white + now, beta * total + normalized])
-    return torch.cat([count[None] + 1, new.where(count > 0, 0), of_momentum])  # the first gradient has none before it
+
+def _sketch(projections: Tensor, has_gradient: Tensor, slots: list[int]) -> Tensor:
+    """Return the sketch of some steps. projections: [steps, PROJECTIONS, tensors]. has_gradient: [steps, tensors]."""
+    last_step = {slot: step for step, slot in enumerate(slots)}  # an overdue `collect` has several steps for a slot
+    slots, steps = list(last_step), list(last_step.values())
+    window = projections.new_zeros(WINDOW, *projections.shape[1:])
+    window[slots] = projections[steps]
+    scale = window.abs().amax((0, 1))  # so that rounding the sketch loses neither the usage nor the projections
+    usage = window.new_zeros(WINDOW, len(scale))
+    usage[slots] = scale.where(scale > 0, 1) * (2 * has_gradient[steps] - 1)
+    return torch.cat([window.flatten(0, 1), usage])
 
 
 def _padded(t: Tensor, *shape: int) -> Tensor:
-    return functional.pad(t, [pad for axis in reversed(range(t.dim())) for pad in (0, shape[axis] - t.shape[axis])])
+    """Return a copy that is cut, or padded with zeros, to a shape."""
+    result, common = t.new_zeros(shape), tuple(slice(min(sizes)) for sizes in zip(t.shape, shape, strict=True))
+    result[common] = t[common]
+    return result
 
 
 @lru_cache

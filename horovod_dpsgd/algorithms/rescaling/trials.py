@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from torch.optim import Optimizer
 
-from horovod_dpsgd.algorithms.rescaling.groups import TENSORS, SplitGroups
+from horovod_dpsgd.algorithms.rescaling.groups import PER_TENSOR_KEYS, SplitGroups
 from horovod_dpsgd.pytorch.optimizers import isolated, miniature, parameters_of, tensors_in
 
 LR, NOISE = 1e-4, 1e-3
@@ -99,7 +99,7 @@ def _prune(small: Optimizer) -> list[int]:
                 similar.append(count + len(kept))
                 kept.append(position)
             stand_ins.append(similar[0])
-        group |= {key: [group[key][i] for i in kept] for key in TENSORS if key in group}
+        group |= {key: [group[key][i] for i in kept] for key in PER_TENSOR_KEYS if key in group}
         count += len(kept)
     return stand_ins
 

@@ -5,7 +5,7 @@ until that occurs, and is then dominated by that one gradient. So the steady pus
 push up a short one. beta_2^(1/n) corrects that (Marek et al. 2025, arXiv 2507.07101), but reacts too slowly when all
 gradients grow. A tensor's moment v is therefore treated as a pattern times a level:
 
-    pattern   Adam runs with beta_2^(1/m). The memory m is between 1 and 2n
+    pattern   Adam runs with beta_2^(1/m). So it averages over m times as many steps: the horizon, from 1 to 2n
     level     every ten steps, and at once after a surge, v is scaled to the sum that beta_2 itself would have given
 
 Since v keeps the level of the script's beta_2, the optimizer's state means the same with any n, and without rescaling.
@@ -21,16 +21,16 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.algorithms.rescaling.groups import Group, LongerMemory
+from horovod_dpsgd.algorithms.rescaling.groups import Group, LongerHorizon
 from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.pytorch.dtensor import local, sum_over_shards
 from horovod_dpsgd.pytorch.tensors import version
 
 # n would give DDP's number of samples. Twice that makes up for the first steps, in which no `profiles` are averaged
-MEMORY_PER_LEARNER = 2
+HORIZON_PER_LEARNER = 2
 MAX_BETA = 0.9999  # float32 cannot follow a much slower decay
 CORRECTION_GRID = 0.03  # bias corrections are rounded by this much, so that tensors share a parameter group
-SURGE, SURGE_TENSORS = 4, 0.25  # a surge: the squared gradients of this share of the tensors grow by this factor
+SURGE_FRACTION, SURGE_GROWTH = 0.25, 4  # a surge: this fraction of the tensors' squared gradients grow by this factor
 SURGE_DECAY = 0.9  # of the average to which they are compared
 
 
@@ -63,7 +63,7 @@ class Window:
 
     step: float
     excess: float
-    memory: float
+    horizon: float
     updates: int = 0
     decay: float = 1.0
     script_decay: float = 1.0
@@ -77,12 +77,19 @@ class Sums(NamedTuple):
     steps: Readback
 
 
-class MomentMemory:
+class StartingSums(NamedTuple):
+    """The sums of the moments at these positions when their windows began."""
+
+    positions: list[int]
+    totals: Readback
+
+
+class MomentHorizons:
     """Chooses beta_2 for each tensor, and corrects the level of its moment. Tensors are known by their position."""
 
     def __init__(self) -> None:
         self._windows: dict[int, Window] = {}
-        self._starts: tuple[list[int], Readback] | None = None  # positions, and their sums when the windows began
+        self._starts: StartingSums | None = None
         self._versions: dict[int, tuple[int, int]] = {}  # of each moment, as the last update has left it
         self._usual_squares: Tensor | None = None
         self._last_squares: Readback | None = None
@@ -108,23 +115,23 @@ class MomentMemory:
             return False
         usual = previous if self._usual_squares is None else self._usual_squares
         self._usual_squares = previous.lerp(usual, SURGE_DECAY)
-        return bool((previous > SURGE * usual).sum() > SURGE_TENSORS * previous.count_nonzero())
+        return bool((previous > SURGE_GROWTH * usual).sum() > SURGE_FRACTION * previous.count_nonzero())
 
-    def begin_update(self, moments: dict[int, Moment]) -> dict[int, LongerMemory]:
-        """Return the settings of the tensors that have a gradient and a memory above 1."""
+    def begin_update(self, moments: dict[int, Moment]) -> dict[int, LongerHorizon]:
+        """Return the settings of the tensors that have a gradient and a horizon above 1."""
         chosen = {}
         for i, window in self._windows.items():
             if moments[i].parameter.grad is None:
                 continue
             beta = float(moments[i].group["betas"][1])
-            longer = max(beta, min(MAX_BETA, beta ** (1 / window.memory)))
+            longer = max(beta, min(MAX_BETA, beta ** (1 / window.horizon)))
             window.updates += 1
             window.decay *= longer
             window.script_decay *= beta
             if longer > beta:
                 step = window.step + window.updates
                 correction = math.log((1 - beta**step) / (1 - longer**step)) / 2
-                chosen[i] = LongerMemory(longer, math.exp(CORRECTION_GRID * round(correction / CORRECTION_GRID)))
+                chosen[i] = LongerHorizon(longer, math.exp(CORRECTION_GRID * round(correction / CORRECTION_GRID)))
         return chosen
 
     @staticmethod
@@ -137,36 +144,38 @@ class MomentMemory:
 
     def correct_levels(self, measurement: Sums, n: float) -> dict[int, float]:
         """Scale each moment to the level of the script's beta_2, and begin new windows. Returns the scales."""
-        starts = dict(zip(self._starts[0], self._starts[1].result().tolist(), strict=True)) if self._starts else {}
+        before = self._starts
+        starts = dict(zip(before.positions, before.totals.result().tolist(), strict=True)) if before else {}
         windows, self._windows, scales = self._windows, {}, {}
-        longest = MEMORY_PER_LEARNER * n if n > 1 else 1.0
+        longest = HORIZON_PER_LEARNER * n if n > 1 else 1.0
         sums, steps = measurement.totals.result().tolist(), measurement.steps.result().tolist()
         for i, total, step in zip(measurement.moments, sums, steps, strict=True):
             scales[i], excess = _level(windows[i], starts[i], total, longest) if i in windows else (1.0, longest)
-            self._windows[i] = Window(step, excess, _rounded_memory(longest / excess, longest))
+            self._windows[i] = Window(step, excess, _rounded_horizon(longest / excess, longest))
         if scaled := {i: scale for i, scale in scales.items() if scale != 1}:
             torch._foreach_mul_([local(measurement.moments[i].values) for i in scaled], list(scaled.values()))
         levels = [total * scale for total, scale in zip(sums, scales.values(), strict=True)]
-        self._starts = list(scales), Readback(torch.tensor(levels, dtype=torch.float64, device="cpu"))
+        self._starts = StartingSums(list(scales), Readback(torch.tensor(levels, dtype=torch.float64, device="cpu")))
         return scales
 
     def note_changed_sums(self, moments: dict[int, Moment]) -> None:
         """Call it if the library has changed the moments right after `correct_levels`. Collective like `measure`."""
-        self._starts = list(moments), _sums(moments)
+        self._starts = StartingSums(list(moments), _sums(moments))
 
     def state_dict(self) -> dict[str, Any]:
         return {
             "windows": [[i, *astuple(window)] for i, window in self._windows.items()],
-            "starts": self._starts and [self._starts[0], self._starts[1].result()],
+            "starts": self._starts and [self._starts.positions, self._starts.totals.result()],
             "usual_squares": self._usual_squares,
             "last_squares": self._last_squares and self._last_squares.result(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of `state_dict` into a new object. If it is empty, each memory grows from 1."""
+        """Load the result of `state_dict` into a new object. If it is empty, each horizon grows from 1."""
         self._windows = {i: Window(*values) for i, *values in state.get("windows", ())}
         if starts := state.get("starts"):
-            self._starts = starts[0], Readback(starts[1])
+            positions, totals = starts
+            self._starts = StartingSums(positions, Readback(totals))
         if (squares := state.get("last_squares")) is not None:
             self._last_squares, self._usual_squares = Readback(squares), state["usual_squares"]
 
@@ -185,12 +194,12 @@ def _level(window: Window, start: float, total: float, longest: float) -> tuple[
     return scale, min(longest, max(1.0, level / long_term)) if long_term else longest
 
 
-def _rounded_memory(memory: float, longest: float) -> float:
+def _rounded_horizon(horizon: float, longest: float) -> float:
     """Round to about a power of two, since each value takes a parameter group."""
     if longest == 1:
         return 1.0
     levels = math.ceil(math.log2(longest))
-    return float(longest ** (round(levels * math.log(memory, longest)) / levels))
+    return float(longest ** (round(levels * math.log(horizon, longest)) / levels))
 
 
 def _sums(moments: dict[int, Moment]) -> Readback:
