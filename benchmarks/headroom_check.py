@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.mpi import mpirun
+from benchmarks.harness.mpi import mpirun
 from benchmarks.paper.launch import REPOSITORY, Job, Workspace, run_all
 from horovod_dpsgd.headroom import answer
 from horovod_dpsgd.headroom.jobs import ALGORITHMS, SearchOptions

@@ -20,9 +20,9 @@ import numpy as np
 import torch
 
 from benchmarks import tasks
+from benchmarks.harness.loops import Timed, train_bare
+from benchmarks.harness.output import duration
 from benchmarks.paper.points import Point, Points, load, measure_all
-from benchmarks.timing.loops import Timed, train_bare
-from benchmarks.timing.output import duration
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.shutdown import refuse

@@ -55,10 +55,12 @@ MOVES = {
     ),
     ("horovod_dpsgd.training", "horovod_dpsgd.job"): "requests=signals signals",
     ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency instruments=diagnostics outcome=result",
-    ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape",
+    ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape timing=harness",
+    ("benchmarks", "benchmarks.common"): "cache early litter lora network_source options",
+    ("benchmarks", "benchmarks.harness"): "mpi speed",
     ("benchmarks.asr", "benchmarks.asr"): "tables=kaldi_tables",
     ("benchmarks.comm", "benchmarks.comm"): "jobs=measurements tables=report",
-    ("benchmarks.comm", "benchmarks.timing"): "arguments=shared_options loops measure models output steps",
+    ("benchmarks.comm", "benchmarks.harness"): "arguments=shared_options loops measure models output steps",
     ("benchmarks.cv.models", "benchmarks.cv.models"): "blocks=layers",
     ("benchmarks.experiments", "benchmarks.paper"): (
         "asr cells cv dead_units experiment first_comparison landscapes launch measurement mixing nlp periods runtime "
@@ -67,7 +69,9 @@ MOVES = {
     ("benchmarks.instruments", "benchmarks.paper.landscape"): "picture solutions spectra surfaces theorem_1",
     ("benchmarks.nlp", "benchmarks.common"): "labels tables",
     ("benchmarks.runtime", "benchmarks.runtime"): "mixing=mixing_speed steps=step_times waiting=idling",
-    ("benchmarks.timing", "benchmarks.timing"): "arguments=shared_options",
+    ("benchmarks.timing", "benchmarks.harness"): (
+        "arguments=shared_options loops measure models output shared_options steps"
+    ),
 }
 NEW_NAMES = {
     f"{old}.{module.partition('=')[0]}": f"{new}.{module.rpartition('=')[2]}"

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 import simulated_gpu
 
-from benchmarks import mpi
+from benchmarks.harness import mpi
 from horovod_dpsgd.system import cgroups, launching
 
 # PyTorch reads this when it is loaded. More threads would not help, as the tensors are small and the cores are busy.

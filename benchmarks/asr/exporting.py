@@ -6,11 +6,11 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks import network_source
 from benchmarks.asr.decoding import count_transitions
 from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.prepared import SENONES, Prepared
 from benchmarks.asr.targets import COUNTS, PHONE_NAMES, Targets
+from benchmarks.common import network_source
 
 TRANSITIONS = "transition_counts.npy"  # between phone states: the bigram of phones, and their durations
 # What features.py and audio.py do

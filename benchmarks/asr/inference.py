@@ -23,8 +23,8 @@ from benchmarks.asr.speech_task import Dimensions, SpeechTask
 from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets
 from benchmarks.asr.tasks import TASKS
 from benchmarks.asr.writing import UnusableUtterance
+from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, progress
-from benchmarks.options import parse
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import atomic_file

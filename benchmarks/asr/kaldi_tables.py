@@ -3,7 +3,6 @@
 import unicodedata
 from pathlib import Path
 
-from benchmarks.common.listing import resolve_path
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 
@@ -25,6 +24,3 @@ def read_table(path: Path) -> dict[str, str]:
 def normalize_name(name: str) -> str:
     """Return a name in Unicode form NFC, so that names compare equal: macOS stores accented letters decomposed."""
     return unicodedata.normalize("NFC", name)
-
-
-one_form, located = normalize_name, resolve_path  # their released names

@@ -22,8 +22,8 @@ from benchmarks.asr import commands
 from benchmarks.asr.commands import WHOLE, Excerpt
 from benchmarks.asr.kaldi_tables import normalize_name, read_table
 from benchmarks.common import unpacking
+from benchmarks.common.litter import is_litter
 from benchmarks.common.manifests import Rows
-from benchmarks.litter import is_litter
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 

@@ -16,7 +16,7 @@ from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.phones import PHONE_STATES
 from benchmarks.asr.prepared import Prepared, SubSequences
 from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets, merge_counts
-from benchmarks.options import Options, parse
+from benchmarks.common.options import Options, parse
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 

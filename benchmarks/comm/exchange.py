@@ -24,8 +24,8 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.comm.methods import FLOOR, GET, GOSSIP, HOROVOD, MPI_ALL_REDUCE, SEND, OtherMethods, make_exchange
-from benchmarks.timing import measure, shared_options
-from benchmarks.timing.output import Output, duration, size_name, with_quartiles
+from benchmarks.harness import measure, shared_options
+from benchmarks.harness.output import Output, duration, size_name, with_quartiles
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners

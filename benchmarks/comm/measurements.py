@@ -5,8 +5,8 @@ import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from benchmarks.mpi import mpirun, mpirun_on
-from benchmarks.timing.output import REPOSITORY, Lines
+from benchmarks.harness.mpi import mpirun, mpirun_on
+from benchmarks.harness.output import REPOSITORY, Lines
 from benchmarks.two_hosts import netns
 
 EXCHANGE, STEP, TRANSPORTS, NETWORK = "exchange.py", "step_overhead.py", "transports.py", "network.py"

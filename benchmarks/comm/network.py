@@ -17,8 +17,8 @@ import numpy as np
 import torch
 
 from benchmarks.comm import report
-from benchmarks.timing import measure, shared_options
-from benchmarks.timing.output import Output
+from benchmarks.harness import measure, shared_options
+from benchmarks.harness.output import Output
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.gossip.transports.one_sided import MESSAGES, ONE_SIDED, choosing
 from horovod_dpsgd.job import hardware

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from benchmarks.comm.measurements import EXCHANGE, NETWORK, STEP, TRANSPORTS, Job
 from benchmarks.comm.methods import FLOOR
-from benchmarks.timing.measure import has_thread
-from benchmarks.timing.output import Lines, Row, duration, size_name, with_quartiles
+from benchmarks.harness.measure import has_thread
+from benchmarks.harness.output import Lines, Row, duration, size_name, with_quartiles
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import grouped
 

@@ -31,7 +31,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.comm import report
 from benchmarks.comm.measurements import PEER, Job, all_jobs, jobs_between, load
-from benchmarks.timing.output import Lines
+from benchmarks.harness.output import Lines
 from benchmarks.two_hosts.netns import why_not
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.system.launching import environment

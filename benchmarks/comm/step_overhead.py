@@ -35,10 +35,10 @@ import numpy as np
 from torch import distributed
 
 from benchmarks.comm.report import over_local
-from benchmarks.timing import measure, models, shared_options
-from benchmarks.timing.models import Workload
-from benchmarks.timing.output import Output, duration
-from benchmarks.timing.steps import AlgorithmSteps, DDPSteps, FloorSteps, PeerSteps, ScriptSteps, Steps
+from benchmarks.harness import measure, models, shared_options
+from benchmarks.harness.models import Workload
+from benchmarks.harness.output import Output, duration
+from benchmarks.harness.steps import AlgorithmSteps, DDPSteps, FloorSteps, PeerSteps, ScriptSteps, Steps
 from horovod_dpsgd.integrations import process_group
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect, describe

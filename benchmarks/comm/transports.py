@@ -19,9 +19,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.comm import report
-from benchmarks.timing import measure, models, shared_options
-from benchmarks.timing.output import Output
-from benchmarks.timing.steps import AlgorithmSteps
+from benchmarks.harness import measure, models, shared_options
+from benchmarks.harness.output import Output
+from benchmarks.harness.steps import AlgorithmSteps
 from horovod_dpsgd import gossip
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.gossip.transports.one_sided import MESSAGES, ONE_SIDED, choosing

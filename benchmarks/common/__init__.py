@@ -1,1 +1,1 @@
-"""What the programs for images, speech and text share: tables, manifests, labels, splits, and trained models."""
+"""What the programs for images, speech and text share: start-up, options, data readers, the cache, LoRA and exports."""

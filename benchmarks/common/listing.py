@@ -8,8 +8,8 @@ from functools import cache, cached_property
 from pathlib import Path
 
 from benchmarks.common import splits, tables
+from benchmarks.common.litter import is_litter
 from benchmarks.common.wording import abridged
-from benchmarks.litter import is_litter
 from horovod_dpsgd.errors import DataError
 
 TABLES = (*tables.READERS, ".xlsx", ".xls", ".ods")  # spreadsheets are not read, but must not go unnoticed

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from benchmarks.common.listing import is_left_out
-from benchmarks.litter import is_litter
+from benchmarks.common.litter import is_litter
 from horovod_dpsgd.errors import DataError, ModelError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import bar

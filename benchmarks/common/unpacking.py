@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path, PureWindowsPath
 from typing import Any
 
-from benchmarks.cache import cache_folder, fingerprint, key_of, load_or_create
 from benchmarks.common import tables
+from benchmarks.common.cache import cache_folder, fingerprint, key_of, load_or_create
 from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.terminal.progress import bar
 

@@ -22,10 +22,10 @@ import torch
 from torch import Tensor
 from torch.distributed import run as torchrun
 
-from benchmarks import mpi
 from benchmarks.comparison import learner
 from benchmarks.comparison.plan import ELASTIC, OF_TORCHFT, TIMEOUT, Run
 from benchmarks.comparison.preloaded import ForkServer
+from benchmarks.harness import mpi
 from benchmarks.nlp.language_task import LanguageTask
 from benchmarks.two_hosts.netns import on_host, run_on_host1
 from horovod_dpsgd.elastic.__main__ import free_address

@@ -11,7 +11,7 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from tempfile import TemporaryDirectory
 
-from benchmarks.cache import cache_folder
+from benchmarks.common.cache import cache_folder
 from benchmarks.comparison.job import measure
 from benchmarks.comparison.learner import initial_weights
 from benchmarks.comparison.plan import OF_TORCHFT, Run

@@ -13,8 +13,8 @@ import numpy as np
 
 from benchmarks.common import splits
 from benchmarks.common.listing import is_left_out, subfolders
+from benchmarks.common.litter import is_litter
 from benchmarks.cv.image_files import INSPECTED, SUFFIXES, ImageFiles
-from benchmarks.litter import is_litter
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 

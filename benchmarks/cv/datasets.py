@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from benchmarks.cache import fingerprint
+from benchmarks.common.cache import fingerprint
 from benchmarks.common.listing import subfolders
 from benchmarks.cv import idx, layouts, mnist
 from benchmarks.cv.augment import CropAndFlip

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import nn
 
-from benchmarks import lora, network_source
+from benchmarks.common import lora, network_source
 from benchmarks.cv import models
 from benchmarks.cv.models import from_timm
 from benchmarks.cv.preprocessing import Preprocessing

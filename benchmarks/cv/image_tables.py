@@ -10,8 +10,8 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.cache import cache_folder, key_of, load_or_create
 from benchmarks.common import labels, splits, tables
+from benchmarks.common.cache import cache_folder, key_of, load_or_create
 from benchmarks.common.columns import FILE_NAMES, SPLIT_NAMES
 from benchmarks.common.manifests import Rows
 from benchmarks.common.wording import abridged

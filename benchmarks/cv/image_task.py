@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common.listing import subfolders
+from benchmarks.common.options import parse
 from benchmarks.common.wording import abridged
 from benchmarks.cv import class_folders, in_memory, models
 from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles, holds_cifar10, to_decode
@@ -27,7 +28,6 @@ from benchmarks.cv.layouts import LayoutOptions
 from benchmarks.cv.pixels import USUAL, Range, Ranges
 from benchmarks.cv.preprocessing import FILE as PREPROCESSING
 from benchmarks.cv.preprocessing import Preprocessing, shorter_side
-from benchmarks.options import parse
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.job.seeds import seed_for

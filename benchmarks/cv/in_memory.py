@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from benchmarks.cache import cache_folder, key_of, load_or_create
+from benchmarks.common.cache import cache_folder, key_of, load_or_create
 from benchmarks.cv.augment import CropAndFlip
 from benchmarks.cv.images import BatchRequest, Images
 from horovod_dpsgd.system.files import atomic_file

@@ -12,15 +12,15 @@ from pathlib import Path
 import numpy as np
 from pydantic import Field
 
-from benchmarks.cache import fingerprint
 from benchmarks.common import labels, splits
+from benchmarks.common.cache import fingerprint
 from benchmarks.common.columns import Columns
 from benchmarks.common.listing import Listing, subfolders
 from benchmarks.common.manifests import Manifests, has_usual_name
+from benchmarks.common.options import Options
 from benchmarks.common.wording import abridged
 from benchmarks.cv import class_folders, image_tables
 from benchmarks.cv.image_files import SUFFIXES, ImageFiles, with_ranges
-from benchmarks.options import Options
 from horovod_dpsgd.errors import DataError
 
 CHOICE = "--set 'data_options.manifests=[FILE,...]' selects tables, and [] the class folders"

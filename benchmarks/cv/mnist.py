@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import numpy as np
 import torch
 
-from benchmarks.cache import cache_folder
+from benchmarks.common.cache import cache_folder
 from benchmarks.cv import idx
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error

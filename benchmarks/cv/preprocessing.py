@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from benchmarks import network_source
+from benchmarks.common import network_source
 from benchmarks.cv.pixels import USUAL, Range, Ranges, read_image
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import write_json

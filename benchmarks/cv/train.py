@@ -24,7 +24,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[1]))
 
-from benchmarks import early  # noqa: E402
+from benchmarks.common import early  # noqa: E402
 
 if __name__ == "__main__":
     early.check_arguments(__doc__, "mnist", "train", images=True, recipes=HERE / "recipes")

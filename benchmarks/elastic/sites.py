@@ -23,8 +23,8 @@ import torch
 
 import horovod_dpsgd as dpsgd
 from benchmarks import tasks
-from benchmarks.cache import cache_folder
-from benchmarks.timing.measure import bytes_sent
+from benchmarks.common.cache import cache_folder
+from benchmarks.harness.measure import bytes_sent
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.report.table import median_and_range

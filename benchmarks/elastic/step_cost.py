@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
-from benchmarks.mpi import mpirun_on
+from benchmarks.harness.mpi import mpirun_on
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.report.table import markdown, median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from benchmarks.cache import key_of
+from benchmarks.common.cache import key_of
 from benchmarks.nlp import models, unigram
 from benchmarks.nlp.language_task import HELD_OUT, LanguageTask
 from benchmarks.nlp.token_files import Tokens

@@ -16,7 +16,7 @@ where the Hugging Face hub's download or cache puts them.
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.cache import cache_folder, locked
+from benchmarks.common.cache import cache_folder, locked
 from benchmarks.nlp import dialogues, layouts
 from benchmarks.nlp.texts import Text
 from benchmarks.nlp.tokenizing import ExistingTokenizer

@@ -10,12 +10,12 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from benchmarks import lora
+from benchmarks.common import lora
 from benchmarks.common.labels import MISSING
+from benchmarks.common.options import Options, parse
 from benchmarks.nlp import exporting
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.tokenizing import SavedTokenizer
-from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 

@@ -9,7 +9,7 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from benchmarks import lora, network_source
+from benchmarks.common import lora, network_source
 from benchmarks.nlp.models import hugging_face, transformer
 from benchmarks.nlp.models.transformer import Transformer
 from benchmarks.nlp.tokenizing import END_OF_TEXT, FILE

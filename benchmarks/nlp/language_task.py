@@ -13,6 +13,7 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from benchmarks.common.options import Options, parse
 from benchmarks.nlp import corpora, dialogues, exporting, layouts, models, token_files, unigram
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.models.transformer import Transformer
@@ -26,7 +27,6 @@ from benchmarks.nlp.tokenizing import (
     for_transformers,
     read_tokenizer,
 )
-from benchmarks.options import Options, parse
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Order, Recipe, Score, Task

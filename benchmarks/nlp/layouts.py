@@ -10,9 +10,9 @@ from itertools import islice, product
 from pathlib import Path
 
 from benchmarks.common.labels import DOCUMENTATION
+from benchmarks.common.litter import is_litter
 from benchmarks.common.tables import READERS, Reader, csv_rows, missing_shards
 from benchmarks.common.wording import abridged
-from benchmarks.litter import is_litter
 from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files

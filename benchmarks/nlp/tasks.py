@@ -1,12 +1,12 @@
 """The language tasks, by their names in recipes."""
 
+from benchmarks.common.options import parse
 from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.corpora import CORPORA
 from benchmarks.nlp.encoder_task import DataOptions
 from benchmarks.nlp.labelled_task import LabelledTask
 from benchmarks.nlp.language_task import LanguageTask
 from benchmarks.nlp.passage_task import PassageTask, class_files
-from benchmarks.options import parse
 from horovod_dpsgd.training import Recipe, Task
 from horovod_dpsgd.training.cli import TaskFactory
 

@@ -8,8 +8,8 @@ from itertools import chain, islice, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.cache import fingerprint
 from benchmarks.common import tables
+from benchmarks.common.cache import fingerprint
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.progress import bar
 

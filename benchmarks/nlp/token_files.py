@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import ArrayLike
 
-from benchmarks.cache import cache_folder, key_of, load_or_create
+from benchmarks.common.cache import cache_folder, key_of, load_or_create
 from benchmarks.nlp.texts import Part, Text
 from benchmarks.nlp.tokenizing import FILE, TOKEN, ChatEncoder, Encoder, TokenizerSource
 from horovod_dpsgd.errors import DataError

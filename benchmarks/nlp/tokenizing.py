@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from benchmarks.cache import cache_folder, fingerprint, key_of, locked
+from benchmarks.common.cache import cache_folder, fingerprint, key_of, locked
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.texts import Part, Text
 from horovod_dpsgd.errors import DataError

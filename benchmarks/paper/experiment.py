@@ -7,10 +7,10 @@ from typing import Literal
 
 from matplotlib.figure import Figure
 
+from benchmarks.harness.output import csv_text
 from benchmarks.paper import published
 from benchmarks.paper.cells import Cell, Method, Net
 from benchmarks.paper.launch import Job, JobResults, without_seed
-from benchmarks.timing.output import csv_text
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.runs import Run
 

@@ -239,7 +239,3 @@ def _keep(jobs: Iterable[Job], workspace: Workspace, overwrite: bool = False) ->
     missing = [job for job in jobs if overwrite or not archive.has(workspace.keep / job.name / job.files[-1])]
     names = [f"{job.name}/{file}" for job in missing for file in job.files]  # in order: see `Job.files`
     keeping.put(workspace.keep, {name: workspace.folder / name for name in names})
-
-
-# Released names
-Place, Loaded, check_made_by, those_there = Workspace, JobResults, check_same_settings, load_existing

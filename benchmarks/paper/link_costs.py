@@ -18,8 +18,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import torch
 
 from benchmarks import tasks
+from benchmarks.harness.measure import bytes_sent
 from benchmarks.paper import points
-from benchmarks.timing.measure import bytes_sent
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners

@@ -176,5 +176,3 @@ TASKS = {
     ),
 }
 EXPERIMENTS = [task.experiment(f"slow-links-{name}", "slow-links") for name, task in TASKS.items()]
-
-Goal = SlowLinkTask  # its released name

@@ -18,14 +18,14 @@ from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 
+from benchmarks.harness import shared_options
+from benchmarks.harness.output import Lines, csv_text
+from benchmarks.harness.shared_options import bits_per_second
 from benchmarks.runtime import documents, fit, mixing_speed, plots, validate
 from benchmarks.runtime import predict as predicting
 from benchmarks.runtime.costs import Cost
 from benchmarks.runtime.fit import FittedCluster
 from benchmarks.runtime.step_times import METHODS, OTHER_METHODS
-from benchmarks.timing import shared_options
-from benchmarks.timing.output import Lines, csv_text
-from benchmarks.timing.shared_options import bits_per_second
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures
 from horovod_dpsgd.terminal.command_line import RaisingParser, amount, count, give_up

@@ -16,9 +16,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import numpy as np
 
 from benchmarks.cv.mnist_task import MnistTask
+from benchmarks.harness import shared_options
+from benchmarks.harness.output import Output
 from benchmarks.runtime import documents, mixing_speed
-from benchmarks.timing import shared_options
-from benchmarks.timing.output import Output
 from horovod_dpsgd import algorithms, topology
 from horovod_dpsgd.algorithms.averaging import consensus_distance
 from horovod_dpsgd.errors import UserError

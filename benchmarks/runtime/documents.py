@@ -4,10 +4,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from benchmarks.harness.output import Row, duration, off_by
 from benchmarks.runtime import idling, mixing_speed, spread_of_delay
 from benchmarks.runtime.idling import Times
 from benchmarks.runtime.validate import ComparedTime
-from benchmarks.timing.output import Row, duration, off_by
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import grouped
 

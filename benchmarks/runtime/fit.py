@@ -12,10 +12,10 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.comm.methods import GOSSIP, HOROVOD, MPI_ALL_REDUCE
+from benchmarks.harness.models import parameter_bytes
+from benchmarks.harness.output import Lines, Row
 from benchmarks.runtime.costs import ALL_REDUCES, Cost, traffic
 from benchmarks.runtime.step_times import BACKWARD, Cluster, NodeCost
-from benchmarks.timing.models import parameter_bytes
-from benchmarks.timing.output import Lines, Row
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system import text_files
 

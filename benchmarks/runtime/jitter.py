@@ -16,9 +16,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import numpy as np
 import torch
 
+from benchmarks.harness import shared_options
+from benchmarks.harness.output import Output
 from benchmarks.runtime import documents, idling
-from benchmarks.timing import shared_options
-from benchmarks.timing.output import Output
 from horovod_dpsgd import algorithms, topology
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from benchmarks.harness.output import duration, size_name
 from benchmarks.runtime.costs import Cost
 from benchmarks.runtime.fit import FittedCluster
 from benchmarks.runtime.step_times import Cluster, Method, averages_done, step_seconds
-from benchmarks.timing.output import duration, size_name
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import grouped
 

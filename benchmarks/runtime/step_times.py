@@ -161,6 +161,3 @@ def averages_done(cluster: Cluster, method: Method, seconds: float, nbytes: floa
     """
     transfers = cluster.transfers(method.pattern, nbytes, n) if method.algo == "adpsgd" and n > 1 else [0.0]
     return fmean(min(1.0, seconds / transfer) if transfer else 1.0 for transfer in transfers)
-
-
-Shared, Way = NodeCost, Method  # their released names

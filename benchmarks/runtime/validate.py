@@ -11,10 +11,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 
+from benchmarks.harness.models import parameter_bytes
+from benchmarks.harness.output import Lines, Row
 from benchmarks.runtime import fit
 from benchmarks.runtime.step_times import Method, step_seconds
-from benchmarks.timing.models import parameter_bytes
-from benchmarks.timing.output import Lines, Row
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report.runs import grouped
 

@@ -23,7 +23,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
-from benchmarks.mpi import mpirun_on
+from benchmarks.harness.mpi import mpirun_on
 
 _HERE = Path(__file__).resolve().parent
 _PROGRAMS = ("setpriv", "unshare", "nsenter", "taskset", "ip", "hostname")

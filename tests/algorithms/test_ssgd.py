@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from conftest import HUNG, REPOSITORY, find_program
 
-from benchmarks.mpi import is_mpich
+from benchmarks.harness.mpi import is_mpich
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 from horovod_dpsgd.algorithms import ssgd
 

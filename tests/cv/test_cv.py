@@ -28,12 +28,12 @@ from torch import nn
 from torchvision.transforms import v2
 
 import benchmarks.cv
-from benchmarks import mpi
-from benchmarks.cache import cache_folder
+from benchmarks.common.cache import cache_folder
 from benchmarks.cv import class_folders, datasets, image_task, in_memory
 from benchmarks.cv.image_task import ImageTask
 from benchmarks.cv.images import BatchRequest, first_of_each_class
 from benchmarks.cv.on_disk import DecodedBatch, OnDiskImages
+from benchmarks.harness import mpi
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Recipe, recipe_file
 from horovod_dpsgd.training.evaluation import evaluate_alone

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks import headroom_check
-from benchmarks.mpi import mpirun
+from benchmarks.harness.mpi import mpirun
 from benchmarks.paper.launch import JobResults
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import __main__ as command

@@ -6,7 +6,7 @@ import sys
 import pytest
 from conftest import HUNG, find_program, run
 
-from benchmarks import mpi
+from benchmarks.harness import mpi
 
 pytestmark = pytest.mark.mpi
 

@@ -15,10 +15,9 @@ import pytest
 import torch
 from conftest import HUNG, REPOSITORY, python_with_pytorch, run
 
-from benchmarks import speed
 from benchmarks.comm import exchange, measurements, methods, report, step_overhead
 from benchmarks.comm import run as run_all
-from benchmarks.timing import loops, measure, models, output, shared_options
+from benchmarks.harness import loops, measure, models, output, shared_options, speed
 from benchmarks.two_hosts import netns
 from benchmarks.two_hosts.netns import why_not
 from horovod_dpsgd import gossip

@@ -17,12 +17,12 @@ from support.sample_text import PARTS, encoder_of, lines, recipe, task, tokens_i
 from torch import nn
 
 import benchmarks.nlp
+from benchmarks.common.options import parse
 from benchmarks.nlp import corpora, encoder_task, language_task, prepare, texts, token_files, unigram
 from benchmarks.nlp.language_task import DataOptions, LanguageTask
 from benchmarks.nlp.tasks import TASKS
 from benchmarks.nlp.texts import Text, WholeText
 from benchmarks.nlp.tokenizing import Encoder, TrainedTokenizer
-from benchmarks.options import parse
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training.command_recipe import recipe_of
 from horovod_dpsgd.training.from_recipe import make_schedule

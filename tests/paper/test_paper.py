@@ -16,14 +16,15 @@ import pytest
 import torch
 from conftest import REPOSITORY, python_with_pytorch
 
-from benchmarks import landscape, lora, model_costs, reproduce
+from benchmarks import landscape, model_costs, reproduce
 from benchmarks.asr import speech_task
+from benchmarks.common import lora
+from benchmarks.common.options import parse
 from benchmarks.cv import image_task, models
 from benchmarks.cv.datasets import DATA_SETS
-from benchmarks.mpi import mpirun
+from benchmarks.harness.mpi import mpirun
 from benchmarks.nlp import encoder_task, language_task
 from benchmarks.nlp import models as language_models
-from benchmarks.options import parse
 from benchmarks.paper import cv, dead_units, launch, measurement, mnist, published, tables
 from benchmarks.paper.cells import SSGD
 from benchmarks.paper.experiment import Outcomes

@@ -89,7 +89,7 @@ def test_a_wheel_has_all_files_and_leaves_pytorch_and_python_as_they_are(tmp_pat
         names = set(wheel.namelist())
         metadata = wheel.read(next(name for name in names if name.endswith("METADATA"))).decode()
         needed = {file for name in names if name.endswith(".py") for file in imported_benchmarks(wheel.read(name))}
-    assert "benchmarks/lora.py" in needed and {f"horovod_dpsgd/programs/{file}" for file in needed} <= names
+    assert "benchmarks/common/lora.py" in needed and {f"horovod_dpsgd/programs/{file}" for file in needed} <= names
     files = {str(file.relative_to(source)) for file in (source / "horovod_dpsgd").rglob("*.*")}
     assert files | {"horovod_dpsgd/py.typed", "horovod_dpsgd/programs/benchmarks/cv/recipes/mnist.yaml"} <= names
     assert all(name.startswith("horovod_dpsgd") for name in names)

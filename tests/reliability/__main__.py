@@ -19,7 +19,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.mpi import mpirun
+from benchmarks.harness.mpi import mpirun
 from benchmarks.paper.launch import REPOSITORY
 from horovod_dpsgd.report import table
 from horovod_dpsgd.system import machine

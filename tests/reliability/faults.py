@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from benchmarks.mpi import mpirun
+from benchmarks.harness.mpi import mpirun
 from benchmarks.paper.launch import REPOSITORY
 from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.training import checkpoint

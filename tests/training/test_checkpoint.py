@@ -17,7 +17,7 @@ import pytest
 import torch
 from conftest import HUNG, REPOSITORY, environment, find_program, mpi_library, slow
 
-from benchmarks import mpi
+from benchmarks.harness import mpi
 from horovod_dpsgd import export
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.export import save

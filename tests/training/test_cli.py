@@ -16,7 +16,7 @@ from horovod_dpsgd.training import Recipe, cli
     [
         ("httpx", "/env/site-packages/httpx/_client.py", logging.INFO, False),
         ("httpx", "/env/site-packages/httpx/_client.py", logging.WARNING, True),
-        ("benchmarks.cache", "/env/site-packages/horovod_dpsgd/programs/benchmarks/cache.py", logging.INFO, True),
+        ("benchmarks.tasks", "/env/site-packages/horovod_dpsgd/programs/benchmarks/tasks.py", logging.INFO, True),
         ("root", "/home/ann/task.py", logging.INFO, True),
     ],
 )

@@ -11,7 +11,7 @@ from conftest import REPOSITORY, error_line
 from safetensors.torch import load_file, save_file
 from support.hub import weights_or_skip
 
-from benchmarks import lora
+from benchmarks.common import lora
 from benchmarks.cv import models
 from benchmarks.cv.image_task import ImageTask
 from benchmarks.cv.models import imagenet

@@ -33,7 +33,7 @@ def test_ranks_listen_where_the_others_reach_them(loaded_python, tmp_path):
 EXCHANGE = """
 import torch
 import horovod_dpsgd as dpsgd
-from benchmarks.timing.measure import bytes_sent
+from benchmarks.harness.measure import bytes_sent
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.parameters import FlatParameters

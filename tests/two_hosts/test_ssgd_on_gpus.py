@@ -6,7 +6,7 @@ import pytest
 import simulated_gpu
 from conftest import HUNG, REPOSITORY
 
-from benchmarks.mpi import is_mpich
+from benchmarks.harness.mpi import is_mpich
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 
 REASON = why_not() or simulated_gpu.why_not()

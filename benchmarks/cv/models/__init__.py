@@ -11,7 +11,9 @@ from pydantic import Field, PositiveInt
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from benchmarks import lora, network_source
+from benchmarks.common import lora, network_source
+from benchmarks.common.network_source import call_code
+from benchmarks.common.options import of_function, parse
 from benchmarks.cv.models import (
     alexnet,
     densenet,
@@ -30,8 +32,6 @@ from benchmarks.cv.models import (
 )
 from benchmarks.cv.models.layers import Shape
 from benchmarks.cv.models.spec import Spec
-from benchmarks.network_source import call_code
-from benchmarks.options import of_function, parse
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.terminal.installed import require
 

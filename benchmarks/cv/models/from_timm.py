@@ -9,8 +9,8 @@ from typing import Any
 
 from torch import nn
 
+from benchmarks.common.network_source import call_code
 from benchmarks.cv.models.spec import Spec
-from benchmarks.network_source import call_code
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.terminal.installed import require

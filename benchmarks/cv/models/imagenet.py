@@ -11,8 +11,8 @@ from typing import Any
 
 from torch import hub, nn
 
+from benchmarks.common.network_source import call_code
 from benchmarks.cv.models.spec import Spec
-from benchmarks.network_source import call_code
 from horovod_dpsgd.errors import RecipeError
 
 # Names in recipes, and torchvision's

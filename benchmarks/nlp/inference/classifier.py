@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.common import classification
+from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
 from benchmarks.nlp import labelled, layouts, passage_task
 from benchmarks.nlp.encoder_task import EVALUATION_BATCH, DataOptions, logits_of, make_classifier
@@ -18,7 +19,6 @@ from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.text_model import TextModel
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.tokenizing import for_transformers
-from benchmarks.options import parse
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part, progress
 from benchmarks.nlp import corpora, dialogues, layouts, messages, models, token_files
 from benchmarks.nlp.chat_task import ChatTask
@@ -27,7 +28,6 @@ from benchmarks.nlp.tokenizing import (
     for_transformers,
     read_tokenizer,
 )
-from benchmarks.options import parse
 from horovod_dpsgd.errors import DataError, ModelError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say

@@ -19,10 +19,10 @@ import torch
 from pydantic import model_validator
 from torch import Tensor, nn
 
-from benchmarks import lora
+from benchmarks.common import lora
+from benchmarks.common.options import parse
 from benchmarks.nlp.models import hugging_face, output_layer
 from benchmarks.nlp.models.transformer import Shape, Transformer
-from benchmarks.options import parse
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.terminal.progress import say
 

@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.timing import measure
+from benchmarks.harness import measure
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import refuse

@@ -11,7 +11,7 @@
 
 Without --data-dir the data are synthetic. For images this project's loop is also timed with the channels-last layout,
 bfloat16 and torch.compile (--only). bfloat16 takes many minutes on a processor without instructions for it. All tokens
-of a block of text are counted. See `benchmarks/timing/loops.py` for what is timed.
+of a block of text are counted. See `benchmarks/harness/loops.py` for what is timed.
 """
 
 import argparse
@@ -26,9 +26,9 @@ import numpy as np
 
 from benchmarks import tasks
 from benchmarks.cv import image_task
-from benchmarks.timing import loops, measure, shared_options
-from benchmarks.timing.loops import BARE, OURS, Timed
-from benchmarks.timing.output import Output, duration, with_quartiles
+from benchmarks.harness import loops, measure, shared_options
+from benchmarks.harness.loops import BARE, OURS, Timed
+from benchmarks.harness.output import Output, duration, with_quartiles
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
@@ -36,7 +36,7 @@ from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.terminal.command_line import count
 from horovod_dpsgd.training import Recipe, recipe_file
 
-BENCHMARKS = Path(__file__).resolve().parent
+BENCHMARKS = Path(__file__).resolve().parents[1]
 LAYOUT, BFLOAT16, COMPILED = "data_options.channels_last=true", "amp=true", "compile=true"
 VARIANTS = {  # settings of this project's loop, for images
     "channels-last": [LAYOUT],

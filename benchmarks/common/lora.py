@@ -14,7 +14,7 @@ from typing import Any
 from pydantic import Field, model_validator
 from torch import nn
 
-from benchmarks.options import Options
+from benchmarks.common.options import Options
 from horovod_dpsgd.terminal.installed import require
 
 # Mamba's kernels read the weights of these layers directly, past any adapter. peft refuses out_proj in these models

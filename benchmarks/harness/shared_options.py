@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import cast
 
-from benchmarks.timing import models
+from benchmarks.harness import models
 from horovod_dpsgd.mixing import Compression, Mixing
 from horovod_dpsgd.terminal.command_line import OneLineParser, amount, bytes_of, count
 from horovod_dpsgd.topology import TOPOLOGIES, Matching

@@ -5,7 +5,7 @@ from dataclasses import asdict
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.timing.models import Workload
+from benchmarks.harness.models import Workload
 from horovod_dpsgd import DecentralizedOptimizer, algorithms, topology
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
