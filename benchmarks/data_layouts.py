@@ -39,8 +39,8 @@ def write_layouts(images: ImageFiles, root: Path) -> None:
     parquet.write_table(Table.from_pydict({"image": files, "label": labels}), root / "Parquet/train.parquet")
 
 
-def throughput(root: Path) -> list[str]:
-    """Return a table row for each layout. They take turns batch by batch, so that other load slows all alike."""
+def throughput(root: Path) -> np.ndarray:
+    """Return images per second, [layouts, repeats]. Layouts alternate by batch, so other load slows all alike."""
     from benchmarks.cv.images import BatchRequest
     from benchmarks.cv.on_disk import OnDiskImages
 
@@ -52,8 +52,7 @@ def throughput(root: Path) -> list[str]:
                 begin = time.perf_counter()
                 next(parts[layout].batches([BatchRequest(samples, seed)]))
                 seconds[layout, epoch] += time.perf_counter() - begin
-    rates = count / seconds[:, 1:]
-    return [f"| {name} | {spread(rates[i], 0)} | {spread(rates[i] / rates[0], 2)} |" for i, name in enumerate(LAYOUTS)]
+    return count / seconds[:, 1:]
 
 
 def write_large(image: Path, root: Path, rows: int) -> None:
@@ -87,24 +86,21 @@ def start(root: Path, rank: int) -> tuple[float, float]:
     return seconds, megabytes
 
 
-def starts(root: Path, cache: Path) -> list[str]:
-    """Return table rows for a host's first rank, which reads the manifest, for each other rank, and for their sum."""
+def starts(root: Path, cache: Path) -> dict[str, np.ndarray]:
+    """Return the costs for a host's first rank, which reads the manifest, for each other rank, and for their sum."""
     costs = np.zeros((2, REPEATS, 2))
     for repeat in range(REPEATS):
         shutil.rmtree(cache)
         for rank in range(2):
             with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
                 costs[rank, repeat] = process.submit(start, root, rank).result()
-    rows = {"first rank": costs[0], "each other rank": costs[1], f"sum of {RANKS}": costs[0] + (RANKS - 1) * costs[1]}
-    return [f"| {name} | {spread(cost[:, 0], 1)} | {spread(cost[:, 1], 0)} |" for name, cost in rows.items()]
-
-
-def spread(values: np.ndarray, digits: int) -> str:
-    return f"{np.median(values):,.{digits}f} ({min(values):,.{digits}f} to {max(values):,.{digits}f})"
+    return {"first rank": costs[0], "each other rank": costs[1], f"sum of {RANKS}": costs[0] + (RANKS - 1) * costs[1]}
 
 
 @exit_on_user_error()
 def main() -> None:
+    # Not at the top, where the processes whose memory is measured would import them too
+    from horovod_dpsgd.report.table import markdown, median_and_range
     from horovod_dpsgd.training.run_log import git_revision, versions
 
     parser = RaisingParser(description=__doc__)
@@ -120,16 +116,17 @@ def main() -> None:
         rates = throughput(root)
         write_large(images.path(0), root / "large", args.rows)
         costs = starts(root / "large", root / "cache")
+    by_layout = zip(LAYOUTS, rates, strict=True)
+    rate_rows = [[name, median_and_range(own, 0), median_and_range(own / rates[0])] for name, own in by_layout]
+    cost_rows = [[name, median_and_range(own.T[0], 1), median_and_range(own.T[1], 0)] for name, own in costs.items()]
     lines = [
         "# Reading images in each layout\n",
         f"    python -m benchmarks.data_layouts --images {'/'.join(args.images.parts[-2:])} --rows {args.rows}\n",
         f"{machine.in_words()}; PyTorch {versions()['torch']}; commit {git_revision()}.",
         f"Median and range of {REPEATS}. One process decodes and augments to {SIZE} pixels, from the page cache.\n",
-        "| layout | images per second | relative (goal: 0.9) |\n|---|---|---|",
-        *rates,
+        markdown(["layout", "images per second", "relative (goal: 0.9)"], rate_rows),
         f"\nWhat a manifest of {args.rows:,} rows adds to a host's first start (shared pages count once):\n",
-        "| | CPU seconds (goal: 30) | peak MB (goal: 500) |\n|---|---|---|",
-        *costs,
+        markdown(["", "CPU seconds (goal: 30)", "peak MB (goal: 500)"], cost_rows),
     ]
     print(page := "\n".join(lines))
     if args.output:

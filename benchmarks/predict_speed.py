@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 from statistics import median
 
+from horovod_dpsgd.report.table import median_and_range
 from horovod_dpsgd.system import cgroups, machine
 from horovod_dpsgd.terminal import installed
 from horovod_dpsgd.terminal.command_line import OneLineParser
@@ -59,8 +60,7 @@ def main() -> None:
     print(f"| | seconds, median (range) of {REPEATS} | relative | same class as `predict` |\n|---|---|---|---|")
     for name, times in seconds.items():
         ratio, same = median(times) / median(seconds["predict"]), len(classes[name] & classes["predict"])
-        spread = f"{median(times):.1f} ({min(times):.1f} to {max(times):.1f})"
-        print(f"| {name} | {spread} | {ratio:.2f} | {same} of {len(classes[name])} |")
+        print(f"| {name} | {median_and_range(times, 1)} | {ratio:.2f} | {same} of {len(classes[name])} |")
 
 
 if __name__ == "__main__":

@@ -62,8 +62,7 @@ class Job:
 
 def load(job: Job, folder: Path) -> Lines:
     """Read the results from `folder`/NAME.jsonl; return empty ones if there is no such file."""
-    file = folder / f"{job.name}.jsonl"
-    return Lines.parse(file.read_text() if file.exists() else "", file)
+    return Lines.read(folder / f"{job.name}.jsonl")
 
 
 def all_jobs() -> list[Job]:

@@ -6,7 +6,8 @@ from pathlib import Path
 from benchmarks.comm.measurements import EXCHANGE, NETWORK, STEP, TRANSPORTS, Job
 from benchmarks.comm.methods import FLOOR
 from benchmarks.harness.measure import has_thread
-from benchmarks.harness.output import Lines, Row, duration, size_name, with_quartiles
+from benchmarks.harness.output import Lines, duration, size_name, with_quartiles
+from benchmarks.harness.store import Row
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import grouped
 

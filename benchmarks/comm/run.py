@@ -31,7 +31,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.comm import report
 from benchmarks.comm.measurements import PEER, Job, all_jobs, jobs_between, load
-from benchmarks.harness.output import Lines
+from benchmarks.harness.store import read
 from benchmarks.two_hosts.netns import why_not
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.system.launching import environment
@@ -81,21 +81,20 @@ def _run(job: Job, folder: Path, quick: bool, again: bool) -> bool:
         return True
     file, partial = folder / f"{job.name}.jsonl", folder / f"{job.name}.partial"
     partial.unlink(missing_ok=True)
-    status, measured = 0, ""
+    status = 0
     if (reason := _why_impossible(job, folder)) is None:
         print(f"\n{job.name}: {job.shown(quick)}", flush=True)
         env = environment()
         env["PYTHONPATH"] += os.pathsep + str((folder / "peers").resolve())
         status = subprocess.run([*job.command(quick), "--output", str(partial)], env=env, check=False).returncode
         reason = f"failed with status {status}" if status else None
-        measured = partial.read_text() if partial.exists() else ""
-        partial.unlink(missing_ok=True)
     if reason:
-        measured = json.dumps({"kind": "skipped", "what": job.name, "reason": reason}) + "\n"
         print(f"{job.name}: not measured: {reason}", flush=True)
-    if not done_before or Lines.parse(measured, partial).rows:
+    lines = [{"kind": "skipped", "what": job.name, "reason": reason}] if reason else read(partial)
+    partial.unlink(missing_ok=True)
+    if not done_before or any(line.get("kind") == "row" for line in lines):
         about = {"kind": "job", "name": job.name, "typed": job.shown(quick)}
-        write_whole(file, f"{json.dumps(about)}\n{measured}")
+        write_whole(file, "".join(f"{json.dumps(line)}\n" for line in (about, *lines)))
     return not status
 
 

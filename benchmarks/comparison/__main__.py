@@ -19,7 +19,8 @@ from pathlib import Path
 
 from benchmarks.comparison import plan
 from benchmarks.comparison.report import report
-from benchmarks.comparison.runs import TEXT_HELP, measure_all, read
+from benchmarks.comparison.runs import TEXT_HELP, measure_all
+from benchmarks.harness.store import read
 from benchmarks.two_hosts.netns import why_not
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.terminal.command_line import OneLineParser, count

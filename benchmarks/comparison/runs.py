@@ -5,7 +5,6 @@ import platform
 import sysconfig
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
 from subprocess import TimeoutExpired
@@ -16,20 +15,15 @@ from benchmarks.comparison.job import measure
 from benchmarks.comparison.learner import initial_weights
 from benchmarks.comparison.plan import OF_TORCHFT, Run
 from benchmarks.comparison.report import Result
+from benchmarks.harness.store import ResultStore, read
 from benchmarks.nlp import layouts
 from benchmarks.two_hosts.netns import why_not
 from horovod_dpsgd.errors import DataError, MachineError, UserError
-from horovod_dpsgd.system import machine
 from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.run_log import git_revision
 
 INSTALL = "pip install torchft==0.2.0 opentelemetry-sdk==1.39.1"  # torchft fails to import with the newest of that
 TEXT_HELP = "with train.txt and valid.txt (default: the source of Python's standard library)"
-
-
-def read(path: Path) -> list[Result]:
-    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
 def find_text(data_dir: Path | None) -> Path:
@@ -73,8 +67,7 @@ def measure_all(runs: Sequence[Run], path: Path, data_dir: Path | None, jobs: in
         raise UserError(f"torchft is missing: leave it out of --methods, or {INSTALL}")
     if any(run.hosts for run in runs) and (reason := why_not()):
         raise MachineError(reason)
-    versions = {"python": platform.python_version()} | {name: metadata.version(name) for name in packages}
-    about = {"commit": git_revision(), "versions": versions, "machine": machine.in_words(), "jobs": jobs}
+    store = ResultStore(path, packages)
     (logs := path.absolute().parent / "logs").mkdir(parents=True, exist_ok=True)
     for first in range(0, len(runs), jobs):
         together = {f"{run.situation}-{run.method}-{run.seed}": run for run in runs[first : first + jobs]}
@@ -92,12 +85,10 @@ def measure_all(runs: Sequence[Run], path: Path, data_dir: Path | None, jobs: in
             ]
         for number, ((name, run), future) in enumerate(zip(together.items(), futures, strict=True), first + 1):
             try:
-                result = vars(run) | future.result() | about | {"text": text.name}
+                result = store.append(vars(run) | future.result() | {"jobs": jobs, "text": text.name})
             except (MachineError, TimeoutExpired) as error:
                 failed, outcome = failed + 1, f"FAILED: {error}"
             else:
-                with open(path, "a") as lines:
-                    print(json.dumps(result), file=lines)
                 outcome = f"loss {result['losses'][-1]} after {result['batches'][-1]:.0f} batches"
             say(f"{number} of {len(runs)}, {name}: {outcome}")
     if failed:

@@ -22,7 +22,8 @@ from pathlib import Path
 
 from benchmarks.comparison.plan import NAMES, OF_TORCHFT, Run, planned
 from benchmarks.comparison.report import report as compared
-from benchmarks.comparison.runs import TEXT_HELP, measure_all, read
+from benchmarks.comparison.runs import TEXT_HELP, measure_all
+from benchmarks.harness.store import read
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.report.table import markdown, median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error

@@ -27,7 +27,7 @@ from benchmarks.common.cache import cache_folder
 from benchmarks.harness.measure import bytes_sent
 from benchmarks.two_hosts.netns import run_on_host1, why_not
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.report.table import median_and_range
+from horovod_dpsgd.report.table import markdown, median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count
 from horovod_dpsgd.training import from_recipe, recipe_file
 from horovod_dpsgd.training.task import Part, Sampler
@@ -101,12 +101,12 @@ def main() -> None:
         return learn(args)
     if reason := why_not():
         parser.error(reason)
-    lines = [f"| | {' | '.join(COLUMNS)} |", "|---" * (len(COLUMNS) + 1) + "|"]
+    rows = []
     for method in ("synchronous 64", *(f"asynchronous {compression}" for compression in args.compression)):
         runs = [measure(args, method, seed) for seed in range(args.seeds)]
         cells = [median_and_range([run[column] for run in runs], decimals) for column, decimals in COLUMNS.items()]
-        lines.append(f"| {method} | {' | '.join(cells)} |")
-    print("\n".join(lines))
+        rows.append([method, *cells])
+    print(markdown(["", *COLUMNS], rows))
 
 
 if __name__ == "__main__":

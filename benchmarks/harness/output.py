@@ -21,15 +21,14 @@ from typing import Any
 
 import torch
 
-from benchmarks.harness import measure
-from horovod_dpsgd.errors import UserError
+from benchmarks.harness import measure, store
+from benchmarks.harness.store import Row
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.report import table
 from horovod_dpsgd.system import machine
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-Row = dict[str, Any]
 
 
 class Output:
@@ -123,14 +122,9 @@ class Lines:
     skipped: Sequence[Row] = ()
 
     @classmethod
-    def parse(cls, text: str, file: Path) -> Lines:
-        """Raises UserError if the text is not JSON lines of objects."""
-        try:
-            lines = [json.loads(line) for line in text.splitlines()]
-        except ValueError as error:
-            raise UserError(f"{file} is damaged: {error}") from error
-        if not all(isinstance(line, dict) for line in lines):
-            raise UserError(f"{file} holds no measurements")
+    def read(cls, file: Path) -> Lines:
+        """A missing file has no rows. Raises UserError if the file is damaged."""
+        lines = store.read(file)
         about = {key: value for line in lines if line.get("kind") in ("job", "run") for key, value in line.items()}
         rows, skipped = ([line for line in lines if line.get("kind") == kind] for kind in ("row", "skipped"))
         return cls(file.stem, about, rows, skipped)

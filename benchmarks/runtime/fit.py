@@ -13,11 +13,11 @@ import numpy as np
 
 from benchmarks.comm.methods import GOSSIP, HOROVOD, MPI_ALL_REDUCE
 from benchmarks.harness.models import parameter_bytes
-from benchmarks.harness.output import Lines, Row
+from benchmarks.harness.output import Lines
+from benchmarks.harness.store import Row
 from benchmarks.runtime.costs import ALL_REDUCES, Cost, traffic
 from benchmarks.runtime.step_times import BACKWARD, Cluster, NodeCost
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.system import text_files
 
 ROUNDS = 12  # iterations of `least_squares`
 EXPONENTS = np.arange(0.5, 3.01, 0.125)  # candidates for `NodeCost.exponent`
@@ -50,7 +50,7 @@ class FittedCluster:
 
 def read(folder: Path) -> list[Lines]:
     """Return all measurements in `folder`, sorted by name. Raises UserError if there are none, or if one is damaged."""
-    files = (Lines.parse(text_files.read(file), file) for file in sorted(folder.glob("*.jsonl")))
+    files = map(Lines.read, sorted(folder.glob("*.jsonl")))
     measured = [lines for lines in files if lines.rows]
     if not measured:
         raise UserError(f"{folder} holds no measurements: python benchmarks/comm/run.py makes them in runs/comm")

@@ -12,7 +12,8 @@ from dataclasses import dataclass, replace
 from itertools import product
 
 from benchmarks.harness.models import parameter_bytes
-from benchmarks.harness.output import Lines, Row
+from benchmarks.harness.output import Lines
+from benchmarks.harness.store import Row
 from benchmarks.runtime import fit
 from benchmarks.runtime.step_times import Method, step_seconds
 from horovod_dpsgd.errors import UserError

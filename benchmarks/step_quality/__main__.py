@@ -19,7 +19,8 @@ import numpy as np
 import torch
 
 from benchmarks.comparison.learner import language_task
-from benchmarks.comparison.runs import TEXT_HELP, find_text, read
+from benchmarks.comparison.runs import TEXT_HELP, find_text
+from benchmarks.harness.store import read
 from benchmarks.step_quality.training import Run, train
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report.table import markdown, median_and_range

@@ -18,7 +18,8 @@ from benchmarks.comparison.learner import initial_weights
 from benchmarks.comparison.plan import Run
 from benchmarks.comparison.preloaded import ForkServer
 from benchmarks.comparison.report import report, share_of_batches
-from benchmarks.comparison.runs import missing, read
+from benchmarks.comparison.runs import missing
+from benchmarks.harness.store import read
 from horovod_dpsgd.errors import DataError, UserError
 
 PUBLISHED = REPOSITORY / "results/comparison"
