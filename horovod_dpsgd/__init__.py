@@ -38,7 +38,7 @@ def init() -> Learners:
     process of a learner, such as a `DataLoader`'s, nothing is connected, and the result has only that learner's `rank`,
     `size`, `local_rank` and `local_size`.
     """
-    place = processes.learner_above()
+    place = processes.parent_rank_info()
     if place is not None:
         return cast("Learners", place)
     from horovod_dpsgd.job.connecting import connect_any

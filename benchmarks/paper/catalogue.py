@@ -46,7 +46,7 @@ def listing(results: Path) -> str:
         base = experiment.results or experiment.runs
         folders = [folder for folder in (base, f"{base}-paper") if (results / folder / f"{name}.md").exists()]
         runs = f"{len(experiment.jobs('cpu', [0])):2} / {len(experiment.jobs('paper', [0])):2}"
-        lines.append((name, experiment.cost, runs, ", ".join(folders) or "-", experiment.what))
+        lines.append((name, experiment.cost, runs, ", ".join(folders) or "-", experiment.description))
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     rows = ["  ".join(map(str.ljust, line, widths)).rstrip() for line in lines]
     return "\n".join([*rows, "", EXPLAINED])

@@ -74,20 +74,21 @@ class Experiment:
     paragraphs: writes the figures, and yields the paragraphs of the report.
     cpu, paper: the cells at each scale. `paper` defaults to `cpu`.
     results: the subfolder of results/, if it differs from `runs`.
-    demo: the jobs of a short demonstration. plan: turns cells into jobs. about: the CSV columns that identify a run.
+    demo: the jobs of a short demonstration. plan: turns cells into jobs.
+    key_columns: the CSV columns that identify a run.
     """
 
     name: str
     runs: str
     cost: str
-    what: str
+    description: str
     paragraphs: Callable[[Outcomes], Iterable[str]]
     cpu: Sequence[Cell] = ()
     paper: Sequence[Cell] = ()
     results: str = ""
     demo: Sequence[Job] = ()
     plan: Callable[[Sequence[Cell], Scale, Sequence[int]], list[Job]] = seed_by_seed
-    about: Callable[[Cell, Run], Line] = by_cell
+    key_columns: Callable[[Cell, Run], Line] = by_cell
 
     def cells(self, scale: Scale) -> Sequence[Cell]:
         return self.paper if scale == "paper" and self.paper else self.cpu
@@ -104,7 +105,8 @@ class Experiment:
         """Return the numbers behind the report: a line for each run, and for each known number of the paper."""
         cells = {cell.name: cell for cell in self.cells(scale)}
         ours = [
-            {"source": run.folder.name, **self.about(cells[without_seed(run)], run), **_results(run)} for run in runs
+            {"source": run.folder.name, **self.key_columns(cells[without_seed(run)], run), **_results(run)}
+            for run in runs
         ]
         return csv_text([*ours, *({"source": "paper", **line} for line in published.numbers(self.name))])
 

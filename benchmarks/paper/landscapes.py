@@ -199,7 +199,7 @@ WITH_HESSIAN = replace(mnist.BY_DPSGD, folder_name="dpsgd-hessian").plus(*EQUATI
 TRAJECTORY_RUNS = [mnist.BY_SSGD, WITH_HESSIAN]
 IMAGES_CPU = _diagnosed(cv.PLAIN, 1024, "--checkpoint-every 18 --diagnostics-every 18 --diagnostics-samples 1000")
 IMAGES = _diagnosed(cv.EFFICIENTNET, 8192, "--checkpoint-every 240 --diagnostics-every 60 --diagnostics-samples 4096")
-_study = partial(Experiment, results="landscape", about=by_result)
+_study = partial(Experiment, results="landscape", key_columns=by_result)
 EXPERIMENTS = [
     _study("landscape", "figure-2", "20 min", "MNIST: contours of the loss around solutions",
            _contours, FINAL_RUNS, plan=partial(_jobs, "MNIST", ["contour"])),

@@ -75,7 +75,7 @@ class SlowLinkTask:
         tuning = [self._cell(method, rate) for method in METHODS for rate in self.rates]
         cells = list(dict.fromkeys([*tuning, *self._rows]))
         return Experiment(name, folder, "1 h", "time and loss over a slow link", self.report, cells,
-                          plan=self.jobs, about=lambda _cell, run: {"run": run.folder.name})  # fmt: skip
+                          plan=self.jobs, key_columns=lambda _cell, run: {"run": run.folder.name})  # fmt: skip
 
     def _cell(self, method: Method, rate: str = "", steps: int = 0, learners: int = 0) -> Cell:
         rate = rate or self.others.get(method.label, self.rates[0])

@@ -36,7 +36,7 @@ class FittedCluster:
     assumed: list[str]
 
     def assume_link(self, link: str, cost: Cost) -> None:
-        """Give the cluster a link of this cost. `agreement` remains as measured over another link."""
+        """Give the cluster a link of this cost. `negotiation_seconds` remains as measured over another link."""
         self.cluster.link = self.cluster.link_all_reduce = cost
         self.sources = {"all-reduce negotiation" if what == LINK else what: of for what, of in self.sources.items()}
         self.assumed.append(f"a link of {link}, fully used, and {cost.start:g} s for a message to start")
@@ -141,7 +141,7 @@ def cluster(measured: Sequence[Lines], per_node: int, link: str | None = None, n
 def _fit_link(cluster: Cluster, remote: Lines) -> None:
     """Fit the costs of a link.
 
-    The part of Horovod's start-up time that exceeds a message's is attributed to `agreement`.
+    The part of Horovod's start-up time that exceeds a message's is attributed to `negotiation_seconds`.
     """
     gossip, horovod, mpi = (rows_of([remote], method) for method in (GOSSIP, HOROVOD, MPI_ALL_REDUCE))
     if not gossip or not (horovod or mpi):
@@ -149,7 +149,7 @@ def _fit_link(cluster: Cluster, remote: Lines) -> None:
     reducing = between_two(horovod or mpi, ALL_REDUCE_MESSAGES)
     message = min(reducing.start, between_two(mpi, ALL_REDUCE_MESSAGES).start) if mpi else reducing.start
     cluster.link, cluster.link_all_reduce = between_two(gossip), Cost(message, reducing.per_byte)
-    cluster.agreement = ALL_REDUCE_MESSAGES * (reducing.start - message)
+    cluster.negotiation_seconds = ALL_REDUCE_MESSAGES * (reducing.start - message)
 
 
 def _between(exchanges: Sequence[Lines], link: str | None) -> Lines | None:

@@ -69,7 +69,7 @@ def numbers(fitted: FittedCluster) -> str:
         ],
         ["exchange between nodes", _cost(c.link)],
         ["all-reduce between nodes, for each message and byte", _cost(c.link_all_reduce)],
-        ["all-reduce negotiation", duration(c.agreement)],
+        ["all-reduce negotiation", duration(c.negotiation_seconds)],
         ["CPU cost of messages", f"{GB * c.cpu_seconds_per_byte:.2f} s per GB sent or received"],
         ["computation while Horovod's thread runs", f"{c.background:.2f} times as long"],
         ["share of an all-reduce that overlaps with the backward pass", f"{100 * c.overlap:.0f}%"],

@@ -53,7 +53,7 @@ class Cluster:
     node_all_reduce: an all-reduce inside a node.
     link: from a node to the others, in both directions at once, as this library's exchange uses it.
     link_all_reduce: the same link as an all-reduce uses it.
-    agreement: seconds before an all-reduce begins, in which Horovod negotiates which gradients are ready.
+    negotiation_seconds: before an all-reduce begins, in which Horovod negotiates which gradients are ready.
     cpu_seconds_per_byte: computation lost for each byte that a learner sends to another node, or receives from one.
     background: factor by which Horovod's thread slows down computation.
     overlap: share of an all-reduce that the backward pass can hide.
@@ -65,7 +65,7 @@ class Cluster:
     node_all_reduce: NodeCost
     link: Cost
     link_all_reduce: Cost
-    agreement: float = 0.0
+    negotiation_seconds: float = 0.0
     cpu_seconds_per_byte: float = 0.0
     background: float = 1.0
     overlap: float = 1.0
@@ -93,7 +93,7 @@ class Cluster:
         inside = self.node_all_reduce.seconds(nbytes, min(n, self.per_node), self.cores)
         if n <= self.per_node:
             return inside
-        return max(inside, self.agreement + self.link_all_reduce.seconds(nbytes, *traffic(shape, n)))
+        return max(inside, self.negotiation_seconds + self.link_all_reduce.seconds(nbytes, *traffic(shape, n)))
 
     def transfers(self, topology: str, nbytes: float, n: int) -> list[float]:
         """Return the seconds that weights take between nodes, for each step of the topology's period."""

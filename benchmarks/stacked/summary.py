@@ -3,7 +3,7 @@
     python -m benchmarks.stacked.summary map.jsonl > map.md
     python -m benchmarks.stacked.summary map.jsonl --over lr --figure map.png --level chance=8.51 > map.md
 
-Cells have the median over seeds, and in brackets the range. Runs that ended in NaN or infinity are "lost": they count
+Cells have the median over seeds, and in brackets the range. Runs that ended in NaN or infinity diverged: they count
 as the worst loss in the median, and are not in the range. The figure has a panel for each combination of the other
 varied values, with a dot for each run and a line through the medians. Lost runs are crosses at the upper edge. Thin
 horizontal lines show the levels given by --level.
@@ -104,9 +104,9 @@ def _algorithms(cells: Cells) -> list[str]:
 def _cell(losses: Sequence[float]) -> str:
     if not losses:
         return "-"
-    lost = sum(not math.isfinite(loss) for loss in losses)
-    text = "lost" if lost == len(losses) else table.median_and_range(losses, 3)
-    return text + (f", {lost} of {len(losses)} lost" if lost and len(losses) > 1 else "")
+    diverged = sum(not math.isfinite(loss) for loss in losses)
+    text = "diverged" if diverged == len(losses) else table.median_and_range(losses, 3)
+    return text + (f", {diverged} of {len(losses)} diverged" if diverged and len(losses) > 1 else "")
 
 
 def _sortable(value: str) -> tuple[float, str]:
@@ -158,10 +158,10 @@ def _draw(axes: Axes, cells: Cells, over: str) -> None:
                 losses[float(dict(varied)[over])] += row[algo]
         style = figures.STYLES.get(algo, {"color": "black"})  # black also for one with settings, beside the plain one
         draw_runs(axes, losses, _name(algo), style)
-        lost = [x for x, values in losses.items() for loss in values if math.isinf(loss)]
-        if lost:  # an empty plot with this transform would distort the layout
+        diverged = [x for x, values in losses.items() for loss in values if math.isinf(loss)]
+        if diverged:  # an empty plot with this transform would distort the layout
             at_edge = axes.get_xaxis_transform()
-            axes.plot(lost, np.ones(len(lost)), "x", color=style["color"], transform=at_edge, clip_on=False)
+            axes.plot(diverged, np.ones(len(diverged)), "x", color=style["color"], transform=at_edge, clip_on=False)
     name_places(axes, {float(place): place for place in (dict(varied)[over] for varied in cells)})
     of_all = [loss for row in cells.values() for losses in row.values() for loss in losses if math.isfinite(loss)]
     if of_all and max(of_all) > TOO_FAR_APART * min(of_all) > 0:

@@ -16,9 +16,9 @@ from horovod_dpsgd.headroom.judgement import Outcome, of_script
 from horovod_dpsgd.headroom.spec import ALGO, LINE, NO_STEP, TRIAL, TrialSpec
 from horovod_dpsgd.system.files import sha256, write_json
 
-FIRST = ("dpsgd", 0, 0)  # this run shows whether learners have unequal numbers of batches, which DDP must know
+PILOT_RUN = ("dpsgd", 0, 0)  # it shows whether learners have unequal numbers of batches, which DDP must know
 STEPS = 100  # the default length of a run
-LONGER = (4, 2)  # runs that are too short are extended by the first of these factors that keeps them within SECONDS
+EXTENSION_FACTORS = (4, 2)  # a run that is too short is extended by the first that keeps it within SECONDS
 SECONDS = 60.0
 MIN_STEPS = 20  # shorter runs cannot be judged
 
@@ -27,7 +27,7 @@ class ScriptRuns(ShortRuns):
     """Runs at multiples of the script's learning rates. Its "own rate" is the largest that it sets in a run."""
 
     has_recipe = False
-    _first: dict[str, Any]  # the record of the run FIRST
+    _first: dict[str, Any]  # the record of the PILOT_RUN
 
     def dry_run(self) -> list[str]:
         spec = self._spec("dpsgd", self.options.steps or STEPS, 1.0, 0, "FOLDER")
@@ -49,18 +49,19 @@ class ScriptRuns(ShortRuns):
     def _choose_steps(self) -> None:
         """Choose enough steps for the loss to fall after the warm-up, but no more than the script runs."""
         self.steps = self.options.steps or STEPS
-        first = self.outcome(*FIRST)
+        first = self.outcome(*PILOT_RUN)
         while not self.options.steps and (is_warming_up(self._first["rates"]) or not first.has_learned):
-            fitting = [n for n in LONGER if first.step_seconds and n * self.steps * first.step_seconds <= SECONDS]
+            step_seconds = first.step_seconds
+            fitting = [n for n in EXTENSION_FACTORS if step_seconds and n * self.steps * step_seconds <= SECONDS]
             if not fitting:
                 break
             self.steps *= fitting[0]
             say(f"that was too short for the loss to fall: all runs get {self.steps} steps")
-            first = self.outcome(*FIRST)
+            first = self.outcome(*PILOT_RUN)
         if len(first.losses) < self.steps and not first.gave_up:
             self.steps = len(first.losses)
             say(f"the script ends after {self.steps} steps, and so do all runs")
-            self.outcome(*FIRST)
+            self.outcome(*PILOT_RUN)
 
     def name(self, algo: str, rung: int, seed: int) -> str:
         return f"{algo}-x{self.options.factor**rung:.4g}-seed{seed}-steps{self.steps}"
@@ -72,7 +73,7 @@ class ScriptRuns(ShortRuns):
             write_json(file, {"known": record, "gave_up": gave_up})
         stored = json.loads(file.read_text())
         record = stored["known"]
-        if (algo, rung, seed) == FIRST:
+        if (algo, rung, seed) == PILOT_RUN:
             self._first = record
         if (algo, rung) == ("ssgd", 0):
             self.is_speed_comparable = record["overlapped"]
@@ -105,7 +106,7 @@ class ScriptRuns(ShortRuns):
 
     def _run(self, algo: str, rung: int, seed: int) -> tuple[dict[str, Any], str | None]:
         """Return the learners' record, and the script's last line of output if it stopped early."""
-        options, is_first = self.options, (algo, rung, seed) == FIRST
+        options, is_first = self.options, (algo, rung, seed) == PILOT_RUN
         is_uneven = is_first or self._first["joins"]
         rescales = is_first or self._first.get("rescaled", False)  # a search that is resumed stays as it began
         began = (options.output / REQUEST).stat().st_mtime

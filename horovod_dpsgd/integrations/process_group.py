@@ -21,7 +21,7 @@ def imitate_torchrun() -> None:
     Only the frameworks use the group, to gather metrics for instance: weights and gradients do not go through it. In a
     worker process of a learner, which imports the script again, nothing is done.
     """
-    if processes.learner_above() is not None:
+    if processes.parent_rank_info() is not None:
         return
     learners = connect_any()
     rank, size = learners.rank, learners.size

@@ -26,7 +26,7 @@ def connect() -> Learners:
     """
     if sys.platform != "linux":
         raise MachineError(f"horovod_dpsgd needs Linux, not {sys.platform}: use a container or a virtual machine")
-    if processes.learner_above() is not None:
+    if processes.parent_rank_info() is not None:
         raise MachineError(
             "this is a worker process of a learner (a DataLoader's, for instance), and workers cannot train: put the "
             'training code under `if __name__ == "__main__":`'
@@ -56,7 +56,7 @@ def _connect() -> Learners:
     hardware.limit_threads(learners)
     if is_launched or learners.size > 1:
         place = processes.RankInfo(learners.rank, learners.size, learners.local_rank, learners.local_size)
-        processes.export_place(place)
+        processes.export_rank_info(place)
     return learners
 
 

@@ -106,19 +106,19 @@ def draw(
 ) -> None:
     """Draw a metric: for each setting a thick line for the median, and thin lines for its runs.
 
-    looks: styles by the settings' names. If runs were lost, the median is that of the others, and the title says so.
+    looks: styles by the settings' names. If runs diverged, the median is that of the others, and the title says so.
     The first step is left out: all learners have the same weights there, so that some metrics are 0, and a logarithmic
     axis would show little else.
     """
-    lost = []
+    diverged = []
     for setting in settings:
         if any(len(_curve(run, metric)[0]) for run in setting.runs):
             _draw_setting(axes, setting.runs, metric, plain(setting.name), looks[setting.name], by_time)
             number = sum(
                 run.result.get("ended") == "diverged" or not math.isfinite(run.heldout_loss) for run in setting.runs
             )
-            lost += [f"{number} of {len(setting.runs)} ({setting.name})"] if number else []
-    lines = [title, f"lost: {', '.join(lost)}" if lost else ""]
+            diverged += [f"{number} of {len(setting.runs)} ({setting.name})"] if number else []
+    lines = [title, f"diverged: {', '.join(diverged)}" if diverged else ""]
     axes.set_title("\n".join(wrapped(line) for line in lines if line), fontsize="medium")
 
 
@@ -209,7 +209,7 @@ def by_condition(
     logged = [setting for setting in logged if setting.is_timed or not by_time]
     drawn = [setting for setting in logged if median_curve(setting.runs, metric)[1].any()]
     conditions = grouped(drawn, lambda setting: setting.condition)
-    share = "task" in compared.common and len(conditions) <= MANY  # else one lost run flattens all other curves
+    share = "task" in compared.common and len(conditions) <= MANY  # else one diverged run flattens all other curves
     titles = [wrapped(condition, 36) for condition in conditions]
     height = 2.3 + LINE * max((title.count("\n") for title in titles), default=0)
     figure, grid = panels(len(conditions), one=(5.0, 3.4), each=(3.1, height), around=(0.6, 0.7), share=share)

@@ -88,19 +88,19 @@ DYNAMICS = (
 class Column:
     """A column of the table of results. of: the number of a run.
 
-    lost: whether a number that is not finite means a lost run, which counts as worst. Otherwise the number was not
+    can_diverge: whether a number that is not finite means a diverged run, which counts as worst. Otherwise the number was not
     measured, and is left out. key: if set, only runs with this held-out measure count.
     """
 
     heading: str
     of: Callable[[Run], float]
     written: Callable[[float], str]
-    lost: bool = False
+    can_diverge: bool = False
     key: str = ""
 
     def cell(self, runs: Sequence[Run]) -> dict[str, str]:
         numbers = [self.of(run) for run in runs if not self.key or self.key in run.result["heldout"]]
-        return _cell([number for number in numbers if self.lost or math.isfinite(number)], self.written)
+        return _cell([number for number in numbers if self.can_diverge or math.isfinite(number)], self.written)
 
 
 def _number(value: float, digits: int = 3) -> str:
@@ -121,8 +121,8 @@ def _bytes(number: float) -> str:
 
 
 COLUMNS = (
-    Column("held-out error %", lambda run: run.error_percent, lambda value: f"{value:.2f}", lost=True),
-    Column("held-out loss", lambda run: run.heldout_loss, partial(_number, digits=4), lost=True),
+    Column("held-out error %", lambda run: run.error_percent, lambda value: f"{value:.2f}", can_diverge=True),
+    Column("held-out loss", lambda run: run.heldout_loss, partial(_number, digits=4), can_diverge=True),
     Column("step, ms", lambda run: 1e3 * run.step_seconds, _number),
     Column(
         "exposed communi\u00adcation, ms",
@@ -147,7 +147,7 @@ def render(runs: Sequence[Run]) -> str:
     )
     environment.filters |= {"written": written, "number": _number}
     measures = [
-        Column(heading, partial(Run.heldout, key=key), partial(_number, digits=4), lost=True, key=key)
+        Column(heading, partial(Run.heldout, key=key), partial(_number, digits=4), can_diverge=True, key=key)
         for heading, key in task_measures(runs).items()
     ]
     logged = [curve for curve in (*LEARNING, *OVER_TIME, *DYNAMICS) if _is_logged(compared, curve)]
@@ -236,7 +236,7 @@ def _cell(values: Sequence[float], write: Callable[[float], str], falling: bool 
     summary = table.median_low_high(values)
     if summary is None:
         return {"median": "–", "range": ""}
-    median, low, high = (write(value) if math.isfinite(value) else "lost" for value in summary)
+    median, low, high = (write(value) if math.isfinite(value) else "diverged" for value in summary)
     ends = (high, low) if falling else (low, high)
     return {"median": median, "range": " – ".join(ends) if low != high else ""}
 

@@ -58,13 +58,13 @@ def markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 def median_and_range(values: Sequence[float], digits: int = 2, kind: Literal["f", "g"] = "f") -> str:
     """Return "2.71 (2.64 - 2.93)"; for one value the median alone, and "-" if no value is finite.
 
-    digits: decimals, or with kind "g" significant digits. A value that is not finite is from a lost run and counts as
-    worst: if it is the median, the text is "lost (2.64 - 2.93)".
+    digits: decimals, or with kind "g" significant digits. A value that is not finite is from a diverged run and counts as
+    worst: if it is the median, the text is "diverged (2.64 - 2.93)".
     """
     summary = median_low_high(values)
     if summary is None:
         return "-"
-    median, low, high = (f"{value:.{digits}{kind}}" if np.isfinite(value) else "lost" for value in summary)
+    median, low, high = (f"{value:.{digits}{kind}}" if np.isfinite(value) else "diverged" for value in summary)
     return median if len(values) == 1 else f"{median} ({low} - {high})"
 
 
@@ -76,5 +76,5 @@ def median_low_high(values: Sequence[float]) -> tuple[float, float, float] | Non
     finite = [value for value in values if np.isfinite(value)]
     if not finite:
         return None
-    lost = [np.inf] * (len(values) - len(finite))
-    return float(np.median([*finite, *lost])), min(finite), max(finite)
+    diverged = [np.inf] * (len(values) - len(finite))
+    return float(np.median([*finite, *diverged])), min(finite), max(finite)

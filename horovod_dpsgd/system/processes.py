@@ -45,9 +45,6 @@ class RankInfo(NamedTuple):
     local_size: int
 
 
-Place = RankInfo  # its released name
-
-
 def is_launched() -> bool:
     """Return whether an MPI launcher started this process."""
     return any(name in os.environ for name in MPI_RANK_VARIABLES)
@@ -130,7 +127,7 @@ def sparing_children() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def export_place(place: RankInfo) -> None:
+def export_rank_info(place: RankInfo) -> None:
     """Tell the worker processes that this learner starts that they are workers, by an environment variable.
 
     Workers started by `spawn` or `forkserver` import the script again. They must not start MPI: the launcher's
@@ -139,7 +136,7 @@ def export_place(place: RankInfo) -> None:
     os.environ[LEARNER_VARIABLE] = " ".join(map(str, (os.getpid(), *place)))
 
 
-def learner_above() -> RankInfo | None:
+def parent_rank_info() -> RankInfo | None:
     """Return the place of the learner that started this process as a worker; None if this is not a worker."""
     process = multiprocessing.current_process()
     # multiprocessing sets `_inheriting` while a worker imports the script again

@@ -23,7 +23,7 @@ from horovod_dpsgd.headroom.jobs import ALGORITHMS, SearchOptions
 from horovod_dpsgd.headroom.judgement import of_recipe, of_script
 from horovod_dpsgd.headroom.ladder import Baseline, Rung, ladder
 from horovod_dpsgd.headroom.recipes import FACTS, RecipeRuns
-from horovod_dpsgd.headroom.scripts import FIRST, ScriptRuns, is_warming_up
+from horovod_dpsgd.headroom.scripts import PILOT_RUN, ScriptRuns, is_warming_up
 from horovod_dpsgd.headroom.search import Boundary, Search, find_boundary, helps
 from horovod_dpsgd.headroom.spec import LINE, TrialSpec
 from horovod_dpsgd.report.runs import Run
@@ -152,7 +152,7 @@ def test_trials_of_a_shell_script_leave_the_users_files_as_they_were(loaded_pyth
     before = contents()
     runs = ScriptRuns(SearchOptions("job.sh", (), f"{shlex.join(mpirun(2))} sh", tmp_path / "runs", steps=10))
     runs.prepare()
-    assert runs.facts == {"learners": 2, "lr": 0.1} and len(runs.outcome(*FIRST).losses) == 10
+    assert runs.facts == {"learners": 2, "lr": 0.1} and len(runs.outcome(*PILOT_RUN).losses) == 10
     assert contents() == before | {"download": (False, b"")}
 
 

@@ -41,7 +41,7 @@ SLOWED = Cluster(
     per_node=2, cores=1, mixing=NodeCost(Cost(0.025, 2e-9), 2.0),
     node_all_reduce=NodeCost(Cost(0.05, 1e-9), 2.0, "tree"),
     link=Cost(0.2, 1e-8), link_all_reduce=Cost(0.1, 8e-9),
-    agreement=0.5, cpu_seconds_per_byte=1e-9, background=1.5, overlap=0.25,
+    negotiation_seconds=0.5, cpu_seconds_per_byte=1e-9, background=1.5, overlap=0.25,
 )  # fmt: skip
 names = pytest.mark.parametrize("name", TOPOLOGIES)
 
@@ -336,7 +336,7 @@ def test_what_communication_takes_from_computation_is_fitted_on_steps_and_messag
     assert (found.background, found.overlap) == pytest.approx((1.4, 0.25))
     sent_and_received = 2 * fit.parameter_bytes("resnet18")
     assert found.cpu_seconds_per_byte == pytest.approx(0.3 / sent_and_received)
-    assert found.agreement == pytest.approx(2 * 4e-4)
+    assert found.negotiation_seconds == pytest.approx(2 * 4e-4)
 
 
 def test_what_was_measured_here_is_predicted():

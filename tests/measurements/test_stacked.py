@@ -143,8 +143,8 @@ def test_the_summary_has_algorithms_across_and_medians_over_seeds():
     rows = [[cell.strip() for cell in row.split("|")[1:-1]] for row in text.splitlines()]
     assert rows[0] == ["lr", "ssgd", "dpsgd"]
     assert rows[2:] == [
-        ["2", "4.000", "lost (1.000 - 1.000), 2 of 3 lost"],
-        ["10", "2.000 (1.000 - 3.000)", "1.000 (1.000 - 1.000), 1 of 3 lost"],
+        ["2", "4.000", "diverged (1.000 - 1.000), 2 of 3 diverged"],
+        ["10", "2.000 (1.000 - 3.000)", "1.000 (1.000 - 1.000), 1 of 3 diverged"],
     ]
 
 

@@ -42,7 +42,7 @@ def test_runs_that_differ_in_more_than_the_seed_do_not_share_a_row(tmp_path):
 def test_a_run_without_a_finite_loss_is_worse_than_all_others(tmp_path):
     loaded = [write_run(tmp_path / "a", error=2.0), write_run(tmp_path / "b", seed=1, error=None)]
     cells = [cell.strip() for cell in table.comparison(loaded).splitlines()[2].split("|")]
-    assert cells[5:8] == ["2", "1", "lost (2.00 - 2.00)"]
+    assert cells[5:8] == ["2", "1", "diverged (2.00 - 2.00)"]
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_a_run_without_a_finite_loss_is_worse_than_all_others(tmp_path):
         ([3.0, 1.0, 2.0], "2.00 (1.00 - 3.00)"),
         ([2.0], "2.00"),
         ([5.0, math.nan, 6.0], "6.00 (5.00 - 6.00)"),
-        ([math.nan, math.inf, 6.3], "lost (6.30 - 6.30)"),
+        ([math.nan, math.inf, 6.3], "diverged (6.30 - 6.30)"),
         ([math.nan], "-"),
         ([], "-"),
     ],
@@ -106,7 +106,7 @@ def test_a_median_of_fewer_runs_says_so(tmp_path):
     figure = figures.learning_curves(loaded)
     assert legend_of(figure) == ["DPSGD, complete"]
     assert figure.legends[0].get_title().get_text() == "median of 3 runs, each run as a thin line"
-    assert figure.axes[0].get_title() == "lost: 1 of 3 (DPSGD, complete)"
+    assert figure.axes[0].get_title() == "diverged: 1 of 3 (DPSGD, complete)"
 
 
 def test_runs_of_several_tasks_are_told_apart_by_the_task(tmp_path):

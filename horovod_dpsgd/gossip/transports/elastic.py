@@ -26,10 +26,10 @@ from horovod_dpsgd.topology import restrict
 
 log = logging.getLogger(__name__)
 
-TIMED = 20  # exchanges. The median of their times is not moved by an evaluation or a checkpoint
+TIMING_WINDOW = 20  # exchanges. The median of their times is not moved by an evaluation or a checkpoint
 # A busy host slows any learner for a while, so a straggler must be slow in this many medians in a row, and this long
-STAYS, STAYS_SECONDS = 3, 10.0
-SLOWER, LATER = 1.5, 0.02  # the factor, and the seconds, by which a straggler's step exceeds the usual one
+MIN_SLOW_WINDOWS, MIN_SLOW_SECONDS = 3, 10.0
+MIN_SLOWDOWN, MIN_LAG_SECONDS = 1.5, 0.02  # by which a straggler's step exceeds the usual one
 
 
 class ElasticExchange(PartnerExchange):
@@ -152,7 +152,7 @@ class StragglerCheck:
 
     def begin_wait(self, may_warn: bool) -> None:
         self._seconds.append((time.perf_counter() - self._since) / self._local_steps)
-        if len(self._seconds) < TIMED:
+        if len(self._seconds) < TIMING_WINDOW:
             return
         self._network.note(compute=statistics.median(self._seconds))
         self._seconds.clear()
@@ -160,10 +160,11 @@ class StragglerCheck:
         times = {str(peer): peer.status.compute for peer in self._network.training().values() if peer.status.compute}
         times[f"learner {own.place}"] = own.compute
         usual = statistics.median_low(times.values())
-        slow = {name for name, seconds in times.items() if seconds > max(SLOWER * usual, usual + LATER)} - self._named
+        limit = max(MIN_SLOWDOWN * usual, usual + MIN_LAG_SECONDS)
+        slow = {name for name, seconds in times.items() if seconds > limit} - self._named
         self._slow_at = {name: [*self._slow_at.get(name, ()), time.monotonic()] for name in slow if may_warn}
         for name, slow_at in self._slow_at.items():
-            if len(slow_at) >= STAYS and slow_at[-1] - slow_at[0] >= STAYS_SECONDS:
+            if len(slow_at) >= MIN_SLOW_WINDOWS and slow_at[-1] - slow_at[0] >= MIN_SLOW_SECONDS:
                 self._named.add(name)
                 log.warning(
                     "%s is a straggler: its step takes %.2g s instead of %.2g s, and all learners wait for it. If the "

@@ -182,7 +182,7 @@ class ElasticLearners(Learners):
 
 def _check_process() -> None:
     """Raise MachineError unless this process can be a rank of a learner."""
-    if processes.learner_above() is not None:
+    if processes.parent_rank_info() is not None:
         raise MachineError('a worker of a learner cannot train: put the training under `if __name__ == "__main__":`')
     if (size := max(1, processes.size_by_pytorch())) != ranks_per_learner():
         raise MachineError(
@@ -218,5 +218,5 @@ def connect() -> ElasticLearners:
     nodes = tuple(rank // size for rank in range(leader.options.places * size))  # no two learners share memory
     hosts = tuple(alone.host if node == leader.place else "unknown" for node in nodes)
     job = ElasticLearners(leader.place * size + own.rank, nodes, hosts, alone, own.whereabouts, leader=leader)
-    processes.export_place(processes.RankInfo(job.rank, job.size, job.local_rank, job.local_size))
+    processes.export_rank_info(processes.RankInfo(job.rank, job.size, job.local_rank, job.local_size))
     return job

@@ -82,7 +82,7 @@ def test_only_a_learner_that_stays_slow_is_named(clock, caplog, slow_places, nam
         check = elastic.StragglerCheck(network, local_steps=1)
         for slow in slow_places:
             network.training = lambda slow=slow: {k: Partner(k, 2.0 if k == slow else 0.5) for k in (1, 2, 3)}
-            for _ in range(elastic.TIMED):
+            for _ in range(elastic.TIMING_WINDOW):
                 clock.now += 0.5
                 check.begin_wait(may_warn=True)
                 check.end_wait()
