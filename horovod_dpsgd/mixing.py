@@ -77,6 +77,8 @@ REFUSED: dict[tuple[str, str], str] = {
     ("synchronous", "compression=auto"): 'compression "auto" needs asynchronous=True (in a recipe, algo adpsgd), as '
     "synchronous learners all wait for the slowest link. Give them a number, such as 64",
     ("compression=N", "outer_lr"): "outer_lr needs the average of all weights, and a numeric compression sends a share",
+    ("slow_momentum", "not rescaled"): "slow_momentum needs rescale_updates=True",
+    ("slow_momentum", "outer_lr"): "slow_momentum and outer_lr each add a momentum over many steps: use only one",
     ("hierarchical", "compression"): "topology hierarchical exchanges no compressed weights: choose one with few "
     "partners",
     ("elastic", "hierarchical"): "the topology hierarchical cannot work in an elastic job, whose learners come and go: "
@@ -96,6 +98,8 @@ def refusal(
     elastic: bool = False,
     mesh: bool = False,
     ranks_per_learner: object = None,
+    rescale_updates: bool | None = None,
+    slow_momentum: bool = False,
 ) -> str | None:
     """Return why these options do not work together, or None. topology: its name."""
     is_number = ranks_per_learner is not True and isinstance(ranks_per_learner, Integral) and int(ranks_per_learner) > 0
@@ -104,5 +108,6 @@ def refusal(
     features = {topology, *mixing.used(), "asynchronous" if asynchronous else "synchronous"}
     features.add(f"compression={mixing.compression if isinstance(mixing.compression, str) else 'N'}")
     modes = {"elastic": elastic, "mesh": mesh, "ranks_per_learner": ranks_per_learner not in (None, 1)}
+    modes |= {"slow_momentum": slow_momentum, "not rescaled": not rescale_updates}
     features.update(name for name, is_used in modes.items() if is_used)
     return next((reason for pair, reason in REFUSED.items() if features.issuperset(pair)), None)

@@ -1,38 +1,108 @@
-"""Simulated learners, each with an optimizer and a `Rescaler` of its own, as real learners have."""
+"""Synchronous learners in one process, with the library's own topologies, codec, rescaling and outer optimizer.
+
+The weights W [n, numel] have a row for each learner, and U is the optimizer's update:
+
+SSGD, SSGD*   W <- W + U(mean_j g_j)     all rows stay equal
+DPSGD         W <- T W + U(g)            T [n, n]: the step's mixing matrix
+              W <- T (W + U(g))          mix_after_update
+"""
 
 from collections.abc import Callable, Iterable
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.algorithms.outer import OuterUpdate
 from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
+from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Topology
 
+CLIP_EPSILON = 1e-6  # torch.nn.utils.clip_grad_norm_'s
 
-class RescaledLearners:
-    """Updates the weights [n, numel] of n learners in place, as `rescale_updates=True` does.
+Split = Callable[[Tensor], Iterable[Tensor]]  # returns the parameters in a flat vector, as views
+MakeOptimizer = Callable[[nn.Module], torch.optim.Optimizer]
 
-    split: returns the parameters in a flat vector, as views. options: further arguments of `Rescaler`.
-    """
+
+class SimulatedLearners:
+    """Updates `weights` in place, as real learners with these settings would. Without a topology, that is SSGD."""
+
+    def __init__(self, weights: Tensor, split: Split, make_optimizer: MakeOptimizer, settings: Settings) -> None:
+        self._weights, self._settings, topology = weights, settings, settings.topology
+        self._stack = nn.ParameterList([weights])  # shares their memory
+        self._optimizer = make_optimizer(self._stack)  # one is enough for all, unless each rescales its updates
+        self._outer = OuterUpdate(settings.outer, FlatParameters(self._stack)) if settings.outer else None
+        self._rescaled: RescaledOptimizers | None = None
+        self._compressed: CompressedExchange | None = None
+        if topology and settings.rescale_updates:
+            self._rescaled = RescaledOptimizers(weights, split, make_optimizer, topology, settings)
+        if topology and (ratio := settings.compression_ratio):
+            self._compressed = CompressedExchange(weights, split, topology, ratio, "betas" in self._optimizer.defaults)
+
+    @torch.no_grad()
+    def step(self, step: int, gradients: Tensor, lr: float) -> None:
+        """Take a step with the learners' gradients [n, numel], which it overwrites."""
+        settings = self._settings
+        if settings.topology is None:
+            gradients[:] = gradients.mean(0)
+        if settings.clip_norm:
+            gradients *= (settings.clip_norm / (gradients.norm(dim=1, keepdim=True) + CLIP_EPSILON)).clamp(max=1)
+        if not settings.mix_after_update:
+            self._mix(step)
+        if self._rescaled:
+            self._rescaled.update(step, gradients, lr)
+        else:
+            self._stack[0].grad, self._optimizer.param_groups[0]["lr"] = gradients, lr
+            self._optimizer.step()
+            self._optimizer.zero_grad()
+        if settings.mix_after_update:
+            self._mix(step)
+
+    def _mix(self, step: int) -> None:
+        topology = self._settings.topology
+        if self._compressed:
+            self._compressed.mix(step)
+        elif topology and topology.exchange(step) is not None:
+            self._multiply(torch.from_numpy(topology.matrix(step)).to(self._weights))
+            if self._outer:
+                self._outer.step()
+
+    def _multiply(self, matrix: Tensor) -> None:
+        state = self._optimizer.state[self._stack[0]].values() if self._settings.mix_moments else []
+        precision = torch.get_float32_matmul_precision()
+        torch.set_float32_matmul_precision("highest")  # TF32 would round the weights
+        for rows in (self._weights, *(moments for moments in state if moments.dim())):
+            rows.copy_(matrix @ rows)
+        if self._rescaled and self._settings.mix_moments:
+            self._rescaled.mix_moments(matrix)
+        torch.set_float32_matmul_precision(precision)
+
+
+class RescaledOptimizers:
+    """An optimizer and a `Rescaler` for each learner, and the sketches and profiles that partners send each other."""
 
     def __init__(
-        self,
-        weights: Tensor,
-        split: Callable[[Tensor], Iterable[Tensor]],
-        make_optimizer: Callable[[nn.Module], torch.optim.Optimizer],
-        topology: Topology,
-        **options: Any,
+        self, weights: Tensor, split: Split, make_optimizer: MakeOptimizer, topology: Topology, settings: Settings
     ) -> None:
-        self._split, self._topology, n = split, topology, len(weights) / topology.local_steps
-        self.models = [nn.ParameterList(split(row)) for row in weights]
-        self._optimizers = list(map(make_optimizer, self.models))
-        pairs = zip(self._optimizers, self.models, strict=True)
-        self._rescalers = [Rescaler(optimizer, model, lambda: n, **options) for optimizer, model in pairs]
+        self._split, self._topology = split, topology
+        self._models = [nn.ParameterList(split(row)) for row in weights]
+        self._optimizers = list(map(make_optimizer, self._models))
+        self._rescalers = [
+            Rescaler(
+                optimizer,
+                model,
+                lambda: len(weights) / settings.steps_per_average,
+                adjusts_moments=not settings.mix_moments,
+                exchanged_bytes=4 / (settings.compression_ratio or 1),
+                slow_momentum=settings.slow_momentum,
+            )
+            for optimizer, model in zip(self._optimizers, self._models, strict=True)
+        ]
 
     def update(self, step: int, gradients: Tensor, lr: float) -> None:
         sent = [(rescaler.sketch, rescaler.profiles.outgoing) for rescaler in self._rescalers]  # before the step
-        learners = zip(self.models, self._optimizers, self._rescalers, gradients, strict=True)
+        learners = zip(self._models, self._optimizers, self._rescalers, gradients, strict=True)
         for model, optimizer, rescaler, row in learners:
             for p, gradient in zip(model, self._split(row), strict=True):
                 p.grad = gradient
@@ -50,6 +120,28 @@ class RescaledLearners:
     def mix_moments(self, matrix: Tensor) -> None:
         """Multiply the learners' moments by a mixing matrix [n, n]."""
         for states in zip(*(optimizer.state.values() for optimizer in self._optimizers), strict=True):
-            for key in states[0].keys() - {"step"}:
+            for key in states[0].keys() & {"momentum_buffer", "exp_avg", "exp_avg_sq"}:
                 moments = [state[key] for state in states]
                 torch._foreach_copy_(moments, torch.tensordot(matrix, torch.stack(moments), 1).unbind())
+
+
+class CompressedExchange:
+    """The exchanges of `compression=ratio`, with a codec for each learner."""
+
+    def __init__(self, weights: Tensor, split: Split, topology: Topology, ratio: float, is_like_adam: bool) -> None:
+        self._topology, self._weights = topology, [list(split(row)) for row in weights]
+        layout, groups = FlatParameters(nn.ParameterList(self._weights[0])), [0] * len(self._weights[0])
+        self._codecs = [ModuloCodec(layout, ratio, topology, groups, has_bounded_updates=is_like_adam) for _ in weights]
+
+    def mix(self, step: int) -> None:
+        topology, learners = self._topology, list(zip(self._codecs, self._weights, strict=True))
+        if (number := topology.exchange(step)) is not None:
+            messages = [c.encode(number, own, own[0].new_zeros(c.numel, dtype=c.dtype)) for c, own in learners]
+            matrix = topology.matrix(step).tolist()
+            for rank, (codec, own) in enumerate(learners):
+                if others := [(messages[k], matrix[rank][k]) for k in topology.partners(step, rank)]:
+                    codec.correct(number, own, messages[rank], others)
+        for codec, own in learners:
+            for updates_before in range(1, codec.observed_updates + 1):
+                if (later := topology.exchange(step + updates_before)) is not None:
+                    codec.observe(later, updates_before, own)

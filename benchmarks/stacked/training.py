@@ -1,20 +1,14 @@
-"""Training of stacked networks: one call computes all gradients, and matrix products take the place of messages.
-
-The weights W [n, numel] of a run's n learners are a single parameter of the recipe's optimizer, whose update is U:
-
-SSGD, SSGD*   W <- W + U(mean_j g_j)     all rows stay equal
-DPSGD         W <- T W + U(g)            T [n, n]: the step's mixing matrix
-              W <- T (W + U(g))          mix_after_update
-"""
+"""Training of stacked networks: one call computes all gradients, and matrix products take the place of messages."""
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from tqdm import tqdm
 
-from benchmarks.stacked.learners import RescaledLearners
+from benchmarks.stacked.learners import SimulatedLearners
 from benchmarks.stacked.networks import Networks
 from horovod_dpsgd import mixing, topology
 from horovod_dpsgd.errors import RecipeError
@@ -24,14 +18,12 @@ from horovod_dpsgd.training.task import Part, Sampler
 
 Compute = Callable[[Batch], tuple[Tensor, Tensor]]  # losses [R] and gradients [R, n, numel]
 ALGORITHMS = ("ssgd", "ssgd-star", "dpsgd")
-BY_MATRICES = ("local_steps", "mixing_strength", "mix_after_update")  # all other ways of averaging are refused
 EAGER_STEPS = 2  # before a step is captured, as libraries initialize themselves in the first steps
-CLIP_EPSILON = 1e-6  # torch.nn.utils.clip_grad_norm_'s
 # Recipe keys in which runs of one stack may differ.
 PER_RUN_KEYS = {
     *mixing.DEFAULTS, "algo", "topology", "noise_std", "mix_moments", "mixing_strength_end", "optimizer", "nesterov",
     "lr", "base_lr", "momentum", "weight_decay", "betas", "clip_norm", "seed", "warmup", "warmup_epochs", "warmup_from",
-    "decay", "decay_epochs", "decay_gamma", "rescale_updates",
+    "decay", "decay_epochs", "decay_gamma", "rescale_updates", "slow_momentum",
 }  # fmt: skip
 
 
@@ -43,8 +35,8 @@ def check(recipe: Recipe, learners: int) -> None:
     if recipe.algo == "dpsgd" and recipe.topology == topology.Hierarchical.name:
         raise RecipeError("stacked networks have no hosts, so topology hierarchical would be the same as complete")
     unsupported = {
-        **{key: key not in BY_MATRICES for key in recipe.mixing.used()},
-        **{key: getattr(recipe, key) for key in ("power_sgd_rank", "exempt_vectors", "compile")},
+        "compression bfloat16": recipe.compression == "bfloat16",
+        **{key: getattr(recipe, key) for key in ("mixing_delay", "power_sgd_rank", "exempt_vectors", "compile")},
         "accumulate": recipe.accumulate != 1,
         "ranks_per_learner": recipe.ranks_per_learner not in (None, 1),  # --learners gives the same result
         "optimizer lamb": recipe.optimizer == "lamb",  # it needs the norm of each layer
@@ -62,57 +54,22 @@ class StackedRun:
     """
 
     def __init__(self, recipe: Recipe, weights: Tensor, samples: int, networks: Networks) -> None:
-        self.recipe = recipe
-        self.weights = nn.Parameter(weights)  # shares its memory with the stack
-        self.optimizer = make_optimizer(recipe, nn.ParameterList([self.weights]))
+        self.recipe, self.weights, self._networks = recipe, weights, networks
         self.schedule = make_schedule(recipe, samples)
         settings = make_settings(recipe, samples, len(weights), range(len(weights)))
-        self.topology = settings.topology if recipe.algo == "dpsgd" else None
-        self._networks = networks
-        self._rescaled: RescaledLearners | None = None  # they take the place of `optimizer`
-        if self.topology and recipe.rescale_updates:
-            self._rescaled = RescaledLearners(
-                weights,
-                lambda row: networks.named(row).values(),
-                partial(make_optimizer, recipe),
-                self.topology,
-                adjusts_moments=not recipe.mix_moments,
-            )
+        self.learners = SimulatedLearners(
+            weights,
+            lambda row: networks.named(row).values(),
+            partial(make_optimizer, recipe),
+            settings if recipe.algo == "dpsgd" else replace(settings, topology=None),
+        )
         self.train_losses: list[float] = []
         self.heldout_losses: dict[int, float] = {}
         self.heldout_errors: dict[int, float] = {}
         self.consensus: dict[int, float] = {}
 
-    @torch.no_grad()
     def update(self, step: int, gradients: Tensor) -> None:
-        if self.topology is None:
-            gradients[:] = gradients.mean(0)
-        if self.recipe.clip_norm:
-            gradients *= (self.recipe.clip_norm / (gradients.norm(dim=1, keepdim=True) + CLIP_EPSILON)).clamp(max=1)
-        if not self.recipe.mix_after_update:
-            self._mix(step)
-        if self._rescaled:
-            self._rescaled.update(step, gradients, self.schedule(step))
-        else:
-            self.weights.grad = gradients
-            self.optimizer.param_groups[0]["lr"] = self.schedule(step)
-            self.optimizer.step()
-            self.weights.grad = None
-        if self.recipe.mix_after_update:
-            self._mix(step)
-
-    def _mix(self, step: int) -> None:
-        if self.topology is None:
-            return
-        matrix = torch.from_numpy(self.topology.matrix(step)).to(self.weights)
-        state = self.optimizer.state[self.weights].values() if self.recipe.mix_moments else []
-        precision = torch.get_float32_matmul_precision()
-        torch.set_float32_matmul_precision("highest")  # TF32 would round the weights
-        for rows in (self.weights, *(moments for moments in state if moments.dim())):
-            rows.copy_(matrix @ rows)
-        if self._rescaled and self.recipe.mix_moments:
-            self._rescaled.mix_moments(matrix)
-        torch.set_float32_matmul_precision(precision)
+        self.learners.step(step, gradients, self.schedule(step))
 
     @torch.no_grad()
     def evaluate(self, done: int) -> None:

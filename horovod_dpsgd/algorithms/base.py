@@ -53,6 +53,7 @@ class Settings:
     power_sgd_rank: of the matrices that PowerSGD sends in place of SSGD's gradients (0: none).
     rescale_updates: decentralized algorithms scale Adam-like updates up to SSGD's size (see `rescaling`).
         None: the script has not chosen, which counts as False.
+    slow_momentum: they also spread each update over many steps (see `rescaling.slow_momentum`).
     ahead: nothing but the algorithm changes the weights between two steps, as in the training loop.
     mixing: the options passed to `of`. The learners of an elastic job check that theirs are equal.
     """
@@ -71,11 +72,22 @@ class Settings:
     power_sgd_rank: int = 0
     rescale_updates: bool | None = False
     mixing: Mixing = field(default_factory=Mixing)
+    slow_momentum: bool = False
 
     @property
     def compression_ratio(self) -> float | None:
         """The N of `compression=N`, or None. "auto" lays its shares out as N = 64 does, and then varies them."""
         return None if isinstance(self.compressed, bool) else 64 if self.compressed == "auto" else self.compressed
+
+    @property
+    def steps_per_average(self) -> int:
+        """What rescaling divides the number of learners by.
+
+        It is 1 with `compression=N`: each weight is averaged rarely, but the full factor gave a lower loss. Not with
+        "auto", which may send exact weights.
+        """
+        is_number = self.compression_ratio and self.compressed != "auto"
+        return 1 if is_number or self.topology is None else self.topology.local_steps
 
     @classmethod
     def of(cls, graph: Topology, mixing: Mixing, **others: Any) -> Settings:

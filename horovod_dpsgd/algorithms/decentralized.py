@@ -71,13 +71,14 @@ class Decentralized(Adaptable):
             is_asynchronous=self.asynchronous,
             adjusts_moments=not settings.mix_moments,
             exchanged_bytes=4 / (settings.compression_ratio or 1) / ranks_with_copies,
+            slow_momentum=settings.slow_momentum,
         )
         self._sketches = self._make_sketches()
         self.trained_alone = TrainedAlone(can_reorder=not (self.asynchronous or settings.mixing_delay))
         self._make_exchange_of_part()
 
     def _make_sketches(self) -> Sketches | None:
-        is_useful = self.rescaler.is_active and self.counterparts.size > self._steps_per_average()
+        is_useful = self.rescaler.is_active and self.counterparts.size > self.settings.steps_per_average
         # A synchronous learner waits for a recent message, which `mixing_delay` is meant to avoid
         own = is_useful and not self.settings.mixing_delay, self.rescaler.has_profiles
         wanted, have_profiles = zip(*self.learners.fixed_group.gather(own), strict=True)
@@ -90,15 +91,7 @@ class Decentralized(Adaptable):
 
     def _averaged_learners(self) -> float:
         """Return the n of `rescaling`: the number of learners over which the noise of an update is averaged."""
-        return self.count_learners() / self._steps_per_average()
-
-    def _steps_per_average(self) -> int:
-        """Count 1 with `compression=N`: each weight is averaged rarely, but the full factor gave a lower loss.
-
-        Not with "auto", which may send exact weights.
-        """
-        is_number = self.settings.compression_ratio and self.settings.compressed != "auto"
-        return 1 if is_number else self.topology.local_steps
+        return self.count_learners() / self.settings.steps_per_average
 
     def make_codec(self, topology: Topology | None = None, device: torch.device | None = None) -> Codec:
         """Return the codec for `part` that `settings.compressed` asks for. Arguments: see `ModuloCodec`."""

@@ -80,17 +80,21 @@ class DecentralizedOptimizer(Wrapper):
             An elastic job needs none, because each learner holds one replica.
         mixing_delay: Send the weights this many steps before they are averaged. It must be less than `local_steps`.
         rescale_updates: Give Adam and similar optimizers the step size that they have under DDP, and Adam's second
-            moment as many samples, so that you can keep your learning rate and betas. It has no effect on SGD. `None`
-            is like `False`, but logs a hint if `True` would help.
+            moment as many samples. Start from your learning rate and betas. With many learners, a lower learning rate
+            or `slow_momentum` gives a lower loss. It has no effect on SGD. `None` is like `False`, but logs a hint if
+            `True` would help.
         ranks_per_learner: The number of ranks that form one learner, or `"host"` for all ranks of a host. They average
             their gradients as under DDP, and together send one model per exchange. `None` is like 1, but logs a hint if
             `"host"` would help. In an elastic job the command's `--ranks-per-learner` decides.
         local_checkpoints: Let each learner save its own state in the periodic checkpoints of `checkpointing`, Trainer
             and accelerate. No weights are sent, so nobody waits for a slow link. The final model is still the mean.
+        slow_momentum: Spread most of each update over many steps, so that learners drift apart less. It helps runs of
+            a thousand steps or more, and harms short ones. It needs `rescale_updates=True`, PyTorch's Adam or AdamW,
+            and two more bytes of memory for each weight.
 
     Raises:
         ValueError: If an argument is invalid, the learners' models or topologies differ, the model or optimizer
-            communicates between ranks itself, or `rescale_updates` does not support the optimizer.
+            communicates between ranks itself, or `rescale_updates` or `slow_momentum` does not support the optimizer.
         MachineError: If the learners cannot connect, or `asynchronous` lacks MPI or shared memory.
     """
 
@@ -113,6 +117,7 @@ class DecentralizedOptimizer(Wrapper):
         rescale_updates: bool | None = None,
         ranks_per_learner: subgroups.RanksPerLearner = None,
         local_checkpoints: bool = False,
+        slow_momentum: bool = False,
     ) -> None:
         mixing = Mixing(
             compression, local_steps, mixing_strength, mixing_delay, mix_after_update, outer_lr, outer_momentum
@@ -122,10 +127,12 @@ class DecentralizedOptimizer(Wrapper):
             ranks_per_learner = mesh = None
         name, has_mesh = str(getattr(topology, "name", topology)), mesh is not None
         refused = partial(refusal, mixing, name, asynchronous, mesh=has_mesh, ranks_per_learner=ranks_per_learner)
-        if reason := refused():
+        if reason := refused(rescale_updates=rescale_updates, slow_momentum=slow_momentum):
             raise ValueError(reason)
-        if rescale_updates not in (None, True, False):
-            raise ValueError(f"rescale_updates must be True or False, not {rescale_updates!r}")
+        rescaling = {"rescale_updates": rescale_updates, "slow_momentum": slow_momentum}
+        for key, value in rescaling.items():
+            if value not in (None, True, False):
+                raise ValueError(f"{key} must be True or False, not {value!r}")
         job = replace(connecting.connect_any(), stall_timeout=stall_timeout)
         if is_elastic:
             if reason := refused(elastic=True):
@@ -154,7 +161,7 @@ class DecentralizedOptimizer(Wrapper):
                 warn_if_merged(replica, model)
             lifetime.before_new_optimizer(job, replica.model)
             graph = choice.choose_topology(topology, replica, seed)
-            settings = Settings.of(graph, mixing, ahead=False, rescale_updates=rescale_updates)
+            settings = Settings.of(graph, mixing, ahead=False, **rescaling)
             self.participant = _join_exchange(replica, job, settings, kind, model)
         self.algorithm = self.participant.algorithm
         sends_whole_model = self.algorithm.topology and not self.algorithm.averages_on_node

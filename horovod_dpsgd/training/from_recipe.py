@@ -71,6 +71,7 @@ def make_settings(recipe: Recipe, samples: int, size: int, node_of: Sequence[int
         mix_moments=recipe.mix_moments,
         power_sgd_rank=recipe.power_sgd_rank,
         rescale_updates=recipe.rescale_updates,
+        slow_momentum=recipe.slow_momentum,
     )
 
 

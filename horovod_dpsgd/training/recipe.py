@@ -85,6 +85,7 @@ class Recipe(BaseModel):
     # null: under LAMB alone
     betas: tuple[Fraction, Fraction] = (0.9, 0.999)
     rescale_updates: bool = False  # DPSGD, AD-PSGD: adam, adamw and lamb take steps as long as SSGD's; else no effect
+    slow_momentum: bool = False  # with rescale_updates, for adam and adamw: less drift between learners in long runs
     clip_norm: float | None = Field(None, gt=0)  # maximum gradient norm; DPSGD clips each learner's own gradient
 
     # Batch size, length and learning rate schedule
@@ -168,6 +169,8 @@ class Recipe(BaseModel):
         for key in ("model_options", "data_options"):
             if not _is_json(getattr(self, key)):
                 raise ValueError(f"{key} must be numbers, strings, lists and mappings with string keys")
+        if self.slow_momentum and self.optimizer not in ("adam", "adamw"):
+            raise ValueError(f"slow_momentum is for the optimizers adam and adamw, not {self.optimizer}")
         if self.nesterov and self.momentum == 0:
             raise ValueError("nesterov needs momentum")
         if self.optimizer != "sgd" and self.momentum:
@@ -191,7 +194,8 @@ class Recipe(BaseModel):
         for key in (key for key in used if key not in takes):
             raise ValueError(f"{key} is for algo {taking(key)}")
         asynchronous, ranks = ALGORITHMS[self.algo].asynchronous, self.ranks_per_learner
-        if reason := refusal(self.mixing, self.topology, asynchronous, ranks_per_learner=ranks):
+        rescaling = {"rescale_updates": self.rescale_updates, "slow_momentum": self.slow_momentum}
+        if reason := refusal(self.mixing, self.topology, asynchronous, ranks_per_learner=ranks, **rescaling):
             raise ValueError(reason)
         if ranks not in (None, 1) and not self.may_have_several_ranks:
             raise ValueError("ranks_per_learner is for algo dpsgd, without mix_moments and diagnostics")

@@ -99,7 +99,7 @@ def test_what_cannot_be_stacked_is_refused(tmp_path):
         (["--vary", "seed=0,1"], "--vary seed: use --seeds N instead"),
         (["--vary", "lr=1,2", "--vary", "lr=3"], "--vary lr is given twice"),
         (["--vary", "topology=matching,hierarchical"], "topology hierarchical would be the same as complete"),
-        (["--set", "mix_after_update=true", "--set", "outer_lr=0.7"], "do not support outer_lr"),
+        (["--set", "compression=bfloat16"], "do not support compression bfloat16"),
         (["--set", "local_steps=3", "--set", "mixing_delay=1"], "do not support mixing_delay"),
         (["--set", "algo=ssgd", "--set", "power_sgd_rank=2"], "do not support power_sgd_rank"),
     ],

@@ -67,6 +67,8 @@ def test_what_a_step_costs(torchrun):
     assert coded["peak"] < 1 and coded["waits"] == 0 and coded["nccl_kernels"] == 1, coded
     more = {name: costs["rescaled"][name] - costs["float32"][name] for name in ("launches", "waits")}
     assert more["launches"] <= 10 and more["waits"] <= 0.101, more
+    more = {name: costs["slow_momentum"][name] - costs["rescaled"][name] for name in ("peak", "waits")}
+    assert more == {"peak": pytest.approx(0.5, abs=0.02), "waits": 0}  # the allocator rounds sizes up
 
 
 def test_an_asynchronous_learner_reserves_no_more_memory_than_a_synchronous_one(loaded_python):

@@ -11,7 +11,7 @@ by c during the update (`groups`), if the optimizer normalizes its step (`optimi
 learners share, and `rows` corrects what has a gradient only in some steps.
 
 A learner's second moment also rests on 1/n of the samples, which harms rare tokens and classes. `second_moment` makes
-up for that.
+up for that. The longer steps let learners drift further apart, which `slow_momentum` reduces.
 """
 
 from horovod_dpsgd.algorithms.rescaling.rescaler import Rescaler

@@ -22,6 +22,7 @@ from horovod_dpsgd.algorithms.rescaling.optimizers import (
 from horovod_dpsgd.algorithms.rescaling.rows import Fractions, RareRows, update_rate_ratio
 from horovod_dpsgd.algorithms.rescaling.second_moment import SecondMoment
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW, SignalEstimator
+from horovod_dpsgd.algorithms.rescaling.slow_momentum import SlowMomentum
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.combined import members_of
 from horovod_dpsgd.pytorch.optimizers import inside_step_hooks, parameters_of
@@ -56,6 +57,7 @@ class Rescaler:
     is_asynchronous: whether the job's step may stand still or jump. The estimate then follows `updates`.
     adjusts_moments: whether to give Adam's second moment more samples (see `second_moment`).
     exchanged_bytes: what a rank sends for each weight in a step, which limits the size of `profiles`.
+    slow_momentum: whether to spread each update over many steps (see `slow_momentum`).
     factors: each parameter's factor in the last update, in the order of the optimizer's groups.
     """
 
@@ -73,10 +75,12 @@ class Rescaler:
         is_asynchronous: bool = False,
         adjusts_moments: bool = True,
         exchanged_bytes: float = 4,
+        slow_momentum: bool = False,
     ) -> None:
         self._optimizer, self._model, self._learners, self._is_enabled = optimizer, model, learners, is_enabled
         self.updates, self._are_factors_stale = 0, False
         self._step, self._is_asynchronous = step or (lambda: self.updates), is_asynchronous
+        self._slow_momentum = SlowMomentum(optimizer) if slow_momentum else None
         self._traits = OptimizerTraits(optimizer, is_enabled, may_warn)
         self._signal, self._rows = SignalEstimator(), RareRows()
         self.factors: list[float] = []
@@ -128,7 +132,8 @@ class Rescaler:
             yield closure
             return
         splits: list[SplitGroups] = []
-        has_gradients, is_observed = closure is None, False
+        has_gradients, is_observed, job_step = closure is None, False, self._step()
+        gain = self._slow_momentum.gain(self._learners()) if self._slow_momentum else 1
 
         def begin() -> None:
             nonlocal is_observed
@@ -138,11 +143,12 @@ class Rescaler:
                 self._note_rows()
             if has_gradients and not splits:
                 horizons = [self._horizons.get(i) for i in range(len(self.factors))]
-                divisors = list(map(_decay_divisor, self._traits.parameters, self.factors, self._rate_ratios, horizons))
+                factors = [factor / gain for factor in self.factors]
+                divisors = list(map(_decay_divisor, self._traits.parameters, factors, self._rate_ratios, horizons))
                 own = slice(0)
                 for member in members_of(self._optimizer):
                     own = slice(own.stop, own.stop + len(parameters_of(member)))
-                    splits.append(SplitGroups(member, self.factors[own], divisors[own], horizons[own]))
+                    splits.append(SplitGroups(member, factors[own], divisors[own], horizons[own]))
 
         def end() -> None:
             if splits:
@@ -150,6 +156,8 @@ class Rescaler:
                     splits.pop().restore()
                 self._rows.after_update()
                 self._second_moment.end_update()
+                if self._slow_momentum:
+                    self._slow_momentum.step(job_step, gain, self.factors)
 
         def evaluate() -> Any:
             nonlocal has_gradients
@@ -270,6 +278,8 @@ class Rescaler:
             "rows": self._rows.state_dict(),
             "second_moment": self._second_moment.state_dict(),
         }
+        if self._slow_momentum:
+            state["slow_momentum_updates"] = self._slow_momentum.updates
         return {"rescaling": copy_state(state)} if self.updates else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -281,6 +291,8 @@ class Rescaler:
         self._rows.load_state_dict(own.get("rows", {}))
         self._amsgrad_peaks = MeanSquares(*own.get("peaks", NO_PEAKS))
         self._second_moment.load_state_dict(own.get("second_moment", {}))
+        if self._slow_momentum:
+            self._slow_momentum.updates = own.get("slow_momentum_updates", {})
         if own:
             self._signal.load_state_dict(own["signal"])
 

@@ -69,6 +69,7 @@ class ElasticCoordinator(Coordinator):
             stall_timeout=recipe.stall_timeout,
             asynchronous=ALGORITHMS[recipe.algo].asynchronous,
             rescale_updates=recipe.rescale_updates,
+            slow_momentum=recipe.slow_momentum,
             ranks_per_learner=recipe.ranks_per_learner,
             local_checkpoints=recipe.local_checkpoints,
             **vars(make_settings(recipe, task.samples, learners.size, learners.node_of).mixing),

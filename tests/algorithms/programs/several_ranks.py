@@ -215,10 +215,11 @@ def observed_share():
 
 
 @mock.patch("horovod_dpsgd.algorithms.rescaling.profiles.FIRST_STEP", 10)
+@mock.patch("horovod_dpsgd.algorithms.rescaling.slow_momentum.START_STEP", 10)
 def rescaled():
     """On a ring each learner draws the partner with which it compares its gradients, and averages its profiles."""
     model, adam = Network(), lambda m: torch.optim.Adam(m.parameters(), 0.01, betas=(0.9, 0.7))
-    optimizer = wrap(model, adam, rescale_updates=True, topology="ring")
+    optimizer = wrap(model, adam, rescale_updates=True, slow_momentum=True, topology="ring")
     train(model, optimizer, range(17 - 4 * (RANK == 1)))
     optimizer.join()
     train(model, optimizer, range(17, 27))

@@ -71,6 +71,7 @@ CASES = {
     "bfloat16": {"dtype": torch.bfloat16},
     "compressed": {"compression": "bfloat16"},
     "rescaled": {"rescale_updates": True},
+    "slow_momentum": {"rescale_updates": True, "slow_momentum": True},
     "compression=64": {"compression": 64},
 }
 torch.cuda.set_device(dpsgd.local_rank())
@@ -79,6 +80,7 @@ mock.patch.object(Learners, "broadcast_").start()
 mock.patch("horovod_dpsgd.script.state.state_sync.checksum", return_value=0).start()
 # cuFFT does not run on the stand-in. A copy has the same result's memory, and one launch
 mock.patch("horovod_dpsgd.gossip.codecs.modulo._fourier", lambda rows, inverse=False: rows.clone()).start()
+mock.patch("horovod_dpsgd.algorithms.rescaling.slow_momentum.START_STEP", 0).start()
 for case, arguments in CASES.items():
     gc.collect()  # or the buffers of the last case would be freed during this one
     costs = measure(**arguments)

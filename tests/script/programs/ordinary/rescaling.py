@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import copy
+from functools import partial
 from unittest.mock import patch
 
 import torch
 from ordinary.common import learners, mixed, train
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.algorithms.rescaling import profiles
+from benchmarks.stacked.learners import SimulatedLearners
+from horovod_dpsgd.algorithms.rescaling import profiles, slow_momentum
 from tests.support import problems
 
 
@@ -89,17 +91,42 @@ def check_noise_that_learners_share_is_not_made_up_for() -> None:
         assert torch.equal(*runs)
 
 
+@patch.object(profiles, "FIRST_STEP", 10)
+@patch.object(slow_momentum, "START_STEP", 10)
+def check_simulated_learners_take_the_same_steps() -> None:
+    """With the methods that `benchmarks.step_quality` compares."""
+    adamw = partial(torch.optim.AdamW, lr=0.01, betas=(0.9, 0.9))
+    for options in (
+        {"rescale_updates": True},
+        {"rescale_updates": True, "slow_momentum": True, "compression": 64},
+        {"rescale_updates": False, "topology": "complete", "local_steps": 6, "outer_lr": 0.7},
+    ):
+        weights, numbers = torch.ones(learners.size, 2 * 64 * 64), torch.Generator().manual_seed(0)
+        model = torch.nn.ParameterList(torch.ones(64, 64) for _ in range(2))
+        optimizer = dpsgd.DecentralizedOptimizer(adamw(model), model, **options)
+        settings = optimizer.algorithm.settings
+        simulated = SimulatedLearners(weights, lambda row: row.view(2, 64, 64).unbind(), adamw, settings)
+        for step in range(40):
+            targets = 3 * torch.randn(weights.shape, generator=numbers)
+            for p, target in zip(model, targets[learners.rank].view(2, 64, 64), strict=True):
+                p.grad = p.detach() - target
+            optimizer.step()
+            simulated.step(step, weights - targets, lr=0.01)
+        optimizer.close()
+        torch.testing.assert_close(problems.flat(model).float(), weights[learners.rank])
+
+
 def check_a_run_resumes_exactly_while_profiles_travel() -> None:
     runs = []
     for stop in (None, 25, 28):  # a message is in flight, and one waits for its use
         model = problems.model()
-        with patch.object(profiles, "FIRST_STEP", 20):
-            optimizer = rescaled(model, topology="ring")
+        with patch.object(profiles, "FIRST_STEP", 20), patch.object(slow_momentum, "START_STEP", 20):
+            optimizer = rescaled(model, topology="ring", slow_momentum=True)
             for step in range(37):
                 if step == stop:
                     state = optimizer.state_dict()
                     optimizer.close()
-                    optimizer = rescaled(model, topology="ring")
+                    optimizer = rescaled(model, topology="ring", slow_momentum=True)
                     optimizer.load_state_dict(state)
                 train(model, optimizer, step)
         assert optimizer.state_dict()["decentralized"]["rescaling"]["second_moment"]["profiles"]["received"]
