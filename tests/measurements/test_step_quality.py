@@ -1,16 +1,19 @@
 """The simulated methods, the tuning and the measure of `benchmarks.step_quality`."""
 
+import itertools
 import json
 import math
 from dataclasses import asdict, replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
 
 from benchmarks.step_quality import __main__ as command
+from benchmarks.step_quality import results as stored_runs
 from benchmarks.step_quality.llama import TOKENS_AT_ONCE, Llama
-from benchmarks.step_quality.training import OuterOptimizer, Run, train
+from benchmarks.step_quality.training import Run, make_settings, train
 
 RUN = Run("ddp", learners=1, width=64, batch=8, steps=16, seed=0, lr=0.016, beta_2=0.95)
 VOCABULARY = 20
@@ -64,8 +67,8 @@ def test_gradients_in_blocks_of_tokens_are_those_of_each_learners_loss():
 
 @pytest.mark.parametrize(("learners", "period"), [(4, 24), (16, 30)])
 def test_diloco_sends_the_bytes_of_compression_64(learners, period):
-    run = replace(RUN, learners=learners, outer_lr=0.7, outer_momentum=0.5)
-    assert OuterOptimizer(torch.zeros(learners, 3), run).period == period
+    run = replace(RUN, method="diloco", learners=learners, outer_lr=0.7, outer_momentum=0.5)
+    assert make_settings(run).topology.local_steps == period
 
 
 @pytest.mark.parametrize(("steps", "tuning_steps"), [(4000, 1000), (1200, 800), (300, 300)])
@@ -78,13 +81,36 @@ def test_tuning_walks_to_the_best_settings_on_shorter_runs_with_another_seed(ste
     assert command.tuned(run, SimpleNamespace(loss=loss)) == replace(run, lr=0.002, beta_2=0.999)
 
 
-def test_a_stored_run_without_a_width_is_reused_for_the_default_width_only(tmp_path, monkeypatch):
-    stored = {key: value for key, value in asdict(RUN).items() if key != "width"} | {"text": "novels", "loss": 4.5}
-    (path := tmp_path / "runs.jsonl").write_text(json.dumps(stored) + "\n")
-    monkeypatch.setattr(command, "language_task", lambda *_, **__: None)
-    monkeypatch.setattr(command, "train", lambda *_: 3.0)
-    results = command.Results(tmp_path / "novels", path)
-    assert [results.loss(replace(RUN, width=width)) for width in (64, 32)] == [4.5, 3.0]
+@pytest.fixture
+def open_results(tmp_path, monkeypatch):
+    """Opens runs.jsonl. The runs that are trained end at the losses 1, 2, 3 and so on."""
+    losses = itertools.count(1)
+    monkeypatch.setattr(stored_runs, "language_task", lambda *_, **__: SimpleNamespace(known_by=dict))
+    monkeypatch.setattr(stored_runs, "train", lambda *_: next(losses))
+    return partial(stored_runs.Results, tmp_path / "novels", tmp_path / "runs.jsonl")
+
+
+def test_a_run_of_an_earlier_version_is_reused_only_on_request_and_then_named(tmp_path, open_results):
+    stored = {key: value for key, value in asdict(RUN).items() if key != "width"}
+    (tmp_path / "runs.jsonl").write_text(json.dumps(stored | {"text": "novels", "loss": 4.5, "commit": "abc"}) + "\n")
+    results = open_results(reuses_older=True)
+    assert [results.loss(replace(RUN, width=width)) for width in (64, 32)] == [4.5, 1]
+    assert results.older_commits == {"ddp": {"abc"}}
+    assert open_results().loss(RUN) == 2
+
+
+def test_a_run_is_repeated_after_a_change_of_the_code_but_not_of_its_comments(tmp_path, monkeypatch, open_results):
+    assert all(any(stored_runs.ROOT.glob(pattern)) for pattern in stored_runs.SOURCES)
+    monkeypatch.setattr(stored_runs, "ROOT", tmp_path)
+    (source := tmp_path / "horovod_dpsgd/topology.py").parent.mkdir()
+    for code, loss in (("x = 1", 1), ('"""Text."""\nx = 1  # why', 1), ("x = 2", 2)):
+        source.write_text(code)
+        assert open_results().loss(RUN) == loss
+
+
+def test_ddps_better_learning_rate_counts_on_long_runs():
+    results = SimpleNamespace(loss=lambda run: 4 - 0.3 * math.log(run.steps / 4000) + (run.lr == RUN.lr))
+    assert command.worth(4.0, replace(RUN, steps=4000), results) == pytest.approx(100)
 
 
 @pytest.mark.parametrize("percentage", [4, 20, 60, 110])
