@@ -88,8 +88,8 @@ DYNAMICS = (
 class Column:
     """A column of the table of results. of: the number of a run.
 
-    can_diverge: whether a number that is not finite means a diverged run, which counts as worst. Otherwise the number was not
-    measured, and is left out. key: if set, only runs with this held-out measure count.
+    can_diverge: whether a number that is not finite means a diverged run, which counts as worst. Otherwise the
+    number was not measured, and is left out. key: if set, only runs with this held-out measure count.
     """
 
     heading: str

@@ -58,8 +58,8 @@ def markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 def median_and_range(values: Sequence[float], digits: int = 2, kind: Literal["f", "g"] = "f") -> str:
     """Return "2.71 (2.64 - 2.93)"; for one value the median alone, and "-" if no value is finite.
 
-    digits: decimals, or with kind "g" significant digits. A value that is not finite is from a diverged run and counts as
-    worst: if it is the median, the text is "diverged (2.64 - 2.93)".
+    digits: decimals, or with kind "g" significant digits. A value that is not finite is from a diverged run and
+    counts as worst: if it is the median, the text is "diverged (2.64 - 2.93)".
     """
     summary = median_low_high(values)
     if summary is None:
