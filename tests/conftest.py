@@ -123,7 +123,7 @@ def fork_server(python: str | Path, folder: Path, variables: dict[str, str] | No
         listener.listen(64)
         server = subprocess.Popen([python, tests / "preloaded.py"], stdin=listener, env=env, cwd=REPOSITORY)
     # -S leaves out site-packages, which the program does not need
-    program.write_text(f'#!/bin/sh\nexec {python} -S {tests}/proxy.py {path} "$@"\n')
+    program.write_text(f'#!/bin/sh\nexec {python} -S {REPOSITORY}/benchmarks/harness/proxy.py {path} "$@"\n')
     program.chmod(0o755)
     try:
         yield str(program)

@@ -9,13 +9,15 @@ import os
 import random
 import secrets
 import signal
+import socket
 import subprocess
 import sys
 import time
+import traceback
 from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO, Any
+from typing import IO, Any, NoReturn
 
 import numpy as np
 import torch
@@ -24,8 +26,8 @@ from torch.distributed import run as torchrun
 
 from benchmarks.comparison import learner
 from benchmarks.comparison.plan import ELASTIC, OF_TORCHFT, TIMEOUT, Run
-from benchmarks.comparison.preloaded import ForkServer
-from benchmarks.harness import mpi
+from benchmarks.harness import mpi, proxy
+from benchmarks.harness.fork_server import ForkServer
 from benchmarks.nlp.language_task import LanguageTask
 from benchmarks.two_hosts.netns import on_host, run_on_host1
 from horovod_dpsgd.elastic.__main__ import free_address
@@ -38,12 +40,19 @@ SNAPSHOTS = 8
 
 
 class Job:
-    """The processes of a run. Each learner has a launcher of its own, as on a cluster."""
+    """The processes of a run. Each learner has a launcher of its own, as on a cluster.
+
+    They are forked, because the hosts share a few cores: if each new process imported PyTorch, a restart would take
+    several times as long as on separate machines, and would slow down all other learners.
+    """
 
     def __init__(self, run: Run, task: LanguageTask, initial: Tensor, folder: str, log: IO[str]) -> None:
         self.run, self.progress = run, learner.SharedProgress(run, initial)
         self._task, self._folder, self._log, self._secret = task, Path(folder), log, secrets.token_hex()
-        self._server, self._port = ForkServer(self._folder / "socket", self._main, log), free_address().port
+        listener = socket.create_server(f"{folder}/socket", family=socket.AF_UNIX)
+        self._proxy, self._port = [proxy.__file__, listener.getsockname()], free_address().port
+        # Otherwise a restart by torchrun would wait for learners that take its SIGTERM for a preemption
+        self._server = ForkServer(listener, kills_on_sigterm=True)
         self._hosts = (f"host{n}" if run.hosts else "127.0.0.1" for n in range(1, hosts_of(run) + 1))
         self._launchers: dict[int, tuple[str, subprocess.Popen[bytes]]] = {}
 
@@ -51,8 +60,8 @@ class Job:
         """Start the launcher of a learner on the next unused host."""
         run, size, host = self.run, len(self.run.speeds), next(self._hosts)
         meet = f"{'host1' if run.hosts else host}:{self._port}"
-        script, proxy = [*self._server.proxy, "learner", str(index)], [sys.executable, *self._server.proxy]
-        words = [*proxy, "torchrun", str(index), "--max-restarts=100", f"--local-addr={host}"]
+        script, forked = [*self._proxy, "learner", str(index)], [sys.executable, *self._proxy]
+        words = [*forked, "torchrun", str(index), "--max-restarts=100", f"--local-addr={host}"]
         if run.method in ELASTIC:
             words = [sys.executable, "-m", "horovod_dpsgd.elastic", "--learners=1", f"--places={size}"]
             words += [f"--min-learners={size}", f"--meet={meet}", f"--silence={TIMEOUT}"]
@@ -73,7 +82,8 @@ class Job:
             "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",  # or restarted workers would read the addresses of the old ones
         }
         if run.method in OF_TORCHFT and index == 0:
-            self._launchers[-1] = host, subprocess.Popen([*proxy, "lighthouse", "0"], env=env, stderr=self._log)
+            lighthouse = subprocess.Popen([*forked, "lighthouse", "0"], env=env, stdout=self._log, stderr=self._log)
+            self._launchers[-1] = host, lighthouse
         words = [*(on_host(host) if run.hosts else []), *words, *script]
         self._launchers[index] = host, subprocess.Popen(words, env=env, stdout=self._log, stderr=self._log)
 
@@ -98,7 +108,8 @@ class Job:
 
     def serve(self) -> None:
         """Let a moment pass. Raises MachineError if a launcher has given up."""
-        self._server.serve(0.05)
+        if arguments := self._server.serve(0.05):
+            self._run_child(arguments)
         if any(launcher.poll() is not None for _, launcher in self._launchers.values()):
             raise MachineError(f"a launcher has ended: see {self._log.name}")
 
@@ -114,6 +125,14 @@ class Job:
             launcher.kill()
             launcher.wait()
         self._server.close()
+
+    def _run_child(self, arguments: list[str]) -> NoReturn:
+        try:
+            self._main(*arguments)
+            os._exit(0)
+        except BaseException as error:  # whatever happens, the child must not return into the server's code
+            traceback.print_exc()
+            os._exit(error.code if isinstance(error, SystemExit) and isinstance(error.code, int) else 1)
 
     def _main(self, role: str, index: str, *arguments: str) -> None:
         if self.progress.start.all():

@@ -1,11 +1,6 @@
 import json
-import os
 import re
-import signal
-import subprocess
-import sys
 from argparse import Namespace
-from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -16,7 +11,6 @@ from benchmarks.comparison import plan
 from benchmarks.comparison.job import measure
 from benchmarks.comparison.learner import initial_weights
 from benchmarks.comparison.plan import Run
-from benchmarks.comparison.preloaded import ForkServer
 from benchmarks.comparison.report import report, share_of_batches
 from benchmarks.comparison.runs import missing
 from benchmarks.harness.store import read
@@ -120,31 +114,3 @@ def test_the_readme_shows_the_published_medians(tmp_path):
     readme = (PUBLISHED.parents[1] / "README.md").read_text()
     dpsgd, ddp, *_, diloco = (re.findall(r"\| (\d+) ", row)[-1] for row in table.splitlines()[10:15])
     assert f"DPSGD completes {dpsgd} %" in readme and f"DiLoCo {diloco} %, and DDP {ddp} %" in readme
-
-
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_process_and_its_proxy_end_together(tmp_path):
-    def main(what):
-        if what == "exit":
-            sys.exit(int(os.environ["STATUS"]))
-        signal.pause()
-
-    def start(what):
-        proxy = subprocess.Popen([sys.executable, *server.proxy, what], env=os.environ | {"STATUS": "7"})
-        while not server.children:
-            server.serve(0.05)
-        return proxy
-
-    def end_of(proxy):
-        while server.children:
-            server.serve(0.05)
-        return proxy.wait()
-
-    with open(tmp_path / "log", "w") as log, closing(ForkServer(tmp_path / "s", main, log)) as server:
-        assert end_of(start("exit")) == 7
-        proxy = start("wait")
-        os.kill(*server.children, signal.SIGKILL)
-        assert end_of(proxy) == -signal.SIGKILL
-        proxy = start("wait")
-        proxy.terminate()
-        assert end_of(proxy) == -signal.SIGTERM

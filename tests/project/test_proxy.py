@@ -8,7 +8,7 @@ import sys
 import pytest
 from conftest import REPOSITORY
 
-PROXY = REPOSITORY / "tests/support/proxy.py"
+PROXY = REPOSITORY / "benchmarks/harness/proxy.py"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])

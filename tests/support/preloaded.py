@@ -1,10 +1,6 @@
 """A server that has PyTorch loaded and forks learners, because short jobs spend most of their time on loading it.
 
-    mpirun -np 4 python -S tests/support/proxy.py SOCKET SCRIPT ARGUMENTS
-
-The launcher starts a small proxy for each learner. The proxy asks the server at SOCKET to fork the learner, which gets
-the proxy's environment, working directory, open files, cores and namespaces. The proxy forwards signals to the learner
-and ends with its exit status. If the proxy ends first, the server kills the learner.
+It is a `ForkServer`, whose proxies take the arguments of `python`.
 
 This is for tests of what learners do. Tests of how learners start and die let the launcher start them directly. So do
 tests that depend on differences between processes: for example, all forks of a server iterate over a set of strings in
@@ -12,54 +8,18 @@ the same order. If a test depends only on what importing this project does, it s
 """
 
 import atexit
-import ctypes
 import gc
 import importlib.util
 import inspect
-import marshal
 import multiprocessing.spawn  # noqa: F401 (it notes the real interpreter)
 import os
 import runpy
-import select
-import signal
 import socket
-import struct
 import sys
-from contextlib import suppress
 
-from proxy import FORWARDED, end_as, inherited_files
-
+from benchmarks.harness.fork_server import ForkServer
 from horovod_dpsgd.elastic.startup.sitecustomize import write_whole_lines
 from horovod_dpsgd.system.processes import end_with_parent, uncaught_exception
-
-PIDFD_OPEN, P_PIDFD = 434, 3  # Linux's numbers. The module os of conda's Python has neither
-
-
-def _kill(process: int, number: int) -> None:
-    with suppress(ProcessLookupError):  # it has just ended
-        os.kill(process, number)
-
-
-def _move_to(process: int) -> None:
-    """Moves this process to the cores and namespaces of another one.
-
-    Tests use namespaces to emulate hosts, and to give a job its own /dev/shm.
-    """
-    os.sched_setaffinity(0, os.sched_getaffinity(process))
-    others = {}
-    for kind in ("user", "ipc", "uts", "net", "pid", "mnt"):
-        there, here = (f"/proc/{which}/ns/{kind}" for which in (process, "self"))
-        if os.readlink(there) != os.readlink(here):
-            others[kind] = os.open(there, os.O_RDONLY)
-    for kind, namespace in others.items():
-        if ctypes.CDLL(None, use_errno=True).setns(namespace, 0):
-            raise OSError(ctypes.get_errno(), f"cannot enter the namespace {kind} of process {process}")
-        os.close(namespace)
-    if "pid" in others and (learner := os.fork()):  # setns moves only children to a PID namespace
-        for each in FORWARDED:
-            signal.signal(each, lambda number, _frame: _kill(learner, number))
-        end_as(os.waitstatus_to_exitcode(os.waitpid(learner, 0)[1]))
-    end_with_parent()
 
 
 def serve() -> list[str]:
@@ -80,62 +40,12 @@ def serve() -> list[str]:
     gc.freeze()
     gc.enable()
     listener = socket.socket(fileno=0)
-    proxies: dict[socket.socket, int] = {}  # connections to proxies, with the process IDs of their learners
-    learners: dict[int, socket.socket] = {}  # pidfds of learners, with the connections to their proxies
-    kept: list[int] = []  # MPICH's descriptors: when one is closed, MPICH kills the rest of the job
-    while True:
-        for ready in select.select([listener, *proxies, *learners], [], [])[0]:
-            if ready is listener:
-                client, _ = listener.accept()
-                size, files, _, _ = socket.recv_fds(client, 4, 8)
-                if not size:  # the proxy was killed before it could request anything
-                    client.close()
-                    continue
-                request = marshal.loads(client.recv(struct.unpack("I", size)[0], socket.MSG_WAITALL))
-                process = struct.unpack("3i", client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
-                learner = os.fork()
-                if learner == 0:
-                    listener.detach()
-                    for each in (client, *proxies):
-                        each.close()
-                    for each in (*learners, *kept):
-                        os.close(each)
-                    numbers = inherited_files(request["environment"])
-                    for number, file in zip(numbers, files, strict=True):
-                        os.dup2(file, number)
-                    for each in {*files} - {*numbers}:
-                        os.close(each)
-                    try:
-                        _move_to(process)
-                    except (ProcessLookupError, FileNotFoundError):  # the proxy was killed
-                        os._exit(1)
-                    sys.executable = request["program"]  # for subprocesses; multiprocessing keeps the old value
-                    os.chdir(request["folder"])
-                    os.environ.clear()
-                    os.environ.update(request["environment"])
-                    np.random.seed()
-                    return request["words"]
-                while kept and not learners:
-                    os.close(kept.pop())
-                for file in files[:3]:
-                    os.close(file)
-                kept += files[3:]
-                proxies[client] = learner
-                learners[ctypes.CDLL(None).syscall(PIDFD_OPEN, learner, 0)] = client
-            elif ready in proxies:  # signals for the learner, or the end of its proxy
-                for number in ready.recv(8) or [signal.SIGKILL]:
-                    _kill(proxies[ready], number)
-                    if number == signal.SIGKILL:
-                        del proxies[ready]
-            elif ready in learners:
-                ended = os.waitid(P_PIDFD, ready, os.WEXITED)
-                os.close(ready)
-                client = learners.pop(ready)
-                if proxies.pop(client, None):
-                    status = ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
-                    with suppress(OSError):  # the proxy may have ended
-                        client.sendall(f"{status}\n".encode())
-                client.close()
+    server, folder = ForkServer(listener), os.path.dirname(listener.getsockname())
+    while (words := server.serve()) is None:
+        pass
+    sys.executable = os.path.join(folder, "python")  # for subprocesses; multiprocessing keeps the old value
+    np.random.seed()
+    return words
 
 
 def _load_library() -> None:
