@@ -24,6 +24,8 @@ if __name__ == "__main__":
     early.check_arguments(__doc__, "speech-cpu", "train", "asr", recipes=HERE / "recipes")
 
     from benchmarks.asr.tasks import TASKS
+    from horovod_dpsgd.job.groups import openmpi
     from horovod_dpsgd.training import main
 
+    openmpi.use_large_fragments()
     main(__doc__, TASKS, HERE / "recipes", default_recipe="speech-cpu")

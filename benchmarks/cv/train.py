@@ -30,6 +30,8 @@ if __name__ == "__main__":
     early.check_arguments(__doc__, "mnist", "train", images=True, recipes=HERE / "recipes")
 
     from benchmarks.cv.tasks import TASKS
+    from horovod_dpsgd.job.groups import openmpi
     from horovod_dpsgd.training import main
 
+    openmpi.use_large_fragments()
     main(__doc__, TASKS, HERE / "recipes", default_recipe="mnist")

@@ -25,6 +25,8 @@ if __name__ == "__main__":
     early.check_arguments(__doc__, "wikitext103", "text", recipes=HERE / "recipes")
 
     from benchmarks.nlp.tasks import TASKS
+    from horovod_dpsgd.job.groups import openmpi
     from horovod_dpsgd.training import main
 
+    openmpi.use_large_fragments()
     main(__doc__, TASKS, HERE / "recipes", default_recipe="wikitext103")

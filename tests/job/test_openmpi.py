@@ -4,15 +4,18 @@ import os
 
 import pytest
 
+from horovod_dpsgd.gossip.transports import put_window
 from horovod_dpsgd.job.groups import openmpi
-from horovod_dpsgd.system import network
+from horovod_dpsgd.system import network, processes
 
 
 def configured(monkeypatch, speeds, variables):
     with monkeypatch.context() as patch:
         patch.setattr(network, "interface_speeds", lambda: speeds)
         patch.setattr(os, "environ", dict(variables))
-        openmpi.configure_tcp()
+        patch.setattr(processes, "is_launched", lambda: True)
+        openmpi.prefer_fast_networks()
+        openmpi.use_large_fragments()
         return os.environ
 
 
@@ -28,6 +31,10 @@ def configured(monkeypatch, speeds, variables):
 def test_much_slower_interfaces_are_ranked_behind_the_others(monkeypatch, speeds, latencies):
     variables = configured(monkeypatch, speeds, {})
     assert {name.split("_")[-1]: value for name, value in variables.items() if "latency" in name} == latencies
+
+
+def test_a_large_fragment_holds_a_piece_of_a_put(monkeypatch):
+    assert int(configured(monkeypatch, {}, {})["OMPI_MCA_btl_tcp_max_send_size"]) > put_window.PIECE_BYTES
 
 
 def test_the_users_variables_are_kept(monkeypatch):

@@ -37,7 +37,12 @@ from benchmarks.harness.measure import bytes_sent
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.parameters import FlatParameters
-exchange = gossip.create(dpsgd.init(), FlatParameters(torch.nn.Linear(1000, 1000)), topology.create("ring", 2))
+learners, model = dpsgd.init(), torch.nn.Linear(1000, 1000)
+torch.nn.init.constant_(model.weight, learners.rank)
+exchange = gossip.create(learners, FlatParameters(model), topology.create("matching", 2))
+exchange.publish()
+exchange.mix()
+assert model.weight.eq(0.5).all()
 exchange.close()
 print(f"{exchange.route}, {bytes_sent(['eth0']) / bytes_sent():.1f} on eth0, timed: {openmpi.may_divide_messages()}")
 """
@@ -64,7 +69,7 @@ def test_puts_take_the_faster_network_or_are_timed(loaded_python, tmp_path, rate
 
 
 @open_mpi
-def test_ranks_whose_fragments_differ_do_not_start(loaded_python, tmp_path):
+def test_a_script_may_start_mpi_on_some_ranks_only(loaded_python, tmp_path):
     early = "import socket\nif socket.gethostname() == 'host1': from mpi4py import MPI"
     done = exchange(loaded_python, tmp_path, before=early)
-    assert done.returncode != 0 and "export OMPI_MCA_btl_tcp_max_send_size=1049600" in done.stderr
+    assert done.returncode == 0 and done.stdout.count("one-sided MPI") == 2, done.stdout + done.stderr

@@ -154,7 +154,7 @@ def everyone() -> MPIGroup:
         # which may be more than the cores
         os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
     if processes.is_launched():
-        openmpi.configure_tcp()
+        openmpi.prefer_fast_networks()
     installed.load_mpi()
     from mpi4py import MPI
 
@@ -162,7 +162,7 @@ def everyone() -> MPIGroup:
     world = MPI.COMM_WORLD.Dup()
     local = cast("MPI.Intracomm", world.Split_type(MPI.COMM_TYPE_SHARED, key=world.rank))
     if local.size < world.size and MPI.get_vendor()[0] == "Open MPI":
-        openmpi.check_tcp(world)
+        openmpi.read_latencies()
     openmpi.silence_ucx()
     _keep_running()
     return MPIGroup(world, local)

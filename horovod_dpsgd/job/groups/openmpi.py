@@ -12,13 +12,8 @@ import os
 import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
-from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.system import network
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
+from horovod_dpsgd.system import network, processes
 
 PREFIX = "OMPI_MCA_"
 LATENCY, FRAGMENT_SIZE = "btl_tcp_latency", "btl_tcp_max_send_size"
@@ -30,9 +25,18 @@ FRAGMENT_BYTES, HEADER_BYTES = 2**20, 1024
 _latencies: list[int] = []  # of the interfaces that Open MPI uses, in a job of several hosts
 
 
-def configure_tcp() -> None:
-    """Before MPI starts, choose fast networks and large fragments, unless the user has set these variables."""
-    os.environ.setdefault(PREFIX + FRAGMENT_SIZE, str(FRAGMENT_BYTES + HEADER_BYTES))
+def use_large_fragments() -> None:
+    """Make a Put over TCP cheaper. Only for programs in which every rank calls it before MPI starts.
+
+    Open MPI would overrun the buffers of a rank with smaller fragments. So the library cannot do this for a script,
+    which may have started MPI on some ranks.
+    """
+    if processes.is_launched():
+        os.environ.setdefault(PREFIX + FRAGMENT_SIZE, str(FRAGMENT_BYTES + HEADER_BYTES))
+
+
+def prefer_fast_networks() -> None:
+    """Call it before MPI starts. Latencies that the user has set are kept."""
     if not any(name.startswith(PREFIX + LATENCY) for name in os.environ):
         for interface, latency in _latencies_of_slow(network.interface_speeds()).items():
             os.environ[f"{PREFIX}{LATENCY}_{interface}"] = str(latency)
@@ -44,20 +48,11 @@ def _latencies_of_slow(speeds: Mapping[str, int]) -> dict[str, int]:
     return {name: DEFAULT_LATENCY + rank for name, rank in ranks.items() if rank}
 
 
-def check_tcp(world: MPI.Intracomm) -> None:
-    """Read the settings in force, which lack those of `configure_tcp` if the script has started MPI. Collective.
-
-    Raises MachineError if the size of fragments differs between ranks: Open MPI would overrun the smaller buffers.
-    """
+def read_latencies() -> None:
+    """Read the latencies in force, which lack those of `prefer_fast_networks` if the script has started MPI."""
     with _tools() as mpi:
-        size = _read(mpi, FRAGMENT_SIZE, ctypes.c_size_t())
-        latencies = [_read(mpi, f"{LATENCY}_{name}", ctypes.c_int()) for _, name in socket.if_nameindex()]
+        latencies = [_read(mpi, f"{LATENCY}_{name}") for _, name in socket.if_nameindex()]
     _latencies[:] = [latency for latency in latencies if latency is not None]
-    if len(sizes := set(world.allgather(size)) - {None}) > 1:
-        raise MachineError(
-            f"the ranks differ in Open MPI's {FRAGMENT_SIZE}, as when only some start MPI before dpsgd.init(): "
-            f"export {PREFIX}{FRAGMENT_SIZE}={max(sizes)}"
-        )
 
 
 def may_divide_messages() -> bool:
@@ -72,7 +67,7 @@ def silence_ucx() -> None:
     """
     name = "opal_common_ucx_verbose"
     with _tools() as mpi:
-        if _read(mpi, name, ctypes.c_int()) == 0:
+        if _read(mpi, name) == 0:
             with _handle(mpi, name) as handle:
                 mpi.MPI_T_cvar_write(handle, ctypes.byref(ctypes.c_int(-1)))
 
@@ -100,6 +95,7 @@ def _handle(mpi: ctypes.CDLL, name: str) -> Iterator[ctypes.c_void_p]:
         mpi.MPI_T_cvar_handle_free(ctypes.byref(handle))
 
 
-def _read(mpi: ctypes.CDLL, name: str, out: ctypes.c_int | ctypes.c_size_t) -> int | None:
+def _read(mpi: ctypes.CDLL, name: str) -> int | None:
+    out = ctypes.c_int()
     with _handle(mpi, name) as handle:
         return out.value if handle and mpi.MPI_T_cvar_read(handle, ctypes.byref(out)) == 0 else None
