@@ -26,7 +26,7 @@ from horovod_dpsgd.system.processes import environment_local_rank, is_elastic
 from horovod_dpsgd.terminal.command_line import exit_on_user_error, give_up
 from horovod_dpsgd.terminal.installed import explaining_broken_imports
 from horovod_dpsgd.terminal.progress import bar, say
-from horovod_dpsgd.training import checkpoint, device, messages, model_folder, run_folder
+from horovod_dpsgd.training import checkpoint, device, job_recipe, messages, model_folder, run_folder
 from horovod_dpsgd.training.arguments import parser
 from horovod_dpsgd.training.command_recipe import read_recipe
 from horovod_dpsgd.training.consistency import check_consistency
@@ -74,8 +74,8 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     if is_elastic():
         lacks_recipe = args.resume and args.output and not os.path.exists(args.output / CONFIG)
         own = None if lacks_recipe else checked_recipe()
-        of_job = _share_recipe(own)
-        recipe = own or checked_recipe(of_job)
+        leader = cast(ElasticLearners, init()).leader
+        recipe = job_recipe.adopt(leader, own or checked_recipe(job_recipe.share(leader, None)))
         return _train_elastically(args, recipe, tasks[recipe.task])
 
     recipe = checked_recipe()
@@ -113,12 +113,6 @@ def _report(trainer: Trainer, result: dict[str, Any] | None) -> None:
         print(messages.summary(trainer.task, result), flush=True)
 
 
-def _share_recipe(recipe: Recipe | None) -> str:
-    """Offer a recipe to learners with an empty disk, or wait for another's. Returns "" if none has any. Collective."""
-    text = recipe.text() if recipe else ""
-    return cast(ElasticLearners, init()).leader.call(lambda membership: membership.share_config(text))
-
-
 def _train_elastically(args: argparse.Namespace, recipe: Recipe, make: TaskFactory) -> None:
     """Train as one learner of an elastic job. It prepares by itself, since the others may be training already."""
     learners = cast(ElasticLearners, replace(init(), stall_timeout=recipe.stall_timeout))
@@ -139,7 +133,7 @@ def _train_elastically(args: argparse.Namespace, recipe: Recipe, make: TaskFacto
             with run_folder.writing(folder):
                 run_folder.resume_task(folder, task)
         trainer = Trainer(recipe, task, learners, folder)
-        _share_recipe(recipe)  # that of a new run, for hosts that join it later
+        job_recipe.share(learners.leader, recipe)  # now with its device
     try:
         result = trainer.train()
     except (DataError, ModelError, RecipeError) as error:  # after other errors a replacement may succeed

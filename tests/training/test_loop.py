@@ -108,6 +108,22 @@ def test_an_elastic_job_refuses_a_host_with_other_code(loaded_python, tmp_path):
     assert first.wait(HUNG) == 0 and "the code of __main__ of learner 1 is not that of the job" in refused.stderr
 
 
+@pytest.mark.mpi
+def test_the_hosts_of_an_elastic_job_agree_on_its_length_and_intervals(loaded_python, tmp_path):
+    words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=2", "--min-learners=2"]
+    words += [f"--meet={free_address()}", "--job=one", "--max-restarts=0"]
+    command = [*words, "--first-place=0", PROGRAM, "--output", tmp_path / "a"]
+    first = subprocess.Popen(command, env=environment(), stderr=subprocess.PIPE, text=True)
+    other = ["--max-steps=90", "--set=eval_every=7", "--checkpoint-every=20", f"--output={tmp_path}/b"]
+    warnings = run([*words, "--first-place=1", str(PROGRAM), *other], HUNG, 0).stderr
+    warnings += first.communicate(timeout=HUNG)[1]
+    assert first.returncode == 0, warnings
+    (steps,) = map(int, re.findall(r"uses the job's max_steps (\d+)", warnings))  # either host may be the earlier one
+    for folder in (tmp_path / "a", tmp_path / "b"):
+        assert read_result(folder)["steps"] == steps
+        assert weight_of(folder) == pytest.approx(weight_after(steps), rel=1e-5)
+
+
 @pytest.fixture
 def train(learners, tmp_path):
     """Trains one learner in this process, and returns its run folder. An existing run is resumed."""

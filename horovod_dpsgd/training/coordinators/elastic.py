@@ -18,19 +18,16 @@ from horovod_dpsgd.job.signals import ENDING
 from horovod_dpsgd.mixing import refusal
 from horovod_dpsgd.script.elastic.run import ElasticRun
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
-from horovod_dpsgd.training import consistency, frozen_base, model_folder, run_folder
+from horovod_dpsgd.training import consistency, frozen_base, job_recipe, model_folder, run_folder
 from horovod_dpsgd.training.coordinators.attendance import Attendance
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_among_living
 from horovod_dpsgd.training.from_recipe import make_optimizer, make_settings
 from horovod_dpsgd.training.measured import mean, median
-from horovod_dpsgd.training.recipe import FREE, Recipe, shaping
+from horovod_dpsgd.training.recipe import Recipe, shaping
 from horovod_dpsgd.training.run_log import RunLog, SilentRunLog
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.task import Batch, Part
-
-# These keys may change when a run is resumed. But they decide when learners meet, so a job must agree on them
-MEETING_KEYS = ("epochs", "max_steps", "eval_every", "checkpoint_every", "checkpoint_at_end")
 
 
 class _NoFinalCheckpoint(Exception):
@@ -75,7 +72,7 @@ class ElasticCoordinator(Coordinator):
             **vars(make_settings(recipe, task.samples, learners.size, learners.node_of).mixing),
         )
         self.algorithm, self._run = self.optimizer.algorithm, cast(ElasticRun, self.optimizer._run)
-        self._run.require_equal(consistency.code_digests() | {key: getattr(recipe, key) for key in MEETING_KEYS})
+        self._run.require_equal(consistency.code_digests())
         self._save_every = recipe.checkpoint_every or state.total_steps
         self._metrics: list[dict[str, float]] = []
         self._logged = 0  # the step of the last training loss in `_metrics`
@@ -257,7 +254,7 @@ class ElasticCoordinator(Coordinator):
         self._close_log()
 
     def _shaping_keys(self) -> dict[str, Any]:
-        return shaping(self.recipe.model_dump(mode="json"), FREE | {"device", "amp", "compile", "init_from"})
+        return shaping(self.recipe.model_dump(mode="json"), job_recipe.MAY_DIFFER)
 
     # The job
 
