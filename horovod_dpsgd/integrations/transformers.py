@@ -27,7 +27,9 @@ from horovod_dpsgd.integrations.elastic.trainer import ElasticTrainer
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.token_weights import TokenWeights
 from horovod_dpsgd.job.elastic.learners import refuse
+from horovod_dpsgd.job.elastic.options import Options, ranks_per_learner
 from horovod_dpsgd.system import processes
+from horovod_dpsgd.terminal.command_line import exit_on_user_error
 
 AnyTrainer = TypeVar("AnyTrainer", bound=Trainer)
 GATHER_REWARDS = {"GRPOTrainer", "AsyncGRPOTrainer", "RLOOTrainer"}  # of TRL. A prompt's completions span the ranks
@@ -45,11 +47,18 @@ def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]
     warn_if_older(transformers, "4.56")
     if processes.is_elastic() and not hasattr(Trainer, "set_initial_training_values"):  # see ElasticTrainer
         refuse(f"transformers {transformers.__version__}", "pip install --upgrade transformers")
+    if processes.is_elastic() and GATHER_REWARDS & {base.__name__ for base in trainer.__mro__}:
+        _require_single_rank(trainer.__name__)
     process_group.imitate_torchrun()
-    if processes.is_elastic() and dpsgd.size() > 1 and GATHER_REWARDS & {base.__name__ for base in trainer.__mro__}:
-        refuse(trainer.__name__, "it gathers the rewards of all ranks, so start a fixed group with torchrun or mpirun")
     bases = (_Decentralized, ElasticTrainer, trainer) if processes.is_elastic() else (_Decentralized, trainer)
     return cast("type[AnyTrainer]", type(f"Decentralized{trainer.__name__}", bases, {"dpsgd_options": options}))
+
+
+@exit_on_user_error()  # after status 2 the launcher starts no replacement
+def _require_single_rank(trainer: str) -> None:
+    """Call it before the rendezvous, where a learner would wait for others that have already exited."""
+    if Options.from_environment().places * ranks_per_learner() > 1:
+        refuse(trainer, "it gathers the rewards of all ranks, so start a fixed group with torchrun or mpirun")
 
 
 class _MeanAtTheEnd(TrainerCallback):

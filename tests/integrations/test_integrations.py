@@ -97,15 +97,19 @@ def test_a_trainer_that_would_count_its_own_steps_is_refused_in_an_elastic_job(m
         decentralized(Trainer)
 
 
-def test_a_trainer_that_gathers_rewards_is_refused_in_an_elastic_job(monkeypatch):
+def test_a_trainer_that_gathers_rewards_is_refused_in_an_elastic_job(monkeypatch, capsys):
     pytest.importorskip("accelerate")
     from horovod_dpsgd.integrations.transformers import Trainer, decentralized
 
     monkeypatch.setenv("DPSGD_MEET", "127.0.0.1:29400")
     monkeypatch.setattr(process_group, "imitate_torchrun", lambda: None)
-    monkeypatch.setattr("horovod_dpsgd.size", lambda: 2)
-    with pytest.raises(MachineError, match=r"Custom cannot work in an elastic job.*torchrun"):
-        decentralized(type("Custom", (type("GRPOTrainer", (Trainer,), {}),), {}))
+    custom = type("Custom", (type("GRPOTrainer", (Trainer,), {}),), {})
+    monkeypatch.setenv("DPSGD_PLACES", "1")
+    assert issubclass(decentralized(custom), custom)
+    monkeypatch.setenv("DPSGD_PLACES", "2")
+    with pytest.raises(SystemExit, match=r"^2$"):
+        decentralized(custom)
+    assert "error: Custom cannot work in an elastic job" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("has_xpu", "backend"), [(False, "gloo"), (True, "cpu:gloo,xpu:xccl")])
