@@ -183,13 +183,10 @@ class _JobFlow(DefaultFlowCallback):
             if (step + self._offset) % self._steps_per_epoch == 0 or control.should_training_stop:
                 super().on_epoch_end(args, state, control)
         control.should_training_stop |= step >= state.max_steps
-        run, signals = self._optimizer._run, self._trainer._signals
-        is_local = run.is_local_save_due(signals) and not run.awaits_mean
-        with run.requests(signals) as asked:
-            self.is_asked_to_save = bool(asked(self._before, step))
+        of_mean, is_local = self._optimizer._run.requested_saves(self._trainer._signals, self._before, step)
+        self.is_asked_to_save = of_mean or is_local
         # The others may be about to save the mean, and would wait for this learner
-        self._trainer._is_local_save_due = is_local and not (self.is_asked_to_save or control.should_save)
-        self.is_asked_to_save |= is_local
+        self._trainer._is_local_save_due = is_local and not (of_mean or control.should_save)
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Ignore this learner's own epochs: `on_step_end` handles those of the job."""

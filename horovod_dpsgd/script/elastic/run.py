@@ -244,6 +244,15 @@ class ElasticRun(Run):
 
         yield asked
 
+    def requested_saves(self, signals: DeferredSignals, last: int, step: int) -> tuple[bool, bool]:
+        """Return whether signals ask for a checkpoint of the mean, and whether for a local one.
+
+        A framework that writes its own checkpoints calls it after each step, which has led from `last` to `step`.
+        """
+        is_local = self.is_local_save_due(signals) and not self.awaits_mean
+        with self.requests(signals) as asked:
+            return bool(asked(last, step)), is_local
+
     def _is_save_due(self, membership: Membership, last: int, step: int, wants_save: bool) -> bool:
         """A learner that gets a signal announces a step. One that learns of it too late is left out of that mean."""
         network = membership.network
