@@ -1,15 +1,12 @@
 """Trainer in an elastic job: it logs, evaluates, saves and ends by the step of the job, and not by its own."""
 
-import json
 import os
 import sys
-import zlib
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR
 from transformers import DefaultFlowCallback, Trainer, TrainerControl, TrainerState, TrainingArguments
@@ -28,6 +25,7 @@ from horovod_dpsgd.integrations.elastic.saving import (
 from horovod_dpsgd.integrations.token_weights import TokenWeights
 from horovod_dpsgd.job.signals import DeferredSignals
 from horovod_dpsgd.script.checkpoints.checkpoint import write_once
+from horovod_dpsgd.script.state.registered import pack_json, unpack_json
 
 # The fields of TrainerState that do not follow from the step and the arguments, except for the history
 FIELDS = ("best_metric", "best_global_step", "best_model_checkpoint", "num_input_tokens_seen", "total_flos")
@@ -197,12 +195,10 @@ class _JobFlow(DefaultFlowCallback):
     def state_dict(self) -> dict[str, Any]:
         fields = {key: value for key, value in vars(self._trainer.state).items() if key in FIELDS}
         callbacks = [each.state()["attributes"] for each in self._stateful()]
-        # A long history would not fit into the header of a message, so it travels as a tensor
-        history = bytearray(zlib.compress(json.dumps(self._trainer.state.log_history, default=str).encode()))
-        return {"fields": fields, "callbacks": callbacks, "history": torch.frombuffer(history, dtype=torch.uint8)}
+        return {"fields": fields, "callbacks": callbacks, "history": pack_json(self._trainer.state.log_history)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         vars(self._trainer.state).update(state["fields"])
-        self._trainer.state.log_history = json.loads(zlib.decompress(state["history"].numpy().tobytes()))
+        self._trainer.state.log_history = unpack_json(state["history"])
         for callback, attributes in zip(self._stateful(), state["callbacks"], strict=True):
             vars(callback).update(attributes)

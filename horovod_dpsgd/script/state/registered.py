@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 from weakref import WeakSet
 
+import torch
 from torch import Tensor, device, nn
 from torch.utils.data import DataLoader
 
@@ -118,3 +119,12 @@ def load(thing: Any, state: Any, on_gpu: list[Keys], gpu: device) -> None:
         for keys, t in tensors.items():
             t.data = t.to(devices.get(keys, t.device))
     thing.load_state_dict(state)
+
+
+def pack_json(values: object) -> Tensor:
+    """Return JSON as a tensor for a registered state: a long list would not fit into the header of a message."""
+    return torch.frombuffer(bytearray(zlib.compress(json.dumps(values, default=str).encode())), dtype=torch.uint8)
+
+
+def unpack_json(packed: Tensor) -> Any:
+    return json.loads(zlib.decompress(packed.numpy().tobytes()))

@@ -1,8 +1,6 @@
 """The coordinator of an elastic job. `DecentralizedOptimizer` does all the joining, resuming and saving."""
 
-import json
 import signal
-import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from itertools import count
@@ -18,6 +16,7 @@ from horovod_dpsgd.job.signals import ENDING
 from horovod_dpsgd.mixing import refusal
 from horovod_dpsgd.script.elastic.run import ElasticRun
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
+from horovod_dpsgd.script.state.registered import pack_json, unpack_json
 from horovod_dpsgd.training import consistency, frozen_base, job_recipe, model_folder, run_folder
 from horovod_dpsgd.training.coordinators.attendance import Attendance
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval
@@ -227,11 +226,11 @@ class ElasticCoordinator(Coordinator):
         """Return what checkpoints and new learners get beside the optimizer's state."""
         return self.state.state_dict() | {
             "step": min(self.state.step, self.state.total_steps),  # a learner that joins in the last step passes it
-            "metrics": _packed(self._metrics),
-            "classes": _packed(self.task.class_names),
+            "metrics": pack_json(self._metrics),
+            "classes": pack_json(self.task.class_names),
             "recipe": self._shaping_keys(),
             "data": self.task.known_by(),
-            "base": _packed(self._base),
+            "base": pack_json(self._base),
             "attendance": self._attendance.state_dict(),
         }
 
@@ -240,16 +239,16 @@ class ElasticCoordinator(Coordinator):
         for key, value in self._shaping_keys().items():
             if saved["recipe"].get(key, value) != value:
                 raise RecipeError(f"the run has {key} {saved['recipe'][key]!r}, but this host has {value!r}")
-        classes = _unpacked(saved["classes"]) if "classes" in saved else ()
+        classes = unpack_json(saved["classes"]) if "classes" in saved else ()
         self.state.check_resume("the job's state", saved.get("step", 0), saved["data"], classes)
         # Earlier versions have only the fingerprints of the weights that the optimizer's state leaves out
         left_out = self.optimizer.participant.state_sync.saved_weights.expected
-        base = _unpacked(saved["base"]) if "base" in saved else {k: left_out[k] for k in self._base if k in left_out}
+        base = unpack_json(saved["base"]) if "base" in saved else {k: left_out[k] for k in self._base if k in left_out}
         frozen_base.check(base, self._base)
         if "attendance" in saved:
             self._attendance.load_state_dict(saved["attendance"])
         self.state.load_state_dict(saved)
-        self._metrics = _unpacked(saved["metrics"])
+        self._metrics = unpack_json(saved["metrics"])
         self.state.measured.take()  # those losses are of the weights that were just replaced
         self._close_log()
 
@@ -276,12 +275,3 @@ class ElasticCoordinator(Coordinator):
 
 def _interrupt(number: int, _frame: object) -> None:
     raise Interrupted(signal.Signals(number).name)
-
-
-def _packed(values: object) -> torch.Tensor:
-    """Return JSON as a tensor, because a long list would not fit into the header of a message."""
-    return torch.frombuffer(bytearray(zlib.compress(json.dumps(values).encode())), dtype=torch.uint8)
-
-
-def _unpacked(packed: torch.Tensor) -> Any:
-    return json.loads(zlib.decompress(packed.numpy().tobytes()))
