@@ -3,9 +3,10 @@
 import os
 import unicodedata
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache, cached_property
 from pathlib import Path
+from typing import NoReturn
 
 from benchmarks.common import splits, tables
 from benchmarks.common.litter import is_litter
@@ -13,6 +14,8 @@ from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
 
 TABLES = (*tables.READERS, ".xlsx", ".xls", ".ods")  # spreadsheets are not read, but must not go unnoticed
+
+Entries = Iterator[os.DirEntry[str]]
 
 
 class Listing:
@@ -28,7 +31,7 @@ class Listing:
         self._absolute = f"{root.absolute()}/"
         self._indexes: dict[int, dict[str, str]] = {}
         self._splits_share_names = False
-        for folder, name in self._walk(""):
+        for folder, name in walk(root, _skip_inaccessible):
             if name.lower().endswith(suffixes):
                 self.counts[folder] += 1
             elif name.lower().endswith(TABLES) and not is_litter(name) and not name.startswith("~$"):  # Excel's lock
@@ -37,19 +40,8 @@ class Listing:
 
     @cached_property
     def files(self) -> set[str]:
-        found = ((folder, name) for folder, name in self._walk("") if name.lower().endswith(self.suffixes))
-        return {folder + name for folder, name in found if not name.startswith(".")}
-
-    def _walk(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield the folder and name of each file. os.walk would hold a million names at once, in every rank."""
-        if not os.access(self.root / folder, os.R_OK | os.X_OK):  # whoever needs its files reports them
-            return
-        with os.scandir(self.root / folder) as entries:
-            for entry in entries:
-                if not entry.is_dir():
-                    yield folder, entry.name
-                elif not is_left_out(entry.path):
-                    yield from self._walk(f"{folder}{entry.name}/")
+        found = walk(self.root, _skip_inaccessible)
+        return {folder + name for folder, name in found if name.lower().endswith(self.suffixes) and name[0] != "."}
 
     def scope(self, table: Path) -> str:
         """Return the folder in which the files of a table are searched: the nearest one around it that has any."""
@@ -118,12 +110,39 @@ def split_of(file: str) -> str:
     return "" if file.startswith("/") else splits.of_folder(file.rpartition("/")[0])
 
 
+def walk(
+    root: Path, on_error: Callable[[OSError], None], order: Callable[[Entries], Entries] = iter, folder: str = ""
+) -> Iterator[tuple[str, str]]:
+    """Yield the folder, relative to `root` and with a final slash, and the name of each file below `root / folder`.
+
+    os.walk would hold a million names at once, in every rank.
+    """
+    try:
+        with os.scandir(root / folder) as entries:
+            for entry in order(entries):
+                if not (os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()):  # is_dir raises for a loop
+                    yield folder, entry.name
+                elif not is_left_out(entry.path):
+                    yield from walk(root, on_error, order, f"{folder}{entry.name}/")
+    except OSError as error:
+        on_error(error)
+
+
+def raise_unreadable(error: OSError) -> NoReturn:
+    raise DataError(f"{error.filename} cannot be read ({error.strerror})") from error
+
+
+def _skip_inaccessible(error: OSError) -> None:
+    if not isinstance(error, PermissionError | FileNotFoundError):  # whoever needs such files reports them
+        raise_unreadable(error)
+
+
 def subfolders(folder: Path) -> list[Path]:
     """Return the folders in a folder, sorted by name. Raises DataError if it cannot be read."""
     try:
         return sorted(Path(entry) for entry in os.scandir(folder) if entry.is_dir() and not is_left_out(entry.path))
     except OSError as error:
-        raise DataError(f"{error.filename} cannot be read ({error.strerror})") from error
+        raise_unreadable(error)
 
 
 def is_left_out(folder: str) -> bool:

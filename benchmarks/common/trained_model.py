@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from benchmarks.common.listing import is_left_out
+from benchmarks.common.listing import Entries, walk
 from benchmarks.common.litter import is_litter
 from horovod_dpsgd.errors import DataError, ModelError, UserError
 from horovod_dpsgd.job.learners import Learners
@@ -64,21 +64,21 @@ class Request:
 
     def files(self, suffixes: tuple[str, ...]) -> Iterator[str]:
         """Yield the files that were given, and those with one of these suffixes below the folders."""
-        for path in map(str, self.paths):
-            yield from self._files_below(path, suffixes) if os.path.isdir(path) else [path]
+        for path in self.paths:
+            if not os.path.isdir(path):
+                yield str(path)
+                continue
+            for folder, name in walk(path, self._skip_folder, _by_name):
+                if name.lower().endswith(suffixes) and not is_litter(name):
+                    yield os.path.join(path, folder, name)
 
-    def _files_below(self, folder: str, suffixes: tuple[str, ...]) -> Iterator[str]:
-        try:
-            with os.scandir(folder) as entries:
-                while some := sorted((entry.name, entry.is_dir()) for entry in islice(entries, SORTED_AT_ONCE)):
-                    for name, is_folder in some:
-                        path = os.path.join(folder, name)
-                        if is_folder and not is_left_out(path):
-                            yield from self._files_below(path, suffixes)
-                        elif not is_folder and name.lower().endswith(suffixes) and not is_litter(name):
-                            yield path
-        except OSError as error:
-            self.skip(f"{folder} cannot be read ({error.strerror})")
+    def _skip_folder(self, error: OSError) -> None:
+        self.skip(f"{error.filename} cannot be read ({error.strerror})")
+
+
+def _by_name(entries: Entries) -> Entries:
+    while some := sorted(islice(entries, SORTED_AT_ONCE), key=lambda entry: entry.name):
+        yield from some
 
 
 class TrainedModel:

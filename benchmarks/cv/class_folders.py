@@ -7,12 +7,11 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
-from typing import NoReturn
 
 import numpy as np
 
 from benchmarks.common import splits
-from benchmarks.common.listing import is_left_out, subfolders
+from benchmarks.common.listing import raise_unreadable, subfolders, walk
 from benchmarks.common.litter import is_litter
 from benchmarks.cv.image_files import INSPECTED, SUFFIXES, ImageFiles
 from horovod_dpsgd.errors import DataError
@@ -142,16 +141,13 @@ def _images_below(root: Path, folders: list[str]) -> tuple[list[bytes], Counter[
     images = []
     others: Counter[str] = Counter()
     for folder in folders:
-        for below, inner, names in os.walk(root / folder, onerror=_raise_unreadable, followlinks=True):
-            inner[:] = [name for name in inner if not is_left_out(f"{below}/{name}")]
-            place = os.path.relpath(below, root)
-            for name in names:
-                if is_litter(name):
-                    continue
-                if name.lower().endswith(SUFFIXES):
-                    images.append(f"{place}/{name}")
-                else:
-                    others[os.path.splitext(name)[1].lower()] += 1
+        for place, name in walk(root, raise_unreadable, folder=f"{folder}/"):
+            if is_litter(name):
+                continue
+            if name.lower().endswith(SUFFIXES):
+                images.append(place + name)
+            else:
+                others[os.path.splitext(name)[1].lower()] += 1
     return [os.fsencode(name) for name in sorted(images)], others
 
 
@@ -165,7 +161,3 @@ def _annotated(images: list[bytes], table: Path) -> dict[str, list[bytes]]:
         if name in files:
             by_class.setdefault(label, []).append(files[name])
     return by_class
-
-
-def _raise_unreadable(error: OSError) -> NoReturn:
-    raise DataError(f"{error.filename} cannot be read ({error.strerror})") from error
