@@ -62,11 +62,6 @@ def find(
     return {"train": training, "heldout": held}
 
 
-def read_split(data: Path, split: str, columns: Chosen | None = None) -> list[RecordedUtterance]:
-    """Return the utterances of a split, or all if there are no splits. Raises DataError if that split is missing."""
-    return _Corpus(data, columns).first_of([splits.canonical(split)])
-
-
 def read(folder: Path) -> list[RecordedUtterance]:
     """Return the utterances of a folder that has no manifest. Raises DataError for an unknown layout."""
     if not (utterances := _without_manifest(folder)):

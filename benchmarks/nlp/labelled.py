@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from benchmarks.common import labels, splits
 from benchmarks.common.tables import MissingColumn, are_shards, as_bytes
+from benchmarks.common.wording import abridged
 from benchmarks.nlp import layouts
 from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
@@ -46,13 +47,13 @@ def load(
         if data.is_dir() and layouts.find(folder, "test"):
             say("the test part is not used; --set data_options.heldout=test evaluates on it")
     if unread:
-        say(f"not read: {layouts.abridged(unread)}")
+        say(f"not read: {abridged(unread)}")
     counts = Counter(label for _, label in train)
     classes = labels.classes(counts, data)
     if unknown := {label for _, label in heldout}.difference(classes):
         raise DataError(
-            f"{data}: the {heldout_part} part has the labels {layouts.abridged(sorted(unknown))}, "
-            f"but the training part only {layouts.abridged(classes)}"
+            f"{data}: the {heldout_part} part has the labels {abridged(sorted(unknown))}, "
+            f"but the training part only {abridged(classes)}"
         )
     if not heldout:
         raise DataError(f"{data}: no class has two different texts, so none can be held out")
@@ -140,7 +141,7 @@ def _check_shards(paths: Sequence[Path], part: str) -> None:
     names = [path.name for path in paths]
     if not are_shards(names):
         raise DataError(
-            f"{paths[0].parent} holds several files that could be the {part} part ({layouts.abridged(names)}): "
+            f"{paths[0].parent} holds several files that could be the {part} part ({abridged(names)}): "
             f"keep only one there, or move them into a folder {part} to read them all"
         )
 

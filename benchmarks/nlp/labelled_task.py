@@ -7,7 +7,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from benchmarks.nlp import labelled, layouts, unigram
+from benchmarks.common.wording import abridged
+from benchmarks.nlp import labelled, unigram
 from benchmarks.nlp.encoder_task import EncoderTask
 from benchmarks.nlp.models import hugging_face
 from horovod_dpsgd.terminal.progress import say
@@ -45,7 +46,7 @@ class LabelledTask(EncoderTask):
         self.counts = np.bincount([self.index[label] for _, label in train])
         self.checksum = sum(zlib.crc32(f"{label}\n{text}".encode()) for text, label in train) % 2**32
         sizes = [f"{name}: {count:,}" for name, count in zip(self.class_names, self.counts, strict=True)]
-        classes = f"{len(sizes)} classes ({layouts.abridged(sizes)})"
+        classes = f"{len(sizes)} classes ({abridged(sizes)})"
         self.data = f"{len(train):,} texts in {classes}; held out: {len(heldout):,}"
         longest = self.tokenizer.model_max_length
         some = self.tokenizer([text for text, _ in train[:: 1 + len(train) // MEASURED]], verbose=False).input_ids

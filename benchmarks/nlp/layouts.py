@@ -17,6 +17,7 @@ from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 
+# Not `splits.SPELLINGS`: with more names, or in another order, a stored run could resume on other files
 NAMES = {"train": ("train",), "valid": ("valid", "validation", "val", "dev"), "test": ("test",)}
 HELD_OUT_NAME = re.compile(rf"(?<![a-z])({'|'.join(NAMES['valid'])}|test)(?![a-z])", re.IGNORECASE)
 SINGLE = ("wiki.{}.tokens", "wiki.{}.raw", "{}.txt", "{}.txt.gz")

@@ -3,6 +3,7 @@
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from torch import Tensor
 
@@ -35,11 +36,13 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
 
     places: a run, one of its checkpoints, its best.pt, or the folders of several disks.
     """
-    first, run = places[0], run_around(places[0])
-    if _is_best_file(first):
-        return _best(first)
+    first = places[0]
+    if state := _read_if_best(first):
+        return _best(state, first.parent)
     if best:
-        return _best(best_model.find([run_around(place) for place in places]))
+        path = best_model.find([run_around(place) for place in places])
+        return _best(best_model.read(path), path.parent)
+    run = run_around(first)
     if not checkpoint.folders(run / "checkpoints") and not _has_manifest(first):
         folders = [path / "checkpoints" if _is_elastic(path) else path for path in places]
         if saved := script_checkpoint.find(folders, step, run if _is_elastic(run) else None):
@@ -68,7 +71,7 @@ def data_fingerprint(run: Path) -> dict[str, float]:
 
 def run_around(path: Path) -> Path:
     """Return the run folder if `path` is its best.pt, its checkpoints/ or one of these, and otherwise `path`."""
-    if _is_best_file(path):
+    if _read_if_best(path):
         return path.parent
     for folder in (path.resolve(), path.resolve().parent):
         if folder.name == "checkpoints" and (_is_elastic(folder.parent) or checkpoint.folders(folder)):
@@ -76,13 +79,13 @@ def run_around(path: Path) -> Path:
     return path
 
 
-def _is_best_file(path: Path) -> bool:
-    """A script may have given the same name to a checkpoint of its own."""
-    return path.name == best_model.FILE and path.is_file() and "record" in best_model.read(path)
+def _read_if_best(path: Path) -> dict[str, Any] | None:
+    """Return the contents of a run's best.pt. A script may have given the same name to a checkpoint of its own."""
+    state = best_model.read(path) if path.name == best_model.FILE and path.is_file() else {}
+    return state if "record" in state else None
 
 
-def _best(path: Path) -> SavedModel:
-    state, run = best_model.read(path), path.parent
+def _best(state: dict[str, Any], run: Path) -> SavedModel:
     step, loss = state["record"]["step"], state["record"]["loss"]
     origin = f"the best model, after step {step} (held-out loss {loss:.4f})"
     return SavedModel(frozen_base.saved(run) | state["model"], state.get("left_out", {}), step, run, origin)

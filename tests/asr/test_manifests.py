@@ -28,6 +28,10 @@ def contents(utterances) -> list[tuple[str, str]]:
     return [(spoken.audio.read_text(), " ".join(spoken.words)) for spoken in utterances]
 
 
+def read_all(data: Path, columns=None):
+    return corpora.find(data, data, None, columns)["train"]
+
+
 def speakers(root: Path, sizes: dict[str, int]) -> Path:
     pairs = "".join(f"{speaker}-{n} {speaker}\n" for speaker, size in sizes.items() for n in range(size))
     return write(root, {"text": pairs, "utt2spk": pairs})
@@ -58,29 +62,29 @@ def speakers(root: Path, sizes: dict[str, int]) -> Path:
 def test_a_corpus_has_its_own_splits(tmp_path, files, recordings):
     parts = corpora.find(write(tmp_path, files, recordings), None, None)
     assert (contents(parts["train"]), contents(parts["heldout"])) == ([("a", "go")], [("b", "stop")])
-    assert "has no other split" in error_line(DataError, corpora.read_split, tmp_path, "other")
 
 
 def test_one_split_of_parquet_files_is_read_without_a_training_split(tmp_path):
     (data := tmp_path / "data").mkdir()
     rows = [{"audio": {"bytes": b"sound", "path": "../../a.wav"}, "file": "/gone/a.wav", "text": "GO", "speaker_id": 7}]
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), data / "validation-00000-of-00001.parquet")
-    (spoken,) = corpora.read_split(data, "dev")
+    assert "has no train split" in error_line(DataError, corpora.find, data, None, None)
+    (spoken,) = corpora.find(write(tmp_path / "other", {"text": "b STOP"}, "b.wav"), data, None)["heldout"]
     assert (spoken.name, spoken.speaker, *contents([spoken])) == ("a.wav", "7", ("sound", "go"))
 
 
 def test_offsets_select_parts_of_a_recording(tmp_path):
     rows = [{"text": "go", "duration": 1.5}, {"text": "stop", "offset": "2,5", "duration": 1}]
     lines = "\n".join(json.dumps({"audio_filepath": "a.wav"} | row) for row in rows)
-    found = corpora.read_split(write(tmp_path, {"m.json": lines}, "a.wav"), "test")
+    found = read_all(write(tmp_path, {"m.json": lines}, "a.wav"))
     assert [spoken.excerpt for spoken in found] == [Excerpt(end=1.5), Excerpt(begin=2.5, end=3.5)]
-    assert "two transcripts for a.wav" in error_line(DataError, corpora.read_split, tmp_path, "test", {"offset": ""})
+    assert "two transcripts for a.wav" in error_line(DataError, read_all, tmp_path, {"offset": ""})
 
 
 def test_an_unusual_column_is_named_by_an_option(tmp_path):
     write(tmp_path, {"list.csv": "path,said\na.wav,Go\n"}, "a.wav")
-    assert "--text-column" in error_line(DataError, corpora.read_split, tmp_path, "test")
-    assert contents(corpora.read_split(tmp_path, "test", {"text": "said"})) == [("a", "go")]
+    assert "--text-column" in error_line(DataError, read_all, tmp_path)
+    assert contents(read_all(tmp_path, {"text": "said"})) == [("a", "go")]
 
 
 @pytest.mark.parametrize("prefix", ["spk", "s", "speaker_", ""])

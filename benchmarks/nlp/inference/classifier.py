@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from benchmarks.common import classification
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
+from benchmarks.common.wording import abridged
 from benchmarks.nlp import labelled, layouts, passage_task
 from benchmarks.nlp.encoder_task import EVALUATION_BATCH, DataOptions, logits_of, make_classifier
 from benchmarks.nlp.inference import inputs
@@ -49,8 +50,8 @@ class TextClassifier(TextModel):
             return super().evaluate_data(None, split, learners)
         samples = self.read_together(lambda: self._read(data, split, learners.rank == 0), learners)
         if unknown := {label for _, label in samples}.difference(self._classes):
-            known = layouts.abridged(self._classes)
-            raise DataError(f"{data} has the labels {layouts.abridged(sorted(unknown))}, but the run only {known}")
+            known = abridged(self._classes)
+            raise DataError(f"{data} has the labels {abridged(sorted(unknown))}, but the run only {known}")
         own = samples[learners.rank :: learners.size]
         batches = (self._batch(own[at : at + EVALUATION_BATCH]) for at in range(0, len(own), EVALUATION_BATCH))
         logits, name = self._logits(self._make_model(), batches), f"{len(samples):,} samples from {data}"
