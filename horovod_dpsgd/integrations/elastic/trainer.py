@@ -1,15 +1,12 @@
 """Trainer in an elastic job: it logs, evaluates, saves and ends by the step of the job, and not by its own."""
 
-import json
 import os
 import sys
-import zlib
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR
 from transformers import DefaultFlowCallback, Trainer, TrainerControl, TrainerState, TrainingArguments
@@ -28,6 +25,7 @@ from horovod_dpsgd.integrations.elastic.saving import (
 from horovod_dpsgd.integrations.token_weights import TokenWeights
 from horovod_dpsgd.job.signals import DeferredSignals
 from horovod_dpsgd.script.checkpoints.checkpoint import write_once
+from horovod_dpsgd.script.state.registered import pack_json, unpack_json
 
 # The fields of TrainerState that do not follow from the step and the arguments, except for the history
 FIELDS = ("best_metric", "best_global_step", "best_model_checkpoint", "num_input_tokens_seen", "total_flos")
@@ -183,13 +181,10 @@ class _JobFlow(DefaultFlowCallback):
             if (step + self._offset) % self._steps_per_epoch == 0 or control.should_training_stop:
                 super().on_epoch_end(args, state, control)
         control.should_training_stop |= step >= state.max_steps
-        run, signals = self._optimizer._run, self._trainer._signals
-        is_local = run.is_local_save_due(signals) and not run.awaits_mean
-        with run.requests(signals) as asked:
-            self.is_asked_to_save = bool(asked(self._before, step))
+        of_mean, is_local = self._optimizer._run.requested_saves(self._trainer._signals, self._before, step)
+        self.is_asked_to_save = of_mean or is_local
         # The others may be about to save the mean, and would wait for this learner
-        self._trainer._is_local_save_due = is_local and not (self.is_asked_to_save or control.should_save)
-        self.is_asked_to_save |= is_local
+        self._trainer._is_local_save_due = is_local and not (of_mean or control.should_save)
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Ignore this learner's own epochs: `on_step_end` handles those of the job."""
@@ -200,12 +195,10 @@ class _JobFlow(DefaultFlowCallback):
     def state_dict(self) -> dict[str, Any]:
         fields = {key: value for key, value in vars(self._trainer.state).items() if key in FIELDS}
         callbacks = [each.state()["attributes"] for each in self._stateful()]
-        # A long history would not fit into the header of a message, so it travels as a tensor
-        history = bytearray(zlib.compress(json.dumps(self._trainer.state.log_history, default=str).encode()))
-        return {"fields": fields, "callbacks": callbacks, "history": torch.frombuffer(history, dtype=torch.uint8)}
+        return {"fields": fields, "callbacks": callbacks, "history": pack_json(self._trainer.state.log_history)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         vars(self._trainer.state).update(state["fields"])
-        self._trainer.state.log_history = json.loads(zlib.decompress(state["history"].numpy().tobytes()))
+        self._trainer.state.log_history = unpack_json(state["history"])
         for callback, attributes in zip(self._stateful(), state["callbacks"], strict=True):
             vars(callback).update(attributes)
