@@ -41,16 +41,28 @@ def choose_writer(members: Collection[Candidate], absent: Collection[Candidate] 
     writes, and else the one with the better claim.
     """
 
-    def rank(group: Collection[Candidate]) -> tuple[int, int, Candidate]:
+    def priority(group: Collection[Candidate]) -> tuple[int, int, Candidate]:
         return -len(group), -max(each.step for each in group), min(group)
 
-    if len(members) < quorum or (absent and rank(absent) < rank(members)):
+    if len(members) < quorum or (absent and priority(absent) < priority(members)):
         return None
     return min(members).place
 
 
-# By the index of the last mean before it, the learner that each read of `is_first` relies on; None if there was none
-Reliances = dict[tuple[int, ...], Peer | None]
+class WriterError(NamedTuple):
+    """The contents of `Status.writer_error`. Of two, the job keeps the greater. A checksum of 0 stands for no error."""
+
+    step: int = 0
+    checksum: int = 0
+
+    @classmethod
+    def of(cls, status: Status) -> "WriterError":
+        return cls(*status.writer_error[: len(cls._fields)])
+
+
+# The writing that this learner's script has left to others: by the index of the last mean before it, the learner that
+# was first then, or None if nobody was
+PendingWrites = dict[tuple[int, ...], Peer | None]
 
 
 class WriterRole:
@@ -63,24 +75,27 @@ class WriterRole:
         self._partners: set[int] = set()  # the start times of the learners that this one has taken steps with
         self._others: dict[int, Peer] = {}  # the training learners at the last step or mean, by place
         self._first: Peer | None = None
-        self._since_step: Reliances = {}
-        self._of_earlier_block: Reliances = {}
+        self._pending: PendingWrites = {}  # since the last step
+        self._earlier_pending: PendingWrites = {}  # of the last `averaged()` block before the last step
         self._has_averaged = False  # whether the script has taken a mean of the weights since the last step
         self._is_writing = False  # whether it has read `is_first` as True since then
         network.set_status(writer_error=json.loads(network.record.latest(records.WRITER_ERROR) or "[]"))
 
     def note_step(self, training: dict[int, Peer]) -> None:
         """Call it after a step, with the other training learners by place."""
-        network, self._others = self._network, training
-        statuses = [network.status, *(peer.status for peer in self._others.values())]
-        # The quorum is that of the links here, which `Lifecycle` waits for
-        self._members, self._quorum = list(map(Candidate.of, statuses)), 1
+        statuses = [self._network.status, *(peer.status for peer in training.values())]
+        self._others = training
+        self._members = [Candidate.of(status) for status in statuses]
+        self._quorum = 1  # after a step the quorum is that of the links, which `Lifecycle` waits for
         self._partners.update(status.born for status in statuses)
-        if self._is_writing and network.status.writer_error:
-            network.set_status(writer_error=max(list(network.status.writer_error), [network.status.step - 1, 0]))
-        of_block = self._since_step if self._has_averaged and self._since_step else self._of_earlier_block
-        self._of_earlier_block = {index: peer for index, peer in self._unconfirmed(of_block).items() if peer}
-        self._since_step, self._has_averaged, self._is_writing = {}, False, False
+        if self._is_writing:
+            self._clear_error()
+        if self._has_averaged and self._pending:
+            self._earlier_pending = self._pending
+        unconfirmed = self._unconfirmed(self._earlier_pending)
+        self._earlier_pending = {index: writer for index, writer in unconfirmed.items() if writer}
+        self._pending = {}
+        self._has_averaged = self._is_writing = False
 
     def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
         """Call it after a mean of the weights, and after the means of numbers that follow before the next step."""
@@ -104,47 +119,62 @@ class WriterRole:
         """Call it when the script reads `is_first`. The library repeats its own saves, so those reads do not count."""
         if self._network.status.stage == Stage.TRAINING and not self._network.saving_what:
             if self._has_averaged:
-                self._of_earlier_block, self._is_writing = {}, self._is_writing or is_first
+                self._earlier_pending = {}  # this block's result replaces that of the earlier one
+                self._is_writing |= is_first
             if not is_first:
                 self.rely_on(self._first)
 
     def rely_on(self, peer: Peer | None) -> None:
-        self._since_step[tuple(self._network.status.sent[MEAN])] = peer
+        self._pending[tuple(self._network.status.sent[MEAN])] = peer
 
     def wait_for_confirmation(self) -> bool:
         """Return whether the first learner has done all that was left to it since the last step."""
         network = self._network
 
         def awaited() -> list[Peer]:
-            self._since_step = self._unconfirmed(self._since_step)
-            writers = filter(None, self._since_step.values())
+            self._pending = self._unconfirmed(self._pending)
+            writers = filter(None, self._pending.values())
             # One that has gone back to joining will not write, and may be waiting for this learner's state
             return [peer for peer in writers if peer.trains or (peer.is_lost and network.may_reconnect())]
 
         network.wait_for(lambda: not awaited(), lambda: f"{awaited()[0]} has not finished writing", late=awaited)
-        return not self._since_step
+        return not self._pending
 
     def has_lost_earlier_block(self) -> bool:
         """Return whether the writer of the last `averaged()` block was lost in it, and steps have followed."""
-        return bool(self._unconfirmed(self._of_earlier_block))
+        return bool(self._unconfirmed(self._earlier_pending))
 
-    def _unconfirmed(self, reliances: Reliances) -> Reliances:
-        """A learner that has reconnected is a new `Peer`, which takes the place of the old one."""
+    def _unconfirmed(self, writes: PendingWrites) -> PendingWrites:
+        """Return the writes whose writer has not reached its next mean, its next step or its end."""
+        current = {index: writer and self._reconnected(writer) for index, writer in writes.items()}
+        return {index: writer for index, writer in current.items() if not _has_passed(writer, index)}
+
+    def _reconnected(self, peer: Peer) -> Peer:
+        """Return the new `Peer` of a learner that has reconnected, or else `peer`."""
         with self._network.changed:
-            linked = {peer.status.born: peer for peer in self._network.peers.values()} if reliances else {}
-        current = {index: peer and linked.get(peer.status.born, peer) for index, peer in reliances.items()}
-        return {index: peer for index, peer in current.items() if not (peer and _has_passed(peer.status, index))}
+            return next((new for new in self._network.peers.values() if new.status.born == peer.status.born), peer)
 
     def note_error(self, error: BaseException) -> bool:
         """Tell the job if the script has raised `error` in writing. Returns whether the previous writer did so too."""
         if not self._is_writing:
             return False
         lines = [line for _, line in traceback.walk_tb(error.__traceback__)]
-        checksum, own = 1 + zlib.crc32(repr((type(error).__name__, lines)).encode()), self._network.status
-        self._network.announce(writer_error=[own.step, checksum])
-        self._network.record.set(records.WRITER_ERROR, [own.step, checksum])  # in case all learners restart
-        return checksum in own.writer_error[1:]
+        checksum = 1 + zlib.crc32(repr((type(error).__name__, lines)).encode())
+        previous = WriterError.of(self._network.status)
+        current = WriterError(self._network.status.step, checksum)
+        self._network.announce(writer_error=list(current))
+        self._network.record.set(records.WRITER_ERROR, list(current))  # in case all learners restart
+        return previous.checksum == checksum
+
+    def _clear_error(self) -> None:
+        """Note that the writing before the last step has succeeded, unless the job knows of a later error."""
+        status = self._network.status
+        success = WriterError(status.step - 1)
+        if status.writer_error and success > WriterError.of(status):
+            self._network.set_status(writer_error=list(success))
 
 
-def _has_passed(status: Status, index: tuple[int, ...]) -> bool:
-    return status.stage >= Stage.FINISHED or tuple(status.sent.get(MEAN, ())) > index
+def _has_passed(writer: Peer | None, index: tuple[int, ...]) -> bool:
+    if writer is None:
+        return False
+    return writer.status.stage >= Stage.FINISHED or tuple(writer.status.sent.get(MEAN, ())) > index
