@@ -8,10 +8,12 @@ sockets      TCP in memory, with latency, resets and partitions
 system       hosts and processes; gives the package these instead of the operating system's
 plan         what a seed stands for: the job's options, its script and its faults
 scenarios    plans with chosen faults, and what else each has to show
+model        weights that show what they were trained on, and have a known optimum
 script       the user's script, which notes what it observes
+history      what happens inside the library: means, checkpoints, handovers and links
 job          runs the launchers of a plan, restarts hosts, and injects the faults
 invariants   what must hold in every job (docs/guarantees.md)
-planted      a bug for each invariant, which shows that it can fail
+planted      bugs of one line, which show that each invariant can fail
 
 It does not cover TLS, ssh, full socket buffers, GPUs, frameworks, learners of several ranks, or a race between two
 statements that take no lock.

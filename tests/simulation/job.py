@@ -1,29 +1,24 @@
 """Runs the launchers of a plan, starts hosts again as `elastic -H` or a scheduler would, and injects the faults."""
 
 import logging
+import math
 import shutil
 import signal
 import sys
-from collections import Counter, defaultdict
-from contextlib import contextmanager
+from collections import Counter
 from functools import partial
-from pathlib import Path
-from typing import NamedTuple
-from unittest.mock import patch
 
 from horovod_dpsgd.elastic import __main__ as launcher
 from horovod_dpsgd.elastic.agent import PREEMPTED
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.job.elastic import mean, records
-from horovod_dpsgd.job.elastic.membership import Membership
+from horovod_dpsgd.job.elastic import records
 from horovod_dpsgd.job.elastic.peer import Stage
-from horovod_dpsgd.job.elastic.swap import Round
-from horovod_dpsgd.script.checkpoints import folder
 
 from . import system
+from .history import History
 from .plan import SILENCE
 from .scheduler import Thread, now, scheduler, sleep
-from .script import WRITE_SECONDS, Script, ScriptError
+from .script import Script, ScriptError
 from .sockets import Socket, network
 from .system import Process, current
 
@@ -33,21 +28,13 @@ SLOWDOWN = 4  # of the steps while a learner is missing, or a short job would en
 CANCEL_AFTER = 30.0  # seconds from a host's failure until the user stops the others, which may wait for it
 
 
-class Saved(NamedTuple):
-    """A checkpoint. newest: the batches of the newest mean in its folder afterwards."""
-
-    folder: Path
-    step: int
-    newest: int
-
-
 class Host:
     """statuses: with which its launchers have ended. The last is final, unless the host is started again."""
 
     def __init__(self, job, number):
         self._job, self._number, self.address = job, number, f"127.0.0.{number + 1}"
         self.disk = job.folder / ("shared" if job.plan.has_shared_disk else f"disk-{number}")
-        self.statuses, self.launcher = [], None
+        self.statuses, self.launcher, self.was_struck = [], None, False
         self.may_return = lambda: True
 
     def supervise(self):
@@ -85,6 +72,7 @@ class Host:
     def lose_power(self, seconds):
         network.isolated[self.address] = back_at = now() + seconds
         self.may_return = lambda: now() > back_at
+        self.was_struck = True
         self.launcher.kill()
 
     def say(self, text):
@@ -97,27 +85,26 @@ class Host:
 class Job(logging.Handler):
     """Runs a plan, and keeps what the invariants need.
 
-    scripts: of all learners, in the order of their start. means: each learner's result, by index and members.
-    struck: the kinds of the faults that have happened. faults_end_at: when the last of them was over.
+    scripts: of all learners, in the order of their start.
+    strikes: the faults that have happened, each with its time and its victim. faults_end_at: when the last was over.
     """
 
     def __init__(self, plan, scratch, is_verbose):
         super().__init__()
         self.plan, self.folder, self._is_verbose = plan, scratch, is_verbose
         self.hosts = [Host(self, number) for number in range(len(plan.hosts))]
-        self.scripts, self.checkpoints, self.crashes, self.messages = [], [], [], []
-        self.means, self.bytes_of_means = defaultdict(list), 0
-        self.struck, self.faults_end_at = set(), now()
+        self.scripts, self.crashes, self.messages, self.history = [], [], [], History(self)
+        self.strikes, self.faults_end_at = [], now()
         self.has_ended, self.succeeded_at, self._failed_at, self._reached = False, None, None, Counter()
 
     def run(self):
         system.enter(self)
         self._own_process = current()
         network.latency, network.bytes_per_second = self.plan.latency, self.plan.bytes_per_second
-        with self._observing_library(), patch.object(launcher, "POLL_INTERVAL", POLL_INTERVAL):
-            for supervisor in (supervisors := [Thread(host.supervise).start() for host in self.hosts]):
-                while supervisor.is_alive() and now() < self.faults_end_at + TIME_LIMIT:
-                    supervisor.join(1)
+        logging.getLogger().handlers, launcher.POLL_INTERVAL = [self], POLL_INTERVAL
+        for supervisor in (supervisors := [Thread(host.supervise).start() for host in self.hosts]):
+            while supervisor.is_alive() and now() < self.faults_end_at + TIME_LIMIT:
+                supervisor.join(1)
         self.has_ended = not any(supervisor.is_alive() for supervisor in supervisors)
 
     # The state of the job
@@ -152,6 +139,14 @@ class Job(logging.Handler):
 
     # Faults
 
+    @property
+    def struck(self):
+        return {fault.kind for _, fault, _ in self.strikes}
+
+    @property
+    def first_fault_at(self):
+        return min((time for time, _, _ in self.strikes), default=math.inf)
+
     def reach(self, point):
         """Called by a learner. A fault that is aimed at this moment strikes."""
         self._reached[point] += 1
@@ -168,11 +163,14 @@ class Job(logging.Handler):
             sleep(fault.delay)
         first = [each for each in self.training() if each.membership.network.status.is_first]
         on_host = [each for each in self.living() if self.hosts.index(each.process.host) == fault.victim]
-        if not (victims := {"same": [script], "first": first, "any": self.living()}.get(fault.victim, on_host)):
+        others = [each for each in self.living() if each is not script]
+        by_name = {"same": [script], "other": others, "first": first, "any": self.living()}
+        if not (victims := by_name.get(fault.victim, on_host)):
             return
         victim = scheduler.random.choice(victims)
         process, host, until = victim.process, victim.process.host, now() + fault.seconds
-        self.struck.add(fault.kind)
+        self.strikes.append((now(), fault, victim))
+        host.was_struck = True
         self.note_fault_until(until)
         host.say(f"FAULT in process {process.pid}: {fault}")
         match fault.kind:
@@ -180,6 +178,10 @@ class Job(logging.Handler):
                 process.kill()
             case "exception":
                 victim.fault = "exception"
+            case "divergence":
+                victim.diverges = True
+            case "busy worker":
+                process.ordered_jobs.put(partial(sleep, fault.seconds))
             case "hang" | "compiling":
                 victim.fault = fault.seconds
             case "suspension":
@@ -196,54 +198,18 @@ class Job(logging.Handler):
             case "preemption":
                 host.launcher.send_signal(signal.SIGTERM)
             case _:
-                Thread(self._lose_host, [host, fault], process=self._own_process).start()
+                for each in self.hosts if fault.kind == "blackout" else [host]:
+                    Thread(self._lose_host, [each, fault], process=self._own_process).start()
                 sleep(0)
 
     def _lose_host(self, host, fault):
         host.lose_power(fault.seconds)
         if fault.kind == "empty host" and not self.plan.has_shared_disk:
             shutil.rmtree(host.disk, ignore_errors=True)  # it may have none yet
-            self.checkpoints = [each for each in self.checkpoints if each.folder.parent != host.disk]
+            self.history.listings.pop(host.disk / "job", None)
         elif fault.kind == "retired host":
             has_power = host.may_return
             host.may_return = lambda: has_power() and len(self.training()) < self.plan.quorum
-
-    # Observing the library
-
-    @contextmanager
-    def _observing_library(self):
-        def note_result(call, real=mean._Call.agreeing_members):
-            members = frozenset(member["born"] for member in call.members.values())
-            self.means[call.index, members] += [call.tensor.clone()] * bool(call.counted)
-            return real(call)
-
-        def fetch(membership, *arguments, real=Membership.fetch, **keywords):
-            if any(script.steps for script in self.scripts):
-                self.reach("join")
-            return real(membership, *arguments, **keywords)
-
-        with (
-            patch.object(logging.getLogger(), "handlers", [self]),
-            patch.object(folder, "write_state", partial(self._write_checkpoint, folder.write_state)),
-            patch.object(mean, "Round", self._round_of_mean),
-            patch.object(mean._Call, "agreeing_members", note_result),
-            patch.object(Membership, "fetch", fetch),
-        ):
-            yield
-
-    def _round_of_mean(self, network, kind, index, messages):
-        self.reach("mean")
-        round_ = Round(network, kind, index, messages)
-        self.bytes_of_means += sum(len(messages[place].payload) for place in round_.partners)
-        return round_
-
-    def _write_checkpoint(self, real, path, state, **keywords):
-        self.reach("save")
-        sleep(WRITE_SECONDS)
-        real(path, state, **keywords)
-        counts = [int(folder.NAME.fullmatch(each.name)["count"]) for each in path.parent.glob("checkpoint-*.pt")]
-        self.checkpoints.append(Saved(path.parent, state["step"], max(counts, default=0)))
-        current().host.say(f"saves {path.name} at step {state['step']}")
 
     # Messages
 

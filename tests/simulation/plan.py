@@ -1,7 +1,7 @@
 """What a seed stands for: the options of a job, the habits of its script, and the faults that it meets."""
 
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 SILENCE, STALL_TIMEOUT = 2.0, 6.0  # seconds. They are short because every heartbeat costs real time
 FAULTS = {  # with their relative frequencies
@@ -11,23 +11,37 @@ FAULTS = {  # with their relative frequencies
     "suspension": 2,
     "reset": 3,
     "partition": 3,
+    "busy worker": 0.5,  # the thread that averages for an asynchronous learner falls behind
     "SIGTERM": 1,
     "SIGUSR1": 1,
     "preemption": 1,  # SIGTERM to the launcher. The host comes back
     "power failure": 2,  # the host vanishes without closing its connections, and comes back
-    "empty host": 1,  # the same, but its disk is lost
+    "blackout": 1.5,  # the same for all hosts
+    "empty host": 1,  # the same for one, but its disk is lost
     "retired host": 1,  # the same, but it stays away for as long as others train
 }
 OF_HOSTS = ("partition", "empty host", "retired host")  # these need more than one
-TARGETS = ("mean", "save", "last mean", "last block", "end")
-TARGETS_AFTER_A_FAULT = ("join", "first batch")  # only an earlier fault makes a learner join
+TARGETS = {  # the points at which faults strike, with their relative frequencies
+    "batch": 7,
+    "exchange": 4,
+    "mean": 1.5,
+    "piece of the weights": 1.5,
+    "block": 1,
+    "save": 1.5,
+    "last mean": 1,
+    "last block": 1.5,
+    "end": 1,
+}
+TARGETS_AFTER_A_DEATH = {"join": 4, "first batch": 4}  # only a death makes a learner join
+SURVIVED = ("hang", "busy worker", "suspension", "reset", "partition", "SIGUSR1")
+LONG = 48  # steps: enough to fall behind by more than the protocol's limit of 20, and to come back
 
 
 @dataclass(frozen=True)
 class Fault:
     """It strikes `delay` seconds after any learner has reached `point` for the `count`th time.
 
-    victim: "same" for that learner, "first" for the first learner, "any", or a host's number.
+    victim: "same" for that learner, "other", "first" for the first learner, "any", or a host's number.
     seconds: for which it lasts.
     """
 
@@ -43,6 +57,7 @@ class Fault:
 class Plan:
     """hosts: the number of learners on each. meet: the hosts in --meet.
 
+    data: "loader" or "stream" for `intervals()` with data that can seek or not, or "epochs".
     saves_in_loop: as in the README, and not in a block after `checkpointing()`.
     logs_every_step: whether the script reads `is_first` and takes a `latest_mean` after each step.
     logs_mean_loss, averages_metric: whether the script calls `mean_of` after each step, and in each evaluation.
@@ -62,6 +77,10 @@ class Plan:
     latency: float
     bytes_per_second: float = 1e7
     evaluation_seconds: float = 0.3
+    optimizer: str = "SGD"
+    has_batch_norm: bool = False
+    data: str = "stream"
+    accumulate: int | None = None
     saves_in_loop: bool = False
     evaluates_last_step: bool = True
     logs_every_step: bool = False
@@ -69,7 +88,7 @@ class Plan:
     averages_metric: bool = False
     cannot_save: bool = False
     must_fail: bool = False
-    walking_weights: int = 1
+    walking_weights: int = 0
     walking_batches: int = 0
     faults: list[Fault] = field(default_factory=list)
 
@@ -77,14 +96,30 @@ class Plan:
     def places(self):
         return sum(self.hosts)
 
+    @property
+    def is_asynchronous(self):
+        return self.keywords["asynchronous"]
+
+    @property
+    def is_compressed(self):
+        return self.keywords["compression"] != "none"
+
+    @property
+    def has_slow_links(self):
+        """Whether means and handovers are rounded, and a weight is exchanged only now and then."""
+        return self.walking_weights > 0
+
     @classmethod
     def of(cls, seed):
         draw = random.Random(seed)
+        steps = LONG if seed % 3 == 0 else draw.choice([6, 6, 12])
         # The cost of a job grows with the square of its learners
-        (places,) = draw.choices(range(2, 9), [88, 80, 22, 5, 2, 1, 2])
+        frequencies = [65, 32, 3] if steps == LONG else [54, 38, 6, 1, 0.4, 0.3, 0.3]
+        (places,) = draw.choices(range(2, 2 + len(frequencies)), frequencies)
         hosts = draw.choice([(places,), (1,) * places, (1,) * places, (places - places // 2, places // 2)])
-        is_asynchronous, steps = draw.random() < 0.6, draw.choices([6, 12, 48], [10, 5, 1])[0]
-        compression = draw.choice([4, "auto"] if is_asynchronous else [4]) if draw.random() < 0.25 else "none"
+        is_asynchronous, optimizer = draw.random() < 0.55, draw.choice(["SGD", "SGD", "AdamW"])
+        compression = draw.choice([4, "auto"] if is_asynchronous else [4]) if draw.random() < 0.18 else "none"
+        data = draw.choice(["loader", "loader", "stream", "epochs"])
         plan = cls(
             hosts=hosts,
             meet=tuple(range(len(hosts))) if draw.random() < 0.5 else (draw.randrange(len(hosts)),),
@@ -94,6 +129,7 @@ class Plan:
                 "asynchronous": is_asynchronous,
                 "compression": compression,
                 "local_checkpoints": draw.random() < 0.3,
+                "rescale_updates": optimizer == "AdamW",
                 "stall_timeout": STALL_TIMEOUT,
             },
             steps=steps,
@@ -101,23 +137,38 @@ class Plan:
             checkpoint_every=draw.choice([steps // 2, steps // 2 - 1, 1000]),
             step_seconds=tuple(draw.choice([1, 1, 1.2, 3]) * 1.5 / steps for _ in range(places)),
             latency=draw.choice([0.001, 0.02]),
+            optimizer=optimizer,
+            has_batch_norm=draw.random() < 0.25,
+            data=data,
+            accumulate=None if data == "epochs" else draw.choice([None, 3]),
             saves_in_loop=draw.random() < 0.5,
             logs_every_step=draw.random() < 0.3,
-            logs_mean_loss=draw.random() < 0.12,
+            logs_mean_loss=draw.random() < 0.8 / steps,
             averages_metric=draw.random() < 0.4,
             cannot_save=(cannot_save := draw.random() < 0.03),
             must_fail=cannot_save,
         )
         plan.faults.extend(plan._draw_faults(draw))
-        return plan
+        return plan._with_slow_links() if draw.random() < 0.04 else plan
+
+    def _with_slow_links(self):
+        keywords = self.keywords | {"compression": 64}
+        return replace(self, keywords=keywords, bytes_per_second=5e4, walking_weights=2**14, walking_batches=self.steps)
 
     def _draw_faults(self, draw):
+        batches = self.steps * self.places
+        if draw.random() < 0.06 and not self.cannot_save:  # no other fault may take the healthy learners away
+            before_mean = self.evaluate_every * self.places
+            yield Fault("divergence", "batch", draw.choice([before_mean, draw.randint(1, batches)]), 0, "same", 0)
+            return
         kinds = [kind for kind in FAULTS if len(self.hosts) > 1 or kind not in OF_HOSTS]
         (count,) = draw.choices(range(4), [1, 9, 7, 3])
-        for number, kind in enumerate(draw.choices(kinds, [FAULTS[kind] for kind in kinds], k=count)):
-            targets = TARGETS + TARGETS_AFTER_A_FAULT if number else TARGETS
-            point = draw.choice(targets) if draw.random() < 0.6 else "batch"
-            most = {"batch": self.steps * self.places, "mean": 20 * self.places, "last block": self.places}
+        most = {"batch": batches, "exchange": batches // 2, "mean": 20 * self.places, "last block": self.places}
+        most["piece of the weights"], targets = 6 * self.places, TARGETS
+        for kind in draw.choices(kinds, [FAULTS[kind] for kind in kinds], k=count):
+            (point,) = draw.choices(list(targets), targets.values())
+            if kind not in SURVIVED:
+                targets = TARGETS | TARGETS_AFTER_A_DEATH
             yield Fault(
                 kind=kind,
                 point=point,

@@ -30,14 +30,25 @@ def scenario(*faults, keywords=(), **changes):
 
 
 def final_writers(job):
-    return [script for script in job.scripts for b in script.blocks if b.written_at and b.step >= job.plan.steps]
+    return [script for script in job.scripts for b in script.blocks if b.written_at and b.furthest >= job.plan.steps]
 
 
 def restarts(job):
     return len(job.scripts) - job.plan.places
 
 
+def repeats_last_steps(job):
+    """Return whether a learner has given up after its loop, and the job has started again."""
+    left_at = [script.left_loop_at for script in job.scripts if script.left_loop_at and script.process.returncode == 1]
+    return any(script.started_at > time for script in job.scripts for time in left_at)
+
+
+def joins(job, script):
+    return sum(join.script is script for join in job.history.joins)
+
+
 def has_said(job, text):
+    """For what the user has to be told. What has happened is in `job.history` and `job.scripts`."""
     return any(text in message for message in job.messages)
 
 
@@ -48,7 +59,7 @@ WITHOUT_STOPS = {"evaluate_every": 1000, "checkpoint_every": 1000}
 @scenario(fault("kill", "last block"), saves_in_loop=True, keywords=ASYNCHRONOUS)
 def a_lost_last_block_is_repeated_from_the_checkpoint_before_it(job):
     (writer,) = final_writers(job)
-    assert writer.steps[0][1] in (8, 9) and has_said(job, "the steps since the last checkpoint are repeated")
+    assert writer.entry.step == 8 and repeats_last_steps(job)
 
 
 @scenario(fault("kill", "last block"))
@@ -65,7 +76,7 @@ def a_lost_block_that_no_resume_would_repeat_fails_the_job(job):
 @scenario(steps=36, saves_in_loop=True, cannot_save=True, must_fail=True)
 def the_same_error_in_two_writers_fails_the_job_at_once(job):
     assert {host.statuses[-1] for host in job.hosts} == {2}
-    assert max(step for script in job.scripts for _, step, _ in script.steps) <= 13
+    assert max(step.after.step for script in job.scripts for step in script.steps) <= 13
 
 
 FAILS_IN_LAST_BLOCK = {"hosts": (2, 2), "meet": (0, 1), "saves_in_loop": True, "cannot_save": True, "must_fail": True}
@@ -78,7 +89,7 @@ def a_job_that_fails_in_its_last_block_is_not_started_again(job):
 
 @scenario(fault("reset", "last block", delay=0.29), **FAILS_IN_LAST_BLOCK)
 def a_failure_that_no_learner_has_heard_of_ends_the_writers_launcher(job):
-    assert has_said(job, "are repeated") and [2] in [host.statuses for host in job.hosts]
+    assert repeats_last_steps(job) and [2] in [host.statuses for host in job.hosts]
 
 
 @scenario(hosts=(3,), meet=(0,), cannot_save=True, must_fail=True)
@@ -93,7 +104,7 @@ def the_final_checkpoint_is_saved_by_the_next_learner_if_the_first_dies_in_it(jo
 
 @scenario(fault("kill", "save", delay=0.15), steps=20, checkpoint_every=12, evaluate_every=20)
 def a_save_in_the_background_is_repeated_if_the_first_learner_dies_in_it(job):
-    assert 12 < job.checkpoints[0].step < 20
+    assert 12 < job.history.checkpoints[0].step < 20
 
 
 @scenario(fault("reset", "last mean"), quorum=2)
@@ -110,7 +121,7 @@ def without_a_quorum_too_a_learner_that_has_reconnected_yields_to_the_majority(j
           step_seconds=(0.75, 0.25, 0.3), latency=0.02, logs_every_step=True,
           keywords={"local_checkpoints": True})  # fmt: skip
 def a_first_learner_that_has_to_catch_up_is_not_waited_for_at_the_end(job):
-    assert has_said(job, "learner 0 joins the job") and has_said(job, "are repeated")
+    assert any(joins(job, script) > 1 for script in job.scripts) and repeats_last_steps(job)
 
 
 @scenario(fault("partition", "last block", count=2, victim="any", seconds=9), hosts=(1, 1), meet=(0, 1), quorum=2,
@@ -156,7 +167,7 @@ def a_learner_that_hangs_in_an_asynchronous_job_is_replaced(job):
 @scenario(logs_mean_loss=True, averages_metric=True, saves_in_loop=True, steps=24, evaluate_every=3,
           step_seconds=(0.1, 0.12, 0.1), latency=0.02, keywords=ASYNCHRONOUS)  # fmt: skip
 def a_mean_loss_in_every_step_does_not_disturb_the_mean_of_the_weights(job):
-    first, *others = ([block.counts for block in script.blocks] for script in job.scripts)
+    first, *others = ([block.inside.model.shares.tolist() for block in script.blocks] for script in job.scripts)
     assert len(first) == 8 and others == [first, first]
 
 
@@ -197,16 +208,66 @@ def the_learner_that_has_trained_longest_takes_over_and_no_step_is_logged_twice(
     assert [script.membership.place for script in final_writers(job)] == [1]
 
 
-@scenario(steps=12, latency=0.11, saves_in_loop=True, keywords=ASYNCHRONOUS)
+PAIR = {"hosts": (1, 1), "meet": (0, 1)}
+
+
+@scenario(**PAIR, steps=6, checkpoint_every=2, has_batch_norm=True)
+def a_job_without_faults_restarts_nobody(job):
+    assert not restarts(job)
+
+
+@scenario(**PAIR, **WITHOUT_STOPS, steps=32, step_seconds=(0.03, 0.04), keywords=ASYNCHRONOUS)
+def an_asynchronous_job_without_faults_restarts_nobody(job):
+    assert not restarts(job)
+
+
+@scenario(fault("kill", "exchange", count=3, victim="other"), **PAIR, steps=6, step_seconds=(0.1, 0.5))
+def a_learner_trains_on_if_its_partner_dies_in_the_exchange(job):
+    assert restarts(job) == 1
+
+
+@scenario(fault("kill", "piece of the weights", count=4, victim="same"), **PAIR, steps=6)
+def a_mean_is_repeated_without_a_learner_that_dies_in_it(job):
+    assert len(job.history.means[0].members) == 1
+
+
+@scenario(fault("divergence", "batch", count=12, victim="same"), **PAIR)
+def a_diverged_learner_is_left_out_of_the_mean(job):
+    assert [len(block.means[0].inputs) for block in job.scripts[0].blocks] == [1, 2, 2]
+
+
+@scenario(fault("reset", "exchange", count=3, victim="same"), **PAIR, **WITHOUT_STOPS, keywords=ASYNCHRONOUS)
+def an_answer_that_a_reset_has_lost_is_sent_again(job):
+    assert not restarts(job) and len(job.scripts[0].blocks[0].means[0].inputs) == 2
+
+
+@scenario(fault("busy worker", "exchange", count=3, victim="other", seconds=3),
+          **PAIR, **WITHOUT_STOPS, keywords=ASYNCHRONOUS)  # fmt: skip
 def a_late_answer_is_part_of_the_mean(job):
-    assert len({tuple(script.blocks[-1].counts) for script in job.scripts}) == 1
+    """One learner has made its half of an average, and the other gets to its half only after the last step."""
+    assert job.history.updates[-1].time < job.faults_end_at < job.history.means[0].time
 
 
-@scenario(fault("kill", "batch", count=45), fault("compiling", "first batch", victim="same", seconds=10),
-          **WITHOUT_STOPS, steps=60)  # fmt: skip
+@scenario(fault("power failure", "batch", count=14, victim=0, seconds=9), fault("blackout", "batch", count=18),
+          **PAIR, has_shared_disk=False, checkpoint_every=2, keywords={"local_checkpoints": True})  # fmt: skip
+def a_job_resumes_from_the_newest_of_its_disks(job):
+    older, newer = sorted(resume.state.step for resume in job.history.resumes[2:])
+    assert older < newer and [script.entry.step for script in job.scripts[2:]] == [newer, newer]
+
+
+@scenario(fault("kill", "batch", count=10), fault("compiling", "first batch", victim="same", seconds=2),
+          **PAIR, **WITHOUT_STOPS, steps=36, step_seconds=(0.03, 0.03))  # fmt: skip
 def a_newcomer_with_old_weights_catches_up(job):
-    _, step, training = job.scripts[-1].steps[0]
-    assert step > 40 and training > step - 3
+    step = job.scripts[-1].steps[0]
+    assert step.index > step.before.step + 15 and step.after.model.training > step.index - 3
+
+
+@scenario(fault("hang", "block", seconds=3), **PAIR, steps=90, evaluate_every=45, checkpoint_every=1000,
+          step_seconds=(0.05, 0.05), keywords=ASYNCHRONOUS)  # fmt: skip
+def a_learner_that_has_evaluated_for_long_sets_nobody_back(job):
+    for script in job.scripts:
+        assert all(step.after.model.training > step.before.model.training - 3 for step in script.steps)
+    assert any(handover.has_weights and handover.state.step > 45 for handover in job.history.handovers)
 
 
 SLOW_LINK = WITHOUT_STOPS | {"bytes_per_second": 1e5, "walking_weights": 2**16}
@@ -215,7 +276,7 @@ SLOW_LINK = WITHOUT_STOPS | {"bytes_per_second": 1e5, "walking_weights": 2**16}
 def models_in_a_mean(job):
     """Return what all three learners send, in units of the weights. An all-reduce sends 4."""
     means = 3  # of two blocks and of the final checkpoint
-    return job.bytes_of_means / means / (4 * job.plan.walking_weights)
+    return job.history.bytes_of_means / means / (4 * job.plan.walking_weights)
 
 
 @scenario(**SLOW_LINK, steps=20, walking_batches=20, keywords={"compression": 64})

@@ -56,7 +56,7 @@ class Scheduler:
                 when, _, callback = heapq.heappop(self._timers)
                 self.now = max(self.now, when)
                 callback()
-            thread = self._runnable.pop(self.random.randrange(len(self._runnable)))
+            thread = self._runnable.pop(int(self.random.random() * len(self._runnable)))
             if thread.process.is_suspended:
                 thread.is_waiting = True
                 thread.process.held.append(thread)
@@ -160,6 +160,16 @@ class RLock:
     __enter__, __exit__ = acquire, release
 
 
+class Lock(RLock):
+    def acquire(self, blocking=True):
+        if self._owner is scheduler.current:
+            assert not blocking, "a thread waits for a lock that it holds"
+            return False
+        return super().acquire(blocking)
+
+    __enter__ = acquire
+
+
 class Condition(RLock):
     def __init__(self):
         super().__init__()
@@ -201,16 +211,20 @@ class EventLoop(asyncio.BaseEventLoop):
 
     def __init__(self):
         super().__init__()
-        self._selector, self._waiters = self, Waiters()
+        self._selector, self._sleeper = self, None
 
     def time(self):
         return scheduler.now
 
     def select(self, timeout):
-        self._waiters.wait_for(lambda: self._ready, timeout)
+        if timeout != 0:
+            self._sleeper = scheduler.current
+            scheduler.wait(timeout)
+            self._sleeper = None
 
     def _write_to_self(self):
-        self._waiters.wake_all()
+        if self._sleeper:
+            scheduler.wake(self._sleeper)
 
     def _process_events(self, _events):
-        """Sockets wake their readers by `call_soon_threadsafe`."""
+        """Sockets wake their readers themselves."""

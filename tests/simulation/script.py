@@ -1,16 +1,18 @@
-"""The user's script. Its model shows what it was trained on, and the script notes what it observes."""
+"""The user's script, which notes what it observes."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import torch
+from torch.utils.data import DataLoader
 
 import horovod_dpsgd as dpsgd
 
+from .model import Model, Reading, make_optimizer, schedule
 from .scheduler import now, scheduler, sleep
 from .system import current
 
-DECAY = 0.8  # of the quadratic's distance from its minimum, in each step
 LOSS, ACCURACY = 3.0, 70.0  # what every learner passes to `mean_of`, so that a mix of the two shows
 WRITE_SECONDS = 0.2
 
@@ -19,99 +21,184 @@ class ScriptError(Exception):
     """An error of the script, and not of the library."""
 
 
-class Model(torch.nn.Module):
-    """counts: each batch adds 1 to the entry of its learner's place. distance: the weights of a quadratic loss."""
+class State(NamedTuple):
+    """A learner's state at some time.
 
-    def __init__(self, plan):
-        super().__init__()
-        origin = torch.randn(plan.walking_weights, generator=torch.Generator().manual_seed(0))
-        self.walk = torch.nn.Parameter(100 * origin * bool(plan.walking_batches))  # large beside its steps
-        self.counts = torch.nn.Parameter(torch.zeros(plan.places))
-        self.distance = torch.nn.Parameter(torch.ones(64))
+    run: the job's ID, which is new when all start again. moments: the sum of the optimizer's state.
+    batches: the count by which the library tells which of two states is newer.
+    """
 
-    def set_gradients(self, place, walks):
-        self.walk.grad = torch.randn_like(self.walk) if walks else torch.zeros_like(self.walk)
-        self.counts.grad = torch.zeros_like(self.counts)
-        self.counts.grad[place] = -1
-        self.distance.grad = (1 - DECAY) * self.distance.detach()
+    time: float
+    run: int
+    step: int
+    model: Reading
+    buffer: float
+    moments: float
+    batches: int
 
-    def steps_of_training(self, is_compressed):
-        if is_compressed:  # its noise has the scale of the counts, and hides the quadratic's last steps
-            return float(self.counts.detach().sum())
-        return math.log(float(self.distance.detach().abs().max()) + 1e-30, DECAY)
+
+class Step(NamedTuple):
+    """What a learner has seen in a call of `step()`.
+
+    before, after: its states. index: the job's step that it has taken, which is beyond `before` if it has caught up.
+    number: that of its batch in the ledger, or None if the update was left out. samples: their positions in the data.
+    linked: the learners that were training with it from before the call until after it.
+    registered_step, scheduled_step, rate: of the `Witness` and the scheduler, and the factor of the learning rate.
+    """
+
+    before: State
+    after: State
+    index: int
+    number: int | None
+    samples: list[int]
+    linked: list["Script"]
+    registered_step: int
+    scheduled_step: int
+    rate: float
 
 
 @dataclass
 class Block:
-    """What a learner has seen in an `averaged()` block.
+    """What a learner has seen in an `averaged()` block. means: that of the weights, and any of the buffer."""
 
-    run: the job's ID, which is new when all start again.
-    step: this learner's. furthest: the highest among the mean's members, which differ after an asynchronous absence.
-    """
-
-    run: int
-    step: int
-    furthest: int
-    began_at: float
     process: object
-    counts: list[float]
+    before: State
+    inside: State
+    means: list
+    saves: bool
+    after: State | None = None
     is_first: bool = False
     written_at: float | None = None
+
+    @property
+    def furthest(self):
+        """The highest step among the mean's members, which differ after an asynchronous absence."""
+        return self.means[-1].furthest
+
+
+@dataclass
+class Witness:
+    """A registered object, whose state names the state that its script had when the library asked for it.
+
+    loads: for each time that it was loaded, that state and the script's own.
+    """
+
+    script: "Script"
+    given_states: list[State]
+    step: int = 0
+    loads: list[tuple[State, State]] = field(default_factory=list)
+
+    def state_dict(self):
+        self.given_states.append(self.script.state())
+        # The tensor is large enough to be compared with the receiver's before it is sent
+        return {"number": len(self.given_states) - 1, "step": torch.full((16,), self.step)}
+
+    def load_state_dict(self, state):
+        self.step = int(state["step"][0])
+        self.loads.append((self.given_states[state["number"]], self.script.state()))
 
 
 class Script:
     """One process's run of the script.
 
     fault: "exception", or the seconds of a hang, which the script meets at its next point.
-    steps: the time, the job's step, and the steps of training that the weights hold, after each batch.
+    entry: its state at the start of its loop. left_loop_at: when it has finished that.
     """
 
     def __init__(self, job, disk):
-        self._job, self._plan, self._disk, self.process = job, job.plan, disk, current()
-        self.fault, self.membership, self.started_at = None, None, now()
+        self._job, self._plan, self.folder, self.process = job, job.plan, disk / "job", current()
+        self.fault = self.membership = self.entry = self.diverged_at = self._number = None
+        self.started_at, self.left_loop_at, self.diverges = now(), None, False
         self.steps, self.steps_as_first, self.blocks, self.metrics, self.latest_means = [], [], [], [], []
+        self.witness = Witness(self, job.history.given_states)
+
+    def __repr__(self):
+        return f"process {self.process.pid}"
 
     def run(self):
         plan, self.membership = self._plan, dpsgd.init().membership
-        self.model = model = Model(plan)
-        self._optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 1), model, **plan.keywords)
-        with self._optimizer.checkpointing(self._disk / "job", every=plan.checkpoint_every):
-            for interval in self._optimizer.intervals(plan.steps, range(10**6), every=plan.evaluate_every):
-                for _ in interval:
-                    self._train()
-                if plan.evaluates_last_step or self._optimizer.steps_taken < plan.steps:
+        self.model = Model(plan)
+        self._wrapped = make_optimizer(self.model, plan.optimizer)
+        self._wrapped.register_step_post_hook(self._record_update)
+        self._optimizer = optimizer = dpsgd.DecentralizedOptimizer(self._wrapped, self.model, **plan.keywords)
+        self._scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, schedule)
+        optimizer.register_state(self._scheduler, self.witness)
+        with optimizer.checkpointing(self.folder, every=plan.checkpoint_every):
+            self.entry = self.state()
+            for interval in self._intervals():
+                for samples in interval:
+                    self._train(samples)
+                if plan.evaluates_last_step or optimizer.steps_taken < plan.steps:
                     self._evaluate(saves=plan.saves_in_loop)
+            self.left_loop_at = now()
         if not plan.saves_in_loop:
             self._evaluate(saves=True)
         self._reach("end")
 
-    def _train(self):
-        place = dpsgd.rank()
-        if not self.steps and self._optimizer.steps_taken:
+    def _intervals(self):
+        """Yield the intervals, each of which yields the samples of a step. A sample is its position in the data."""
+        plan, every = self._plan, self._plan.evaluate_every
+        if plan.data == "epochs":
+            for _, batches in self._optimizer.epochs(plan.steps // every, DataLoader(range(every), collate_fn=list)):
+                yield batches
+            return
+        loader = range(10**6) if plan.data == "stream" else DataLoader(range(10**6), collate_fn=sum)
+        for interval in self._optimizer.intervals(plan.steps, loader, every, plan.accumulate, batch_size=1):
+            yield (list(batches) if plan.accumulate else [batches] for _, batches in interval)
+
+    def _train(self, samples):
+        place, optimizer = dpsgd.rank(), self._optimizer
+        if not self.steps and optimizer.steps_taken:
             self._reach("first batch")
         self._reach("batch")
         sleep(self._job.step_seconds(place) * scheduler.random.uniform(0.8, 1.2))
-        self.model.set_gradients(place, walks=len(self.steps) < self._plan.walking_batches)
-        self._optimizer.step()
-        training = self.model.steps_of_training(is_compressed=self._plan.keywords["compression"] != "none")
-        self.steps.append((now(), self._optimizer.steps_taken, training))
+        self.model.set_gradients()
+        if self.diverges:
+            self.model.weights.grad.fill_(math.nan)
+            self.diverges, self.diverged_at = False, now()
+        self._step(samples)
+        self._scheduler.step()
+        self.witness.step = optimizer.steps_taken
         if self._plan.logs_every_step:
-            self.latest_means.append(self._optimizer.latest_mean("place", place))
-            if self._optimizer.is_first:
-                self.steps_as_first.append(self._optimizer.steps_taken)
+            self.latest_means.append(optimizer.latest_mean("place", place))
+            if optimizer.is_first:
+                self.steps_as_first.append(optimizer.steps_taken)
         if self._plan.logs_mean_loss:
             self.metrics.append((LOSS, dpsgd.init().mean_of(LOSS)))
+
+    def _step(self, samples):
+        before, self._number = self.state(), None
+        peers = [peer for peer in self.membership.network.peers.values() if peer.trains]
+        self._optimizer.step()
+        after, group = self.state(), self._optimizer.param_groups[-1]
+        peers = [peer for peer in peers if peer.trains and peer.status.run_id == after.run]
+        step = Step(
+            before=before,
+            after=after,
+            index=self._progress.began_at if self._plan.is_asynchronous else after.step - 1,
+            number=self._number,
+            samples=samples,
+            linked=[self._job.history.script_of(peer.status.born) for peer in peers],
+            registered_step=self.witness.step,
+            scheduled_step=self._scheduler.last_epoch,
+            rate=group["lr"] / group["initial_lr"],
+        )
+        self.steps.append(step)
+        self.process.host.say(f"[{self.process.pid}] step {after.step}: {samples}, {after.model.training:.1f} trained")
+
+    def _record_update(self, *_arguments):
+        self._number = self._job.history.note_update(self)
+        self.model.record(self._number, walks=len(self.steps) < self._plan.walking_batches)
 
     def _evaluate(self, saves):
         optimizer = self._optimizer
         is_last = saves and optimizer.steps_taken >= self._plan.steps
         if is_last:
             self._reach("last mean")
+        before = self.state()
         with optimizer.averaged():
-            run, step = self.membership.network.status.run_id, optimizer.steps_taken
-            furthest = max(member.step for member in self.membership.lifecycle.writer._members)
-            block = Block(run, step, furthest, now(), self.process, self.model.counts.tolist())
-            self.blocks += [block] * saves
+            means = [mean for mean in self._job.history.means if mean.script is self and mean.time >= before.time]
+            self.blocks.append(block := Block(self.process, before, self.state(), means, saves))
             self._reach("last block" if is_last else "block")
             sleep(self._plan.evaluation_seconds)
             if self._plan.averages_metric:
@@ -119,6 +206,7 @@ class Script:
             if saves and optimizer.is_first:
                 block.is_first = True
                 self._write(block)
+        block.after = self.state()
 
     def _write(self, block):
         if self._plan.cannot_save:
@@ -127,7 +215,24 @@ class Script:
         sleep(WRITE_SECONDS)
         self._meet_fault()
         block.written_at = now()
-        self.process.host.say(f"writes the model of step {block.step}: {block.counts}")
+        self.process.host.say(f"writes the model of step {block.inside.step}")
+
+    # Observing
+
+    @property
+    def _progress(self):
+        return self._optimizer.participant.state_sync.progress
+
+    def state(self):
+        """It reads no `steps_taken`, which would make this learner join the job."""
+        run, step = self.membership.network.status.run_id, self._optimizer.participant.state_sync.step
+        moments = sum(float(value.sum()) for value in self._wrapped.state.get(self.model.weights, {}).values())
+        return State(now(), run, step, self.model.read(), float(self.model.buffer), moments, self._progress.batches)
+
+    def is_alive_at(self, time):
+        return self.started_at <= time <= (self.process.ended_at or math.inf)
+
+    # Faults
 
     def _reach(self, point):
         self._job.reach(point)

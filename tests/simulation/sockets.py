@@ -68,16 +68,17 @@ class Endpoint:
 
     async def until_readable(self):
         if not self._is_readable():
-            self._reader = asyncio.Event()
-            await self._reader.wait()
+            self._reader = self.process.loop.create_future()
+            await self._reader
 
     def _is_readable(self):
         return bool(self.arrived)
 
     def _wake_reader(self):
         reader, self._reader = self._reader, None
-        if reader:
-            self.process.loop.call_soon_threadsafe(reader.set)
+        if reader and not reader.cancelled():
+            reader.set_result(None)
+            reader.get_loop()._write_to_self()
 
     def __enter__(self):
         return self

@@ -30,7 +30,7 @@ from horovod_dpsgd.job.elastic.options import Address
 from horovod_dpsgd.script.elastic import run
 from horovod_dpsgd.system import launching, processes
 
-from .scheduler import START, Condition, Event, EventLoop, Queue, RLock, Thread, now, scheduler, sleep
+from .scheduler import START, Condition, Event, EventLoop, Lock, Queue, RLock, Thread, now, scheduler, sleep
 from .sockets import network
 
 LAZY_MODULES = ("script.optimizer", "algorithms.dpsgd", "algorithms.adpsgd", "gossip.transports.elastic")
@@ -164,7 +164,7 @@ def _modules():
     threads = {"current_thread": lambda: scheduler.current, "main_thread": lambda: current().main}
     return [
         _Module(time, **clocks, time_ns=lambda: int(now() * 1e9), sleep=sleep),
-        _Module(threading, Thread=Thread, Condition=Condition, Lock=RLock, RLock=RLock, Event=Event, **threads),
+        _Module(threading, Thread=Thread, Condition=Condition, Lock=Lock, RLock=RLock, Event=Event, **threads),
         _Module(signal, signal=_set_handler, getsignal=_get_handler, pthread_sigmask=lambda *_: None),
         _Module(atexit, register=lambda handler: current().exit_handlers.append(handler)),
         _Module(secrets, randbelow=scheduler.random.randrange, randbits=scheduler.random.getrandbits),

@@ -6,6 +6,7 @@ import sys
 import pytest
 from conftest import HUNG, run
 
+from simulation.__main__ import report_coverage
 from simulation.invariants import INVARIANTS
 from simulation.planted import BUGS
 from simulation.scenarios import SCENARIOS
@@ -13,33 +14,54 @@ from simulation.scenarios import SCENARIOS
 pytestmark = pytest.mark.mpi
 
 COMMAND = ["-m", "tests.simulation"]
-PARTS = 4  # so that the workers of `pytest -n` share the seeds
-FIXED_SEEDS, NIGHTLY_SEEDS = 100, 2000
+QUICK_SEEDS, FIXED_SEEDS, NIGHTLY_SEEDS = 16, 50, 2000
+NIGHTLY_PARTS = 4  # so that the workers of `pytest -n` share the seeds
 
 
-@pytest.mark.parametrize("part", range(PARTS))
-def test_the_invariants_hold(loaded_python, soak, part):
-    """With --soak every day has new seeds."""
-    count = (NIGHTLY_SEEDS if soak else FIXED_SEEDS) // PARTS
-    first = part * count + (NIGHTLY_SEEDS * datetime.date.today().toordinal() if soak else 0)
-    done = run([loaded_python, *COMMAND, f"{first}-{first + count - 1}"], HUNG + 10 * count, 0)
-    assert done.stdout == f"{count} of {count} jobs hold\n"
+def simulate(python, jobs, status=0):
+    """Return the lines of the output. The jobs share a command, whose start costs more than one of them."""
+    return run([python, *COMMAND, *map(str, jobs)], HUNG + 10 * len(jobs), status).stdout.splitlines()
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
-def test_scenario(loaded_python, name):
-    assert run([loaded_python, *COMMAND, name], HUNG, 0).stdout == "1 of 1 jobs hold\n"
+def assert_all_hold(python, jobs):
+    assert simulate(python, jobs)[-1] == f"{len(jobs)} of {len(jobs)} jobs hold"
 
 
-@pytest.mark.parametrize("invariant", [invariant.__name__ for invariant in INVARIANTS])
-def test_a_planted_bug_breaks_its_invariant(loaded_python, invariant):
-    words = [BUGS[invariant][1], "--plant", invariant]
-    lines = run([loaded_python, *COMMAND, *words], HUNG, 1).stdout.splitlines()
-    (line,) = (line for line in lines if line.startswith(f"{invariant}: "))
-    assert line.endswith(f"Replay: python -m tests.simulation {' '.join(words)} --verbose")
+def test_quick_seeds(loaded_python):
+    assert_all_hold(loaded_python, range(QUICK_SEEDS))
+
+
+def test_the_invariants_hold_and_none_is_rare(loaded_python):
+    assert_all_hold(loaded_python, range(QUICK_SEEDS, QUICK_SEEDS + FIXED_SEEDS))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("part", range(NIGHTLY_PARTS))
+def test_new_seeds_every_day(loaded_python, part):
+    first = NIGHTLY_SEEDS * datetime.date.today().toordinal()
+    assert_all_hold(loaded_python, range(first + part, first + NIGHTLY_SEEDS, NIGHTLY_PARTS))
+
+
+def test_scenarios(loaded_python):
+    assert_all_hold(loaded_python, SCENARIOS)
+
+
+def test_every_invariant_finds_a_planted_bug(loaded_python):
+    lines = simulate(loaded_python, BUGS, status=1)
+    for name, bug in BUGS.items():
+        replay = f"Replay: python -m tests.simulation {bug.scenario} --plant {name} --verbose"
+        assert any(line.startswith(f"{bug.invariant}: ") and line.endswith(replay) for line in lines), name
+    assert {bug.invariant for bug in BUGS.values()} == set(INVARIANTS)
+
+
+def test_an_invariant_that_rarely_applies_fails_the_run(capsys):
+    applied = dict.fromkeys(INVARIANTS, FIXED_SEEDS)
+    assert report_coverage(applied, FIXED_SEEDS)
+    assert not report_coverage(applied | {"one_writer": 1}, FIXED_SEEDS)
+    assert capsys.readouterr().out.count("too rare") == 1
 
 
 def test_a_replay_repeats_every_packet(loaded_python):
     after_others = run([loaded_python, *COMMAND, "4", "3", "--verbose"], HUNG, 0).stdout.splitlines()
     alone = run([sys.executable, *COMMAND, "3", "--verbose"], HUNG, 0, env={"PYTHONHASHSEED": "7"}).stdout.splitlines()
-    assert "the checksum of all packets" in alone[-2] and alone[-2] == after_others[-2]
+    assert "the checksum of all packets" in alone[-2] and alone[-2] in after_others
