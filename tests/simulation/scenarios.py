@@ -200,6 +200,13 @@ def hosts_return_in_any_order_when_that_of_meet_is_gone(job):
     assert [bool(script.steps) for script in job.scripts[4:6]] == [True, True]
 
 
+@scenario(*(fault("kill", "batch", count=count, victim=1) for count in range(4, 60, 12)), meet=(1,), **WITHOUT_STOPS,
+          steps=30)  # fmt: skip
+def a_replacement_on_the_host_of_meet_takes_the_free_place(job):
+    """It is its own rendezvous, so it hears of the survivors only when they call."""
+    assert restarts(job) == 5 and not job.crashes
+
+
 @scenario(fault("kill", "batch", count=3 * 19 + 3, delay=0.05), steps=40, evaluate_every=40, logs_every_step=True)
 def the_learner_that_has_trained_longest_takes_over_and_no_step_is_logged_twice(job):
     logged = {script.membership.place: script.steps_as_first for script in job.scripts if script.steps_as_first}

@@ -151,7 +151,8 @@ class Membership:
             return "an older learner chooses its place first"
         if len(self._others()) + 1 < self.options.places:  # else none is unknown
             lists = [answer for at in self.options.meet if isinstance(answer := self.network.answers.get(at), set)]
-            if not lists and (pending := self.network.pending()):  # the job has found this learner, not the reverse
+            # If the job has found this learner, and not the reverse, its members are on no list
+            if (self.network.training() or not lists) and (pending := self.network.pending()):
                 return f"the learner at {min(pending)} has not reported its place yet"
             # Of two learners that start together, the one that a rendezvous lists later is then told of the other
             if any(self.network.address not in each for each in lists):
