@@ -112,7 +112,7 @@ def one_writer(job):
 def means_are_right(job):
     """The members of a mean get the mean of their values, with equal bits. Unlike calls never meet."""
     results, tolerance = {}, 2.0 if job.plan.has_slow_links else 1e-4
-    for mean in job.history.means:
+    for mean in filter(_has_healthy_member, job.history.means):
         error = float((mean.result - torch.stack(list(mean.inputs.values())).mean(0)).abs().max())
         yield error < tolerance, f"{mean.script} is off by {error:.2g} in {mean.index}"
         first = results.setdefault((mean.index, mean.members), mean.result)
@@ -163,7 +163,8 @@ def batches_count_once(job):
 def weights_are_only_averaged(job):
     """Whatever happens, a weight that is equal on all learners stays so, and only a diverged learner has wild ones."""
     models = [(saved.path.name, saved.model) for saved in job.history.checkpoints]
-    models += [(f"the mean of step {block.inside.step}", block.inside.model) for block in _blocks(job)]
+    blocks = [block for block in _blocks(job) if block.is_first or _has_healthy_member(block.means[0])]
+    models += [(f"the mean of step {block.inside.step}", block.inside.model) for block in blocks]
     for script in job.scripts:
         steps = [step for step in script.steps if not (script.diverged_at and math.isnan(step.after.model.error))]
         models += [(f"{script} at step {step.after.step}", step.after.model) for step in steps]
@@ -189,7 +190,7 @@ def learners_keep_their_training(job):
 @invariant
 def learners_mix(job):
     """Before and after the faults, a learner that has partners passes its batches on."""
-    for script in () if job.plan.has_slow_links else job.scripts:
+    for script in () if job.plan.is_compressed else job.scripts:  # which exchanges only a share of the weights
         for start in range(0, len(script.steps) - MIXING_STEPS, MIXING_STEPS // 2):
             first, *later = script.steps[start : start + MIXING_STEPS]
             if later[-1].after.time > job.first_fault_at and first.before.time < job.faults_end_at:
@@ -403,7 +404,7 @@ def _states(job, script):
 
 
 def _states_around(job, script, start, end):
-    """Return a learner's states in this time, with the two before and the one after. None if it was not running."""
+    """Return a learner's states in this time, with the two before and the one after, if it was running."""
     if script.started_at > end or (script.process.ended_at or now()) < start:
         return []
     states = _states(job, script)
@@ -434,6 +435,10 @@ def _disturbances(job, until):
             if script.steps and script.steps[0].after.time < state.time:  # its last request may still be answered
                 times.append(min(until, max(state.time, job.faults_end_at) + IN_FLIGHT_SECONDS))
     return [time for time in times if time <= until]
+
+
+def _has_healthy_member(mean):
+    return not all(script.diverged_at and script.diverged_at < mean.time for script in mean.members)
 
 
 def _has_everybody(job, mean):

@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 from functools import partial
 
+from horovod_dpsgd.algorithms.rescaling import slow_momentum
 from horovod_dpsgd.elastic import __main__ as launcher
 from horovod_dpsgd.elastic.agent import PREEMPTED
 from horovod_dpsgd.errors import MachineError
@@ -102,6 +103,7 @@ class Job(logging.Handler):
         self._own_process = current()
         network.latency, network.bytes_per_second = self.plan.latency, self.plan.bytes_per_second
         logging.getLogger().handlers, launcher.POLL_INTERVAL = [self], POLL_INTERVAL
+        slow_momentum.START_STEP, slow_momentum.HORIZON = 2, 2  # or it would not act in such short jobs
         for supervisor in (supervisors := [Thread(host.supervise).start() for host in self.hosts]):
             while supervisor.is_alive() and now() < self.faults_end_at + TIME_LIMIT:
                 supervisor.join(1)

@@ -149,11 +149,24 @@ class Plan:
             must_fail=cannot_save,
         )
         plan.faults.extend(plan._draw_faults(draw))
-        return plan._with_slow_links() if draw.random() < 0.04 else plan
+        if draw.random() < 0.04:
+            plan = plan._with_slow_links()
+        if draw.random() < (0.35 if steps == LONG else 0.08):
+            plan = replace(plan, faults=plan._draw_rare_faults(draw) + plan.faults[2:])
+        plan.keywords["slow_momentum"] = optimizer == "AdamW" and draw.random() < 0.5
+        return plan
 
     def _with_slow_links(self):
         keywords = self.keywords | {"compression": 64}
         return replace(self, keywords=keywords, bytes_per_second=5e4, walking_weights=2**14, walking_batches=self.steps)
+
+    def _draw_rare_faults(self, draw):
+        """Return faults that lead where independent ones seldom do."""
+        early, seconds = draw.randint(2, 3 * self.places), round(draw.uniform(1.5, 4), 1)
+        lost_messages = [Fault("reset", "exchange", count, 0, "same", 0) for count in (early, early + 4)]
+        late_join = [Fault("kill", "batch", early, 0, "any", 0), Fault("hang", "first batch", 1, 0, "same", seconds)]
+        far_behind = [Fault("suspension", "batch", early, 0, "any", SILENCE + seconds)]
+        return draw.choice([late_join, far_behind]) if self.steps == LONG else lost_messages
 
     def _draw_faults(self, draw):
         batches = self.steps * self.places

@@ -226,7 +226,7 @@ class Script:
     def state(self):
         """It reads no `steps_taken`, which would make this learner join the job."""
         run, step = self.membership.network.status.run_id, self._optimizer.participant.state_sync.step
-        moments = sum(float(value.sum()) for value in self._wrapped.state.get(self.model.weights, {}).values())
+        moments = sum(float(value.double().sum()) for value in self._wrapped.state.get(self.model.weights, {}).values())
         return State(now(), run, step, self.model.read(), float(self.model.buffer), moments, self._progress.batches)
 
     def is_alive_at(self, time):
