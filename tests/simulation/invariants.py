@@ -320,7 +320,8 @@ def data_is_read_on(job):
             elif plan.is_asynchronous:
                 first, last = _bounds_of_first_sample(job, script)
             else:
-                first = last = step.before.step * per_step
+                steps = [step.before.step, *([] if previous else _kept_checkpoints(job, step.before.step))]
+                first, last = min(steps) * per_step, max(steps) * per_step
             start = step.samples[0]
             is_right = first <= start <= last and step.samples == list(range(start, start + per_step))
             yield is_right, f"{script} reads {step.samples} at step {step.before.step}, and not from {first} to {last}"
@@ -454,6 +455,17 @@ def _has_everybody(job, mean):
 def _predecessors(job, script):
     others = (other for other in job.scripts if other is not script and other.entry)
     return [other for other in others if other.membership.place == script.membership.place]
+
+
+def _kept_checkpoints(job, step):
+    """Return the steps of the checkpoints whose weights, and so whose place in the data, learners took to `step`."""
+    copies = [each for each in job.history.handovers if each.has_weights]
+    return [
+        state.step
+        for script, _, state in job.history.resumes
+        if state and script.entry and script.entry.step == step
+        if not any(each.script is script and each.state.time <= script.entry.time for each in copies)
+    ]
 
 
 def _bounds_of_first_sample(job, script):
