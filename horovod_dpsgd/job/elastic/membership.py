@@ -152,7 +152,8 @@ class Membership:
         if len(self._others()) + 1 < self.options.places:  # else none is unknown
             lists = [answer for at in self.options.meet if isinstance(answer := self.network.answers.get(at), set)]
             # If the job has found this learner, and not the reverse, its members are on no list
-            if (self.network.training() or not lists) and (pending := self.network.pending()):
+            awaits_members = bool(self.network.training()) and not self.network.status.is_unlinked
+            if (awaits_members or not lists) and (pending := self.network.pending()):
                 return f"the learner at {min(pending)} has not reported its place yet"
             # Of two learners that start together, the one that a rendezvous lists later is then told of the other
             if any(self.network.address not in each for each in lists):
