@@ -152,13 +152,16 @@ def test_a_learner_that_fails_is_replaced_and_one_that_ends_early_fails_the_job(
     assert "learner 0 ended with status 0" in job.log and not list(job.folder.glob("*.result"))
 
 
-def test_a_death_after_an_unannounced_exit_is_no_success(job):
+def test_a_death_after_an_unannounced_exit_is_no_success(job, monkeypatch):
+    monkeypatch.setenv("DPSGD_DONE", str(done := job.folder / "done"))
     job.start("--learners", 2)
     job.until_together(0, 1)
     job.order("0.do", "os._exit(0)")
+    job.until(done.exists)  # the command has seen the exit
     job.until_together(1)
     job.signal(signal.SIGKILL, 1)
-    job.until(lambda: job.commands[0].poll() or "a new learner" in job.log)  # if the command has seen both at once
+    assert job.commands[0].wait(PATIENCE) == 128 + signal.SIGKILL, job.log
+    assert not list(job.folder.glob("*.result"))
 
 
 def test_the_job_resumes_from_a_newer_checkpoint_that_comes_late(job):

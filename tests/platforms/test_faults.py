@@ -1,17 +1,19 @@
-"""Every fault ends the whole job soon. The output names the learner, and the last checkpoint stays intact.
+"""Every fault ends the whole job. The output names the learner, and the last checkpoint stays intact.
 
 tests/reliability defines the faults and injects them. Each job has its own /dev/shm and its own folder for
-temporary files, so that the tests find what it leaves behind.
+temporary files, so that the tests find what it leaves behind. `python -m benchmarks.reliability` measures how soon
+jobs end.
 """
 
 import json
 import math
 import shutil
+from dataclasses import replace
 
 import pytest
 from conftest import REPOSITORY, mpi_library, slow
 from reliability import faults
-from reliability.faults import AT_STEP, EVERY, FAULTS, STALL_SECONDS
+from reliability.faults import AT_STEP, EVERY
 
 pytestmark = [
     pytest.mark.mpi,
@@ -19,7 +21,8 @@ pytestmark = [
     pytest.mark.skipif("open-mpi" not in mpi_library().lower() and "open mpi" not in mpi_library().lower(),
                        reason=f"{mpi_library()}: the reasons expected are Open MPI's"),
 ]  # fmt: skip
-SOON = 120.0  # seconds; about ten on an idle machine
+# Without a stall timeout, a job ends only if it notices the fault itself. A stopped learner gives no other sign
+FAULTS = [fault if fault.kind == "stop" else replace(fault, stall=0) for fault in faults.FAULTS]
 SOAK = REPOSITORY / "tests/reliability/soak.py"
 STOPPED = "stopped (SIGSTOP), DPSGD"
 # In the first, Horovod's threads keep both cores busy. training/test_checkpoint.py also kills learners as the others do
@@ -34,7 +37,6 @@ def check(fault: faults.Fault, outcome: faults.Outcome) -> None:
     assert not outcome.left
     if fault.kind != "none" and fault.starts:
         assert not math.isnan(outcome.seconds), "the fault did not happen"
-        assert outcome.seconds < SOON
     if fault.starts and not fault.disk:
         last = AT_STEP // EVERY * EVERY
         # AD-PSGD's learners are not at the same step, so the job may be some global batches ahead or behind.
@@ -78,16 +80,16 @@ def test_sixteen_learners_on_few_cores_neither_stall_nor_grow(mpirun, tmp_path, 
 
 
 def test_stopped_learners_end_with_their_launcher(tmp_path):
-    """A stopped learner cannot react to the end of mpirun, so the kernel has to kill it."""
+    """A stopped learner cannot react to the end of mpirun, so the kernel has to kill it. No timeout helps here."""
     fault = next(fault for fault in FAULTS if fault.kind == "stop")
-    killed = faults.inject(fault, tmp_path, kill_launcher=True, learners=2)
+    killed = faults.inject(replace(fault, stall=0), tmp_path, kill_launcher=True, learners=2)
     assert not [each for each in killed.left if each.startswith("process")]
-    assert killed.seconds < STALL_SECONDS
+    assert not math.isnan(killed.seconds), "no learner was stopped"
 
 
 def test_without_a_fault_the_same_job_ends_well(loaded_python, tmp_path):
     """The tests above are meaningful only if the job succeeds without a fault."""
     outcome = faults.inject(
-        faults.Fault("none", "none", faults.DPSGD, "held-out loss"), tmp_path, python=loaded_python
+        faults.Fault("none", "none", faults.DPSGD, "held-out loss", stall=0), tmp_path, python=loaded_python
     )
     assert (outcome.status, outcome.left, outcome.intact) == (0, [], 60)

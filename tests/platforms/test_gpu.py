@@ -28,9 +28,16 @@ def test_learners_of_a_host_take_its_gpus_in_turn(monkeypatch):
 def test_what_a_gpu_computes_is_timed_and_not_its_queueing():
     computing = Stopwatch("cuda")
     assert computing.seconds == 0
+    before, begun, ended, after = (torch.cuda.Event(enable_timing=True) for _ in range(4))
+    before.record()
     with computing:
+        begun.record()
         torch.cuda._sleep(200_000_000)  # cycles: 0.1 s or so
-    assert 0.05 < computing.seconds < 0.5
+        ended.record()
+    after.record()
+    seconds = computing.seconds
+    after.synchronize()
+    assert begun.elapsed_time(ended) / 1e3 <= seconds <= before.elapsed_time(after) / 1e3
 
 
 @on_gpu

@@ -1,15 +1,17 @@
 """Horovod reads the hostfiles, and slurm.sbatch runs, with scripts in place of Slurm's commands and mpirun."""
 
 import os
+import re
 import signal
 import subprocess
-import time
+from pathlib import Path
 
 import pytest
 import yaml
 from conftest import HUNG, REPOSITORY, environment
 
 from horovod_dpsgd.elastic.__main__ import free_address
+from horovod_dpsgd.job.waiting import wait_until
 
 SCRIPT = REPOSITORY / "hostfiles/slurm.sbatch"
 JOB = """#!/bin/bash
@@ -20,6 +22,7 @@ echo "$@" >{folder}/started
 for _ in $(seq {tenths}); do sleep 0.1; done
 exit {status}
 """
+UNTIL_SIGNAL = int(10 * HUNG)  # tenths of a second
 OPEN_MPI = {"version": "mpirun (Open MPI) 5.0.11", "passed_on": "USR2", "deadly": "TERM"}
 MPICH = {"version": "HYDRA build details:", "passed_on": "TERM", "deadly": "USR2"}
 
@@ -40,11 +43,19 @@ def submit(folder, tenths, status, *arguments, mpi=OPEN_MPI, launcher="mpirun"):
     slurm = {"SLURM_NTASKS": "16", "SLURM_JOB_ID": "77", "SLURM_SUBMIT_DIR": str(folder)}
     env = os.environ | slurm | {"PATH": f"{folder}/bin:{os.environ['PATH']}"}
     job = subprocess.Popen(["bash", str(script), *arguments], env=env)
-    end = time.monotonic() + HUNG
-    while not (folder / "started").exists():
-        assert time.monotonic() < end
-        time.sleep(0.02)
+    wait_until((folder / "started").exists, lambda: "the script starts no launcher", HUNG)
     return job
+
+
+def announce_time_limit(job):
+    """Sends SIGUSR2 as Slurm does, once the script has set its trap."""
+
+    def has_trap():
+        caught = re.search(r"SigCgt:\s*(\w+)", Path(f"/proc/{job.pid}/status").read_text())[1]
+        return int(caught, 16) >> (signal.SIGUSR2 - 1) & 1
+
+    wait_until(has_trap, lambda: "the script does not catch SIGUSR2", HUNG)
+    job.send_signal(signal.SIGUSR2)
 
 
 @pytest.mark.parametrize("status", [0, 1])
@@ -58,18 +69,16 @@ def test_the_job_s_status_is_the_script_s(tmp_path, status):
 
 @pytest.mark.parametrize("resume", [["--resume", "auto"], ["--resume=auto"], ["--resume"]])
 def test_before_the_time_limit_the_run_saves_and_is_queued_again_if_it_can_go_on(tmp_path, resume):
-    job = submit(tmp_path, 200, 0, "--output", "runs/a", *resume)
-    time.sleep(0.2)
-    job.send_signal(signal.SIGUSR2)
+    job = submit(tmp_path, UNTIL_SIGNAL, 0, "--output", "runs/a", *resume)
+    announce_time_limit(job)
     assert job.wait(timeout=HUNG) == 143
     assert (tmp_path / "requeued").exists() == ("auto" in resume[-1])
 
 
 @pytest.mark.parametrize(("mpi", "launcher"), [(MPICH, "mpirun"), (OPEN_MPI, "srun"), (MPICH, "srun")])
 def test_learners_are_asked_to_end_by_the_signal_that_their_launcher_passes_on(tmp_path, mpi, launcher):
-    job = submit(tmp_path, 200, 0, "--resume", "auto", mpi=mpi, launcher=launcher)
-    time.sleep(0.2)
-    job.send_signal(signal.SIGUSR2)
+    job = submit(tmp_path, UNTIL_SIGNAL, 0, "--resume", "auto", mpi=mpi, launcher=launcher)
+    announce_time_limit(job)
     assert job.wait(timeout=HUNG) == 143
     assert (tmp_path / "started").read_text().startswith("--mpi=pmix" if launcher == "srun" else "-np 16")
     assert (tmp_path / "requeued").exists()

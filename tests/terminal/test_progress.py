@@ -1,8 +1,10 @@
 """Without a terminal, progress is printed in whole lines, also while a part of the work takes long."""
 
 import time
+from unittest import mock
 
 import pytest
+from conftest import HUNG
 
 from horovod_dpsgd.terminal import progress
 
@@ -13,7 +15,7 @@ def written(monkeypatch, capsys):
     monkeypatch.setattr(progress, "SECONDS_BETWEEN_LINES", 0.01)
 
     def lines_until(start):
-        text, end = "", time.monotonic() + 30
+        text, end = "", time.monotonic() + HUNG
         while not any(line.startswith(start) for line in text.splitlines()):
             assert time.monotonic() < end, text
             time.sleep(0.01)
@@ -22,6 +24,16 @@ def written(monkeypatch, capsys):
         return text.splitlines()
 
     return lines_until
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The module `time` as bars see it. The time that they show stands still until a test sets it."""
+    clock = mock.Mock(wraps=time)
+    clock.time.return_value = 1000.0
+    monkeypatch.setattr(progress, "time", clock)
+    monkeypatch.setattr("tqdm.std.time", clock.time)
+    return clock
 
 
 def test_progress_comes_in_whole_lines(written):
@@ -40,26 +52,28 @@ def test_progress_without_a_known_end_counts(written):
         written("tokenizing: 3 lines, ")
 
 
-def test_other_work_speaks_for_itself_and_takes_no_time_of_a_step(written):
+def test_other_work_speaks_for_itself_and_takes_no_time_of_a_step(written, clock):
     with progress.bar("training", 4) as steps:
         steps.update(2)
-        before = steps.format_dict["elapsed"]
+        clock.time.return_value += 3
         with progress.aside(steps, "evaluating", 10, "sample") as samples:
             written("evaluating: ")
             samples.update(5)
             lines = written("evaluating: 5 of 10 samples, ")
             assert not any(line.startswith("training") for line in lines[1:])
-            time.sleep(0.5)
-        assert steps.format_dict["elapsed"] - before < 0.4
+            clock.time.return_value += 60
+        assert steps.format_dict["elapsed"] == 3
         written("training: 2 of 4 steps, ")
 
 
-def test_work_in_which_nothing_is_counted_takes_time(written):
+def test_work_in_which_nothing_is_counted_takes_time(written, clock):
     with progress.bar("saving", unit=""):
-        written("saving: 00:00 so far")
+        clock.time.return_value += 75
+        written("saving: 01:15 so far")
 
 
-def test_short_work_is_not_reported(capsys):
+def test_short_work_is_not_reported(capsys, clock):
+    clock.monotonic.return_value = time.monotonic()
     with progress.bar("short", 2) as bar:
         bar.update(2)
     assert capsys.readouterr().err == ""
@@ -68,7 +82,7 @@ def test_short_work_is_not_reported(capsys):
 def test_much_short_work_is_not_silent(monkeypatch, capsys):
     monkeypatch.setattr(progress, "SECONDS_BETWEEN_LINES", 0.5)
     monkeypatch.setattr(progress, "SHORT", 0.01)
-    text, end = "", time.monotonic() + 30
+    text, end = "", time.monotonic() + HUNG
     while "piece" not in text and time.monotonic() < end:
         with progress.bar("piece", 2) as bar:
             time.sleep(0.1)

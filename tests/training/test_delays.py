@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 
 import numpy as np
@@ -48,12 +49,25 @@ def test_what_a_learner_computed_is_no_time_that_it_slept():
     assert 0.03 <= computing.seconds < 0.08
 
 
+# Runs a script as if each step computed for 0.1 ms, and prints the sleeps of the training step
+NOTING_SLEEPS = """
+import runpy, sys, time
+from unittest import mock
+from horovod_dpsgd.training import delays, step
+delays.Stopwatch.seconds = 1e-4
+step.time = mock.Mock(wraps=time, sleep=lambda seconds: print("sleeps", seconds) or time.sleep(seconds))
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
 def test_jitter_delays_steps_and_leaves_what_is_learned_alone(mpirun, tmp_path):
     options = ["--algo", "dpsgd", "--synthetic", "--max-steps", "10", "--output"]
     runs = [*options, str(tmp_path / "even")], [*options, str(tmp_path / "late"), "--jitter", "50"]
     (tmp_path / "runs.jsonl").write_text("".join(json.dumps(each) + "\n" for each in runs))
-    mpirun(2, SEVERAL, TRAIN, tmp_path / "runs.jsonl")
+    done = mpirun(2, "-c", NOTING_SLEEPS, SEVERAL, TRAIN, tmp_path / "runs.jsonl")
     even, late = (json.loads((tmp_path / name / "result.json").read_text()) for name in ("even", "late"))
     assert late["heldout"] == even["heldout"]
     assert late["config"]["jitter"] == 50
-    assert late["step_seconds_median"] > 1.5 * even["step_seconds_median"]
+    drawn = [50e-4 * random_delay(late["config"]["seed"], rank, step) for rank in range(2) for step in range(10)]
+    assert sorted(map(float, re.findall(r"sleeps (\S+)", done.stdout))) == pytest.approx(sorted(drawn))

@@ -3,7 +3,6 @@
 import json
 import re
 import sys
-import time
 
 import pytest
 from conftest import HUNG, REPOSITORY, mpi_library
@@ -19,6 +18,7 @@ pytestmark = [
 FAULTY = str(REPOSITORY / "tests/reliability/faulty_train.py")
 OPTIONS = ["--algo", "dpsgd", "--topology", "matching", "--synthetic", "--batch-size", "300", "--max-steps", "40"]
 OPTIONS += ["--checkpoint-every", "10", "--log-every", "5"]
+OPTIONS += ["--stall-timeout", "0"]  # so that a job ends only if it notices the death itself
 PASS_ON = ["-x", "FAULT"]
 
 
@@ -32,12 +32,10 @@ def test_a_learner_killed_on_another_host_ends_the_job(loaded_python, tmp_path):
     env = {"FAULT": "kill-forward:1:25"}
     launch = ["mpirun", "-np", "2", "-H", "host1:1,host2:1", *PASS_ON, loaded_python, FAULTY, *OPTIONS]
     done = run_on_host1([*launch, "--output", str(tmp_path / "run")], timeout=HUNG, env=env)
-    seconds = time.time() - float((tmp_path / "run.fault").read_text())
     assert done.returncode != 0
     # Either mpirun or the other learner reports the failure first
     reason = r"process rank 1 with PID \d+ on node host2 exited on signal 9|An error occurred in Socket closed"
     assert re.search(reason, " ".join(done.stderr.split())), done.stderr
-    assert seconds < 30
     assert checkpoint.newest(tmp_path / "run/checkpoints", pytest.fail).step == 20
 
 
