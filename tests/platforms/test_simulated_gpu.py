@@ -32,7 +32,7 @@ def check_ended_in_order(done, learners):
 @pytest.mark.parametrize(
     ("learners", "scene"),
     [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late"),
-     (3, "nan,capture"), (2, "moments,mixed_dtypes,registered,coded,coding_thread")],
+     (3, "nan,capture"), (2, "mixed_dtypes,registered,coded"), (1, "moments,coding_thread")],
 )  # fmt: skip
 def test_scripts_follow_the_equation(torchrun, learners, scene):
     check_ended_in_order(torchrun(learners, *SCENES, *scene.split()), learners)

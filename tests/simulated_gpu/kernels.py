@@ -8,15 +8,16 @@ import ctypes
 import runpy
 import sys
 import threading
+from functools import cache
 from pathlib import Path
 
 import torch
 from torch import Tensor
 from torch._subclasses import FakeTensor
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from simulated_gpu import lstm, races
+from simulated_gpu.arguments import Parameter, mapped, tensor_arguments
 
 aten = torch.ops.aten
 CPU = torch.device("cpu")
@@ -38,20 +39,19 @@ def on_cpu(tensor: Tensor) -> Tensor:
     return alias.set_(memory, tensor.storage_offset(), tensor.shape, tensor.stride())
 
 
-def device_of_result(arguments: list, named: dict) -> torch.device:
-    gpus = (value.device for value in arguments if isinstance(value, Tensor) and value.is_cuda)
-    return named.get("device") or next(gpus, CPU)
+@cache
+def has_kernel(operator) -> bool:
+    is_view = operator.is_view or torch.Tag.inplace_view in operator.tags or operator is aten._unsafe_view.default
+    return not (is_view or "c10d" in operator.namespace or operator.overloadpacket in WITHOUT_KERNEL)
 
 
-def check_devices(operator, args: tuple, kwargs: dict) -> None:
+def check_devices(operator, arguments: list[tuple[Parameter, Tensor]]) -> None:
     """Raises RuntimeError where CUDA refuses a mix of devices, which the CPU's operator would not notice."""
-    for index, parameter in enumerate(operator._schema.arguments):
+    for parameter, tensor in arguments:
         if parameter.name in MAY_BE_ON_CPU or (parameter.name == "indices" and operator.overloadpacket in INDEXING):
             continue
-        is_written = parameter.alias_info is not None and parameter.alias_info.is_write
-        for value in tree_leaves(args[index] if index < len(args) else kwargs.get(parameter.name)):
-            if isinstance(value, Tensor) and value.is_cpu and (value.dim() or is_written):
-                raise RuntimeError(f"Expected all tensors to be on the same device: {parameter.name} of {operator}")
+        if tensor.is_cpu and (tensor.dim() or parameter.is_written):
+            raise RuntimeError(f"Expected all tensors to be on the same device: {parameter.name} of {operator}")
 
 
 class ComputeOnCPU(TorchDispatchMode):
@@ -61,17 +61,18 @@ class ComputeOnCPU(TorchDispatchMode):
             return operator(*args, **kwargs)
         if any(kind not in (Tensor, torch.nn.Parameter) for kind in types):
             return NotImplemented  # a DTensor comes back with its local tensors
-        arguments = tree_leaves((args, kwargs))
-        device = device_of_result(arguments, kwargs)
-        uses_gpu = device.type == "cuda" or device_of_result(arguments, {}).type == "cuda"
-        is_view = operator.is_view or torch.Tag.inplace_view in operator.tags or operator is aten._unsafe_view.default
-        if not uses_gpu or is_view or "c10d" in operator.namespace or operator.overloadpacket in WITHOUT_KERNEL:
+        if not has_kernel(operator):
+            return operator(*args, **kwargs)
+        arguments = tensor_arguments(operator, args, kwargs)
+        gpu = next((tensor.device for _, tensor in arguments if tensor.is_cuda), None)
+        device = kwargs.get("device") or gpu or CPU  # of the result
+        if not gpu and device.type != "cuda":
             return operator(*args, **kwargs)
         if operator is aten._foreach_copy_.default:
             destinations, sources = ({t.dtype for t in tensors} for tensors in args[:2])
             assert len(destinations) == 1 or len(sources) > 1, "up to PyTorch 2.10 this writes all in the first dtype"
-        if device_of_result(arguments, {}).type == "cuda" and operator.overloadpacket not in COPIES:
-            check_devices(operator, args, kwargs)
+        if gpu and operator.overloadpacket not in COPIES:
+            check_devices(operator, arguments)
         originals = {}
 
         def argument(value):
@@ -89,15 +90,15 @@ class ComputeOnCPU(TorchDispatchMode):
         def result(value):
             if id(value) in originals:
                 return originals[id(value)]
-            if device.type != "cuda":
+            if not isinstance(value, Tensor) or device.type != "cuda":
                 return value
             copy = torch.empty_like(value, device=device)
             on_cpu(copy).copy_(value)
             return copy
 
-        drain(torch.cuda.current_stream().cuda_stream)
-        cpu_args, cpu_kwargs = tree_map(argument, (args, kwargs))
-        results = tree_map_only(Tensor, result, lstm.OPERATORS.get(operator, operator)(*cpu_args, **cpu_kwargs))
+        drain(torch._C._cuda_getCurrentRawStream(torch.cuda.current_device()))
+        cpu_args, cpu_kwargs = mapped(argument, args), {name: mapped(argument, kwargs[name]) for name in kwargs}
+        results = mapped(result, lstm.OPERATORS.get(operator, operator)(*cpu_args, **cpu_kwargs))
         races.check(operator, args, kwargs, results)
         return results
 

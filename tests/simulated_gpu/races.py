@@ -10,28 +10,24 @@ from collections import defaultdict
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
+
+from simulated_gpu.arguments import parameters, tensor_arguments, tensors
 
 runtime, lock = ctypes.CDLL(None), threading.Lock()
 WAITS_FOR_VALUES = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
-# By storage, and then by stream, range of bytes and whether it wrote: the last kernel's number and operator
-accesses = defaultdict(dict)
-
-
-def tensors(values) -> list[Tensor]:
-    return [value for value in tree_leaves(values) if isinstance(value, Tensor) and value.numel()]
+# By storage, by stream, and then by range of bytes and whether it wrote: the last kernel's number and operator
+accesses = defaultdict(lambda: defaultdict(dict))
 
 
 def check(operator, args, kwargs, result) -> None:
     """Notes a kernel on the current stream. Raises AssertionError if it races with an earlier one."""
-    schema = operator._schema.arguments
-    named = {argument.name: value for argument, value in zip(schema, args, strict=False)} | kwargs
-    changed = [named.get(argument.name) for argument in schema if argument.alias_info and argument.alias_info.is_write]
-    used = [(tensor, False) for tensor in tensors(named)] + [(tensor, True) for tensor in tensors([changed, result])]
+    named = {parameter.name: value for parameter, value in zip(parameters(operator), args, strict=False)} | kwargs
+    used = [(tensor, each.is_written) for each, tensor in tensor_arguments(operator, args, kwargs) if tensor.numel()]
+    used += [(tensor, True) for tensor in tensors(result) if tensor.numel()]
     on_gpu = [(tensor, writes) for tensor, writes in used if tensor.is_cuda]
     if not on_gpu:
         return
-    stream = torch.cuda.current_stream(on_gpu[0][0].device).cuda_stream
+    stream = torch._C._cuda_getCurrentRawStream(on_gpu[0][0].get_device())
     with lock:
         number = runtime.simulated_next_kernel(ctypes.c_void_p(stream))
         for tensor, writes in on_gpu:
@@ -45,8 +41,9 @@ def access(tensor: Tensor, writes: bool, stream: int, number: int, operator) -> 
     span = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
     start, stop = tensor.data_ptr(), tensor.data_ptr() + span * tensor.itemsize
     history = accesses[tensor.untyped_storage().data_ptr()]
-    for (other, low, high, wrote), (earlier, name) in history.items():
-        if other != stream and (writes or wrote) and max(start, low) < min(stop, high):
-            awaited = runtime.simulated_awaited_kernel(ctypes.c_void_p(stream), ctypes.c_void_p(other))
-            assert earlier <= awaited, f"{operator} races with {name} in another stream"
-    history[stream, start, stop, writes] = number, operator
+    for other in history.keys() - {stream}:
+        for (low, high, wrote), (earlier, name) in history[other].items():
+            if (writes or wrote) and max(start, low) < min(stop, high):
+                awaited = runtime.simulated_awaited_kernel(ctypes.c_void_p(stream), ctypes.c_void_p(other))
+                assert earlier <= awaited, f"{operator} races with {name} in another stream"
+    history[stream][start, stop, writes] = number, operator

@@ -30,6 +30,7 @@ def reserved(dtype: torch.dtype, layers: int) -> float:
 
 
 torch.fft.fft = torch.fft.ifft = lambda rows, **_: rows.clone()  # cuFFT does not run on the stand-in
+pending.comes_first = lambda *_: False  # it would compare gigabytes of zeros on the host
 with mock.patch.object(pending, "can_average", return_value=True):  # messages have no values here
     # Batches are rounded down to powers of two, and are largest for a model of this size
     print(*(reserved(dtype, 20) for dtype in (torch.float32, torch.bfloat16)))

@@ -12,6 +12,7 @@ from simulated_gpu import count
 from torch import nn
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd import algorithms
 from horovod_dpsgd.job.learners import Learners
 
 WIDTH, WARM_UP, STEPS = 768, 4, 20
@@ -78,6 +79,7 @@ torch.cuda.set_device(dpsgd.local_rank())
 # The first steps copy gigabytes to host memory to make and check an equal start. They are not measured
 mock.patch.object(Learners, "broadcast_").start()
 mock.patch("horovod_dpsgd.script.state.state_sync.checksum", return_value=0).start()
+algorithms.base.checksum = lambda _: 0  # a mock would keep the weights alive
 # cuFFT does not run on the stand-in. A copy has the same result's memory, and one launch
 mock.patch("horovod_dpsgd.gossip.codecs.modulo._fourier", lambda rows, inverse=False: rows.clone()).start()
 mock.patch("horovod_dpsgd.algorithms.rescaling.slow_momentum.START_STEP", 0).start()
