@@ -20,9 +20,8 @@ def test_they_do_under_mpirun_and_with_a_learner_that_has_no_partner(mpirun, soa
 
 
 @pytest.mark.mpi
-def test_frameworks_clip_the_mean_gradient_of_a_learner(torchrun, tmp_path, soak):
-    if not soak:
-        pytest.skip("only with --soak; platforms/test_simulated_gpu.py has a short form")
+@pytest.mark.slow  # platforms/test_simulated_gpu.py has a short form
+def test_frameworks_clip_the_mean_gradient_of_a_learner(torchrun, tmp_path):
     pytest.importorskip("accelerate")
     pytest.importorskip("lightning")
     done = torchrun(4, find_program("several_ranks_in_frameworks.py"), tmp_path)

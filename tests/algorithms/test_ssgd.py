@@ -40,8 +40,8 @@ def test_all_ranks_use_ddp_if_one_lacks_horovod(mpirun):
 
 @pytest.mark.mpi
 @pytest.mark.skipif(why_not() is not None, reason=why_not() or "")
-def test_ddp_connects_hosts_that_do_not_reach_each_other_by_name():
+def test_ddp_connects_hosts_that_do_not_reach_each_other_by_name(loaded_python):
     hosts = ["-hosts" if is_mpich() else "-H", "host1:1,host2:1"]
-    python = ["env", f"PYTHONPATH={REPOSITORY}", sys.executable]
+    python = ["env", f"PYTHONPATH={REPOSITORY}", loaded_python]
     done = run_on_host1(["mpirun", "-np", "2", *hosts, *python, PROGRAM], timeout=HUNG)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -5,7 +5,7 @@ from importlib.util import find_spec
 
 import pytest
 import torch
-from conftest import HUNG, find_program, run
+from conftest import HUNG, find_program, run, slow
 from safetensors.torch import load_file
 
 from horovod_dpsgd.elastic.__main__ import free_address
@@ -73,11 +73,11 @@ def test_a_long_partition_loses_no_batch_and_is_logged_as_are_mistakes_of_the_sc
     assert torch.load(saved["path"])["step"] == saved["step"]
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize(("name", "way"), [("accelerate", []), ("transformers", ["asynchronous"])])
-def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_path, soak, name, way, ranks):
-    if not soak and (name, ranks) not in (("accelerate", 1), ("transformers", 2)):
-        pytest.skip("the other combinations are for --soak")
+@pytest.mark.parametrize(
+    ("name", "ranks"), [("accelerate", 1), ("transformers", 2), slow("accelerate", 2), slow("transformers", 1)]
+)
+def test_a_framework_survives_the_death_of_its_main_process(loaded_python, tmp_path, name, ranks):
+    way = ["asynchronous"] if name == "transformers" else []
     if not find_spec(name):
         pytest.skip(f"{name} is not installed")
     options = ["--ranks-per-learner", str(ranks), "--events", str(tmp_path / "events.jsonl")]

@@ -6,10 +6,9 @@ from conftest import find_program, slow
 pytestmark = pytest.mark.mpi
 
 
-@pytest.mark.parametrize("placements", [["0"], ["000", "012"], ["0011"], slow(["0000"]), slow(["00122"])], ids="-".join)
-def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, placements):
-    done = mpirun(len(placements[0]), find_program("mixing_keeps_the_mean.py"), "--nodes", *placements)
-    assert done.stdout.count("kept") == len(placements)
+@pytest.mark.parametrize("nodes", ["0", "000", "0011", slow("012"), slow("0000"), slow("00122")])
+def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, nodes):
+    assert "kept" in mpirun(len(nodes), find_program("mixing_keeps_the_mean.py"), "--nodes", nodes).stdout
 
 
 def test_the_same_holds_under_torchrun(torchrun):

@@ -38,6 +38,7 @@ USUAL_JOBS = {
     **dict.fromkeys(("promise", "with_ddp"), ("torchrun",)),
     **dict.fromkeys(("messages", "random_loops", "weights"), ("one_node", "torchrun")),
 }
+LONG_CHECKS = ("option_matrix.every_combination",)  # only with --soak
 ENOUGH = 3  # checks that fail in a job, before the others are given up
 
 
@@ -45,7 +46,7 @@ def cases():
     started = set()
     for check, job in itertools.product(CHECKS, JOBS):
         module = check.partition(".")[0]
-        if job in USUAL_JOBS.get(module, WITH_AND_WITHOUT_MPI):
+        if job in USUAL_JOBS.get(module, WITH_AND_WITHOUT_MPI) and check not in LONG_CHECKS:
             yield pytest.param(check, job, marks=[pytest.mark.follows] if job in started else [])
             started.add(job)
         elif module != "with_ddp":

@@ -1,6 +1,6 @@
 """A training program under `horovod-dpsgd elastic -H` loses a host. It runs on host1 of two emulated hosts.
 
-    lost_host.py whole-life FOLDER                   every way to lose, watch, stop and resume a job
+    lost_host.py whole-life FOLDER PYTHON            every way to lose, watch, stop and resume a job
     lost_host.py STEP FOLDER TRAIN.py ARGUMENTS      host2 loses its power at STEP (0: never), for five seconds
 """
 
@@ -64,10 +64,10 @@ def cut_power(while_off):
     subprocess.run([*on_host("host2"), "ip", "link", "set", "eth0", "up"], check=True)
 
 
-def whole_life():
-    train = ["benchmarks/cv/train.py", "--synthetic", "--batch-size=64", "--jitter=10", "--eval-every=50"]
+def whole_life(python):
+    train = [python, "benchmarks/cv/train.py", "--synthetic", "--batch-size=64", "--jitter=10", "--eval-every=50"]
     train += ["--algo=adpsgd", "--topology=matching", "--output", run]
-    command = start("-np", "2", *HOSTS, "-H", "localhost:1,host2:1", "python", *train, "--max-steps=1000000")
+    command = start("-np", "2", *HOSTS, "-H", "localhost:1,host2:1", *train, "--max-steps=1000000")
     until_more_steps()
     secret = Path(re.search(r"--secret-file (\S+)", log.read_text())[1])
     assert not secret.parent.stat().st_mode & 0o077
@@ -106,4 +106,4 @@ def measure(lost_at):
     print(json.dumps(figures | {"loss": result["heldout"]["loss"], "lost_at": lost, "back_at": joins("host2")[1:]}))
 
 
-whole_life() if sys.argv[1] == "whole-life" else measure(int(sys.argv[1]))
+whole_life(sys.argv[3]) if sys.argv[1] == "whole-life" else measure(int(sys.argv[1]))

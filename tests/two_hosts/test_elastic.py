@@ -22,8 +22,8 @@ def scene(*arguments, program="elastic_scenes.py"):
     return done.stdout
 
 
-def test_one_command_trains_through_a_lost_host_and_a_lost_terminal(tmp_path):
-    scene("whole-life", tmp_path, program="lost_host.py")
+def test_one_command_trains_through_a_lost_host_and_a_lost_terminal(loaded_python, tmp_path, soak):
+    scene("whole-life", tmp_path, "python" if soak else loaded_python, program="lost_host.py")
 
 
 @pytest.mark.skipif(not sshd(), reason="needs root and sshd")

@@ -51,6 +51,7 @@ def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
     assert done.stderr.count('With ranks_per_learner="host"') == 1
 
 
+@pytest.mark.slow  # gossip/test_one_sided.py compares them on one host
 def test_one_sided_results_equal_those_of_messages(loaded_python):
     program = str(find_program("transports_agree.py"))
     done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), loaded_python, program], timeout=HUNG)

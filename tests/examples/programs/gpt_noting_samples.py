@@ -2,6 +2,7 @@
 
 import os
 import runpy
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -14,4 +15,6 @@ def note(module, inputs):
 
 
 torch.nn.modules.module.register_module_forward_pre_hook(note)
+# Five iterations in bfloat16 would take most of the time on a CPU without instructions for it
+torch.optim.Muon = partial(torch.optim.Muon, ns_steps=1)
 runpy.run_path(str(Path(__file__).parents[3] / "examples/gpt.py"), run_name="__main__")

@@ -8,7 +8,10 @@ import os
 import runpy
 import signal
 import time
+from functools import partial
 from pathlib import Path
+
+import torch
 
 import horovod_dpsgd as dpsgd
 
@@ -39,4 +42,6 @@ def intervals(optimizer, steps, stream, every, **options):
 
 
 dpsgd.DecentralizedOptimizer.intervals = intervals
+# Five iterations in bfloat16 would take most of the time on a CPU without instructions for it
+torch.optim.Muon = partial(torch.optim.Muon, ns_steps=1)
 runpy.run_path(str(Path(__file__).parents[3] / "examples/gpt.py"), run_name="__main__")

@@ -81,11 +81,16 @@ def test_unsharded_learners_train_by_equation_2(loaded_python, tmp_path, wrapper
     check_equation_2(train(loaded_python, 2, ranks, tmp_path, wrapper, 2)[1], 2)
 
 
-@pytest.mark.parametrize("asynchronous", [True, False], ids=["asynchronous", "synchronous"])
-@pytest.mark.parametrize("wrapper", ["ddp", pytest.param("fsdp", marks=needs_fsdp)])
-def test_ranks_agree_through_a_death_and_a_preemption(loaded_python, tmp_path, soak, wrapper, asynchronous):
-    if not soak and (wrapper, asynchronous) not in (("fsdp", True), ("ddp", False)):
-        pytest.skip("the other combinations are for --soak")
+@pytest.mark.parametrize(
+    ("wrapper", "asynchronous"),
+    [
+        ("ddp", False),
+        pytest.param("fsdp", True, marks=needs_fsdp),
+        pytest.param("ddp", True, marks=pytest.mark.slow),
+        pytest.param("fsdp", False, marks=[needs_fsdp, pytest.mark.slow]),
+    ],
+)
+def test_ranks_agree_through_a_death_and_a_preemption(loaded_python, tmp_path, wrapper, asynchronous):
     keywords = {"asynchronous": asynchronous, "compression": 4, "rescale_updates": True}
     done, everyone = train(loaded_python, 2, 2, tmp_path, wrapper, 0, **keywords)
     assert re.findall(r"ended by signal (\d+): a new learner starts", done.stderr) == ["9", "15"]
@@ -117,10 +122,8 @@ def test_a_learner_ends_at_once_with_the_status_of_the_rank_that_has_failed(load
 
 
 @needs_fsdp
-def test_the_sharded_example_ends_at_its_loss_after_the_death_of_a_rank(loaded_python, tmp_path, soak):
-    if not soak:
-        pytest.skip("it takes a minute")
-
+@pytest.mark.slow
+def test_the_sharded_example_ends_at_its_loss_after_the_death_of_a_rank(loaded_python, tmp_path):
     def last_loss(*words):
         done = run(command(loaded_python, 2, 2, *words, REPOSITORY / "examples/sharded_transformer.py"), HUNG, 0)
         (loss,) = re.findall(r"loss ([\d.]+), accuracy", done.stdout)

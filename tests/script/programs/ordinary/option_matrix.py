@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import random
 import re
 
 import pytest
@@ -41,10 +42,13 @@ def come_closer(model: nn.Linear, optimizer: torch.optim.Optimizer, without_exch
     return False
 
 
-def try_all_options(asynchronous: bool) -> None:
+def try_options(asynchronous: bool, together: int = 2) -> None:
+    """Trains until any `together` choices have met in some combination. All refusals are checked."""
+    combinations, tried = list(itertools.product(COMPRESSIONS, TOPOLOGIES, OTHERS)), set()
+    random.Random(0).shuffle(combinations)  # in order, each would differ from the last in only one choice
     gradients = torch.randn(learners.size, 1, 600, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     without_exchange = distance(RATE * STEPS * gradients[learners.rank])
-    for compression, topology, others in itertools.product(COMPRESSIONS, TOPOLOGIES, OTHERS):
+    for compression, topology, others in combinations:
         mixing = others | {"compression": compression}
         options = mixing | {"topology": topology, "asynchronous": asynchronous}
         model = nn.Linear(600, 1, bias=False).double()
@@ -53,6 +57,10 @@ def try_all_options(asynchronous: bool) -> None:
             with pytest.raises(ValueError, match=re.escape(reason)):
                 wrap(model, **options)
             continue
+        choices = set(itertools.combinations((compression, topology, str(others)), together))
+        if choices <= tried:
+            continue
+        tried |= choices
         optimizer = wrap(model, **options)
         for _ in range(STEPS):
             optimizer.zero_grad()
@@ -67,9 +75,15 @@ def try_all_options(asynchronous: bool) -> None:
 
 
 def check_synchronous_options_bring_learners_closer_and_keep_the_mean() -> None:
-    try_all_options(asynchronous=False)
+    try_options(asynchronous=False)
 
 
 def check_asynchronous_options_bring_learners_closer_and_keep_the_mean() -> None:
     if learners.group.uses_mpi:  # tests/gossip/test_elastic_pairs.py has the elastic jobs
-        try_all_options(asynchronous=True)
+        try_options(asynchronous=True)
+
+
+def check_every_combination() -> None:
+    try_options(asynchronous=False, together=3)
+    if learners.group.uses_mpi:
+        try_options(asynchronous=True, together=3)
