@@ -1,4 +1,4 @@
-# make env|demo|demo-rates|check|test|test-torch|test-nccl|soak|lint|docs|dist|clean
+# make env|demo|demo-rates|quick|check|test|test-torch|test-nccl|soak|lint|docs|dist|clean
 #      [MPI=openmpi|mpich|system] [HOROVOD=nccl|cpu] [PYTHON=python3.13]
 
 MPI ?=
@@ -14,8 +14,13 @@ unexport PYTHONDONTWRITEBYTECODE
 
 IN_VENV = . .venv/bin/activate &&
 
-# One more than there are cores: learners wait a lot.
-PYTEST = $(IN_VENV) python -m pytest -n $$(($$(nproc) + 1)) --maxschedchunk 1
+# One more than there are cores: learners wait a lot. tests/conftest.py groups and orders the tests.
+WORKERS = $$(($$(nproc) + 1))
+PYTEST = $(IN_VENV) python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder
+
+# Where `make quick` looks for tests. Collecting those of the programs and frameworks would take much of its time.
+QUICK = simulation algorithms gossip job script pytorch training diagnostics system terminal \
+    test_lamb.py test_mixing.py test_parameters.py test_topology.py
 
 # The tests that need no extra of setup.cfg
 LIBRARY = script job gossip algorithms pytorch elastic platforms/test_ddp.py platforms/test_torchrun.py \
@@ -29,18 +34,19 @@ IN_TOOLS = . $(TOOLS)/bin/activate &&
 # The site has the layout of the repository, so that a relative link works in both.
 SITE = *.md CITATION.cff LICENSE benchmarks docs examples horovod_dpsgd hostfiles patches results tests tools
 
-.PHONY: help env demo demo-rates check test test-torch test-nccl soak lint docs dist clean
+.PHONY: help env demo demo-rates quick check test test-torch test-nccl soak lint docs dist clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make env    build .venv with PyTorch, MPI and Horovod; then: . .venv/bin/activate"
 	@echo "make demo   make env, then the paper's result on MNIST, and DPSGD against DDP on a slow link with faults"
 	@echo "make demo-rates   make env, then compare SSGD and DPSGD over the learning rate"
+	@echo "make quick  make env, then ruff, the library's cheap tests, simulated jobs and one real exchange: two minutes"
 	@echo "make check  make env, then the linters and the tests that start no learners"
 	@echo "make test   make env, then the linters and the tests that CI runs (all but those of make soak)"
 	@echo "make test-torch TORCH=2.4.0   the library's tests with this PyTorch (default: the newest), in .venv-torch"
 	@echo "make test-nccl   build Horovod with NCCL in build/horovod-nccl, and train with it on simulated GPUs"
-	@echo "make soak   slow tests, and the long forms of others; run it when the exchange has changed"
+	@echo "make soak   only what make test leaves out: slow tests, and the long forms of others"
 	@echo "make lint   ruff, mypy and import-linter"
 	@echo "make docs   build the site in build/site; a broken link is an error"
 	@echo "make dist   build and check the sdist and the wheel, in dist/"
@@ -77,6 +83,11 @@ demo-rates: env
 test: MORE = --for-tests
 test: env lint
 	$(PYTEST)
+
+quick: WORKERS = 2
+quick: env
+	$(IN_VENV) ruff check .
+	$(PYTEST) --quick --durations=10 $(addprefix tests/,$(QUICK))
 
 check: lint
 	$(PYTEST) -m "not mpi"

@@ -41,6 +41,7 @@ def find_program(name: str) -> Path:
 
 def pytest_addoption(parser):
     parser.addoption("--soak", action="store_true", help="run only the slow tests, and the long forms of others")
+    parser.addoption("--quick", action="store_true", help="run only the cheap tests, and those named test_quick_*")
 
 
 @pytest.fixture
@@ -49,21 +50,45 @@ def soak(pytestconfig):
     return pytestconfig.getoption("soak")
 
 
+def starts_job(item: pytest.Function) -> bool:
+    return item.get_closest_marker("mpi") is not None or "loaded_python" in item.fixturenames
+
+
+def is_selected(item: pytest.Function) -> bool:
+    markers, has_long_form = {marker.name for marker in item.iter_markers()}, "soak" in item.fixturenames
+    if item.config.getoption("soak"):
+        return "slow" in markers or has_long_form
+    if item.config.getoption("quick"):
+        is_cheap = not (starts_job(item) or has_long_form or markers & {"slow", "costly"})
+        return is_cheap or item.name.startswith("test_quick_")
+    return "slow" not in markers
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keeps the garbage collector from traversing, again and again, all that the test modules import."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
 def pytest_collection_modifyitems(config, items):
-    """Selects tests by --soak. Puts MPI jobs first and tests marked `alone` last.
+    """Selects tests by --soak and --quick. Puts MPI jobs first and tests marked `alone` last.
 
     MPI jobs take longest. If they come first, all workers of `pytest -n` are done at about the same time, and the tests
     marked `alone` can begin. Tests marked `follows` come after the MPI jobs, so that no worker waits for their results.
+    The other tests of a file stay on one worker, so that only one pays for their fixtures and imports.
     """
     items.sort(key=lambda item: ("alone" in item.keywords, "follows" in item.keywords, "mpi" not in item.keywords))
-
-    def is_selected(item):
-        is_slow = item.get_closest_marker("slow") is not None
-        return (is_slow or "soak" in item.fixturenames) if config.getoption("soak") else not is_slow
-
     config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
     items[:] = filter(is_selected, items)
-    gc.freeze()  # or every full garbage collection would traverse all that the test modules have imported
+    for item in items:
+        if not item.get_closest_marker("mpi"):
+            item.add_marker(pytest.mark.xdist_group(item.module.__name__))
 
 
 def slow(*values, **options):
@@ -141,9 +166,10 @@ if simulated_gpu.why_not() is None:
 
 def pytest_configure(config):
     """Starts the servers that all workers of `pytest -n` share. Workers find them by environment variables."""
+    config.addinivalue_line("markers", "costly: starts no job, but takes too long for --quick")
     if config.getoption("numprocesses", None):
-        for name, python in PYTHONS.items():
-            if name not in os.environ and python.exists():
+        for name in ["TESTS_PYTHON"] if config.getoption("quick") else PYTHONS:
+            if name not in os.environ and PYTHONS[name].exists():
                 os.environ[name] = python_with_pytorch(name)
 
 

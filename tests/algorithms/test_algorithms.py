@@ -14,6 +14,10 @@ def test_buckets_hold_every_parameter_once_in_backward_order():
     assert [[p.numel() for p in group] for group in groups] == [[40, 5, 5], [300], [10]]
 
 
+def test_quick_two_learners_match_equation_2(mpirun):
+    assert mpirun(2, find_program("dpsgd_matches_reference.py"), "--nodes", "01", "00").stdout.count("equal") == 16
+
+
 @placements
 def test_dpsgd_matches_equation_2(mpirun, placements):
     done = mpirun(len(placements[0]), find_program("dpsgd_matches_reference.py"), "--nodes", *placements)

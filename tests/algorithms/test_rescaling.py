@@ -562,6 +562,7 @@ if hasattr(optim, "Muon"):
 
 
 @pytest.mark.parametrize("name", PROGRESS)
+@pytest.mark.costly
 def test_the_mean_weights_make_ddps_progress(name):
     assert progress(*PROGRESS[name]) == pytest.approx(1, abs=0.15)
 
@@ -608,6 +609,7 @@ USES = {
 
 
 @pytest.mark.parametrize("name", USES)
+@pytest.mark.costly
 def test_a_tensor_that_is_used_in_some_steps_makes_ddps_progress(name):
     make, *use = USES[name]
     assert progress(make, in_some_steps(*use), steps=120) == pytest.approx(1, abs=0.2)
@@ -666,6 +668,7 @@ def test_an_optimizer_may_begin_to_lower_its_own_rate_after_its_trial():
 
 @pytest.mark.parametrize("change", [lambda lr: 0.9 * lr, lambda lr: lr - 1e-5, lambda lr: 1e-4])
 @pytest.mark.parametrize("changed", [slice(None), slice(1)])
+@pytest.mark.costly
 def test_an_optimizer_may_change_its_own_groups(change, changed):
     class Scheduled(optim.AdamW):
         calls = 0
@@ -719,6 +722,7 @@ def test_the_hint_is_logged_once_and_only_where_it_helps(caplog, monkeypatch):
     assert [record.getMessage().split()[0] for record in caplog.records] == ["AdamW"]
 
 
+@pytest.mark.costly
 def test_amsgrad_keeps_the_factor_of_its_largest_gradients():
     def give(model, step):
         give_gradients(model, step, [1.0], signal=30.0 if step < 20 else 0.0)

@@ -287,6 +287,7 @@ class ThreadLearners:
         tensor.copy_(self.gather(tensor.clone())[root])
 
 
+@pytest.mark.costly
 def test_groups_of_all_learners_are_left_out_in_turn():
     """Three learners have four batches each, which makes twelve groups for the jackknife."""
     models = [Net(seed, torch.float64) for seed in range(N)]

@@ -8,6 +8,7 @@ from itertools import count, pairwise
 
 import pytest
 import torch
+from conftest import slow
 from support.elastic_jobs import PATIENCE
 from support.elastic_networks import Networks, in_thread, until
 from support.simulated_pairs import ABSENCE, COUNTERS, NUMEL, Job, learner_of_one_rank, published
@@ -102,6 +103,7 @@ def test_a_silent_or_slow_partner_delays_nobody_else(monkeypatch, soak, compress
             assert len(averages) > 15 and max(b - a for a, b in pairwise([start, *averages, job.now])) < 4, seed
 
 
+@pytest.mark.costly
 def test_learners_of_equal_speed_average_the_same_share_in_the_same_round(monkeypatch):
     job = Job(monkeypatch, 0, 64, [0.1, 0.1, 0.1, 0.13], lambda *_: (1e9, 1e-4))
     job.run(20)
@@ -158,8 +160,10 @@ EQUAL, UNEQUAL = [0.1] * 4, [0.1, 0.1, 0.12]  # seconds for a step. At unequal s
 
 
 @pytest.mark.parametrize(
-    ("curvature", "seconds", "most"), [(0, EQUAL, 0.92), (0, UNEQUAL, 0.97), (30, UNEQUAL, 1.05), (1e4, UNEQUAL, 1.05)]
+    ("curvature", "seconds", "most"),
+    [(0, EQUAL, 0.92), slow(0, UNEQUAL, 0.97), slow(30, UNEQUAL, 1.05), (1e4, UNEQUAL, 1.05)],
 )
+@pytest.mark.costly
 def test_extrapolation_brings_learners_closer_where_the_loss_is_flat_and_is_harmless_elsewhere(
     monkeypatch, curvature, seconds, most
 ):
@@ -253,6 +257,7 @@ def test_a_malformed_message_is_blamed_on_its_sender(monkeypatch, header):
         one.receive(other, Message(header | {"batches": [0, 0], "run_id": 0, "step": 0, "answered": None}))
 
 
+@pytest.mark.costly
 def test_neighbours_average_while_they_wait_for_another_site(monkeypatch):
     job = Job(monkeypatch, 0, "none", [0.05] * 4, two_sites(WHOLE / 20))
     one, other, *_ = job.living
@@ -262,6 +267,7 @@ def test_neighbours_average_while_they_wait_for_another_site(monkeypatch):
     assert sum(kind == "request" for sender, place, kind, _ in job.sent if sender == 0 and place > 1) <= 2
 
 
+@pytest.mark.costly
 def test_auto_fits_an_exchange_into_a_step_and_neighbors_make_up_for_distant_partners(monkeypatch):
     job = Job(monkeypatch, 0, "auto", [0.1] * 4, two_sites(40_000), drift=1)
     job.run(20)
@@ -279,6 +285,7 @@ def test_auto_fits_an_exchange_into_a_step_and_neighbors_make_up_for_distant_par
 
 
 @pytest.mark.parametrize(("seconds", "latency"), [(0.7, 0.01), (4, 0.01), (4, 0.3)])
+@pytest.mark.costly
 def test_auto_throws_no_learner_ahead_of_the_others_on_a_saturated_link(monkeypatch, seconds, latency):
     """A request that has queued for a time meets weights that are newer by that time. seconds: of a whole copy."""
     job = Job(monkeypatch, 0, "auto", [0.1] * 3, lambda *_: (WHOLE / seconds, latency))

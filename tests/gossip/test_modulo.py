@@ -81,6 +81,7 @@ def test_a_step_sends_its_share_of_the_bytes_and_not_much_less(ratio, name, part
 
 @pytest.mark.parametrize(("name", "size"), [("matching", 4), ("matching", 3), ("ring", 4), ("exponential", 4)])
 @pytest.mark.parametrize("distance", [1e-4, 10])
+@pytest.mark.costly
 def test_learners_come_together_at_their_mean(name, size, distance):
     job = Job(size, name=name, extrapolates=False)  # there are no updates to predict
     job.disturb(distance)
@@ -100,6 +101,7 @@ def test_a_share_removes_nearly_as_much_as_an_exact_average():
 
 
 @pytest.mark.parametrize(("momentum", "least", "most"), [(0.9, 0, 0.8), (0, 0.97, 1.03), (-0.9, 0.97, 1.03)])
+@pytest.mark.costly
 def test_extrapolation_keeps_learners_closer_with_momentum_and_does_no_harm_without(momentum, least, most):
     distances = [Job(ratio=64, extrapolates=extrapolates).train(120, momentum) for extrapolates in (True, False)]
     assert least < distances[0] / distances[1] < most
@@ -240,6 +242,7 @@ def test_the_fft_of_a_gpu_gets_few_batch_sizes():
         pytest.param(1e-3, lambda step: 0.1 if step % 80 < 10 else 1e-5, 0, id="warm restart"),
     ],
 )
+@pytest.mark.costly
 def test_each_learner_warns_once_if_the_distance_runs_away(caplog, weights, noise, warnings):
     job = Job(size=2)
     for p in itertools.chain(*job.weights):
@@ -295,6 +298,7 @@ def test_weights_that_are_not_finite_reach_no_partner(bad):
     assert others.isfinite().all() and others.std(0).mean() < 0.002
 
 
+@pytest.mark.costly
 def test_bfloat16_weights_agree_up_to_their_rounding():
     job = Job(dtype=torch.bfloat16)
     job.disturb(0.3)

@@ -45,6 +45,7 @@ def test_a_script_that_keeps_horovod_for_its_metrics_ends(mpirun, tmp_path, end)
     assert mpirun(2, tmp_path / "train.py").stdout.count("ended well") == 2
 
 
+@pytest.mark.costly
 def test_an_error_at_the_prompt_does_not_end_python():
     lines = "import horovod_dpsgd\nhorovod_dpsgd.init()\nmodle\nprint('still here')\n"
     done = subprocess.run(

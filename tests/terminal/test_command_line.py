@@ -126,6 +126,7 @@ def test_what_is_no_count_is_said(text):
         count(text)
 
 
+@pytest.mark.costly
 def test_commands_that_start_others_and_tasks_of_decoded_images_do_not_wait_for_torchvision():
     modules = "benchmarks.reproduce, benchmarks.headroom_check, benchmarks.stacked.__main__, benchmarks.cv.image_task"
     script = f"import sys, {modules}; sys.exit('torchvision' in sys.modules)"
