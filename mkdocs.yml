@@ -9,7 +9,8 @@ exclude_docs: __pycache__/
 nav:
   - Overview: README.md
   - Getting started:
-      - Tutorial: docs/tutorial.md
+      - "Tutorial: images, text, speech": docs/tutorial-programs.md
+      - "Tutorial: fault tolerance": docs/tutorial.md
       - Concepts: docs/concepts.md
       - Choosing the options: docs/choosing.md
       - Would DPSGD help?: docs/headroom.md
