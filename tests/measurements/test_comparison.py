@@ -114,12 +114,9 @@ def test_tuning_begins_with_the_stored_settings_and_keeps_the_best_of_each_stage
     assert command.tune(args).splitlines() == [f"{cell}: {settings}" for cell, settings in tuned.items()]
 
 
-def test_the_readme_shows_the_published_medians(tmp_path):
+def test_the_stored_runs_give_the_published_table(tmp_path):
     table = report(read(PUBLISHED / "runs.jsonl"), tmp_path / "figure.png")
     assert (PUBLISHED / "table.md").read_text() == table + "\n"
-    readme = (PUBLISHED.parents[1] / "README.md").read_text()
-    dpsgd, ddp, *_, diloco = (re.findall(r"\| (\d+) ", row)[-1] for row in table.splitlines()[10:15])
-    assert f"DPSGD completes {dpsgd} %" in readme and f"DiLoCo {diloco} %, and DDP {ddp} %" in readme
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

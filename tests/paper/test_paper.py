@@ -28,6 +28,7 @@ from benchmarks.nlp import models as language_models
 from benchmarks.paper import cv, dead_units, launch, measurement, mnist, published, tables
 from benchmarks.paper.cells import SSGD
 from benchmarks.paper.experiment import Outcomes
+from benchmarks.paper.points import Points
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.training import cli, recipe_file
@@ -223,11 +224,14 @@ def test_the_stored_runs_give_the_stored_report(name, reproduced, tmp_path):
     assert drawn and all((tmp_path / file).stat().st_size > 5000 for file in drawn)
 
 
-def test_the_stored_runs_over_a_slow_link_give_the_stored_table(tmp_path):
-    experiment, stored = EXPERIMENTS["slow-links-novels"], REPOSITORY / "results/slow-links"
-    loaded = launch.load_existing(experiment.jobs("cpu", range(3)), launch.Workspace(tmp_path, (), keep=stored / "raw"))
-    table = experiment.report("cpu", loaded, tmp_path)
-    assert "| DiLoCo " in table and (stored / "slow-links-novels.md").read_text().startswith(table)
+def test_the_time_over_a_slow_link_is_extrapolated_from_blocks_of_steps(tmp_path):
+    experiment = EXPERIMENTS["slow-links-cifar10"]
+    cell = experiment.cpu[0]
+    costs = {"method": "DDP", "start_steps": 10, "start_seconds": 7, "seconds": [1, 2, 4], "bytes": [3e6] * 3}
+    link = Points("costs", {"link": experiment.jobs("cpu", [0])[-1].name, "git": "abc"}, [costs])
+    loaded = launch.JobResults([write_run(tmp_path, cell, 0, 30.0)], measured=[link])
+    row = next(line for line in experiment.report("cpu", loaded, tmp_path).splitlines() if line.startswith("| DDP"))
+    assert cells_of(row)[-3:] == ["3.0000", "67 (37 - 127)", "1"]  # 30 of the run's 40 steps follow the start
 
 
 def test_the_stored_runs_of_fine_tuning_are_those_of_todays_recipes(tmp_path):
