@@ -1,4 +1,4 @@
-"""The README's example of fault-tolerant training: the numbered lines are what differs from three_lines.py.
+"""Fault-tolerant training: the numbered lines are what differs from three_lines.py.
 
     horovod-dpsgd elastic --learners 4 examples/elastic.py [EPOCHS [FOLDER]]
 

@@ -2,7 +2,7 @@
 
     mpirun -np 2 python examples/three_lines.py
 
-A small network classifies the points of two spirals. It is the README's example.
+A small network classifies the points of two spirals.
 """
 
 import torch

@@ -1,15 +1,41 @@
-"""The README's script works as it stands."""
+"""The README's diff and the options that it recommends work."""
 
 import re
 import subprocess
 
 import pytest
 import torch
-from conftest import HUNG, environment, find_program
+from conftest import HUNG, REPOSITORY, environment, find_program
+
+BEFORE_THE_DIFF = """
+import os, sys, torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+def train(model, optimizer):
+    model(torch.tensor([(-1.0) ** dist.get_rank()])).backward()
+    optimizer.step()
+    torch.save(model.module.state_dict(), f"rank-{dist.get_rank()}.pt")
+
+os.chdir(sys.argv[1])
+dist.init_process_group("gloo")
+model = torch.nn.Linear(1, 1)
+"""
 
 
 @pytest.mark.mpi
-def test_the_script_trains_through_a_straggler_and_a_death(loaded_python, tmp_path):
+def test_the_diff_saves_the_mean_of_learners_that_differ(torchrun, tmp_path):
+    (diff,) = re.findall(r"```diff\n(.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)
+    changed = "\n".join(line[1:] for line in diff.splitlines() if not line.startswith("-"))
+    (tmp_path / "train.py").write_text(BEFORE_THE_DIFF + changed)
+    torchrun(2, tmp_path / "train.py", tmp_path)
+    first, second, saved = (torch.load(tmp_path / f"{name}.pt")["weight"] for name in ("rank-0", "rank-1", "model"))
+    assert first != second
+    torch.testing.assert_close(saved, (first + second) / 2)
+
+
+@pytest.mark.mpi
+def test_the_options_train_through_a_straggler_and_a_death(loaded_python, tmp_path):
     words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=4", find_program("readme_with_faults.py")]
     done = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=HUNG)
     assert done.returncode == 0 and (tmp_path / "back").exists(), done.stderr

@@ -1,5 +1,6 @@
-"""The commands of docs/tutorial.md work, and print what the page shows."""
+"""The commands of both tutorials work, and print what the pages show."""
 
+import itertools
 import re
 import shlex
 import signal
@@ -8,24 +9,28 @@ import time
 from contextlib import contextmanager
 
 import pytest
+import soundfile
 from conftest import HUNG, REPOSITORY, environment
+from support.speech import RATE, spoken
 
+from benchmarks.harness import mpi
 from horovod_dpsgd import console
 from horovod_dpsgd.elastic.__main__ import free_address
 
 PAGE = (REPOSITORY / "docs/tutorial.md").read_text()
+PROGRAMS_PAGE = (REPOSITORY / "docs/tutorial-programs.md").read_text()
 # The script is slow only while the test has to interfere: after the first evaluation, until the job is stopped
 PAUSE = 'time.sleep(0.5 if step > 205 and not os.path.exists("stopped") else 0)'
 
 
-def commands_and_outputs() -> list[tuple[str, str]]:
-    sessions = "".join(re.findall(r"```console\n(.*?)```", PAGE, re.DOTALL))
+def commands_and_outputs(page: str) -> list[tuple[str, str]]:
+    sessions = "".join(re.findall(r"```console\n(.*?)```", page, re.DOTALL)).replace("\\\n", "")
     return re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", sessions, re.MULTILINE)
 
 
 def wording(output: str) -> set[str]:
     """Returns the lines without what differs between runs, such as numbers and host names."""
-    output = re.sub(r"(is lost:|last checkpoint:).*", r"\1", output)
+    output = re.sub(r"(is lost:|last checkpoint:|steps, held-out loss).*", r"\1", output)
     output = re.sub(r".* training .*", "the row of a training learner", output)
     return {" ".join(line.split()) for line in re.sub(r"[\d.]*\d", "N", output).splitlines()}
 
@@ -38,10 +43,11 @@ class Terminals:
 
     def _start(self, command, output):
         command = command.replace("127.0.0.1:29400", self._address)
-        program, *arguments = shlex.split(command)
+        launcher = mpi.mpirun(2) if command.startswith("mpirun") else []
+        program, *arguments = shlex.split(command.removeprefix("mpirun -np 2"))
         if program == "horovod-dpsgd":
-            words = [self._python, *console.program(arguments)]
-        elif program == "python":
+            words = [*launcher, self._python, *console.program(arguments)]
+        elif program == "python" and ">" not in arguments:
             words = [self._python, *arguments]
         else:
             words = ["bash", "-c", command]
@@ -79,7 +85,7 @@ def test_the_tutorial_trains_through_a_kill_and_a_restart(loaded_python, tmp_pat
     steps = "1200" if soak else "400"
     (script,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     (tmp_path / "train.py").write_text(script.replace("time.sleep(0.1)", PAUSE).replace("1200", steps))
-    secret, (start, at_start), status, (kill, after_kill), resume, export, load = commands_and_outputs()
+    secret, (start, at_start), status, (kill, after_kill), resume, export, load = commands_and_outputs(PAGE)
     terminals = Terminals(tmp_path, loaded_python)
 
     terminals.run(*secret)
@@ -96,3 +102,48 @@ def test_the_tutorial_trains_through_a_kill_and_a_restart(loaded_python, tmp_pat
     assert "200" not in accuracies and float(accuracies[steps]) > 90
     assert f"after step {steps}" in terminals.run(*export)
     assert terminals.run(*load) == load[1]
+
+
+def section(title: str) -> str:
+    return PROGRAMS_PAGE.partition(f". {title}\n")[2].partition("\n## ")[0]
+
+
+@pytest.mark.mpi
+@pytest.mark.usefixtures("cache")
+def test_drawn_images_are_classified(loaded_python, tmp_path):
+    (script,) = re.findall(r"```python\n(.*?)```", section("Images"), re.DOTALL)
+    (tmp_path / "draw.py").write_text(script)
+    draw, (train, trained), evaluate, (predict, _) = commands_and_outputs(section("Images"))
+    terminals = Terminals(tmp_path, loaded_python)
+
+    terminals.run(*draw)
+    terminals.run(f"{train} --max-steps 2 --set model=timm/test_resnet --set model_options.pretrained=false", trained)
+    terminals.run(*evaluate)
+    assert sorted(re.findall(r"(\w+) [\d.]+ %", terminals.run(predict))) == ["ellipse", "rectangle"]
+
+
+@pytest.mark.mpi
+@pytest.mark.usefixtures("cache")
+def test_a_prompt_is_continued(loaded_python, tmp_path):
+    write, (train, trained), (predict, _) = commands_and_outputs(section("Text"))
+    terminals = Terminals(tmp_path, loaded_python)
+
+    terminals.run(*write)
+    terminals.run(f"{train} --max-steps 2", trained)
+    assert len(terminals.run(predict)) > 100
+
+
+@pytest.mark.mpi
+def test_phones_are_recognized(loaded_python, tmp_path):
+    """Synthetic vowels stand in for espeak-ng, which few machines have."""
+    (tmp_path / "spoken").mkdir()
+    for number, words in enumerate(itertools.product(["e", "oh"], repeat=3)):
+        (tmp_path / f"spoken/{number}.txt").write_text(" ".join(words))
+        soundfile.write(tmp_path / f"spoken/{number}.wav", spoken(*words), RATE)
+    soundfile.write(tmp_path / "new.wav", spoken("oh", "e"), RATE)
+    prepare, (train, trained), (predict, _) = commands_and_outputs(section("Speech"))
+    terminals = Terminals(tmp_path, loaded_python)
+
+    terminals.run(*prepare)
+    terminals.run(f"{train} --max-steps 60 --warmup 5", trained)
+    terminals.run(predict, "new.wav: OW IY")

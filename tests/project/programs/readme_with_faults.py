@@ -1,19 +1,21 @@
-"""Runs the README's script. Learner 1 is a straggler, and learner 0 dies once."""
+"""Trains with the options that the README recommends. Learner 1 is a straggler, and learner 0 dies once."""
 
 import os
-import re
 import signal
 import time
 from pathlib import Path
 
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
+
 import horovod_dpsgd as dpsgd
 
-plain_step, died, back = dpsgd.DecentralizedOptimizer.step, Path("died"), Path("back")
+died, back = Path("died"), Path("back")
 
 
-def step(optimizer):
+def step_with_faults(optimizer):
     time.sleep(0.3 if died.exists() and not back.exists() else 0.02 if dpsgd.rank() == 1 else 0.004)
-    plain_step(optimizer)
+    optimizer.step()
     if dpsgd.rank() == 0 and died.exists():
         back.touch()
     elif dpsgd.rank() == 0 and optimizer.algorithm.step > 120:
@@ -21,6 +23,25 @@ def step(optimizer):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-dpsgd.DecentralizedOptimizer.step = step
-(script,) = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[3] / "README.md").read_text(), re.DOTALL)
-exec(script, {})
+torch.manual_seed(0)
+data, model = torch.randn(4000, 16), torch.nn.Linear(16, 16)
+
+adamw = torch.optim.AdamW(model.parameters(), lr=0.01)
+optimizer = dpsgd.DecentralizedOptimizer(adamw, model, rescale_updates=True, asynchronous=True, compression="auto")
+sampler = DistributedSampler(data, num_replicas=dpsgd.size(), rank=dpsgd.rank())
+loader = DataLoader(data, batch_size=32, sampler=sampler)
+
+with optimizer.checkpointing("runs/job", every=200):
+    for interval in optimizer.intervals(400, loader, every=100):
+        for _, batch in interval:
+            optimizer.zero_grad()
+            torch.nn.functional.mse_loss(model(batch), batch).backward()
+            step_with_faults(optimizer)
+        with optimizer.averaged():
+            loss = torch.nn.functional.mse_loss(model(data), data)
+            if optimizer.is_first:
+                print(f"step {optimizer.steps_taken}: loss {loss:.4f}")
+
+with optimizer.averaged():
+    if optimizer.is_first:
+        torch.save(model.state_dict(), "model.pt")
