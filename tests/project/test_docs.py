@@ -48,6 +48,7 @@ def test_the_table_of_combinations_names_exactly_the_refused_pairs():
         "asynchronous=False": "synchronous",
         'compression="auto"': "compression=auto",
         'topology="hierarchical"': "hierarchical",
+        "rescale_updates=False": "not rescaled",
         "horovod-dpsgd elastic": "elastic",
     }
     section = prose(REPOSITORY / "docs/library.md").partition("# Combinations that work")[2].partition("\n#")[0]
