@@ -117,7 +117,8 @@ def test_drawn_images_are_classified(loaded_python, tmp_path):
     terminals = Terminals(tmp_path, loaded_python)
 
     terminals.run(*draw)
-    terminals.run(f"{train} --max-steps 2 --set model=timm/test_resnet --set model_options.pretrained=false", trained)
+    without_download = "--set task=folder --set model=timm/test_resnet --set model_options.pretrained=false"
+    terminals.run(f"{train} --max-steps 2 {without_download}", trained)
     terminals.run(*evaluate)
     assert sorted(re.findall(r"(\w+) [\d.]+ %", terminals.run(predict))) == ["ellipse", "rectangle"]
 
