@@ -8,7 +8,7 @@ import math
 import re
 import subprocess
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -226,7 +226,7 @@ def test_the_stored_runs_give_the_stored_report(name, reproduced, tmp_path):
 
 def test_the_time_over_a_slow_link_is_extrapolated_from_blocks_of_steps(tmp_path):
     experiment = EXPERIMENTS["slow-links-cifar10"]
-    cell = experiment.cpu[0]
+    cell = replace(experiment.cpu[0], row=(("rate", "2x"),))  # for write_run
     costs = {"method": "DDP", "start_steps": 10, "start_seconds": 7, "seconds": [1, 2, 4], "bytes": [3e6] * 3}
     link = Points("costs", {"link": experiment.jobs("cpu", [0])[-1].name, "git": "abc"}, [costs])
     loaded = launch.JobResults([write_run(tmp_path, cell, 0, 30.0)], measured=[link])
