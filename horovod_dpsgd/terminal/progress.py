@@ -58,9 +58,10 @@ def aside(steps: tqdm, description: str, total: int | None = None, unit: str = "
     begin = time.time()
     with bar(description, total, unit, leave=False) as other:
         yield other
-    took = time.time() - begin
-    steps.start_t += took
-    steps.last_print_t += took
+    if not steps.disable:  # under TQDM_DISABLE=1 a bar has no clock
+        took = time.time() - begin
+        steps.start_t += took
+        steps.last_print_t += took
 
 
 def say(line: str) -> None:

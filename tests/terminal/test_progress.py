@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 from conftest import HUNG
+from tqdm import tqdm
 
 from horovod_dpsgd.terminal import progress
 
@@ -44,6 +45,12 @@ def test_progress_comes_in_whole_lines(written):
         assert written("mnist dpsgd: 2 of 4 steps, ")[-1].endswith("loss 0.5")
         bar.update(2)
     assert written("mnist dpsgd: 4 of 4 steps, ")[-1].endswith("loss 0.5")
+
+
+def test_other_work_may_interrupt_a_disabled_bar():
+    with progress.aside(tqdm(disable=True), "evaluating", 2, "sample") as other:
+        other.update(2)
+    assert other.n == 2
 
 
 def test_progress_without_a_known_end_counts(written):
