@@ -1,5 +1,6 @@
 """Checks that all learners have the same recipe, code and package versions before they train together."""
 
+import functools
 import hashlib
 import os
 import sys
@@ -38,9 +39,14 @@ def check_consistency(learners: Learners, recipe: Recipe) -> None:
 
 def code_digests() -> dict[str, str]:
     """Return a digest of the library and of each of the script's modules. A clone and its wheel have the same."""
-    files = (path for path in LIBRARY.rglob("*.py") if not path.is_relative_to(PROGRAMS))
-    library = {"code of horovod_dpsgd": digest({str(path.relative_to(LIBRARY)): path for path in files})}
+    library = {"code of horovod_dpsgd": library_digest()}
     return library | {f"code of {name}": digest({name: path}) for name, path in sorted(own_modules().items())}
+
+
+@functools.cache  # a process keeps the code that it has loaded
+def library_digest() -> str:
+    files = (path for path in LIBRARY.rglob("*.py") if not path.is_relative_to(PROGRAMS))
+    return digest({str(path.relative_to(LIBRARY)): path for path in files})
 
 
 def own_modules() -> dict[str, Path]:

@@ -77,8 +77,9 @@ def _load_training() -> None:
     import benchmarks.nlp.tasks  # noqa: F401
     import horovod_dpsgd.training.loop  # noqa: F401
     from benchmarks.cv.mnist_task import MnistTask
-    from horovod_dpsgd.training import Recipe
+    from horovod_dpsgd.training import Recipe, consistency
 
+    consistency.library_digest()  # which is cached
     # Caches the synthetic digits
     MnistTask(Recipe(task="mnist", model="mlp", lr=1, batch_size=1, max_steps=1, synthetic=True))
 
