@@ -70,7 +70,7 @@ demo: env
 	$(IN_VENV) python -m benchmarks.comparison demo --output runs/demo
 	@echo "The figure is runs/demo/comparison.png"
 
-# The figure of results/rescaling with one seed and half the steps. The text is Python's standard library: no download.
+# A small transformer's loss over the learning rate. The text is Python's standard library: no download.
 demo-rates: env
 	mkdir -p runs/demo && rm -f runs/demo/losses.jsonl
 	$(IN_VENV) cat "$$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"/*.py > runs/demo/train.txt

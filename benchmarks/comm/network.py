@@ -23,6 +23,7 @@ from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.gossip.transports.one_sided import MESSAGES, ONE_SIDED, choosing
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.parameters import FlatParameters
@@ -35,6 +36,7 @@ WARM_UP = {MESSAGES: 2, ONE_SIDED: 16}  # swaps in which TCP's window grows. Bot
 
 def main() -> None:
     args = _options().parse_args()
+    openmpi.use_large_fragments()  # as the training commands do
     learners = connect()
     if learners.nodes == 1 or not learners.group.uses_mpi:
         refuse(learners, "this needs MPI and several hosts: see --help")

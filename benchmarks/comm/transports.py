@@ -27,6 +27,7 @@ from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.gossip.transports.one_sided import MESSAGES, ONE_SIDED, choosing
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.mixing import Mixing
 
@@ -40,6 +41,7 @@ def main() -> None:
     parser = shared_options.parser(__doc__, rounds=200)
     parser.add_argument("--models", type=shared_options.names(MODELS), default=",".join(MODELS), help="default: both")
     args = parser.parse_args()
+    openmpi.use_large_fragments()  # as the training commands do
     learners = connect()
     if learners.nodes == 1 or not learners.group.uses_mpi:
         refuse(learners, "this needs MPI and several hosts: see --help")

@@ -71,6 +71,8 @@ def _figure_2(outcomes: Outcomes) -> Iterator[str]:
         "paper %": lambda group: PAPER[group[0].result["algo"]],
         "dead ReLU units %": dead_units.median_percent,
     }
+    if dead_units.median_percent(shown) == "-":  # stored runs have no checkpoints
+        del columns["dead ReLU units %"]
     yield table.comparison(shown, columns)
     if len(noisy) > 1:
         yield "SSGD*, the whole grid of noise:"
