@@ -260,7 +260,7 @@ def checkpoints_are_saved_when_due(job):
 @invariant
 def jobs_resume_from_the_newest_checkpoint(job):
     for script, files, state in job.history.resumes:
-        if files:
+        if any(saved.batches for saved in files):  # a checkpoint of step 0 holds nothing to resume
             newest = max(files, key=lambda saved: (saved.batches, not saved.is_local))
             oldest_step = newest.step - FAR_BEHIND * newest.is_local  # it prefers its own file of a local checkpoint
             yield state and state.step >= oldest_step, f"{script} does not load {newest.path.name}"
