@@ -10,6 +10,7 @@ from horovod_dpsgd.errors import MachineError
 from .scheduler import now, scheduler
 
 RETRANSMISSION = 0.4  # seconds between two attempts to cross a partition
+PACKET_SECONDS = 0.5  # a longer transfer arrives in parts, or its receiver would take the link for silent
 
 
 class Network:
@@ -125,8 +126,9 @@ class Socket(Endpoint):
     def send(self, data, _flags=0):
         if self._is_closed:
             raise BrokenPipeError
-        if data:
-            self._transmit(bytes(data))
+        size = int(PACKET_SECONDS * network.bytes_per_second)
+        for start in range(0, len(data), size):
+            self._transmit(bytes(data[start : start + size]))
         return len(data)
 
     def recv_into(self, memory, *_flags):
