@@ -431,7 +431,8 @@ def _disturbances(job, until):
         if other and not is_up and not (job.plan.is_asynchronous and other.is_alive_at(time)):
             times.append(time)
     for script, state, _, keeps_exchanges in history.handovers:
-        if state.step and state.time < until and not keeps_exchanges:
+        has_begun = state.step or state.model.training  # an asynchronous job has batches before its first step ends
+        if has_begun and state.time < until and not keeps_exchanges:
             times.append(state.time)
             if script.steps and script.steps[0].after.time < state.time:  # its last request may still be answered
                 times.append(min(until, max(state.time, job.faults_end_at) + IN_FLIGHT_SECONDS))
