@@ -152,6 +152,7 @@ def on_a_quadratic(curvatures, steps, is_slow=True, beta_1=0.9, noise=0.0, **mix
 
 
 @pytest.mark.parametrize("beta_1", [0.0, 0.9, slow_momentum.MAX_BETA_1])
+@pytest.mark.costly
 def test_it_is_stable_on_a_quadratic_wherever_plain_dpsgd_is(beta_1):
     curvatures = torch.logspace(-1.7, 2.5, 40)  # times the learning rate
     plain, slow = (on_a_quadratic(curvatures, 250, is_slow, beta_1).abs().amax(1) for is_slow in (False, True))
@@ -159,11 +160,13 @@ def test_it_is_stable_on_a_quadratic_wherever_plain_dpsgd_is(beta_1):
     assert is_stable[curvatures < 1].all() and is_stable[was_stable].all() and is_stable.sum() > was_stable.sum()
 
 
+@pytest.mark.costly
 def test_it_is_unstable_with_a_beta_1_that_is_refused(monkeypatch):
     monkeypatch.setattr(slow_momentum, "MAX_BETA_1", 1)
     assert on_a_quadratic(torch.logspace(-1, 1, 20), 400, beta_1=0.995).abs().max() > 2
 
 
+@pytest.mark.costly
 def test_compressed_learners_drift_apart_less():
     train = partial(on_a_quadratic, torch.full((8192,), 0.01), 150, noise=1.0, compression=64)
     assert train(is_slow=True)[-1].var(0).mean() < 2 / 3 * train(is_slow=False)[-1].var(0).mean()
