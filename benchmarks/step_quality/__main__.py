@@ -5,6 +5,8 @@
 Each method is tuned on shorter runs with a separate seed. DDP then also tries half of its learning rate on longer runs,
 and its better run counts. slow_momentum is not tuned: it takes DDP's best settings. Learners are simulated in one
 process. Runs that the file already holds are repeated only if the code has changed.
+
+If --learners has several values, --batch applies to the largest, and the others use the same global batch size.
 """
 
 import argparse
@@ -104,7 +106,7 @@ def best_table(ddp: Run, args: argparse.Namespace, results: Results) -> str:
 
 
 def untuned_table(ddp: Run, args: argparse.Namespace, results: Results) -> str:
-    """Return the table of what the most learners lose if they keep DDP's settings, at the length of its tuning."""
+    """Return the table of the loss above DDP's in short runs with DDP's settings, for the largest --learners."""
     runs = [replace(ddp, steps=tuning_steps(ddp), seed=seed) for seed in range(args.seeds)]
     learners, rows = max(args.learners), []
     for method in ("compressed", "slow-momentum"):
@@ -137,7 +139,7 @@ def main() -> None:
     add = parser.add_argument
     add("--learners", type=int, nargs="+", choices=(2, 4, 8, 16, 32, 64), default=[4], help="default: 4")
     add("--width", type=int, choices=(32, 64, 128, 256), default=DEFAULT_WIDTH, help="hidden size (%(default)s)")
-    add("--batch", type=count, default=8, metavar="N", help="sequences of each of the most learners (%(default)s)")
+    add("--batch", type=count, default=8, metavar="N", help="sequences per learner (default: %(default)s)")
     add("--steps", type=count, metavar="N", help="default: one pass over the text")
     add("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")
     add("--methods", nargs="+", choices=NAMES, default=list(NAMES), help="DDP is always among them (default: all)")

@@ -39,7 +39,7 @@ class Run:
 
 
 def make_settings(run: Run) -> Settings:
-    """DiLoCo's ring all-reduce sends as many bytes as `compression=64`, if one byte per weight would lose nothing."""
+    """Return a method's settings. DiLoCo's period gives it the traffic of `compression=64`, assuming 8-bit weights."""
     if run.method == "ddp":
         return Settings(clip_norm=CLIP_NORM)
     if run.method == "diloco":

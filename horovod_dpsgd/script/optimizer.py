@@ -80,9 +80,9 @@ class DecentralizedOptimizer(Wrapper):
             An elastic job needs none, because each learner holds one replica.
         mixing_delay: Send the weights this many steps before they are averaged. It must be less than `local_steps`.
         rescale_updates: Give Adam and similar optimizers the step size that they have under DDP, and Adam's second
-            moment as many samples. Start from your learning rate and betas. With many learners, a lower learning rate
-            or `slow_momentum` gives a lower loss. It has no effect on SGD. `None` is like `False`, but logs a hint if
-            `True` would help.
+            moment as many samples. It has no effect on SGD. Start from your learning rate and betas. With many
+            learners, a lower learning rate or `slow_momentum` gives a lower loss. `None` is like `False`, but logs a
+            hint if `True` would help.
         ranks_per_learner: The number of ranks that form one learner, or `"host"` for all ranks of a host. They average
             their gradients as under DDP, and together send one model per exchange. `None` is like 1, but logs a hint if
             `"host"` would help. In an elastic job the command's `--ranks-per-learner` decides.

@@ -39,7 +39,7 @@ class SlowMomentum:
     v is kept in the optimizer's state, so it is saved, sharded, handed over and reset with Adam's moments.
     Raises ModelError for an optimizer that it does not support.
 
-    updates: by a parameter's position, how many it has had since START_STEP.
+    updates: the number of each parameter's updates since START_STEP, by its position in the optimizer.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
@@ -77,7 +77,7 @@ class SlowMomentum:
             if self.updates[i] % interval == 0:
                 _follow_update(velocity, state, group, (1 - 1 / gain) * factor, rate=interval / (HORIZON * gain))
             for weights, v in _pieces(p, velocity):
-                if isinstance(lr, Tensor):  # as `alpha`, the host would wait for it
+                if isinstance(lr, Tensor):  # passing it as `alpha` would synchronize with the GPU
                     weights.sub_(v.to(weights.dtype).mul_(lr.squeeze()))
                 else:
                     weights.sub_(v, alpha=lr)
@@ -104,7 +104,7 @@ def _velocity(p: Tensor, state: dict[str, Any]) -> Tensor:
 
 
 def _pieces(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
-    """Cut this rank's part of tensors of one shape alike, so that temporary results stay small."""
+    """Split the local shards of equally shaped tensors into matching chunks, so that temporary results stay small."""
     parts = [local(t) for t in tensors]
     count = parts[0].numel() // (CPU_PIECE if parts[0].is_cpu else GPU_PIECE) + 1
     return zip(*(part.chunk(count) if count > 1 else [part] for part in parts), strict=True)
