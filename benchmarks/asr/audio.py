@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import multiprocessing
 import os
 import shutil
 from collections import defaultdict
@@ -34,6 +33,7 @@ from benchmarks.asr.features import MELS
 from benchmarks.asr.layouts import RecordedUtterance
 from benchmarks.asr.prepared import SENONES, Manifest
 from benchmarks.asr.writing import PartWriter, PreparedWriter, UnusableUtterance, Utterance, check_free
+from benchmarks.common.workers import worker_context
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import atomic_file, write_whole
 from horovod_dpsgd.terminal.progress import bar, say
@@ -174,9 +174,8 @@ def _work(missing: list[tuple[Path, list[RecordedUtterance]]], settings: Setting
             make_piece(path, utterances, settings)
             yield len(utterances)
         return
-    context = multiprocessing.get_context("forkserver")
     # One thread for each process: by default there is a process for each core
-    with ProcessPoolExecutor(processes, context, torch.set_num_threads, (1,)) as pool:
+    with ProcessPoolExecutor(processes, worker_context(), torch.set_num_threads, (1,)) as pool:
         jobs = {pool.submit(make_piece, path, work, settings): len(work) for path, work in missing}
         try:
             for job in as_completed(jobs):

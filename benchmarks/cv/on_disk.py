@@ -6,7 +6,6 @@ A damaged file does not end a run. It is named in the log, and another image tak
 from __future__ import annotations
 
 import logging
-import multiprocessing
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
@@ -18,6 +17,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 from torchvision.transforms import v2
 
+from benchmarks.common.workers import worker_context
 from benchmarks.cv.image_files import ImageFiles
 from benchmarks.cv.images import BatchRequest, Images
 from benchmarks.cv.preprocessing import shorter_side
@@ -128,10 +128,6 @@ class OnDiskImages(Images):
         return prepared.pixels, prepared.labels
 
     def _make_loader(self) -> tuple[DataLoader, _BatchRequests]:
-        # Not fork: it would copy a process with active threads and MPI. Not spawn: it would import PyTorch again in
-        # every worker. A fork server imports it once, in a fresh process, and forks the workers.
-        context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(["torch.utils.data", "torchvision.transforms.v2"])
         sampler = _BatchRequests()
         loader: DataLoader = DataLoader(
             self.decoder,
@@ -139,7 +135,7 @@ class OnDiskImages(Images):
             sampler=sampler,
             num_workers=self.workers,
             prefetch_factor=self.ahead,
-            multiprocessing_context=context,
+            multiprocessing_context=worker_context(),
             persistent_workers=True,
             pin_memory=self.pin,
             generator=torch.Generator(),  # without one it would draw from the learner's generator at every start

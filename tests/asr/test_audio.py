@@ -182,3 +182,8 @@ def test_audio_becomes_prepared_speech_by_several_processes(tmp_path, monkeypatc
     silent = np.isin(states, prepared.manifest.silence)
     assert len(states) == pytest.approx(110 + 2 * 15, abs=10)  # the words, the pause between, and 15 frames either side
     assert 0.35 < silent.mean() < 0.55
+
+
+def test_workers_start_with_pytorch_imported():
+    with audio.worker_context().Pool(1) as pool:
+        assert "torch" in pool.apply(eval, ["list(__import__('sys').modules)"])
