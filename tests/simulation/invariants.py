@@ -22,6 +22,7 @@ CONVERGING_STEPS, MIXING_STEPS = 30, 16
 IN_FLIGHT_SECONDS = 0.5  # after which a message has arrived, unless a fault holds it up
 # A new learner has this long to connect, and this many of the slowest learner's steps: each answers one request
 CONNECTING_SECONDS, JOINING_STEPS = 4.0, 5
+JOINING_MODELS = 3  # that it may fetch: the weights, the rest of the state, and the weights again if they have aged
 
 INVARIANTS = {}
 
@@ -369,6 +370,7 @@ def averaging_sets_nothing_back(job):
 def healthy_hosts_train(job):
     """A new learner that the job can reach takes a step soon, unless the job has ended by then."""
     limit = CONNECTING_SECONDS + JOINING_STEPS * SLOWDOWN * max(job.plan.step_seconds)
+    limit += JOINING_MODELS * job.plan.seconds_per_model
     for script in job.scripts[job.plan.places :]:
         since = max(script.started_at, job.faults_end_at)
         until = script.steps[0].after.time if script.steps else script.process.ended_at or now()

@@ -109,6 +109,11 @@ class Plan:
         """Whether means and handovers are rounded, and a weight is exchanged only now and then."""
         return self.walking_weights > 0
 
+    @property
+    def seconds_per_model(self):
+        """The time in which a slow link carries the weights in float32. It is 0 for a fast link."""
+        return 4 * self.walking_weights / self.bytes_per_second
+
     @classmethod
     def of(cls, seed):
         draw = random.Random(seed)
