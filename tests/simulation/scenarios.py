@@ -243,6 +243,19 @@ def a_diverged_learner_is_left_out_of_the_mean(job):
     assert [len(block.means[0].inputs) for block in job.scripts[0].blocks] == [1, 2, 2]
 
 
+@scenario(fault("divergence", "batch", count=17, victim="same"), fault("kill", "join", delay=0.01, victim="other"),
+          **PAIR)  # fmt: skip
+def a_diverged_learner_that_loses_the_healthy_one_resumes_from_the_checkpoint(job):
+    assert restarts(job) == 2 and final_writers(job)[-1].entry.step >= job.plan.checkpoint_every
+
+
+@scenario(fault("suspension", "batch", count=5, victim="same", seconds=4), fault("reset", "join", victim="same"),
+          **PAIR, **WITHOUT_STOPS, steps=60, step_seconds=(0.05, 0.05), keywords=ASYNCHRONOUS)  # fmt: skip
+def a_learner_whose_link_is_reset_while_it_catches_up_gets_new_weights(job):
+    for script in job.scripts:
+        assert all(step.after.model.training > step.after.step - 3 for step in script.steps)
+
+
 @scenario(fault("reset", "exchange", count=3, victim="same"), **PAIR, **WITHOUT_STOPS, keywords=ASYNCHRONOUS)
 def an_answer_that_a_reset_has_lost_is_sent_again(job):
     assert not restarts(job) and len(job.scripts[0].blocks[0].means[0].inputs) == 2

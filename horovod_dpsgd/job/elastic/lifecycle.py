@@ -175,6 +175,15 @@ class Lifecycle:
         if number := self.signals and self.signals.ending():
             self._abort("it is told to end, and cannot save a checkpoint now", 128 + number)
 
+    def exit_if_beyond_repair(self) -> None:
+        """Call it when nobody has given this learner a state. If it has diverged alone, the job resumes instead.
+
+        Otherwise it would pass its weights on to the replacements of the healthy learners.
+        """
+        others = self._known.values()
+        if others and not self._network.status.is_healthy and all(p.is_lost and p.status.is_healthy for p in others):
+            self._abort("it has diverged and the healthy learners are lost, so the job has to resume", RESTART)
+
     def exit_if_job_failed(self) -> None:
         if self._has_job_failed():
             self._abort(RESULT_NOT_WRITTEN)

@@ -361,6 +361,17 @@ class Membership:
         spread = self.network.tolerances.donor_spread
         return [best, *(peer for peer in quick if abs(peer.status.step - best.status.step) <= spread)]
 
+    def wait_for_donors(self) -> list[Peer]:
+        """Like `donors`, but if the last of them was just lost, first give it the time to reconnect.
+
+        Otherwise a connection reset would look like the job's death, and this learner would keep outdated weights.
+        """
+        if donors := self.donors():
+            return donors
+        network = self.network
+        network.wait_for(lambda: network.training() or not network.may_reconnect(), lambda: "a learner may reconnect")
+        return self.donors()
+
     def would_arrive(self, nbytes: int, steps: int) -> bool:
         """Return whether fetching this many bytes would take at most so many steps of the job."""
         return self.probes.would_arrive(nbytes, self.donors()[:1], steps)
@@ -370,7 +381,7 @@ class Membership:
 
         details: more entries of the request. Raises ModelError if the job has a state that cannot be sent.
         """
-        while (donors := self.donors()[:most]) and not any(map(self._is_awaited_by, donors)):
+        while (donors := self.wait_for_donors()[:most]) and not any(map(self._is_awaited_by, donors)):
             replies = self._ask(donors, {"part": part} | details)
             if problems := [reply.header["problem"] for reply in replies if "problem" in reply.header]:
                 raise ModelError(f"learner {self.place} cannot join the job: {problems[0]}")
@@ -378,6 +389,7 @@ class Membership:
                 return [unpack(Message(reply.header["state"], reply.payload)) for reply in replies]
         if self.network.status.stage != Stage.TRAINING:
             self._exit_if_ended()
+            self.lifecycle.exit_if_beyond_repair()
         return []
 
     def _is_awaited_by(self, peer: Peer) -> bool:

@@ -99,7 +99,8 @@ class AsynchronousRun(ElasticRun):
         repair, own = super()._choose_repair(membership, have_loaded), membership.network.status
         if repair or not own.missed_steps:
             return repair
-        if any(peer.status.is_healthy and peer.status.missed_steps < own.missed_steps for peer in membership.donors()):
+        donors = membership.wait_for_donors()
+        if any(peer.status.is_healthy and peer.status.missed_steps < own.missed_steps for peer in donors):
             return Repair.REFRESH_WEIGHTS
         log.warning("learner %d trains on with weights that lack %d steps: none are newer", own.place, own.missed_steps)
         membership.network.announce(missed_steps=0)
