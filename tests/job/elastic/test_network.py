@@ -399,7 +399,8 @@ def test_a_changed_byte_ends_the_link(caplog, is_urgent):
 @pytest.mark.parametrize("encrypt", [False, True])
 def test_the_cost_of_a_gigabyte(soak, encrypt, is_busy):
     """With --soak -s it prints the figures of results/elastic/README.md."""
-    payload, count = torch.randint(256, (2**26 if soak else 2**21,), dtype=torch.uint8), 16
+    is_long = soak and not (encrypt and is_busy)  # each TLS record waits for the GIL, so a gigabyte would take minutes
+    payload, count = torch.randint(256, (2**26 if is_long else 2**21,), dtype=torch.uint8), 16
     with Networks(2, encrypt=encrypt).add_training(1) as job:
         job.add_training(1, listen="127.0.0.2")
         inbox, began = job[1].training()[0].inbox, (time.perf_counter(), time.process_time() - time.thread_time())
