@@ -1,4 +1,4 @@
-"""How the processes start that decode images and recordings."""
+"""The start method of the worker processes that decode images and recordings."""
 
 import multiprocessing
 import sys

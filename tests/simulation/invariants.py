@@ -22,7 +22,8 @@ CONVERGING_STEPS, MIXING_STEPS = 30, 16
 IN_FLIGHT_SECONDS = 0.5  # after which a message has arrived, unless a fault holds it up
 # A new learner has this long to connect, and this many of the slowest learner's steps: each answers one request
 CONNECTING_SECONDS, JOINING_STEPS = 4.0, 5
-JOINING_MODELS = 3  # that it may fetch: the weights, the rest of the state, and the weights again if they have aged
+# It may download this many times the model's size: the weights, the rest of the state, and newer weights
+JOINING_MODELS = 3
 
 INVARIANTS = {}
 

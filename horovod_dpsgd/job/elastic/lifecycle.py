@@ -176,9 +176,9 @@ class Lifecycle:
             self._abort("it is told to end, and cannot save a checkpoint now", 128 + number)
 
     def exit_if_beyond_repair(self) -> None:
-        """Call it when nobody has given this learner a state. If it has diverged alone, the job resumes instead.
+        """Exit if this learner has diverged, and all others were healthy but are lost. Call it after a failed fetch.
 
-        Otherwise it would pass its weights on to the replacements of the healthy learners.
+        The job then resumes from its checkpoint. Otherwise the replacements would copy the diverged weights.
         """
         others = self._known.values()
         if others and not self._network.status.is_healthy and all(p.is_lost and p.status.is_healthy for p in others):
