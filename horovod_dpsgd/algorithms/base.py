@@ -13,7 +13,7 @@ import hashlib
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from itertools import product
 from typing import Any, Literal, NamedTuple
@@ -181,6 +181,13 @@ class Algorithm(ABC):
     @abstractmethod
     def begin_step(self) -> None:
         """Start this step's communication. Afterwards the model holds the weights at which to take the gradient."""
+
+    def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
+        """Return the context for the forward and backward passes of one micro-batch. is_last: of its step.
+
+        It only saves communication: without it, DDP averages the gradients in every backward pass.
+        """
+        return nullcontext()
 
     @abstractmethod
     def end_step(self) -> None:
