@@ -15,12 +15,12 @@ from benchmarks.common.cache import fingerprint
 from benchmarks.common.listing import subfolders
 from benchmarks.cv import idx, layouts, mnist
 from benchmarks.cv.augment import CropAndFlip
+from benchmarks.cv.decoding import to_decode
 from benchmarks.cv.image_files import ImageFiles
 from benchmarks.cv.in_memory import Decoded, Source
 from benchmarks.cv.layouts import LayoutOptions
 from benchmarks.cv.pixels import read_image
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.terminal.progress import bar
 
 Color = tuple[float, ...]  # one number for each channel
 
@@ -209,41 +209,6 @@ IMAGENET_HELP = (
     "DIR/train/CLASS/*.JPEG and DIR/val/CLASS/*.JPEG, CLASS being names like n01440764"
 )
 FOLDER_HELP = "images are expected in DIR/CLASS/, in DIR/train/CLASS/ and DIR/val/CLASS/, or with a table of labels"
-
-
-def to_decode(images: ImageFiles, size: int, cut: bool) -> Source:
-    """Return image files, to be decoded into memory as `size` x `size` pixels.
-
-    cut: resize the shorter side to `size` and crop the center; without it, images of any other size are an error.
-    """
-    return Source((images.state(), size, cut, images.ranges), partial(_read_files, images, size, cut))
-
-
-def _read_files(images: ImageFiles, size: int, cut: bool) -> Decoded:
-    """Decode the images. Damaged ones are left out. Raises DataError if all are damaged."""
-    pixels = np.empty((len(images.files), 3, size, size), np.uint8)
-    samples: list[int] = []
-    left_out = []
-    with bar(f"decoding {images.root}", len(pixels), "image") as progress:
-        for sample in range(len(pixels)):
-            progress.update()
-            try:
-                image = images.read(sample)
-            except DataError as problem:
-                left_out.append(str(problem))
-                continue
-            if image.size != (size, size):
-                if not cut:
-                    wrong = f"{image.width} x {image.height}"
-                    raise DataError(f"image {images.path(sample)} is {wrong}, not {size} x {size}")
-                from torchvision.transforms.v2.functional import center_crop, resize
-
-                image = center_crop(resize(image, [size]), [size])
-            pixels[len(samples)] = np.asarray(image).transpose(2, 0, 1)
-            samples.append(sample)
-    if not samples:
-        raise DataError(f"none of the {len(pixels)} images below {images.root} can be decoded: {left_out[0]}")
-    return Decoded(pixels[: len(samples)], images.labels[samples], tuple(left_out))
 
 
 def find_imagenet(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:

@@ -2,9 +2,7 @@
 
 import math
 import re
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cached_property
 from itertools import islice
@@ -18,6 +16,7 @@ from benchmarks.common import classification
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, describe_part
 from benchmarks.cv import layouts, models, preprocessing
 from benchmarks.cv.datasets import DATA_SETS
+from benchmarks.cv.decoding import decoded_ahead
 from benchmarks.cv.image_files import SUFFIXES
 from benchmarks.cv.image_task import EVALUATION_PIXELS
 from benchmarks.cv.layouts import LayoutOptions
@@ -26,14 +25,12 @@ from benchmarks.cv.preprocessing import Preprocessing
 from benchmarks.cv.tasks import TASKS
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import model_folder, run_folder, saved_model
 from horovod_dpsgd.training.task import to_device
 
 Tag = TypeVar("Tag")
 PACKED = ("*-ubyte*", "*_batch")  # the files of MNIST and CIFAR-10
-MAX_THREADS = 8  # that decode images. Pillow releases the GIL for most of the work
 STORED_RANGE = re.compile(r"(integers|floats)=Range\(black=([^,]+), white=([^)]+)\)")
 
 
@@ -83,7 +80,7 @@ class ImageClassifier(TrainedModel):
         view, device = self._preprocessing, self.recipe.device
         model = self._make_model().to(memory_format=torch.channels_last)
         size = max(1, EVALUATION_PIXELS[device] // view.size**2)
-        for batch in _decoded_ahead(iter(lambda: list(islice(files, size)), []), view):
+        for batch in decoded_ahead(iter(lambda: list(islice(files, size)), []), view):
             for problem in (image for image, _ in batch if isinstance(image, DataError)):
                 skip(str(problem))
             if readable := [(image, tag) for image, tag in batch if isinstance(image, Tensor)]:
@@ -123,30 +120,6 @@ class ImageClassifier(TrainedModel):
 
     def _synthetic_task(self) -> Any:
         return self._factory(self.recipe.model_copy(update={"synthetic": True}), False)
-
-
-def _decoded_ahead(
-    batches: Iterable[list[tuple[Path, Tag]]], view: Preprocessing
-) -> Iterator[list[tuple[Tensor | DataError, Tag]]]:
-    """Replace each path by its pixels, or by the reason why it has none. Only a few batches exist at a time."""
-
-    def pixels(path: Path) -> Tensor | DataError:
-        try:
-            return view.pixels(path)
-        except DataError as problem:
-            return problem
-
-    def decode(batch: list[tuple[Path, Tag]]) -> list[tuple[Tensor | DataError, Tag]]:
-        return [(pixels(path), tag) for path, tag in batch]
-
-    threads = min(math.ceil(cgroups.cpus()), MAX_THREADS)
-    ahead: deque[Future[list[tuple[Tensor | DataError, Tag]]]] = deque()
-    with ThreadPoolExecutor(threads) as pool:
-        for batch in batches:
-            ahead.append(pool.submit(decode, batch))
-            if len(ahead) > threads:
-                yield ahead.popleft().result()
-        yield from (future.result() for future in ahead)
 
 
 def _holds_packed_files(folder: Path) -> bool:
