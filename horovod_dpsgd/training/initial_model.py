@@ -10,10 +10,9 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything
 from horovod_dpsgd.terminal.installed import explaining_broken_imports
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import frozen_base, model_folder, run_folder, saved_model
+from horovod_dpsgd.training import batch_norm, frozen_base, model_folder, run_folder, saved_model
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.task import Task
-from horovod_dpsgd.training.task_checks import check_batch_norm
 
 
 def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Module:
@@ -27,7 +26,9 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
     if recipe.init_from and not ranks.by_first(partial(run_folder.has_checkpoint, folder)):
         ranks.patient().by_first(partial(_load_earlier_run, model, task, recipe.init_from))
     model.to(recipe.device)
-    check_batch_norm(model, task, recipe, learners.size)
+    if recipe.freeze_batch_norm:
+        batch_norm.freeze(model)
+    batch_norm.check(model, task, recipe, learners.size)
     return model
 
 

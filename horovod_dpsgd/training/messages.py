@@ -6,7 +6,7 @@ from typing import Any
 
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.job.signals import AUTO_MINUTES
-from horovod_dpsgd.training import device
+from horovod_dpsgd.training import batch_norm, device
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.result import what_was_trained
@@ -25,6 +25,8 @@ def plan(state: RunState, coordinator: Coordinator) -> str:
             f"warning: the warm-up has {warmup} steps and the run only {state.total_steps}, so the learning rate ends "
             f"at {state.schedule(state.total_steps - 1):.3g} and never reaches {recipe.lr:g}: lower --warmup"
         )
+    if warning := batch_norm.warning(state.model, recipe, state.learners.size):
+        lines.append(warning)
     if recipe.compile:
         lines.append("the first step compiles the model, which may take minutes")
     if state.samples_before != task.samples:

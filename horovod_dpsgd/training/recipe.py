@@ -54,6 +54,7 @@ class Recipe(BaseModel):
     data_dir: Path | None = None
     synthetic: bool = False  # random data of the task's shapes, to measure speed
     init_from: Path | None = None  # an earlier run, whose mean weights this one starts from
+    freeze_batch_norm: bool = False  # train with the running statistics of pretrained weights
 
     # Algorithm
     algo: str = "dpsgd"

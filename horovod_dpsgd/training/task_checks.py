@@ -4,15 +4,10 @@ from collections.abc import Sequence
 from functools import cache
 from itertools import zip_longest
 
-import torch
-from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
-
-from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.task import Task, to_device
+from horovod_dpsgd.training.task import Task
 
 MAX_LISTED = 3  # classes in a message
 
@@ -37,26 +32,3 @@ def check_classes(trained: Sequence[str], task: Task) -> None:
 @cache
 def _warn_once(line: str) -> None:
     say(f"warning: {line}")
-
-
-@torch.no_grad()
-def check_batch_norm(model: nn.Module, task: Task, recipe: Recipe, ranks: int) -> None:
-    """Raise RecipeError if a BatchNorm layer would get a single value per channel, which has no variance."""
-    layers: dict[nn.Module, str] = {part: name for name, part in model.named_modules() if isinstance(part, _BatchNorm)}
-    if recipe.samples_at_once(ranks) > 1 or not layers:
-        return
-
-    def check(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
-        if inputs[0].numel() == inputs[0].shape[1]:
-            other_way = "lower accumulate, or " if recipe.accumulate > 1 else "start fewer ranks, or " * (ranks > 1)
-            raise RecipeError(
-                f"the BatchNorm layer {layers[layer]} cannot train on one sample at a time: "
-                f"{other_way}use --batch-size {2 * ranks * recipe.accumulate} or more"
-            )
-
-    hooks = [layer.register_forward_pre_hook(check) for layer in layers]
-    for batch in task.train_batches([torch.tensor([0])]):
-        task.score(model.eval(), to_device(batch, recipe.device))
-    model.train()
-    for hook in hooks:
-        hook.remove()

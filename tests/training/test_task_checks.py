@@ -9,8 +9,8 @@ from export.vision import write_images
 
 from benchmarks.cv.image_task import ImageTask
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.training import Recipe, model_folder
-from horovod_dpsgd.training.task_checks import check_batch_norm, check_classes
+from horovod_dpsgd.training import Recipe, batch_norm, model_folder
+from horovod_dpsgd.training.task_checks import check_classes
 
 
 @pytest.mark.parametrize("now", ["bac", "bcz", "ab", "abcd"])
@@ -38,9 +38,9 @@ def test_a_renamed_class_must_keep_its_output(loaded_python, tmp_path):
 def test_batch_norm_refuses_one_sample_only_where_it_is_one_value():
     recipe = Recipe(task="cifar10", synthetic=True, model="torchvision/resnet18", lr=1, max_steps=1, batch_size=2)
     task = ImageTask(recipe)
-    assert "--batch-size 4" in error_line(RecipeError, check_batch_norm, task.make_model(), task, recipe, 2)
+    assert "--batch-size 4" in error_line(RecipeError, batch_norm.check, task.make_model(), task, recipe, 2)
     larger = recipe.model_copy(update={"task": "imagenet", "data_options": {"image_size": 64}})
     task = ImageTask(larger)  # the last layers then get 2 x 2 values
     model = task.make_model()
-    check_batch_norm(model, task, recipe, 2)
+    batch_norm.check(model, task, recipe, 2)
     assert model.training and model.bn1.num_batches_tracked == 0
