@@ -1,6 +1,7 @@
 """Set up the environment `.venv` with all that this repository needs. `make env`, `make demo` and `make test` run this.
 
     python3 tools/bootstrap.py [--mpi openmpi|mpich|system] [--horovod nccl|cpu] [--for-tests]
+                               [--torch-version VERSION|auto] [--torch-index URL]
 
 Needs Python 3.10 or newer with venv, a C++ compiler and make, but neither root nor a GPU. All packages come from pip.
 Completed steps are skipped. Each leaves a file in `.venv/steps` with the versions it used, so that a changed version
@@ -25,6 +26,9 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
+
+import torch_build
+from torch_build import Build
 
 ROOT = Path(__file__).resolve().parent.parent
 VENV = ROOT / ".venv"
@@ -65,6 +69,8 @@ def main() -> int:
     parser.add_argument("--for-tests", action="store_true", help="also install MPICH, in an environment of its own")
     parser.add_argument("--horovod", choices=["nccl", "cpu"], help="by default the last choice, or nccl with a GPU")
     parser.add_argument("--nccl-into", type=Path, metavar="FOLDER", help="only install Horovod with NCCL, into FOLDER")
+    parser.add_argument("--torch-version", default="", help="by default the last choice, or auto: what the GPUs need")
+    parser.add_argument("--torch-index", default="", help="the package index of torch, torchvision and torchaudio")
     args = parser.parse_args()
     mpi = args.mpi or installed_mpi()
     editable = ("--no-deps", "--no-build-isolation", "-e", ROOT)
@@ -77,7 +83,7 @@ def main() -> int:
             pip("install", "--no-deps", "--upgrade", "--target", args.nccl_into, wheel, log="horovod")
             return 0
         run_step("venv", f"Python {platform.python_version()}", make_venv)
-        run_step("packages", digest((ROOT / "requirements.txt").read_bytes()), install_packages)
+        set_up_packages(args.torch_version, args.torch_index)
         run_step("mpi", mpi_name(mpi), lambda: install_mpi(mpi))
         set_up_horovod(mpi, args.horovod)
         run_step("project", project_name(), lambda: pip("install", *editable, log="project"))
@@ -136,14 +142,49 @@ def make_venv() -> None:
     run([sys.executable, "-m", "venv", VENV], "venv")
 
 
-def install_packages() -> None:
+def set_up_packages(version: str, index: str) -> None:
+    """Install requirements.txt. The build of PyTorch is replaced only on request, since jobs may be using it."""
+    if not re.fullmatch(r"|auto|\d+\.\d+[\w.+]*", version):
+        raise Failed(f"TORCH_VERSION is a version such as {torch_build.LAST_FOR_CUDA_12}, or auto, not {version!r}")
+    remembered = STAMPS / "torch-choice.json"
+    last = build = Build(*json.loads(remembered.read_text())) if remembered.exists() else Build()
+    if index or version not in ("", "auto"):
+        build = Build("" if version == "auto" else version, index)
+    elif version == "auto" or not (remembered.exists() or (STAMPS / "packages").exists()):
+        build = torch_build.fitting()
+        if build.version:
+            print(f"torch     taking {build.version} for CUDA 12: {torch_build.obstacle(torch_build.PINNED_CUDA)}")
+    if build != last:
+        remove_pytorch()
+    remembered.write_text(json.dumps(build))
+    if build == Build() and not (STAMPS / "packages").exists():
+        torch_build.explain(torch_build.PINNED_CUDA)  # while the download can still be saved
+    run_step("packages", digest((ROOT / "requirements.txt").read_bytes()), lambda: install_packages(build))
+    torch_build.explain(installed_cuda())
+
+
+def remove_pytorch() -> None:
+    """Remove NVIDIA's packages too: those for different versions of CUDA would overwrite each other's files."""
+    (STAMPS / "packages").unlink(missing_ok=True)
+    names = [path.name.partition("-")[0] for path in VENV.glob("lib/python3*/site-packages/*.dist-info")]
+    pip("uninstall", "--yes", *torch_build.PACKAGES, *filter(re.compile("nvidia_|cuda_").match, names), log="packages")
+
+
+def install_packages(build: Build) -> None:
     print("          3 to 4 GB to download, 7 GB on disk, most of it torch", flush=True)
-    packages = ("install", "-r", ROOT / "requirements.txt")
+    lines = [line.partition("#")[0].strip() for line in (ROOT / "requirements.txt").read_text().splitlines()]
+    pinned = [line for line in lines if line.partition("==")[0] in torch_build.PACKAGES]
+    if build.index:
+        install("--index-url", build.index, *build.requirements(pinned))
+    install(*build.requirements(pinned), *(line for line in lines if line and line not in pinned))
+
+
+def install(*arguments: str) -> None:
     try:  # uv takes a quarter of pip's time, and caches packages for other clones
         pip("install", "uv>=0.8,<1", log="packages")
-        run([PYTHON, "-m", "uv", "pip", *packages], "packages")
+        run([PYTHON, "-m", "uv", "pip", "install", *arguments], "packages")
     except Failed:  # uv does not read pip's settings, which may name the only reachable index
-        pip(*packages, log="packages")
+        pip("install", *arguments, log="packages")
 
 
 def install_mpi(mpi: str) -> None:
@@ -265,18 +306,21 @@ def build_environment(mpi: str) -> dict[str, str]:
 
 
 def assemble_cuda_toolkit(folder: Path) -> dict[str, str]:
-    """Make a CUDA toolkit of NVIDIA's wheels, in PyTorch's versions. Return the variables with which Horovod uses it.
+    """Make a CUDA toolkit in PyTorch's version, with its NCCL. Return the variables with which Horovod uses it.
 
     Only the build needs `folder`. Afterwards Horovod shares the CUDA runtime and the NCCL that PyTorch has loaded.
     """
-    version = installed_version("cuda-toolkit")
-    major = int(version.partition(".")[0] or 0)
-    if major < 13:  # older wheels lack the compiler
-        raise Failed("PyTorch does not use NVIDIA's wheels of CUDA 13 or newer; set HOROVOD_CUDA_HOME to a toolkit")
-    pip("install", "--target", folder, f"cuda-toolkit[nvcc,cccl]=={version}", log="horovod")
-    home = folder / "nvidia" / f"cu{major}"
+    if not (major := installed_cuda()):
+        raise Failed("this build of PyTorch has no CUDA")
+    toolkit = home = folder / "nvidia" / f"cu{major}"
+    if major >= 13:
+        compiler = f"cuda-toolkit[nvcc,cccl]=={installed_version('cuda-toolkit')}"
+        pip("install", "--target", folder, compiler, log="horovod")
+    else:  # older wheels lack the compiler
+        toolkit = system_toolkit(major)
     for package in (home.name, "nccl"):
         for part in ("include", "lib"):
+            (home / part).mkdir(parents=True, exist_ok=True)
             for installed in VENV.glob(f"lib/python3*/site-packages/nvidia/{package}/{part}/*"):
                 if not (link := home / part / installed.name).exists():
                     link.symlink_to(installed)
@@ -285,11 +329,20 @@ def assemble_cuda_toolkit(folder: Path) -> dict[str, str]:
     for name, target in links.items():
         if not (home / name).exists():
             (home / name).symlink_to(target)
-    return dict.fromkeys(("CUDA_HOME", "HOROVOD_CUDA_HOME", "HOROVOD_NCCL_HOME"), str(home)) | {
+    return dict.fromkeys(("CUDA_HOME", "HOROVOD_CUDA_HOME"), str(toolkit)) | {
+        "HOROVOD_NCCL_HOME": str(home),
         "HOROVOD_CUDA_RUNTIME": "Shared",
         "HOROVOD_NCCL_LINK": "SHARED",
-        "PATH": f"{home / 'bin'}{os.pathsep}{environment()['PATH']}",
+        "PATH": f"{toolkit / 'bin'}{os.pathsep}{environment()['PATH']}",
     }
+
+
+def system_toolkit(major: int) -> Path:
+    """Return the folder of this machine's toolkit for a major version of CUDA."""
+    for path in (f"{os.environ.get('CUDA_HOME', '/usr/local/cuda')}/bin", None, f"/usr/local/cuda-{major}/bin"):
+        if (nvcc := shutil.which("nvcc", path=path)) and f"release {major}." in output_of([nvcc, "--version"]):
+            return Path(nvcc).resolve().parents[1]
+    raise Failed(f"this PyTorch needs the nvcc of CUDA {major}: put it on PATH (module load cuda?), or set CUDA_HOME")
 
 
 def install_mpich_beside() -> None:
@@ -336,6 +389,13 @@ def given_variables(prefixes: tuple[str, ...]) -> dict[str, str]:
 def installed_version(package: str) -> str:
     """Return the version of a package in .venv, or "" if it is missing."""
     return output_of([PYTHON, "-c", f"import importlib.metadata as m; print(m.version({package!r}))"])
+
+
+def installed_cuda() -> int:
+    """Return the major version of the CUDA of PyTorch in .venv, or 0. An import would delay every `make` by seconds."""
+    files = VENV.glob("lib/python3*/site-packages/torch/version.py")
+    match = re.search(r"^cuda\b.*= .(\d+)\.", "".join(file.read_text() for file in files), re.MULTILINE)
+    return int(match[1]) if match else 0
 
 
 def project_name() -> str:

@@ -1,8 +1,10 @@
-"""Which build of Horovod `make env` installs, and what the patch changes in horovodrun."""
+"""Which builds of PyTorch and Horovod `make env` installs, and what the patch changes in horovodrun."""
 
 import importlib.util
 import os
 import shutil
+import sys
+from pathlib import Path
 
 import pytest
 from conftest import REPOSITORY
@@ -12,6 +14,7 @@ NCCL = {"HOROVOD_GPU_OPERATIONS": "NCCL"}
 
 @pytest.fixture
 def bootstrap(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(REPOSITORY / "tools")
     spec = importlib.util.spec_from_file_location("bootstrap", REPOSITORY / "tools/bootstrap.py")
     spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
     module.STAMPS, module.installed_version = tmp_path, lambda _package: "1"
@@ -36,6 +39,97 @@ def make(bootstrap):
         return tried
 
     return run
+
+
+def stand_in(path, script):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o755)
+
+
+@pytest.fixture
+def make_packages(bootstrap, tmp_path, monkeypatch):
+    if sys.version_info >= (3, 15):
+        pytest.skip("PyPI has no build for CUDA 12 and this Python")
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    monkeypatch.setattr("platform.machine", lambda: "x86_64")
+    bootstrap.VENV = tmp_path
+    site = tmp_path / "lib/python3.11/site-packages"
+    for name in ("torch", "nvidia_nccl_cu13-2.0.dist-info", "numpy-2.0.dist-info", "nvidia/nccl/lib"):
+        (site / name).mkdir(parents=True)
+    (site / "nvidia/nccl/lib/libnccl.so.2").write_text("PyTorch's")
+
+    def run(version="", index="", driver=None, capabilities=""):
+        """Returns the arguments of each installation and removal."""
+        calls = []
+
+        def install(*words):
+            print("downloading")
+            calls.append(words)
+            cuda = "12.8" if "torch==2.10.0" in words else "13.2"
+            (site / "torch/version.py").write_text(f"debug = False\ncuda: Optional[str] = '{cuda}'\n")
+
+        if driver:
+            answers = f"*=driver_version) echo {driver};; *=compute_cap) printf '%s\\n' {capabilities};;"
+            stand_in(tmp_path / "bin/nvidia-smi", f"case $1 in {answers} esac")
+        bootstrap.install, bootstrap.pip = install, lambda *words, log: calls.append(words)
+        bootstrap.set_up_packages(version, index)
+        return calls
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("driver", "capabilities", "takes_cuda_12", "warns"),
+    [
+        (None, "", False, False),
+        ("NVIDIA-SMI has failed", "NVIDIA-SMI has failed", False, False),
+        ("580.65.06", "7.5 12.0", False, False),
+        ("580.65.06", "8.0 7.0", True, False),
+        ("535.183.01", "9.0", True, False),
+        ("535.183.01", "6.0", False, True),
+        ("470.82.01", "not a valid field", False, True),
+    ],
+)
+def test_the_gpus_choose_pytorch_before_the_download(make_packages, capsys, driver, capabilities, takes_cuda_12, warns):
+    installed = make_packages(driver=driver, capabilities=capabilities)[-1]
+    assert ("torch==2.10.0" in installed) == takes_cuda_12 != any("torchvision==" in word for word in installed)
+    assert any(word.startswith("numpy") for word in installed)
+    assert ("TORCH_INDEX=" in capsys.readouterr().out.partition("downloading")[0]) == warns
+    assert make_packages() == []
+
+
+def test_an_existing_environment_changes_its_pytorch_only_on_request(make_packages, tmp_path, capsys):
+    make_packages()
+    (tmp_path / "torch-choice.json").unlink()  # as version 0.7.0 has left it
+    assert make_packages(driver="550.54.15", capabilities="7.0") == []
+    assert "make env TORCH_VERSION=2.10.0" in capsys.readouterr().out
+    removed, installed = make_packages("auto")
+    assert {"uninstall", "torch", "nvidia_nccl_cu13"} <= set(removed) and "numpy" not in removed
+    assert "torch==2.10.0" in installed and "WARNING" not in capsys.readouterr().out
+    (tmp_path / "bin/nvidia-smi").unlink()  # on the login node
+    assert make_packages() == []
+
+
+def test_only_pytorch_comes_from_a_named_index(make_packages, bootstrap):
+    _, first, second = make_packages("2.7.1+cu118", "file:///wheels")
+    assert first == ("--index-url", "file:///wheels", "torch==2.7.1+cu118", "torchvision", "torchaudio<=2.7.1")
+    assert second[:3] == first[2:] and "--index-url" not in second
+    with pytest.raises(bootstrap.Failed, match="cu126"):
+        make_packages("cu126")
+    assert make_packages() == []
+
+
+def test_horovod_gets_the_compiler_and_the_nccl_of_pytorchs_cuda(make_packages, bootstrap, tmp_path, monkeypatch):
+    make_packages("2.10.0")
+    monkeypatch.setenv("CUDA_HOME", str(tmp_path / "newer"))
+    stand_in(tmp_path / "newer/bin/nvcc", "echo release 13.0, V13.0.88")
+    stand_in(tmp_path / "bin/nvcc", "echo release 12.4, V12.4.131")
+    variables = bootstrap.assemble_cuda_toolkit(tmp_path / "build")
+    assert variables["HOROVOD_CUDA_HOME"] == str(tmp_path)
+    assert Path(variables["HOROVOD_NCCL_HOME"], "lib/libnccl.so").read_text() == "PyTorch's"
+    with pytest.raises(bootstrap.Failed, match="nvcc of CUDA 7"):
+        bootstrap.system_toolkit(7)
 
 
 def test_a_gpu_chooses_nccl_and_a_host_without_one_keeps_it(make):
