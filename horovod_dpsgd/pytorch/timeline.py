@@ -1,0 +1,71 @@
+"""Where the time of a training run goes. Code names what it does with `section`, and a `Timeline` adds that up.
+
+On a GPU the sections are bounded by events in its stream, which are read once it has passed them. So measuring never
+waits for the GPU, and what the host does while the GPU still has queued work takes no time.
+"""
+
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Literal, get_args
+
+import torch
+
+Activity = Literal["computing", "waiting_for_data", "waiting_for_partners", "evaluating", "saving"]
+ACTIVITIES: tuple[Activity, ...] = get_args(Activity)
+
+_this_thread = threading.local()
+
+
+class Timeline:
+    """The time that one rank has spent on each activity. Outside all sections it is computing."""
+
+    def __init__(self, device: str) -> None:
+        self.activity: Activity = "computing"
+        self._stream = torch.cuda.current_stream() if device == "cuda" else None
+        self._seconds = dict.fromkeys(ACTIVITIES, 0.0)
+        self._marks: deque[tuple[Any, Activity]] = deque()  # the time or the CUDA event at which each began
+
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        """Record the sections that this thread enters inside the block."""
+        _this_thread.timeline = self
+        try:
+            yield
+        finally:
+            del _this_thread.timeline
+
+    def restart(self) -> None:
+        """Count from now on."""
+        self._seconds = dict.fromkeys(ACTIVITIES, 0.0)
+        self._marks.clear()
+        self.switch(self.activity)
+
+    def switch(self, activity: Activity) -> None:
+        now = self._stream.record_event(torch.cuda.Event(enable_timing=True)) if self._stream else time.perf_counter()
+        self._marks.append((now, activity))
+        self.activity = activity
+
+    def seconds(self) -> dict[Activity, float]:
+        """Return the sums, as far as the GPU has come. Call it now and then, which frees the events."""
+        marks = self._marks
+        while len(marks) > 1 and (not self._stream or marks[1][0].query()):
+            (start, activity), (end, _) = marks.popleft(), marks[0]
+            self._seconds[activity] += start.elapsed_time(end) / 1e3 if self._stream else end - start
+        return dict(self._seconds)
+
+
+@contextmanager
+def section(activity: Activity) -> Iterator[None]:
+    """Count the block's time as this activity, if a timeline is recording. Of nested sections the outermost counts."""
+    timeline: Timeline | None = getattr(_this_thread, "timeline", None)
+    if timeline is None or timeline.activity != "computing":
+        yield
+        return
+    timeline.switch(activity)
+    try:
+        yield
+    finally:
+        timeline.switch("computing")
