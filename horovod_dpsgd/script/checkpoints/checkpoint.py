@@ -21,8 +21,9 @@ from horovod_dpsgd.job.elastic.lifecycle import LeftOver
 from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals, Minutes
+from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.script import schedule_free
-from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
+from horovod_dpsgd.script.checkpoints.folder import TEMPORARY, CheckpointFolder
 from horovod_dpsgd.script.run import Run
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
@@ -66,6 +67,7 @@ class Checkpoint:
         self._left_to_other = 0  # the batch count of the last checkpoint, if another learner was to write it
         self._saved_classes: list[str] = []
         self._has_stopped_early = False  # whether the script has left its loop before the last step
+        self._is_temporary = False  # whether only the default clock has asked for the current save
         self._checked = 0  # how many registered objects have been checked
         run.on_step = _not_entered
 
@@ -98,8 +100,9 @@ class Checkpoint:
                 log.warning("nothing was trained: %s holds a run that has ended. A new run needs its own folder",
                             self._folder.path)  # fmt: skip
             self._has_stopped_early = run.step < run.progress.last_step
+            self._is_temporary = False
             run.require_confirmation()
-            with run.saving(is_final=True):
+            with run.saving(is_final=True), timeline.section("saving"):
                 is_saved = self._save()
             if is_saved is None:
                 run.note_unsaved()
@@ -141,6 +144,7 @@ class Checkpoint:
             self._signals.wants_save |= not self._folder.has_checkpoint(self._left_to_other)
             self._left_to_other = 0
         run, is_periodic = self._run, step // self._every > last // self._every
+        self._is_temporary = False
         if has_saved := run.is_local_save_due(self._signals):
             self._save_locally()
         self._deliver_if_written()
@@ -148,7 +152,9 @@ class Checkpoint:
         run.stop_at((step // self._every + 1) * self._every)
         if not (asked or is_periodic):
             return
-        with self._signals.saving():
+        is_requested = is_periodic or self._signals.wants_save or asked is Asked.END
+        self._is_temporary = self._minutes == "auto" and not is_requested
+        with self._signals.saving(), timeline.section("saving"):
             if not run.local_checkpoints:
                 with run.saving_mean():
                     self._save(in_background=not asked)
@@ -190,8 +196,9 @@ class Checkpoint:
         self._finish_writing()  # which frees its memory, and lets the mean replace all local files
         with run.averaged(*self._modules()):
             # After a partition the counts differ. All take the largest, so that no later save seems to be older
-            (largest,) = max(learners.gather_living([run.progress.batches]).values())
-            self._left_to_other = run.progress.batches = round(largest)
+            everyone = learners.gather_living([run.progress.batches, self._is_temporary]).values()
+            self._left_to_other = run.progress.batches = round(max(batches for batches, _ in everyone))
+            self._is_temporary = all(is_temporary for _, is_temporary in everyone)  # a signal may reach only one
             is_saved = write_once(learners, partial(self._take_snapshot, run.checkpoint), write)
             # Every other disk of an elastic job gets the mean too, since any of them may be lost
             if is_saved and isinstance(learners, ElasticLearners) and run.can_save():
@@ -237,6 +244,7 @@ class Checkpoint:
         optimizer["state"] = map_state(lambda x: x if torch.is_tensor(x) else copy.deepcopy(x), optimizer["state"])
         about = {"step": self._run.step, "model": optimizer[DECENTRALIZED]["model"]}
         about |= {"stopped_early": True} if self._has_stopped_early else {}
+        about |= {TEMPORARY: True} if self._is_temporary else {}
         return about | state | {"registered_classes": self._registered_classes()}
 
     def _write(self, save: Save, state: dict[str, Any], batches: int) -> bool:

@@ -13,6 +13,7 @@ import re
 import uuid
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cache
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ import torch
 
 from horovod_dpsgd.errors import DataError, MachineError
 from horovod_dpsgd.script.checkpoints import local_files
+from horovod_dpsgd.system import retention
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
 from horovod_dpsgd.system.files import write_whole
 
@@ -29,6 +31,7 @@ log = logging.getLogger(__name__)
 NAME = re.compile(r"checkpoint-(?P<count>\d+)\.pt")
 PARTIAL = re.compile(r"\.(checkpoint|learner-\d+)-(?P<count>\d+)\.pt\.\w+")
 CLAIM = re.compile(r"\.claim-(?P<count>\d+)")
+TEMPORARY = "temporary"  # a key that only the checkpoints of the default clock have: see `retention`
 UNREADABLE = (OSError, RuntimeError, EOFError, pickle.UnpicklingError)  # what torch.load raises
 
 
@@ -44,6 +47,7 @@ class CheckpointFolder:
         self.path, self._job, self._learner, self._min_learners = path, job, learner, min_learners
         self._keep = keep
         self._at_start: set[Path] = set()
+        self._is_temporary = cache(_is_temporary)  # with keep=0 there may be thousands of files
 
     def load(self, batches: int) -> Any:
         """Return the newest intact checkpoint, or None if none has a batch count above `batches`."""
@@ -111,7 +115,7 @@ class CheckpointFolder:
             path = self._save_mean(state, batches)
         finally:
             self._delete(CLAIM, batches)
-        if self._keep:
+        if self._keep and TEMPORARY not in state:
             self._delete(local_files.NAME, batches)
         return path
 
@@ -123,13 +127,15 @@ class CheckpointFolder:
         older = [path for path, count in files.items() if count < batches and path.name.startswith(prefix)]
         for path in self.path.glob(f".{prefix}*"):
             path.unlink(missing_ok=True)
-        if 0 < self._keep <= len(older):  # what is older still was left by learners that have gone
-            self._delete(local_files.NAME, files[older[-self._keep]] - 1)
+        requested = [path for path in older if not self._is_temporary(path)]
+        if 0 < self._keep <= len(requested):  # what is older still was left by learners that have gone
+            self._delete(local_files.NAME, files[requested[-self._keep]] - 1)
         return self._write(self.path / local_files.file_name(self._learner, batches), state, older)
 
     def _write(self, path: Path, state: dict[str, Any], older: list[Path]) -> Path:
         """Write a file, and delete those of the `older` ones that are not kept. The newest of these is the last."""
-        surplus = older[::-1][self._keep - 1 :] if self._keep else []
+        are_temporary = {old: self._is_temporary(old) for old in reversed(older)}
+        surplus = retention.surplus(are_temporary, self._keep, TEMPORARY in state)
         for old in set(surplus) - set(older[-1:]):  # first, so that the disk needs no room for one more
             old.unlink(missing_ok=True)
         write_state(path, state | {"job": self._job}, must_load=True)
@@ -181,6 +187,13 @@ class CheckpointFolder:
         pairs = product(patterns, sorted(self.path.glob("*")))
         counts = {path: int(match["count"]) for pattern, path in pairs if (match := pattern.fullmatch(path.name))}
         return dict(sorted(counts.items(), key=lambda item: item[1]))
+
+
+def _is_temporary(path: Path) -> bool:
+    try:
+        return not damage(path, with_tensors=False) and TEMPORARY in peek(path)
+    except UNREADABLE:  # it has just been deleted
+        return False
 
 
 def _problems(paths: Iterable[Path], with_tensors: bool = True) -> dict[Path, str]:
