@@ -28,6 +28,7 @@ def open_run(args: argparse.Namespace, own_task: str | None = None) -> TrainedMo
     if not (run / CONFIG).is_file():
         raise UserError(f"{run} has no {CONFIG}: give the --output folder of a training command")
     recipe = recipe_file.load(str(run / CONFIG), run, {}, elsewhere=True)
+    recipe.stored_run = run
     if args.device == "cuda" and not torch.cuda.is_available():
         raise UserError("--device cuda: PyTorch finds no GPU here")
     recipe.device = "cuda" if args.device != "cpu" and torch.cuda.is_available() else "cpu"

@@ -29,7 +29,7 @@ from horovod_dpsgd.training.recipe import shaping
 from horovod_dpsgd.training.run_log import METRICS, RESULT
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-INDIFFERENT = runs.INDIFFERENT - {"seed"}  # keys of a recipe that do not change results
+UNCOMPARED = runs.INDIFFERENT - {"seed"}  # keys of a recipe that do not change results
 SEVERAL = Path(__file__).resolve().parent / "several.py"
 # Starts a learner as torchrun does, under mpirun, which reaches the other hosts
 AS_TORCHRUN = (
@@ -130,8 +130,11 @@ def without_seed(run: Run) -> str:
 def check_same_settings(run: Run, script: str, learners: int, argv: Sequence[str]) -> None:
     """Raise UserError if a finished run has different settings than this command would use."""
     recipe = recipe_of(argv, (REPOSITORY / script).parent / "recipes")
+    recipe.fit_batch(learners)
     # a recipe names a topology even where the algorithm has none
-    free = INDIFFERENT if run.result["topology"] else INDIFFERENT | {"topology"}
+    free = UNCOMPARED if run.result["topology"] else UNCOMPARED | {"topology"}
+    if run.config["auto_accumulate"] and recipe.auto_accumulate:
+        free = free | {"accumulate"}
     settings = shaping(recipe.model_dump(mode="json"), free) | {"learners": learners}
     made = shaping(run.config, free) | {"learners": run.ranks}
     if changed := [key for key in settings if settings[key] != made[key]]:

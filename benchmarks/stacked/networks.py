@@ -45,8 +45,8 @@ class Networks:
         """Return the held-out loss and error (percent) of one network with the weights [numel]."""
         self._single.load_state_dict(self.named(weights), strict=False)  # without buffers
         scores = [self._task.score(self._single, batch) for batch in self._heldout]
-        samples = sum(score.samples for score in scores)
-        return sum(score.loss for score in scores) / samples, 100 * sum(score.errors for score in scores) / samples
+        samples, errors = sum(score.samples for score in scores), sum(score.errors or 0 for score in scores)
+        return sum(score.loss for score in scores) / samples, 100 * errors / samples
 
     def losses(self, weights: Tensor, batch: Batch) -> Tensor:
         """Return the mean training losses [S] of networks with weights [S, numel], on tensors [S, B, ...]."""

@@ -56,7 +56,7 @@ def of_recipe(run: Run) -> Outcome:
     steps, losses = run.curve("train_loss")
     is_lost = run.result["diverged"] or not math.isfinite(run.heldout_loss)
     end = math.inf if is_lost else _median(losses[steps > (1 - LAST) * run.result["steps"]].tolist())
-    chance = run.result["chance_loss"]
+    chance = run.result["chance_loss"] or float(losses[0])  # a regression has no chance level
     return Outcome(losses.tolist(), chance, end, end < AT_CHANCE * chance, run.heldout_loss)
 
 

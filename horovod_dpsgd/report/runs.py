@@ -14,13 +14,16 @@ from horovod_dpsgd.report import archive
 from horovod_dpsgd.report.data_sets import DataSet, distinct_names
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import model_folder
+from horovod_dpsgd.training import model_folder, upgrade
 from horovod_dpsgd.training.recipe import WATCHING, Recipe, shaping
 from horovod_dpsgd.training.result import what_was_trained
 from horovod_dpsgd.training.run_log import INTERRUPTED, METRICS, RESULT, whole_lines
 
 # Keys of a recipe that do not tell two settings apart: runs that differ only in these share a row.
-INDIFFERENT = {"seed", "data_dir", "device", "stall_timeout"} | WATCHING
+INDIFFERENT = WATCHING | {
+    "seed", "data_dir", "device", "stall_timeout", "format", "legacy", "fast_kernels", "auto_accumulate",
+    "min_rank_batch",
+}  # fmt: skip
 # data_version changes the data of only some tasks, so a report compares the data themselves
 UNCOMPARED = INDIFFERENT | {"data_version"}
 
@@ -66,7 +69,7 @@ class Run:
         return self.number("step_seconds_median")
 
     def number(self, key: str) -> float:
-        """Return a number of the result; NaN if it is null or, in results of older versions, missing."""
+        """Return a number of the result; NaN if it is null or missing."""
         return _number(self.result.get(key))
 
     @property
@@ -79,8 +82,8 @@ class Run:
 
     @property
     def ranks(self) -> int:
-        """The number of processes. Results of older versions count each as a learner."""
-        return int(self.result["learners"] * self.result.get("ranks_per_learner", 1))
+        """The number of processes."""
+        return int(self.result["learners"] * self.result["ranks_per_learner"])
 
     @property
     def shortfall(self) -> str:
@@ -107,8 +110,7 @@ class Run:
     @cached_property
     def facts(self) -> dict[str, Any]:
         """The run's recipe, flattened, with its data and learners; topology is None if the algorithm has none."""
-        config = self.config | {"data_version": self.result["config"].get("data_version", 1)}
-        return dict(_flat(config)) | {key: self.result[key] for key in ("data", "learners", "topology")}
+        return dict(_flat(self.config)) | {key: self.result[key] for key in ("data", "learners", "topology")}
 
     @property
     def settings(self) -> tuple[Any, ...]:
@@ -162,7 +164,7 @@ def load(folder: Path, may_be_interrupted: bool = False) -> Run:
     result = _parsed(archive.text(folder / file), str(folder / file))
     if missing := [key for key in NEEDED if key not in result]:
         raise NoRun(f"{folder / file} is not the result of a training run: it lacks {', '.join(missing)}")
-    metrics = _metrics(folder / METRICS)
+    result, metrics = upgrade.result(result, folder / file), _metrics(folder / METRICS)
     if is_interrupted:
         last: dict[str, Any] = next((line for line in reversed(metrics) if "heldout_loss" in line), {})
         result["heldout"] = {key: last.get(f"heldout_{key}") for key in ("loss", "error_percent")}

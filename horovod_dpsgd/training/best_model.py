@@ -2,13 +2,17 @@
 
 Every learner holds the mean while it is evaluated, so keeping it needs no communication. In an elastic job each learner
 offers it to its own disk, and so it survives the loss of a host.
+
+Many scripts write a best.pt of their own. If the name is taken, the run uses RUN/.horovod_dpsgd/best.pt.
 """
 
 import math
+import os
+import pickle
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, TypedDict, cast
 
 from torch import nn
 
@@ -16,7 +20,7 @@ from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import frozen_base, model_folder, run_folder
+from horovod_dpsgd.training import frozen_base, model_folder, own_files, run_folder
 from horovod_dpsgd.training.evaluation import Heldout
 
 FILE = "best.pt"
@@ -38,7 +42,7 @@ class BestModel:
 
     def __init__(self, run: Path, writes: bool) -> None:
         self.record: Record | None = None
-        self._run, self._path, self._writes = run, run / FILE, writes
+        self._run, self._writes = run, writes
         self._saved_loss = math.inf
         self._writer = ThreadPoolExecutor(1, "horovod_dpsgd-best")  # so that no partner waits for this disk
         self._writing: list[Future[None]] = []
@@ -46,16 +50,17 @@ class BestModel:
 
     def begin(self, step: int) -> None:
         """Take over the file of a resumed run, which may be newer than its checkpoint."""
-        if not (self._writes and self._path.exists()):
+        if not self._writes:
             return
-        if step == 0:  # without a checkpoint nothing shows that the data are the same
-            self._path.unlink(missing_ok=True)
-        elif problem := damage(self._path):
-            say(f"warning: {self._path} is damaged ({problem}): the next evaluation replaces it")
-            self._path.unlink(missing_ok=True)
-        else:
-            self.note(saved := peek(self._path)["record"])
-            self._saved_loss = saved["loss"]
+        with run_folder.writing(self._run, "best"):
+            for path in _places(self._run):
+                if path.is_file() and (problem := damage(path)):
+                    say(f"warning: {path} is damaged, or no file of PyTorch ({problem}): the run does not use it")
+                if step == 0 and record_in(path):  # without a checkpoint nothing shows that it is of this run
+                    own_files.set_aside(path)
+            if saved := record_in(_place(self._run)):
+                self.note(saved)
+                self._saved_loss = saved["loss"]
 
     def note(self, record: Record) -> bool:
         """Return whether this evaluation is the best so far, and if so remember it."""
@@ -86,26 +91,45 @@ class BestModel:
         state = self._unwritten.pop()
         try:
             with run_folder.writing(self._run, "best"):
-                for abandoned in self._run.glob(f".{FILE}.*"):
+                path = _place(self._run)
+                path.parent.mkdir(exist_ok=True)
+                for abandoned in path.parent.glob(f".{FILE}.{'[0-9a-f]' * 32}"):
                     abandoned.unlink()
-                if not self._path.exists() or state["record"]["loss"] < peek(self._path)["record"]["loss"]:
-                    write_state(self._path, state)
+                if not (saved := record_in(path)) or state["record"]["loss"] < saved["loss"]:
+                    write_state(path, state)
         except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
             say(f"warning: the best model, of step {state['record']['step']}, is not saved: {error}")
 
 
-def read(path: Path) -> dict[str, Any]:
-    """Return the "record" and the "model" in a file, and for LoRA the base's fingerprints in "left_out"."""
-    if problem := damage(path):
-        raise DataError(f"{path} is damaged ({problem})")
-    return dict(peek(path))
+def _places(run: Path) -> tuple[Path, Path]:
+    return run / FILE, run / own_files.RECORDS / FILE
+
+
+def _place(run: Path) -> Path:
+    """Return where the run's best model is, or is to be written."""
+    usual, other = _places(run)
+    return other if other.exists() or (os.path.lexists(usual) and not record_in(usual)) else usual
+
+
+def record_in(path: Path) -> Record | None:
+    """Return the evaluation in a file, or None unless it is an intact best model of a run."""
+    if not path.is_file() or damage(path):
+        return None
+    try:
+        state = peek(path)
+    except (RuntimeError, pickle.UnpicklingError):  # such as TorchScript, or a pickled model
+        return None
+    record = state.get("record") if isinstance(state, dict) else None
+    return cast(Record, record) if isinstance(record, dict) and record.keys() >= Record.__required_keys__ else None
 
 
 def find(runs: list[Path]) -> Path:
     """Return the best model in the folders that the hosts of one run have. Raises DataError if none has it."""
-    records = {run / FILE: read(run / FILE)["record"] for run in runs if (run / FILE).exists()}
+    records = {path: record for path in map(_place, runs) if (record := record_in(path))}
     if not records:
-        raise DataError(f"{runs[0]} has no {FILE}: it has not been evaluated, or only by version 0.6 or earlier")
+        if (runs[0] / FILE).exists():
+            raise DataError(f"{runs[0] / FILE} is damaged, or was not written by the run")
+        raise DataError(f"{runs[0]} has no {FILE}: no evaluation has saved its model there")
     path = min(records, key=lambda path: records[path]["loss"])
     for best in filter(None, (run_folder.read_result(run).get("best") for run in runs)):
         if best["step"] != records[path]["step"] and best["loss"] < records[path]["loss"]:

@@ -15,7 +15,6 @@ import re
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -26,10 +25,12 @@ import numpy as np
 import torch
 
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system import retention
 from horovod_dpsgd.system.checkpoint_files import write_state
 from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync, write_whole
-from horovod_dpsgd.training import frozen_base
+from horovod_dpsgd.training import frozen_base, upgrade
 
 MANIFEST = "manifest.json"
 NAME = re.compile(r"step-\d{8,}")
@@ -46,14 +47,16 @@ class Manifest:
     learners: int
     files: dict[str, tuple[int, str]]
     data: dict[str, Any]
+    is_temporary: bool = False
 
     @classmethod
     def read(cls, folder: Path) -> Manifest:
-        """Read a checkpoint's manifest. Raises ValueError if it is missing or damaged."""
+        """Read a checkpoint's manifest. Raises ValueError if it is missing or damaged, and DataError if too new."""
         try:
-            keys = json.loads((folder / MANIFEST).read_text())
+            keys = upgrade.manifest(json.loads((folder / MANIFEST).read_text()), folder)
             files = {str(name): (int(size), str(digest)) for name, (size, digest) in keys["files"].items()}
-            manifest = cls(folder, int(keys["step"]), int(keys["learners"]), files, dict(keys.get("data", {})))
+            step, learners = int(keys["step"]), int(keys["learners"])
+            manifest = cls(folder, step, learners, files, dict(keys["data"]), keys["temporary"])
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"{MANIFEST} cannot be read ({type(error).__name__}: {error})") from error
         if set(files) != {file_name(rank) for rank in range(manifest.learners)}:
@@ -86,12 +89,11 @@ def save(
     learners: Learners,
     keep: int = 0,
     data: dict[str, float] | None = None,
-    replaces: Path | None = None,
+    is_temporary: bool = False,
 ) -> Path:
     """Write all learners' `state` as the checkpoint of `step`. Collective.
 
-    keep: how many of the newest checkpoints stay (0: all). data: the fingerprint of the data set.
-    replaces: an earlier checkpoint that is deleted in any case.
+    keep, is_temporary: see `retention`. data: the fingerprint of the data set.
 
     Waits however slow the file system is. Raises CheckpointError on the learner that cannot write its file; older
     checkpoints stay as they are.
@@ -110,21 +112,27 @@ def save(
     write_state(file, state | {"random": _random_state()})
     written = learners.gather((file.name, (file.stat().st_size, sha256(file))))
     if learners.rank == 0:
-        about = {"step": step, "learners": learners.size, "data": data or {}, "files": dict(written)}
+        about: dict[str, Any] = {"format": FORMAT, "step": step, "learners": learners.size, "temporary": is_temporary}
+        about |= {"data": data or {}, "files": dict(written)}
         write_whole(partial / MANIFEST, json.dumps(about, indent=1) + "\n")
         old = _rename_for_deletion(final) if final.exists() else None  # damaged, or AD-PSGD repeated this step
         move_folder(partial, final)
         sync(folder)
         if old is not None:
             shutil.rmtree(old)
-        if replaces and replaces.exists():
-            shutil.rmtree(_rename_for_deletion(replaces))
         # Later ones do not count: they were damaged when this run was resumed.
-        passed = [path for path in folders(folder) if step_of(path) <= step]
-        for path in passed[keep:] if keep else []:
+        older = {path: _is_temporary(path) for path in folders(folder) if step_of(path) < step}
+        for path in retention.surplus(older, keep, is_temporary):
             shutil.rmtree(_rename_for_deletion(path))
     learners.barrier("the end of a checkpoint")
     return final
+
+
+def _is_temporary(folder: Path) -> bool:
+    try:
+        return Manifest.read(folder).is_temporary
+    except ValueError:  # a damaged checkpoint is deleted in its turn
+        return False
 
 
 def newest(folder: Path, say: Callable[[str], None], learners: Learners | None = None) -> Manifest | None:
@@ -263,7 +271,7 @@ def read(manifest: Manifest, rank: int) -> dict[str, Any]:
     """
     path = manifest.folder / file_name(rank)
     try:
-        with _arrays_allowed():
+        with upgrade.arrays_allowed():
             state: dict[str, Any] = torch.load(path, map_location="cpu", weights_only=True)
     except pickle.UnpicklingError as error:
         match = re.search(r"GLOBAL (\S+)", str(error))
@@ -272,32 +280,6 @@ def read(manifest: Manifest, rank: int) -> dict[str, Any]:
     if "left_out" in state.get("algorithm", {}):
         state["algorithm"]["model"] |= frozen_base.saved(manifest.folder.parent.parent)
     return state
-
-
-@contextmanager
-def _arrays_allowed() -> Iterator[None]:
-    """Let torch.load read NumPy arrays inside the block: older checkpoints hold NumPy's random state as one."""
-    before = list(torch.serialization.get_safe_globals())
-    torch.serialization.add_safe_globals([np.ndarray, np.dtype, type(np.dtype("uint32")), *_REBUILD_ARRAY])
-    try:
-        yield
-    finally:
-        torch.serialization.clear_safe_globals()
-        torch.serialization.add_safe_globals(before)
-
-
-def _rebuild_array(module: str) -> Callable[..., np.ndarray]:
-    """Return the function that pickled arrays ask for, under its name in one of NumPy's versions."""
-
-    def rebuild(*arguments: Any) -> np.ndarray:
-        array: np.ndarray = np.empty(0).__reduce__()[0](*arguments)  # type: ignore[operator]
-        return array
-
-    rebuild.__module__, rebuild.__name__, rebuild.__qualname__ = module, "_reconstruct", "_reconstruct"
-    return rebuild
-
-
-_REBUILD_ARRAY = [_rebuild_array(f"numpy.{core}.multiarray") for core in ("core", "_core")]
 
 
 def step_of(folder: Path) -> int:

@@ -45,6 +45,8 @@ def read_recipe(
         raise RecipeError(f"--topology applies to {taking('topology')}: {recipe.algo} averages over all learners")
     if "checkpoint_minutes" not in recipe.model_fields_set and (recipe.checkpoint_every or recipe.checkpoint_at_end):
         recipe.checkpoint_minutes = "auto"
+    if not {"accumulate", "auto_accumulate"} & recipe.model_fields_set:
+        recipe.auto_accumulate = True
     return recipe
 
 
@@ -54,7 +56,8 @@ def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, els
         earlier = saved_model.run_around(Path(os.path.expanduser(str(overrides["init_from"]))))
         if not os.path.exists(earlier / CONFIG):
             raise RecipeError(f"--init-from: {earlier} has no {CONFIG}: give the folder of a run, or add --recipe")
-        default, overrides = str(earlier / CONFIG), {"device": "auto", "checkpoint_minutes": "auto"} | overrides
+        not_inherited = {"device": "auto", "checkpoint_minutes": "auto", "legacy": []}
+        default, overrides = str(earlier / CONFIG), not_inherited | overrides
     return recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere)
 
 
@@ -77,7 +80,7 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
 def _overrides(args: argparse.Namespace, stored: Recipe | None, speaks: bool = True) -> dict[str, Any]:
     """Return the keys that the command line sets. stored: the recipe of the run to resume.
 
-    If an option follows a --set of the same key, it wins. Up to version 0.5 it lost, and such runs keep their value.
+    If an option follows a --set of the same key, it wins, unless the run was started with the value of the --set.
     """
     settings = recipe_file.parse_settings(args.set)
     options = {name: value for name, value in vars(args).items() if value is not None and name not in NOT_KEYS}
@@ -94,7 +97,7 @@ def _overrides(args: argparse.Namespace, stored: Recipe | None, speaks: bool = T
 
 def _was_started_with(stored: Recipe, key: str, value: Any) -> bool:
     """Return whether the run has this value, and the option cannot be meant to change it, as --max-steps can."""
-    if key in stored.free_keys and stored.data_version > 1:  # that of runs since version 0.6
+    if key in stored.free_keys and "set_wins" not in stored.legacy:
         return False
     if key == "lr_scale":
         return stored.base_lr is not None and f"{stored.lr / stored.base_lr:g}" == str(value).removesuffix("x")

@@ -20,7 +20,7 @@ class DivergenceWatch:
     """Watches the mean training loss of every step. All learners see the same losses, so their decisions agree."""
 
     def __init__(self, chance_loss: float, warmup: int, total_steps: int) -> None:
-        self.limit = AT_CHANCE * chance_loss
+        self.limit = AT_CHANCE * chance_loss if chance_loss else math.inf
         self.warmup = warmup
         self.patience = max(MIN_PATIENCE, round(PATIENCE * total_steps))
         self.at_step: int | None = None

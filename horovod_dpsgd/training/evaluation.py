@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -11,6 +12,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.training.task import Task, to_device
 
 Advance = Callable[[int], object]  # is called with the number of samples of each batch
@@ -76,9 +78,9 @@ def own_are_averaged(algorithm: Algorithm) -> bool:
     That holds for one learner, and under SSGD without BatchNorm, whose statistics differ between learners.
     """
     tensors = [*algorithm.model.parameters(), *algorithm.model.buffers()]
-    copies = [tensor.detach().clone() for tensor in tensors]
+    own = checksum(tensors)  # the GPU may have no room for one more copy
     with algorithm.averaged():
-        same = all(map(torch.equal, copies, tensors))
+        same = checksum(tensors) == own
     return all(algorithm.learners.gather(same))
 
 
@@ -93,7 +95,7 @@ def _score(model: nn.Module, task: Task, part: str, shard: int, shards: int, adv
     sums = _no_scores(task)
     for batch in task.shard_batches(part, shard, shards):
         score = task.score(model, to_device(batch, device))
-        rows = [(each.loss, each.errors, each.samples) for each in (score, *score.groups)]
+        rows = [(s.loss, math.nan if s.errors is None else s.errors, s.samples) for s in (score, *score.groups)]
         sums[:, :3] += torch.tensor(rows, dtype=torch.float64)
         sums[0, 3:] += torch.tensor(score.other_errors, dtype=torch.float64)
         advance(len(batch[0]))

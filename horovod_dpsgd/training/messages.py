@@ -70,7 +70,7 @@ def evaluation(state: RunState, heldout: Heldout, is_best: bool) -> str:
 
 
 def _scores(task: Task, figures: dict[str, Any]) -> str:
-    return f"held-out loss {figures['loss']:.4f}, {task.describe_heldout(figures)}"
+    return f"held-out loss {figures['loss']:.4f}, {task.describe_heldout(figures)}".removesuffix(", ")
 
 
 def interruption(state: RunState, outcome: dict[str, Any]) -> str:

@@ -4,6 +4,7 @@ When a run starts, its task writes everything but the weights to RUN/export. So 
 base model.
 """
 
+import filecmp
 import json
 import re
 import shutil
@@ -14,11 +15,13 @@ from typing import Any
 from torch import Tensor, nn
 
 from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.system.files import move_folder, write_json, write_whole
-from horovod_dpsgd.training import transformers_layout
+from horovod_dpsgd.training import own_files, transformers_layout, upgrade
 from horovod_dpsgd.training.task import Task
 
 FOLDER = "export"
+IS_OWN = Path(own_files.RECORDS, "export-is-own")  # exists if that folder had no files of the user
 TENSORS = "tensors.json"  # the state dict's key for each exported tensor
 LOADING = "loading.json"  # the task's `loading_code` for a "folder" and for a single "file"; written last
 CONVERSIONS = "conversions.json"  # how transformers changed the layout of the base model's tensors when it loaded them
@@ -34,18 +37,6 @@ if name != "usage.py":  # this code was pasted elsewhere, or is run by exec()
     folder = {typed!r}
 """
 
-# Patterns in the loading code that version 0.6.0 stored, and their replacements
-CORRECTIONS = {
-    # Images were not resized if the data set has one size
-    r"(?s)(v2\.Compose\(\[\n)(    v2\.ToImage.*for an image of )(\d+) x \3 pixels": (
-        r"\1    v2.Resize(\3),\n    v2.CenterCrop(\3),\n\2any size"
-    ),
-    # A single file was loaded without the end tokens
-    r"(import AutoConfig, AutoModelForCausalLM)(\n.*from_config\(AutoConfig.from_pretrained\(folder\)\).eval\(\)\n)": (
-        r"\1, GenerationConfig\2model.generation_config = GenerationConfig.from_pretrained(folder)\n"
-    ),
-}
-
 
 def prepare(run: Path, task: Task, model: nn.Module | None = None) -> None:
     """Write RUN/export, unless it is up to date. Raises UserError if it cannot be written."""
@@ -54,23 +45,51 @@ def prepare(run: Path, task: Task, model: nn.Module | None = None) -> None:
         return
     model = task.make_model() if model is None else model
     try:
-        folder.mkdir(exist_ok=True)
-        if task.class_names:
-            write_json(folder / CLASSES, list(task.class_names))
-        if tensors := _save_config(task, model, folder):
-            write_json(folder / TENSORS, tensors)
-            if (conversions := transformers_layout.used_conversions(model)) is not None:
-                write_json(folder / CONVERSIONS, conversions)
-            code = {"folder": task.loading_code(model, False), "file": task.loading_code(model, True)}
-            write_json(folder / LOADING, code)
+        (run / own_files.RECORDS).mkdir(exist_ok=True)
+        if not any(folder.glob("*")):
+            (run / IS_OWN).touch()
+        if (run / IS_OWN).exists() or (folder / TENSORS).exists():
+            _write(folder, task, model)
+        else:
+            _add_to_users_folder(folder, task, model)
     except OSError as error:
         raise UserError(f"cannot write {folder}: {error}") from error
+
+
+def remove(run: Path) -> None:
+    """Let the next `prepare` write RUN/export anew."""
+    if (run / FOLDER / LOADING).exists():
+        for name in (LOADING, TENSORS):
+            (run / FOLDER / name).unlink(missing_ok=True)
+        if (run / IS_OWN).exists():
+            shutil.rmtree(run / FOLDER)
+
+
+def _add_to_users_folder(folder: Path, task: Task, model: nn.Module) -> None:
+    with TemporaryDirectory(dir=folder.parent) as parent:
+        _write(new := Path(parent, FOLDER), task, model)
+        for path in filter(Path.is_file, new.rglob("*")):
+            if (existing := folder / path.relative_to(new)).exists() and not filecmp.cmp(path, existing, shallow=False):
+                own_files.set_aside(existing)
+        move_folder(new, folder)
+
+
+def _write(folder: Path, task: Task, model: nn.Module) -> None:
+    folder.mkdir(exist_ok=True)
+    if task.class_names:
+        write_json(folder / CLASSES, list(task.class_names))
+    if tensors := _save_config(task, model, folder):
+        write_json(folder / TENSORS, tensors)
+        if (conversions := transformers_layout.used_conversions(model)) is not None:
+            write_json(folder / CONVERSIONS, conversions)
+        code = {"folder": task.loading_code(model, False), "file": task.loading_code(model, True)}
+        write_json(folder / LOADING, {"format": FORMAT, **code})
 
 
 def _save_config(task: Task, model: nn.Module, folder: Path) -> dict[str, str]:
     try:
         return task.save_config(model, folder)
-    except FileExistsError:  # the task creates the folder itself, as it had to up to version 0.5.0
+    except FileExistsError:  # the task creates the folder itself
         with TemporaryDirectory(dir=folder.parent) as parent:
             tensors = task.save_config(model, Path(parent, FOLDER))
             move_folder(Path(parent, FOLDER), folder)
@@ -126,10 +145,8 @@ def loading_code(run: Path, single_file: bool) -> str:
     """Return the `Task.loading_code` that the run has stored, or "" if it has none."""
     if not (run / FOLDER / LOADING).exists():
         return ""
-    code = _read(run / FOLDER / LOADING)["file" if single_file else "folder"] or ""
-    for pattern, replacement in CORRECTIONS.items():
-        code = re.sub(pattern, replacement, code)
-    return code.strip()
+    stored = upgrade.loading_code(_read(run / FOLDER / LOADING), run / FOLDER / LOADING)
+    return (stored["file" if single_file else "folder"] or "").strip()
 
 
 def add_usage(run: Path, weights: Path, single_file: bool) -> str:

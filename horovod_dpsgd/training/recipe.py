@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import torch
-from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
+from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, ValidationInfo, field_validator, model_validator
 
 from horovod_dpsgd.algorithms import ALGORITHMS, taking
 from horovod_dpsgd.diagnostics import intervals
 from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.topology import TOPOLOGIES
 from horovod_dpsgd.training import recipe_yaml
@@ -27,13 +28,22 @@ WATCHING = {
     "local_checkpoints",
 }  # fmt: skip
 # May change on resuming
-FREE = LENGTHS | WATCHING | {"data_dir", "accumulate", "stall_timeout", "slow_learner", "jitter"}
+FREE = LENGTHS | WATCHING | {
+    "format", "data_dir", "accumulate", "auto_accumulate", "fast_kernels", "stall_timeout", "slow_learner", "jitter",
+}  # fmt: skip
 FREE_OPTIONS = {"data_options": "workers", "model_options": "activation_checkpointing"}
 ELSEWHERE = "elsewhere"  # the validation context of a recipe for another machine
 
 
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Epoch = Annotated[float, Field(ge=0, le=1e6)]
+Legacy = Literal[
+    "set_wins",  # over a later option for the same key
+    "class_folders_only",  # tables beside the class folders of images are ignored
+    "unrecorded_splits",  # splits are found, and held out, by the rules of format 12
+    "full_decoding",  # images are decoded at their full size
+    "unbounded_evaluations",  # evaluations during the run read the whole held-out set
+]
 
 
 class Recipe(BaseModel):
@@ -44,6 +54,11 @@ class Recipe(BaseModel):
     """
 
     model_config = ConfigDict(extra="forbid", allow_inf_nan=False, protected_namespaces=())
+
+    _stored_run: Path | None = PrivateAttr(None)
+
+    format: int = FORMAT  # in which runs are stored
+    legacy: list[Legacy] = []  # what a run of an older format keeps doing; `upgrade` sets it
 
     # What is trained
     task: str
@@ -91,7 +106,9 @@ class Recipe(BaseModel):
 
     # Batch size, length and learning rate schedule
     batch_size: int = Field(gt=0)  # global: of all learners together
+    min_rank_batch: int | None = Field(None, gt=0)  # lets a new run change batch_size: see `fit_batch`
     accumulate: int = Field(1, gt=0)  # micro-batches per step (gradient accumulation)
+    auto_accumulate: bool = False  # raise it until a step fits the GPUs; the commands do so unless accumulate is set
     epochs: float | None = Field(None, gt=0, le=1e6)
     max_steps: int | None = Field(None, gt=0)
     warmup: int = Field(0, ge=0)  # steps
@@ -105,6 +122,7 @@ class Recipe(BaseModel):
     seed: int = Field(0, ge=0, lt=2**63)
     device: Literal["cpu", "cuda"] = "cpu"  # if it is not set, or "auto", the training commands choose: see `device`
     amp: bool = False  # bfloat16 autocast
+    fast_kernels: bool | None = True  # TF32 and cudnn.benchmark on GPUs; null leaves PyTorch's settings
     compile: bool = False  # the network, by torch.compile
     slow_learner: str | None = Field(None, pattern=r"^\d+:[1-9]\d*(\.\d+)?$")  # RANK:FACTOR
     jitter: float = Field(0.0, ge=0)  # the mean random delay of a step, relative to its compute time
@@ -179,6 +197,15 @@ class Recipe(BaseModel):
         return self
 
     @property
+    def stored_run(self) -> Path | None:
+        """The folder of the run, if it is resumed from a checkpoint, or opened by `evaluate` or `predict`."""
+        return self._stored_run
+
+    @stored_run.setter
+    def stored_run(self, folder: Path | None) -> None:
+        self._stored_run = folder
+
+    @property
     def mixing(self) -> Mixing:
         return Mixing.among(vars(self))
 
@@ -221,6 +248,19 @@ class Recipe(BaseModel):
         if "power_sgd_rank" in algorithm.takes and uses_mpi and (self.power_sgd_rank or self.compression != "none"):
             key = "power_sgd_rank" if self.power_sgd_rank else "compression"
             raise RecipeError(f"{key} is an option of PyTorch's SSGD: start the learners with torchrun")
+
+    def fit_batch(self, ranks: int, samples: float = math.inf) -> None:
+        """Make the batch divisible among the ranks and their micro-batches, where the recipe allows that.
+
+        With `min_rank_batch`, each rank gets at least as many samples, if the training set has enough.
+        """
+        if self.min_rank_batch:
+            parts = 1 if self.auto_accumulate else self.accumulate
+            wanted = max(math.floor(self.batch_size / ranks / parts + 0.5), math.ceil(self.min_rank_batch / parts))
+            self.batch_size = ranks * parts * max(1, int(min(wanted, samples / ranks / parts)))
+            self.min_rank_batch = None  # the run keeps this batch, also on another number of ranks
+        if self.auto_accumulate:
+            self.accumulate = math.gcd(self.accumulate, self.batch_size // ranks)
 
     def check_learners(self, size: int, resumed: bool = False) -> None:
         """Raise RecipeError if the recipe cannot be run by `size` learners. resumed: its batch size cannot change."""

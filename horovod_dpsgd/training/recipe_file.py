@@ -1,5 +1,6 @@
 """Read a recipe from its YAML file, overridden by the command line."""
 
+import filecmp
 from collections.abc import Mapping
 from difflib import get_close_matches
 from pathlib import Path
@@ -8,14 +9,15 @@ from typing import Any
 from pydantic import ValidationError
 
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.training import recipe_yaml
+from horovod_dpsgd.training import recipe_yaml, upgrade
 from horovod_dpsgd.training.recipe import ELSEWHERE, LENGTHS, TEXT_KEYS, Recipe
 
 RATES = {"lr", "lr_scale"}
 WARMUPS = {"warmup", "warmup_epochs"}
 # The model_options that apply to any model of a task
 TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype")
-STORED_KEYS = {"jitter", "stall_timeout", "diagnostics_hessian"}  # a run stores all keys, even these rare ones
+# A run settles these when it starts. A resume keeps them, unless its recipe or command line names them
+SETTLED = ("legacy", "data_version", "device", "fast_kernels", "accumulate")
 
 
 def load(
@@ -33,6 +35,7 @@ def load(
     * lr_scale and synthetic_lr are not Recipe fields: one multiplies base_lr, the other is lr for synthetic data.
     * The device "auto" leaves that key unset. A resumed run then keeps its device.
     * If the file's lr is base_lr by linear scaling, another batch size changes it.
+    * An overridden batch_size or accumulate is final: it drops min_rank_batch or auto_accumulate.
     * Another model drops the file's model_options, except for `TUNING`. A pretrained one drops its tokenizer too.
 
     elsewhere: the recipe is for another machine, so what this one lacks does not matter. resumed: the recipe stored by
@@ -47,20 +50,14 @@ def load(
     if not text and not path.exists():
         known = ", ".join(sorted(p.stem for p in folder.glob("*.yaml")))
         raise RecipeError(f"recipe {name_or_file!r} cannot be read (No such file or directory); known here: {known}")
-    keys, lines = recipe_yaml.parse(text or recipe_yaml.read(path), str(path), TEXT_KEYS)
-    if not isinstance(keys, dict):
-        raise RecipeError(f"{path} must hold keys and values")
+    keys, lines = read(path, text)
     synthetic_lr = keys.pop("synthetic_lr", None)
     if synthetic_lr is not None and overrides.get("synthetic") and not RATES & overrides.keys():
         keys["lr"] = synthetic_lr
     if "batch_size" in overrides and "lr" in keys and keys["lr"] == _scaled_lr(keys):
         del keys["lr"]
-    if resumed and path == folder / f"{name_or_file}.yaml":
+    if resumed and _is_built_in(path, folder):
         _drop_new_keys(keys, resumed)
-    if resumed:
-        keys.setdefault("data_version", resumed.data_version)
-    elif path.name == "config.yaml" and keys.keys() >= STORED_KEYS:
-        keys.setdefault("data_version", 1)  # the run is older than this key
     if "model" in overrides and overrides["model"] != keys.get("model"):
         _drop_own_model(keys, overrides)
     for alternatives in (LENGTHS, WARMUPS, RATES):
@@ -70,20 +67,47 @@ def load(
         keys[key] = _merged(keys.get(key), value)
     if keys.get("device") == "auto":
         del keys["device"]
-    if resumed:
-        keys.setdefault("device", resumed.device)
+    if "batch_size" in overrides:
+        keys.pop("min_rank_batch", None)
+    if "accumulate" in overrides and "auto_accumulate" not in overrides:
+        keys.pop("auto_accumulate", None)
     places = {key: f"{path}, line {line}: " for key, line in lines.items() if key not in overrides}
     places |= {key: f"{path}: " for key in Recipe.model_fields if key not in keys}
     _derive_lr(keys)
     if overrides.keys() & {*RATES, "batch_size"} and "warmup_from" not in overrides:
         _lower_warmup(keys)
+    if resumed:
+        _keep_settled(keys, resumed)
     return _validated(keys, places, elsewhere)
+
+
+def read(path: Path, text: str = "") -> tuple[dict[str, Any], dict[str, int]]:
+    """Return the keys of a recipe file in today's format, and the line of each. Raises UserError."""
+    keys, lines = recipe_yaml.parse(text or recipe_yaml.read(path), str(path), TEXT_KEYS)
+    if not isinstance(keys, dict):
+        raise RecipeError(f"{path} must hold keys and values")
+    return upgrade.recipe(keys, path), lines
+
+
+def _keep_settled(keys: dict[str, Any], stored: Recipe) -> None:
+    if keys.get("min_rank_batch"):
+        keys.update(batch_size=stored.batch_size, min_rank_batch=stored.min_rank_batch)
+    if "accumulate" not in keys:
+        keys.setdefault("auto_accumulate", True)
+    for key in SETTLED:
+        keys.setdefault(key, getattr(stored, key))
+
+
+def _is_built_in(path: Path, folder: Path) -> bool:
+    """Return whether the file is a recipe of `folder`, by any path, or an unchanged copy of one."""
+    return path.is_file() and any(filecmp.cmp(path, recipe, shallow=False) for recipe in folder.glob("*.yaml"))
 
 
 def _drop_new_keys(keys: dict[str, Any], stored: Recipe) -> None:
     """Remove the recipe keys and options that a stored recipe does not have."""
     for key in Recipe.model_fields.keys() - stored.model_fields_set:
         keys.pop(key, None)
+    keys.update({key: getattr(stored, key) for key in upgrade.GAINED_KEYS & keys.keys()})
     for group in keys.keys() & {"model_options", "data_options"}:
         keys[group] = {key: value for key, value in keys[group].items() if key in getattr(stored, group)}
 

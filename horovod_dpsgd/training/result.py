@@ -8,6 +8,7 @@ import numpy as np
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.algorithms.averaging import consensus_distance
 from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.measured import StepRecord, mean, median
@@ -33,6 +34,7 @@ def outcome_of(state: RunState, algorithm: Algorithm, samples: int, heldout: Hel
     ranks_per_learner = algorithm.replica.size if isinstance(algorithm, Decentralized) else 1
     ended = "completed" if state.is_at_end else "diverged"
     return {
+        "format": FORMAT,
         "task": task.reported_as or recipe.task,
         "model": recipe.model,
         "algo": recipe.algo,

@@ -3,7 +3,6 @@
 import fcntl
 import json
 import os
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,6 +14,7 @@ from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import checkpoint, frozen_base, model_folder
+from horovod_dpsgd.training.own_files import RECORDS, set_aside
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.run_log import CONFIG, INTERRUPTED, METRICS, RESULT, whole_lines
 from horovod_dpsgd.training.task import Task
@@ -36,6 +36,9 @@ def claim(folder: Path, resume: bool, job: str = "") -> None:
         launcher = "horovodrun, mpirun or torchrun" if job else "horovod-dpsgd elastic"
         raise RecipeError(f"{folder} was trained under {launcher}: resume it in the same way")
     folder.mkdir(parents=True, exist_ok=True)
+    if not (os.path.exists(folder / CONFIG) or was_elastic or has_checkpoint(folder)):
+        for name in (METRICS, RESULT, INTERRUPTED, frozen_base.FILE):
+            set_aside(folder / name)
     lock = os.open(folder / ".lock", os.O_RDWR | os.O_CREAT)  # closed, and free again, when the process ends
     if not is_own:
         _lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, folder)
@@ -54,8 +57,7 @@ def _remove_refused_start(folder: Path, lock: int) -> None:
     except OSError:  # other learners of this job may be starting, and have just written them
         return
     (folder / frozen_base.FILE).unlink(missing_ok=True)
-    if (folder / model_folder.FOLDER / model_folder.LOADING).exists():
-        shutil.rmtree(folder / model_folder.FOLDER)
+    model_folder.remove(folder)
 
 
 @contextmanager
@@ -95,6 +97,17 @@ def resume_task(folder: Path, task: Task) -> None:
     check_classes(model_folder.saved_classes(folder) or read_result(folder).get("classes") or (), task)
 
 
+def write_task(folder: Path, task: Task, model: nn.Module | None = None) -> None:
+    """Store what the task knows about its model and its data."""
+    model_folder.prepare(folder, task, model)
+    _write_data_record(folder, task)
+
+
+def _write_data_record(folder: Path, task: Task) -> None:
+    (folder / RECORDS).mkdir(exist_ok=True)
+    task.save_data_record(folder / RECORDS)
+
+
 def final_metrics(folder: Path, step: int) -> list[dict[str, float]]:
     """Return the metrics of a run that has ended at `step`, or none if the folder holds no such run."""
     with writing(folder):
@@ -112,9 +125,10 @@ def write_start(folder: Path, recipe: Recipe, task: Task, model: nn.Module) -> N
             frozen_base.write_once(folder, model, without=() if recipe.save_frozen else base)
 
 
-def write_recipe(folder: Path, recipe: Recipe) -> None:
-    """Call it once the job has admitted this learner. From then on the folder holds a run, with this recipe."""
+def write_recipe(folder: Path, recipe: Recipe, task: Task) -> None:
+    """Call it once the job has admitted this learner. From then on the folder holds a run, on these data."""
     with writing(folder):
+        _write_data_record(folder, task)
         write_whole(folder / CONFIG, recipe.text())
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from torch import nn
 
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.training.best_model import BestModel
 from horovod_dpsgd.training.divergence import DivergenceWatch
@@ -60,7 +61,7 @@ class RunState:
         self._started = time.perf_counter()
 
     def check_resume(self, origin: str, step: int, data: dict[str, Any], classes: Sequence[str] = ()) -> None:
-        """Raise UserError unless this run can continue a saved one. What an earlier version did not save is empty.
+        """Raise UserError unless this run can continue a saved one. Empty data and classes are not compared.
 
         origin: the saved run in messages. data: its `Task.known_by`.
         """
@@ -74,12 +75,17 @@ class RunState:
 
     def state_dict(self) -> dict[str, Any]:
         """Return what a checkpoint holds beside the model and the optimizer."""
-        divergence = self.divergence.state_dict()
-        return {"divergence": divergence, "seconds": self.seconds, "code": self.code, "best": self.best.record}
+        return {
+            "format": FORMAT,
+            "divergence": self.divergence.state_dict(),
+            "seconds": self.seconds,
+            "code": self.code,
+            "best": self.best.record,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._started, self._seconds_before = time.perf_counter(), state["seconds"]
         self.code = [*(commit for commit in state["code"] if commit not in self.code), *self.code]
         self.divergence.load_state_dict(state["divergence"])
-        if state.get("best"):
+        if state["best"]:
             self.best.note(state["best"])

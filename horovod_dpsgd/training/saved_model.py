@@ -3,15 +3,15 @@
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from torch import Tensor
 
-from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.system.checkpoint_files import damage, peek
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import best_model, checkpoint, frozen_base, run_folder, script_checkpoint
+from horovod_dpsgd.training import best_model, checkpoint, frozen_base, recipe_file, run_folder, script_checkpoint
 from horovod_dpsgd.training.checkpoint import Manifest
+from horovod_dpsgd.training.run_log import CONFIG
 
 
 @dataclass(frozen=True)
@@ -37,12 +37,13 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
     places: a run, one of its checkpoints, its best.pt, or the folders of several disks.
     """
     first = places[0]
-    if state := _read_if_best(first):
-        return _best(state, first.parent)
-    if best:
-        path = best_model.find([run_around(place) for place in places])
-        return _best(best_model.read(path), path.parent)
     run = run_around(first)
+    if (run / CONFIG).is_file() and (run / run_folder.RECORDS).is_dir():
+        recipe_file.read(run / CONFIG)  # which refuses a newer format
+    if _is_best(first):
+        return _best(first)
+    if best:
+        return _best(best_model.find([run_around(place) for place in places]))
     if not checkpoint.folders(run / "checkpoints") and not _has_manifest(first):
         folders = [path / "checkpoints" if _is_elastic(path) else path for path in places]
         if saved := script_checkpoint.find(folders, step, run if _is_elastic(run) else None):
@@ -71,21 +72,23 @@ def data_fingerprint(run: Path) -> dict[str, float]:
 
 def run_around(path: Path) -> Path:
     """Return the run folder if `path` is its best.pt, its checkpoints/ or one of these, and otherwise `path`."""
-    if _read_if_best(path):
-        return path.parent
+    if _is_best(path):
+        return path.parents[1] if path.parent.name == run_folder.RECORDS else path.parent
     for folder in (path.resolve(), path.resolve().parent):
         if folder.name == "checkpoints" and (_is_elastic(folder.parent) or checkpoint.folders(folder)):
             return folder.parent
     return path
 
 
-def _read_if_best(path: Path) -> dict[str, Any] | None:
-    """Return the contents of a run's best.pt. A script may have given the same name to a checkpoint of its own."""
-    state = best_model.read(path) if path.name == best_model.FILE and path.is_file() else {}
-    return state if "record" in state else None
+def _is_best(path: Path) -> bool:
+    """Return whether this is a run's best.pt. A script may have given the same name to a checkpoint of its own."""
+    if path.name == best_model.FILE and path.is_file() and (problem := damage(path)):
+        raise DataError(f"{path} is damaged ({problem})")
+    return path.match("best*.pt") and best_model.record_in(path) is not None
 
 
-def _best(state: dict[str, Any], run: Path) -> SavedModel:
+def _best(path: Path) -> SavedModel:
+    state, run = peek(path), run_around(path)
     step, loss = state["record"]["step"], state["record"]["loss"]
     origin = f"the best model, after step {step} (held-out loss {loss:.4f})"
     return SavedModel(frozen_base.saved(run) | state["model"], state.get("left_out", {}), step, run, origin)

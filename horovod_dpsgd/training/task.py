@@ -24,14 +24,14 @@ class Score(NamedTuple):
 
     Attributes:
         loss: The sum of the samples' losses, in nats.
-        errors: The number of wrong predictions.
+        errors: The number of wrong predictions, or `None` if the task is no classification.
         samples: The number of predictions.
         groups: The same sums for each of `Task.groups`.
         other_errors: The number of errors for each of `Task.other_errors`.
     """
 
     loss: float
-    errors: float
+    errors: float | None
     samples: float
     groups: tuple[Score, ...] = ()
     other_errors: tuple[float, ...] = ()
@@ -44,15 +44,16 @@ class Score(NamedTuple):
 
 
 class Task(ABC):
-    """The data, model and loss of a training run. Subclass it, and set the first three attributes in `__init__`.
+    """The data, model and loss of a training run. Subclass it, and set `samples` and `data` in `__init__`.
 
     Attributes:
         samples: The size of the training set.
-        classes: The number of classes K. A uniform guess has the loss ln K.
+        classes: The number of classes K. Leave it at 0 if the task is no classification.
         data: The name of the data set in results.
         heldout_samples: The size of the held-out set, for the progress bar; `None` if unknown.
         interim_samples: If set, evaluations during training read the part `"interim"`, a subset of the held-out set
             with this many samples. The final evaluation always reads the whole set.
+        tokens_per_sample: If set, the speed is shown in tokens per second.
         reported_as: The name of the task in results, if its name in the recipe would mislead.
         network: A description of the model, if its name in the recipe is not enough.
         groups: Names of subsets of the held-out samples that are also scored separately.
@@ -63,10 +64,11 @@ class Task(ABC):
     """
 
     samples: int
-    classes: int
+    classes: int = 0
     data: str
     heldout_samples: int | None = None
     interim_samples: int | None = None
+    tokens_per_sample: int | None = None
     reported_as: str = ""
     network: str = ""
     groups: tuple[str, ...] = ()
@@ -100,8 +102,12 @@ class Task(ABC):
 
     @property
     def chance_loss(self) -> float:
-        """The loss at chance level, which is used to detect divergence. The default is ln K, for a uniform guess."""
-        return math.log(self.classes)
+        """The loss at chance level, which is used to detect divergence.
+
+        The default is ln K, for a uniform guess. With fewer than two classes it is 0, which stands for no chance level:
+        the run then diverges only if its loss is not finite.
+        """
+        return math.log(self.classes or 1)
 
     def known_by(self) -> dict[str, float]:
         """Return a fingerprint of the data set that does not depend on its location. Checkpoints store it."""
@@ -121,7 +127,8 @@ class Task(ABC):
         Args:
             figures: The evaluation, as `heldout` in `result.json` has it.
         """
-        parts = [f"top-1 {100 - figures['error_percent']:.2f} %"]
+        counts_errors = self.classes != 1 and not math.isnan(figures["error_percent"])
+        parts = [f"top-1 {100 - figures['error_percent']:.2f} %"] if counts_errors else []
         for name in self.other_errors:
             percent = figures[f"{name}_error_percent"]
             parts.append(f"top-5 {100 - percent:.2f} %" if name == "top5" else f"{name} error {percent:.2f} %")
@@ -137,6 +144,12 @@ class Task(ABC):
 
     def load_config(self, folder: Path) -> None:  # noqa: B027 (optional)
         """Read what `save_config` wrote to `folder`, if anything. Called before `make_model` when a run is resumed."""
+
+    def save_data_record(self, folder: Path) -> None:  # noqa: B027 (optional)
+        """Write which data the task has found to `folder`, whenever a run starts or resumes.
+
+        The folder is `.horovod_dpsgd` in `Recipe.stored_run`, and is not exported.
+        """
 
     def check_init_from(self, folder: Path) -> None:  # noqa: B027 (optional)
         """Raise `UserError` if the weights of another run, whose `save_config` wrote `folder`, do not suit this task.

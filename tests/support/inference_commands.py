@@ -11,14 +11,14 @@ from unittest import mock
 
 import pytest
 
-from horovod_dpsgd.training import model_folder
+from horovod_dpsgd.training import run_folder
 from horovod_dpsgd.training.loop import Trainer
 
 
 def train(recipe, task, learners, folder):
     folder.mkdir()
     with closing(Trainer(recipe, task, learners, folder)) as trainer:
-        model_folder.prepare(folder, task, trainer.model)
+        run_folder.write_task(folder, task, trainer.model)
         trainer.train()
     return folder
 

@@ -53,7 +53,7 @@ def test_the_last_value_wins(words):
         ("--lr 0.05", "--set lr=0.05 --lr 0.1", {"lr": 0.05}),
         ("--lr 0.1", "--set lr=0.05 --lr 0.1", {"lr": 0.1}),
         ("--max-steps 4", "--set max_steps=4 --max-steps 8", {"max_steps": 8}),
-        ("--max-steps 4 --set data_version=1", "--set max_steps=4 --max-steps 8", {"max_steps": 4}),
+        ("--max-steps 4 --set legacy=[set_wins]", "--set max_steps=4 --max-steps 8", {"max_steps": 4}),
     ],
 )
 def test_a_run_in_which_set_has_won_resumes_as_it_was_stored(tmp_path, capsys, stored, words, expected):

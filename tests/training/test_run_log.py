@@ -15,7 +15,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tensorboard.summary.writer import event_file_writer
 
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.training import cli, recipe_file
+from horovod_dpsgd.training import recipe_file, start
 from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.run_log import RESULT, RunLog, SilentRunLog
 
@@ -116,7 +116,7 @@ def test_lines_damaged_by_a_crash_do_not_stop_a_resumed_run(tmp_path, damage):
 
 def test_a_run_with_a_damaged_result_has_not_ended(tmp_path):
     (tmp_path / "result.json").touch()  # as left by a copy that was interrupted, or by a full disk
-    assert cli._ended_after(tmp_path, total=0, newest=None, saves_at_end=True) is None
+    assert start._ended_after(tmp_path, total=0, newest=None, saves_at_end=True) is None
 
 
 def test_a_run_folder_that_takes_no_new_files_is_named(tmp_path, monkeypatch):
@@ -125,7 +125,7 @@ def test_a_run_folder_that_takes_no_new_files_is_named(tmp_path, monkeypatch):
 
     monkeypatch.setattr(Path, "touch", read_only)
     with pytest.raises(RecipeError, match=f"^cannot write to {tmp_path}: Permission denied$"):
-        cli._open_folder(RECIPE, 1, tmp_path, resume=False)
+        start._open_folder(RECIPE, 1, tmp_path, resume=False)
 
 
 def test_config_reloads_as_the_same_recipe(tmp_path):

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -63,9 +63,9 @@ class Coordinator(ABC):
     def begin_step(self) -> None:  # noqa: B027 (optional)
         """Start the step's communication, unless the forward pass does."""
 
+    @abstractmethod
     def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
         """Return the context of one forward and backward pass of a step."""
-        return nullcontext()
 
     @abstractmethod
     def end_step(self) -> None:

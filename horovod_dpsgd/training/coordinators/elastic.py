@@ -17,7 +17,7 @@ from horovod_dpsgd.mixing import refusal
 from horovod_dpsgd.script.elastic.run import ElasticRun
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.state.registered import pack_json, unpack_json
-from horovod_dpsgd.training import consistency, frozen_base, job_recipe, model_folder, run_folder
+from horovod_dpsgd.training import consistency, frozen_base, job_recipe, model_folder, run_folder, upgrade
 from horovod_dpsgd.training.coordinators.attendance import Attendance
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_among_living
@@ -92,7 +92,8 @@ class ElasticCoordinator(Coordinator):
         with suppress(_NoFinalCheckpoint), checkpointing:
             state.step = self._logged = self.optimizer.steps_taken
             self._attendance.begin(state.step)
-            self.learners.fixed_group.patient().by_first(lambda: run_folder.write_recipe(state.folder, recipe))
+            ranks = self.learners.fixed_group.patient()
+            ranks.by_first(lambda: run_folder.write_recipe(state.folder, recipe, self.task))
             if not state.is_at_end:
                 # The final evaluation of a shorter run came after its checkpoint
                 self._metrics = run_folder.final_metrics(state.folder, state.step) or self._metrics
@@ -136,7 +137,7 @@ class ElasticCoordinator(Coordinator):
         def read(first: int) -> Iterator[Batch]:
             return (batch for _, batch in self._batches(Part(number, self.learners.rank) for number in count(first)))
 
-        # By this `intervals()` finds the position after a resume with another number of ranks
+        # `intervals()` needs the batch size to convert the saved data position if the number of ranks has changed
         vars(read)["batch_size"] = self.recipe.batch_size // self.learners.size
         return read
 
@@ -236,17 +237,14 @@ class ElasticCoordinator(Coordinator):
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Raises UserError if the checkpoint or the running job has another recipe, base model or data."""
+        left_out = self.optimizer.participant.state_sync.saved_weights.expected
+        saved = upgrade.elastic_state(saved, {name: left_out[name] for name in self._base if name in left_out})
         for key, value in self._shaping_keys().items():
             if saved["recipe"].get(key, value) != value:
                 raise RecipeError(f"the run has {key} {saved['recipe'][key]!r}, but this host has {value!r}")
-        classes = unpack_json(saved["classes"]) if "classes" in saved else ()
-        self.state.check_resume("the job's state", saved.get("step", 0), saved["data"], classes)
-        # Earlier versions have only the fingerprints of the weights that the optimizer's state leaves out
-        left_out = self.optimizer.participant.state_sync.saved_weights.expected
-        base = unpack_json(saved["base"]) if "base" in saved else {k: left_out[k] for k in self._base if k in left_out}
-        frozen_base.check(base, self._base)
-        if "attendance" in saved:
-            self._attendance.load_state_dict(saved["attendance"])
+        self.state.check_resume("the job's state", saved["step"], saved["data"], unpack_json(saved["classes"]))
+        frozen_base.check(unpack_json(saved["base"]), self._base)
+        self._attendance.load_state_dict(saved["attendance"])
         self.state.load_state_dict(saved)
         self._metrics = unpack_json(saved["metrics"])
         self.state.measured.take()  # those losses are of the weights that were just replaced

@@ -8,14 +8,13 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.system.processes import is_launched
-from horovod_dpsgd.training import checkpoint, frozen_base, model_folder
+from horovod_dpsgd.training import checkpoint, frozen_base, model_folder, upgrade
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together, own_are_averaged
 from horovod_dpsgd.training.from_recipe import make_algorithm
@@ -38,7 +37,6 @@ class FixedCoordinator(Coordinator):
         seed_everything(seed_for("learner", recipe.seed, learners.rank))  # dropout, augmentation
         self._requests, self._request = requests, Asked.NOTHING
         self._writes_base = recipe.save_frozen and self.is_first
-        self._temporary: Path | None = None  # a checkpoint that the next one replaces
         if resume_from is not None:
             self._resume(resume_from)
         self._logged = state.step  # up to which the mean losses are logged
@@ -73,6 +71,9 @@ class FixedCoordinator(Coordinator):
 
     def begin_step(self) -> None:
         self.algorithm.begin_step()
+
+    def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
+        return self.algorithm.micro_batch(is_last)
 
     def end_step(self) -> None:
         self.algorithm.end_step()
@@ -135,12 +136,10 @@ class FixedCoordinator(Coordinator):
         base = learners.patient().by_first(partial(model_folder.base_weights, state.folder, state.model))
         frozen_base.leave_out(saved["algorithm"], base, state.folder if self._writes_base else None)
         self._writes_base = False
-        # Those of the default clock must neither displace the checkpoints that the user has asked for, nor pile up
         is_by_default = self.recipe.checkpoint_minutes == "auto" and not self._is_scheduled()
         is_temporary = is_by_default and any(learners.gather(self._requests.is_overdue()))
-        folder, keep = state.folder / "checkpoints", 0 if is_temporary else self.recipe.keep
-        path = checkpoint.save(folder, state.step, saved, learners, keep, self.task.known_by(), self._temporary)
-        self._temporary = path if is_temporary else None
+        folder, keep = state.folder / "checkpoints", self.recipe.keep
+        checkpoint.save(folder, state.step, saved, learners, keep, self.task.known_by(), is_temporary)
 
     def _resume(self, manifest: checkpoint.Manifest) -> None:
         state, learners = self.state, self.learners
@@ -153,7 +152,7 @@ class FixedCoordinator(Coordinator):
         else:
             saved = checkpoint.load(manifest, learners)
         learners.patient().all_or_none(partial(frozen_base.restore, saved["algorithm"], state.model), "resuming")
-        state.load_state_dict(saved)
+        state.load_state_dict(upgrade.run_state(saved))
         self.algorithm.load_state_dict(saved["algorithm"])
         state.step = manifest.step
 

@@ -1,0 +1,18 @@
+"""A run folder may also hold files of its user, under any name. None of them is ever overwritten or deleted."""
+
+import os
+from itertools import count
+from pathlib import Path
+
+from horovod_dpsgd.terminal.progress import say
+
+RECORDS = ".horovod_dpsgd"  # in a run folder. New kinds of files go there, so that they take no name from the user
+
+
+def set_aside(path: Path) -> None:
+    """Rename a file that the run has not written, if there is one, because the run needs its name."""
+    if os.path.lexists(path):
+        names = (path.with_name(f"{path.stem}-earlier-{number}{path.suffix}") for number in count(1))
+        free = next(name for name in names if not os.path.lexists(name))
+        path.rename(free)
+        say(f"warning: the run needs the name {path}, so the file that had it is now {free.name}")

@@ -1,0 +1,144 @@
+"""Upgrade what a run has stored to today's format, in memory. No other module of `training` knows older formats.
+
+Each step is listed under the format that it leads to, and docs/formats.md describes these. Where an old run must behave
+differently from a new one, a step sets an option of its recipe. `horovod_dpsgd.upgrade` does the same for optimizers.
+
+Formats up to 12 stored no number. That of a recipe follows from its keys. Other files take all steps, which therefore
+leave alone what is there already.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from horovod_dpsgd.formats import FORMAT, check_known
+from horovod_dpsgd.script.state.registered import pack_json
+
+Keys = dict[str, Any]
+
+ALWAYS_STORED = {"jitter", "stall_timeout", "diagnostics_hessian"}  # a run stores all keys, even these rare ones
+FORMAT_BY_NEW_KEY = {"data_version": 9, "init_from": 11}
+# Built-in recipes have gained these keys. A run that began without them also resumes without
+GAINED_KEYS = {"rescale_updates", "freeze_batch_norm"}
+
+# Patterns in the loading code of format 10, and their replacements
+CORRECTIONS = {
+    # Images were not resized if the data set has one size
+    r"(?s)(v2\.Compose\(\[\n)(    v2\.ToImage.*for an image of )(\d+) x \3 pixels": (
+        r"\1    v2.Resize(\3),\n    v2.CenterCrop(\3),\n\2any size"
+    ),
+    # A single file was loaded without the end tokens
+    r"(import AutoConfig, AutoModelForCausalLM)(\n.*from_config\(AutoConfig.from_pretrained\(folder\)\).eval\(\)\n)": (
+        r"\1, GenerationConfig\2model.generation_config = GenerationConfig.from_pretrained(folder)\n"
+    ),
+}
+
+
+def recipe(keys: Keys, path: Path, is_stored: bool = False) -> Keys:
+    """Upgrade a recipe that was read from `path`. One that a user has written has today's format, unless it names one.
+
+    is_stored: whether it is known that a run has written it.
+    """
+    if "format" not in keys and not (is_stored or (path.name == "config.yaml" and keys.keys() >= ALWAYS_STORED)):
+        return keys
+    unnumbered = max((number for key, number in FORMAT_BY_NEW_KEY.items() if key in keys), default=1)
+    if (path.parent / "export/class-checksums.json").exists() and not any(path.parent.glob("export/preprocessing.*")):
+        unnumbered = min(unnumbered, 10)  # a resume in format 12 has rewritten the recipe, but not these files
+    steps = {9: _recipe_to_9, 11: _recipe_to_11, 13: _recipe_to_13}
+    return _apply(steps, {"format": unnumbered} | keys, path)
+
+
+def _recipe_to_9(keys: Keys) -> Keys:
+    return {"data_version": 1} | keys
+
+
+def _recipe_to_11(keys: Keys) -> Keys:
+    return _with_legacy(keys, "class_folders_only")
+
+
+def _recipe_to_13(keys: Keys) -> Keys:
+    if keys.get("data_version") == 1:  # also if a later format has resumed the run
+        keys = _with_legacy(keys, "set_wins")
+    return {"fast_kernels": None} | _with_legacy(keys, "unrecorded_splits", "full_decoding", "unbounded_evaluations")
+
+
+def _with_legacy(keys: Keys, *names: str) -> Keys:
+    return keys | {"legacy": [*keys.get("legacy", []), *names]}
+
+
+def manifest(keys: Keys, path: Path) -> Keys:
+    """Upgrade the manifest of a fixed group's checkpoint."""
+    return _apply({2: _adding(data={}), 13: _adding(temporary=False)}, keys, path)
+
+
+def run_state(state: Keys) -> Keys:
+    """Upgrade a `RunState.state_dict`."""
+    return _apply({11: _adding(best=None)}, state, "the checkpoint")
+
+
+def elastic_state(state: Keys, left_out: Mapping[str, int]) -> Keys:
+    """Upgrade an `ElasticCoordinator.state_dict`. left_out: the optimizer's fingerprints of LoRA's base."""
+    attendance = {"step": 0, "samples": 0, "hosts": {}, "missed": {}}
+    to_10 = _adding(classes=pack_json([]), base=pack_json(left_out), attendance=attendance)
+    return _apply({10: to_10, 11: _adding(step=0, best=None)}, state, "the job's state")
+
+
+def result(keys: Keys, path: Path) -> Keys:
+    """Upgrade a `result.json` or `interrupted.json`."""
+    steps = {10: _adding(ranks_per_learner=1, missing=[]), 13: _adding(time_split=None, peak_gpu_memory_bytes=None)}
+    return _apply(steps, keys, path) | {"config": recipe(keys["config"], path, is_stored=True)}
+
+
+def loading_code(keys: Keys, path: Path) -> Keys:
+    """Upgrade the code that loads an exported "folder" and "file"."""
+    return _apply({11: _correct_code}, keys, path)
+
+
+def _correct_code(keys: Keys) -> Keys:
+    for pattern, replacement in CORRECTIONS.items():
+        keys = {kind: re.sub(pattern, replacement, keys[kind] or "") for kind in ("folder", "file")}
+    return keys
+
+
+def _apply(steps: Mapping[int, Callable[[Keys], Keys]], keys: Keys, origin: Path | str) -> Keys:
+    """Return the keys after all steps beyond their format. Raises DataError if that is newer than today's."""
+    found = check_known(keys.get("format", 1), str(origin))
+    for number, step in steps.items():
+        if found < number:
+            keys = step(keys)
+    return keys | {"format": FORMAT}
+
+
+def _adding(**defaults: Any) -> Callable[[Keys], Keys]:
+    return lambda keys: defaults | keys
+
+
+@contextmanager
+def arrays_allowed() -> Iterator[None]:
+    """Let torch.load read NumPy arrays inside the block: older checkpoints hold NumPy's random state as one."""
+    before = list(torch.serialization.get_safe_globals())
+    torch.serialization.add_safe_globals([np.ndarray, np.dtype, type(np.dtype("uint32")), *_REBUILD_ARRAY])
+    try:
+        yield
+    finally:
+        torch.serialization.clear_safe_globals()
+        torch.serialization.add_safe_globals(before)
+
+
+def _rebuild_array(module: str) -> Callable[..., np.ndarray]:
+    """Return the function that pickled arrays ask for, under its name in one of NumPy's versions."""
+
+    def rebuild(*arguments: Any) -> np.ndarray:
+        array: np.ndarray = np.empty(0).__reduce__()[0](*arguments)  # type: ignore[operator]
+        return array
+
+    rebuild.__module__, rebuild.__name__, rebuild.__qualname__ = module, "_reconstruct", "_reconstruct"
+    return rebuild
+
+
+_REBUILD_ARRAY = [_rebuild_array(f"numpy.{core}.multiarray") for core in ("core", "_core")]
