@@ -43,7 +43,6 @@ from horovod_dpsgd.script.elastic.joining import PROGRESS, WEIGHTS, WHOLE, Joini
 from horovod_dpsgd.script.elastic.schedules import has_unregistered_scheduler
 from horovod_dpsgd.script.run import Run, stateful
 from horovod_dpsgd.script.state import registered
-from horovod_dpsgd.script.state.progress import progress_in
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.script.step.participant import Participant
 from horovod_dpsgd.system import processes
@@ -158,7 +157,7 @@ class ElasticRun(Run):
             return
         job = {"step": self.algorithm.step, "progress": self.progress.state_dict()}
         margin = self._stale if stage == Stage.JOINING else 0
-        if self.progress.own_steps == 0 and is_ahead(saved["step"], progress_in(saved)["batches"], job, margin):
+        if self.progress.own_steps == 0 and is_ahead(saved["step"], saved["progress"]["batches"], job, margin):
             super().load_optimizer(state)
             self.start_from_own()
             self._joining.resume_job()
