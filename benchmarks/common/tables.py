@@ -1,23 +1,22 @@
 """Read the rows of parquet, Arrow, CSV, JSON and fastText files."""
 
-import csv
 import json
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import islice, product
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from benchmarks.common import delimited
+from benchmarks.common.delimited import Skip, refuse
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.installed import require
 
 ROWS = 1000  # in a read of a table
 BYTES = 2**23  # in such a read, on average, if the rows are as large as images
-SEPARATORS = ",;\t|"
-ABOVE_HEADER = 20  # lines at most, such as a title
 FASTTEXT_LABEL = re.compile(r"(?<!\S)__label__(\S+)")
 ARROW_FILE = b"ARROW1"  # the other form of Arrow files is a stream, which `datasets` writes
 SHARD = re.compile(r"(?P<set>.*?)(?P<number>\d+)-of-(?P<all>\d+)(-[\da-f]+)?\.")  # older names also have a checksum
@@ -31,6 +30,12 @@ Reader = Callable[[Path, Sequence[str]], Rows]  # reads these columns of a file.
 
 class MissingColumn(DataError):
     """A table lacks a column that was asked for."""
+
+
+def name_of(column: str, names: Sequence[str]) -> str:
+    """Return the name of a column that may be given by its number, from 1. A column of that name comes first."""
+    is_number = column not in names and column.isdecimal() and 0 < int(column) <= len(names)
+    return names[int(column) - 1] if is_number else column
 
 
 def _found(columns: Sequence[str], names: Collection[str], where: object, advice: str = "") -> list[str]:
@@ -60,6 +65,8 @@ def _without_nulls(value: Any) -> Any:
 
 def arrow_rows(path: Path, columns: Sequence[str]) -> Rows:
     """Read a parquet or Arrow file, as in data sets on the hub."""
+    header = column_names(path, ()) if any(map(str.isdecimal, columns)) else []
+    columns = [name_of(column, header) for column in columns]
     with _arrow_file(path, columns) as (schema, batches):
         names = _found(columns, schema.names, path)
         found = (row for batch in batches for row in (batch if RECORD in names else batch.select(names)).to_pylist())
@@ -96,6 +103,7 @@ def class_names(path: Path, column: str) -> list[str]:
         return []
     with _arrow_file(path) as (schema, _):
         about = _parsed((schema.metadata or {}).get(b"huggingface", b"{}"), path)
+    (column,) = _found([name_of(column, schema.names)], schema.names, path)
     feature = about.get("info", {}).get("features", {}).get(column)
     names = list(map(str, feature.get("names", []))) if isinstance(feature, dict) else []
     uses = Counter(names)  # ImageNet has a crane that flies, and one that lifts
@@ -110,101 +118,26 @@ def holds_files(path: Path, column: str) -> bool:
         return "binary" in str(schema.field(column).type)
 
 
-def csv_rows(path: Path, columns: Sequence[str]) -> Rows:
-    """Read a CSV or TSV file. The header is the first line that has the columns, and it shows the separator."""
-    top, separator, header = _header(path, [column for column in columns if column != RECORD])
-    no_header = " (if the file has no header, add a first line that names the columns, separated as in the rows)"
-    names = _found(columns, header, f"{path}, line {top}: the header", no_header)
-    reader = _reader(path, top, separator, quoted=separator != "\t" or _is_quoted(path, top, len(header)))
-    place = f"line {top + 1}"
-    try:
-        for row in reader:
-            if "".join(row[len(header) :]).strip():
-                raise csv.Error(f"{len(row)} fields, but {len(header)} in the header")
-            if row != header and "".join(row).strip():  # files that were concatenated repeat the header
-                yield place, _values(dict(zip(header, row, strict=False)), names)
-            place = f"line {top + reader.line_num + 1}"
-    except csv.Error as error:
-        advice = f"put texts that contain {separator!r} or quotes in double quotes, and double the quotes in them"
-        raise DataError(f"{path}, {place}: {error}: {advice} (in R, use write.csv, not write.table)") from error
+def csv_rows(path: Path, columns: Sequence[str], skip: Skip = refuse) -> Rows:
+    """Read a CSV or TSV file. skip: is told of each damaged row."""
+    layout = delimited.layout_for(path, [column for column in columns if column != RECORD])
+    no_header = " (if the file has no header, add a first line that names the columns, or select them by number)"
+    columns = [name_of(column, layout.names) for column in columns]
+    names = _found(columns, layout.names, f"{path}, line {layout.top or 1}: the header", no_header)
+    for line, row in delimited.rows(path, layout, skip):
+        yield f"line {line}", _values(dict(zip(layout.names, row, strict=False)), names)
 
 
-def _header(path: Path, columns: Sequence[str]) -> tuple[int, str, list[str]]:
-    """Return the header's line number, separator and names.
-
-    If no line has the columns, return the likeliest header, so that the error names its columns and not a title.
-    """
-    csv.field_size_limit(2**31 - 1)
-    lines = [*islice(text_files.lines(path), ABOVE_HEADER), "", ""]
-    candidates = [
-        (number, separator, next(csv.reader([line], delimiter=separator)))
-        for (number, line), separator in product(enumerate(lines[:-1], 1), SEPARATORS)
-    ]
-    wanted = {column.strip().lower() for column in columns}
-    shapes = Counter((separator, len(names)) for _, separator, names in candidates if len(names) > 1)
-
-    def likelihood(candidate: tuple[int, str, list[str]]) -> tuple[int, ...]:
-        number, separator, names = candidate
-        matches = len(wanted.intersection(name.strip().lower() for name in names))
-        if matches == len(wanted):
-            return (matches,)
-        # A title is narrower than the rows, or padded with empty fields, or followed by an empty line
-        is_full = sum(map(bool, names)) > 1 and bool(lines[number].strip(SEPARATORS))
-        return matches, is_full, shapes[separator, len(names)]
-
-    top, separator, header = max(candidates, key=likelihood)
-    below = [line for line in lines[top:] if line.strip()]
-    used = [mark for mark in SEPARATORS if below and all(mark in line for line in below)]
-    if len(header) > 1 and used and separator not in used and '"' not in below[0]:  # quoted texts may span lines
-        raise DataError(f"{path}, line {top}: the header is separated by {separator!r}, but the rows by {used[-1]!r}")
-    return top, separator, header
-
-
-def _reader(path: Path, top: int, separator: str, quoted: bool) -> Any:
-    lines = (f"{line}\n" for line in islice(text_files.lines(path), top, None))
-    quoting: Any = csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE
-    return csv.reader(lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=True)
-
-
-def _is_quoted(path: Path, top: int, width: int) -> bool:
-    """Return whether a TSV file quotes as CSV does. Many do not, and their texts may begin with a quotation mark.
-
-    A quoted field with a tab and a line break is either one text, or several rows between two stray quotation marks.
-    It is the latter if the lines with these marks look like the others: as wide, and with labels that others have too.
-    """
-    if next(islice(text_files.lines(path), top - 1, None)).startswith('"'):
-        return True
-    try:
-        if not sum("\t" in field and "\n" in field for row in _reader(path, top, "\t", True) for field in row):
-            return True
-    except csv.Error:
-        return False
-    marked = [row for row in _reader(path, top, "\t", False) if _has_stray_quote(row)]
-    if any(len(row) != width for row in marked):
-        return True
-    unseen, others = [set(column) for column in zip(*marked, strict=True)], 0
-    for row in _reader(path, top, "\t", False):
-        if len(row) == width and not _has_stray_quote(row):
-            others += 1
-            for values, value in zip(unseen, row, strict=False):
-                values.discard(value)
-    return others > 0 and all(unseen)
-
-
-def _has_stray_quote(row: list[str]) -> bool:
-    return any(field.count('"') % 2 for field in row)
-
-
-def json_rows(path: Path, columns: Sequence[str]) -> Rows:
-    """Read JSON Lines, or a JSON array of objects."""
-    for place, record in _objects(path):
+def json_rows(path: Path, columns: Sequence[str], skip: Skip = refuse) -> Rows:
+    """Read JSON Lines, or a JSON array of objects. skip: is told of each damaged line."""
+    for place, record in _objects(path, skip):
         if isinstance(record, list) and all(isinstance(item, dict) for item in record):
             record = {"messages": record}  # a conversation without an object around it
         names = list(record) if isinstance(record, dict) else []
         yield place, _values(record, _found(columns, names, f"{path}, {place}: the object"))
 
 
-def _objects(path: Path) -> Iterator[tuple[str, Any]]:
+def _objects(path: Path, skip: Skip = refuse) -> Iterator[tuple[str, Any]]:
     """Yield the value in each line, or each value of the array that the whole file is, with its place."""
     first, *second = list(islice(filter(None, map(str.strip, text_files.lines(path))), 2)) or [""]
     has_array_per_line = second and first.endswith("]") and second[0].startswith("[")
@@ -216,8 +149,12 @@ def _objects(path: Path) -> Iterator[tuple[str, Any]]:
         records = whole if isinstance(whole, list) else [whole]
         yield from ((f"object {number}", record) for number, record in enumerate(records, 1))
     else:
-        lines = enumerate(text_files.lines(path), 1)
-        yield from ((f"line {number}", _parsed(line, path, number)) for number, line in lines if line.strip())
+        for number, line in enumerate(text_files.lines(path), 1):
+            try:
+                if line.strip():
+                    yield f"line {number}", _parsed(line, path, number)
+            except DataError as problem:
+                skip(str(problem))
 
 
 def _parsed(text: str, path: Path, line: int = 1) -> Any:
@@ -267,14 +204,33 @@ def records(path: Path, header: Sequence[str] = ()) -> Iterator[dict[str, Any]]:
         yield record
 
 
+def usable_records(path: Path, column: str, skip: Skip) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the place and the cells of each row of a table with this column. skip: is told of each damaged row."""
+    if reader_of(path) is arrow_rows:
+        rows = arrow_rows(path, [RECORD])
+    elif reader_of(path) is json_rows:
+        rows = json_rows(path, [RECORD], skip)
+    else:
+        rows = csv_rows(path, [RECORD, column], skip)
+    for place, (record, *_) in rows:
+        if isinstance(record, dict):
+            yield f"{path}, {place}", record
+        else:
+            skip(f"{path}, {place} is not an object")
+
+
 def column_names(path: Path, likely: Sequence[str]) -> list[str]:
     """Return the names of a table's columns. In a CSV file, the line with most of the `likely` names is the header."""
     if reader_of(path) is arrow_rows:
         with _arrow_file(path) as (schema, _):
             return schema.names
     if reader_of(path) is json_rows:
-        return list(dict.fromkeys(name for record in islice(records(path), ROWS) for name in record))
-    return _header(path, likely)[2]
+        problems: list[str] = []  # single ones are reported when the rows are read
+        first = [record for _, record in islice(usable_records(path, RECORD, problems.append), ROWS)]
+        if problems and not first:
+            raise DataError(problems[0])
+        return list(dict.fromkeys(name for record in first for name in record))
+    return delimited.layout_for(path, likely).names
 
 
 def are_shards(names: Sequence[str]) -> bool:
@@ -303,6 +259,15 @@ def missing_shards(paths: Sequence[Path]) -> Iterator[str]:
     for name, shards in sets.items():
         if len(shards) < totals[name]:
             yield f"{len(shards)} of {totals[name]} files exist, and are used: {min(shards.values())}, ..."
+
+
+def as_text(cell: object) -> str:
+    """Return any cell as text, without padding."""
+    if isinstance(cell, str):
+        return cell.strip()
+    if isinstance(cell, dict) and "path" in cell:  # a file, as `datasets` writes it to JSON
+        return as_text(cell["path"])
+    return "" if cell is None else cell.decode(errors="replace") if isinstance(cell, bytes) else str(cell)
 
 
 def as_bytes(value: object, place: str) -> bytes:
