@@ -1,7 +1,9 @@
 """Speech features: log-mel energies, deltas, and mean and variance normalization for each speaker."""
 
 import sys
+from collections.abc import Iterator
 from io import BytesIO
+from itertools import chain, pairwise
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +17,7 @@ from benchmarks.asr.commands import WHOLE, Excerpt
 from horovod_dpsgd.errors import DataError
 
 MELS = 40
-BLOCK = 2**20  # samples in a read
+BLOCK_SECONDS = 60  # of audio that is read, resampled or analyzed at once
 HEADER = 4096  # bytes; the samples of a WAV begin within them
 MAX_FLOAT_PEAK = 100  # floats beyond it have the range of 16-bit samples, as SciPy may write them, not -1 to 1
 MIN_INT32_PEAK = 2**-16  # 32-bit integers that never exceed it have the range of 16-bit samples
@@ -32,43 +34,50 @@ def read_audio(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> np.ndarray:
     """
     if not path.exists():
         raise DataError(f"{path} does not exist")
+    peaks = [0.0]
     try:
         with soundfile.SoundFile(_source(path, excerpt)) as file:
-            file_rate, subtype, channels = file.samplerate, file.subtype, _samples(file, excerpt)
+            if file.samplerate not in USUAL_RATES:  # resampling from other rates may take minutes
+                raise DataError(f"{path} has {file.samplerate:,} samples per second: its header is damaged")
+            if 1 < file.channels < (excerpt.channel or 0):
+                raise DataError(f"{path} has {file.channels} channels, not {excerpt.channel}")
+            subtype, between = file.subtype, excerpt.rate or file.samplerate
+            blocks = _resampled_blocks(_blocks(file, excerpt, peaks), file.samplerate, between)
+            sound = np.concatenate([np.empty(0, np.float32), *_resampled_blocks(blocks, between, rate)])
     except (OSError, RuntimeError, TypeError) as error:  # soundfile's own errors are RuntimeErrors
         raise DataError(f"{path} is damaged or not an audio file ({error})") from error
-    if excerpt.end is not None and len(channels) < (excerpt.end - excerpt.begin - OVERSHOOT) * file_rate:
+    if excerpt.end is not None and len(sound) < (excerpt.end - excerpt.begin - OVERSHOOT) * rate:
         raise DataError(f"{path} ends before its segment from {excerpt.begin:g} to {excerpt.end:g} s")
-    if excerpt.channel is None or channels.shape[1] == 1:
-        sound = channels.mean(1)
-    elif excerpt.channel <= channels.shape[1]:
-        sound = channels[:, excerpt.channel - 1]
-    else:
-        raise DataError(f"{path} has {channels.shape[1]} channels, not {excerpt.channel}")
     if not np.isfinite(sound).all():
         raise DataError(f"{path} has samples that are not finite numbers")
-    peak = np.abs(sound).max(initial=0)
+    peak = max(peaks)
     if peak > MAX_FLOAT_PEAK:
         sound /= 2**15
     elif subtype == "PCM_32" and peak <= MIN_INT32_PEAK:
         sound *= 2**16
-    if file_rate not in USUAL_RATES:  # resampling from other rates may take minutes
-        raise DataError(f"{path} has {file_rate:,} samples per second: its header is damaged")
-    return resampled(resampled(sound, file_rate, excerpt.rate or file_rate), excerpt.rate or file_rate, rate)
+    return sound
 
 
-def _samples(file: soundfile.SoundFile, excerpt: Excerpt) -> np.ndarray:
-    """Return the samples of the excerpt, float32 [samples, channels]; fewer if the file ends before it."""
+def _blocks(file: soundfile.SoundFile, excerpt: Excerpt, peaks: list[float]) -> Iterator[np.ndarray]:
+    """Yield the excerpt as one channel, in blocks of `BLOCK_SECONDS`, and append the peak of each to `peaks`."""
     begin = round(excerpt.begin * file.samplerate)
     left = sys.maxsize if excerpt.end is None else round(excerpt.end * file.samplerate) - begin
-    blocks = [np.empty((0, file.channels), np.float32)]
     if begin:
         file.seek(min(begin, file.frames))
-    # In blocks, because the header of a damaged file may claim terabytes
-    while left > 0 and len(block := file.read(min(left, BLOCK), dtype="float32", always_2d=True)):
-        blocks.append(block)
+    while left > 0 and len(block := file.read(min(left, BLOCK_SECONDS * file.samplerate), "float32", always_2d=True)):
+        sound = block.mean(1) if excerpt.channel is None or file.channels == 1 else block[:, excerpt.channel - 1]
+        peaks.append(np.abs(sound).max())
         left -= len(block)
-    return np.concatenate(blocks)
+        yield sound
+
+
+def _resampled_blocks(blocks: Iterator[np.ndarray], rate: int, wanted: int) -> Iterator[np.ndarray]:
+    """Resample each block with a second of its neighbors, so that the cuts leave no trace."""
+    before = nothing = np.empty(0, np.float32)
+    for block, after in pairwise(chain(blocks, [nothing])):
+        sound = resampled(np.concatenate([before, block, after[:rate]]), rate, wanted)
+        yield sound[wanted if len(before) else 0 :][: BLOCK_SECONDS * wanted]
+        before = block[-rate:]
 
 
 def _source(path: Path, excerpt: Excerpt) -> Path | BytesIO:
@@ -111,10 +120,12 @@ def log_mel(sound: np.ndarray, rate: int) -> np.ndarray:
 
     Frame t begins at 10 t ms. Frames that would extend past the end are left out, so very short audio has none.
     """
-    if len(sound) < FRAME_SECONDS * rate:
-        return np.empty((0, MELS), np.float32)
-    as_in_kaldi = torch.from_numpy(sound)[None] * 2**15  # the range of 16-bit samples
-    return kaldi.fbank(as_in_kaldi, num_mel_bins=MELS, sample_frequency=rate).numpy()
+    window, step = int(FRAME_SECONDS * rate), BLOCK_SECONDS * rate
+    blocks = [np.empty((0, MELS), np.float32)]
+    for start in range(0, len(sound) - window + 1, step):
+        as_in_kaldi = torch.from_numpy(sound[None, start : start + step + window - 1]) * 2**15  # as 16-bit samples
+        blocks.append(kaldi.fbank(as_in_kaldi, num_mel_bins=MELS, sample_frequency=rate).numpy())
+    return np.concatenate(blocks)
 
 
 def with_deltas(frames: np.ndarray) -> np.ndarray:

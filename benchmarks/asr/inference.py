@@ -12,9 +12,11 @@ from rapidfuzz.distance import Levenshtein
 from torch import nn
 
 from benchmarks.asr import decoding
+from benchmarks.asr.commands import WHOLE
+from benchmarks.asr.corpora import COLUMNS
 from benchmarks.asr.exporting import TRANSITIONS
 from benchmarks.asr.kaldi import KaldiPart, Stream
-from benchmarks.asr.layouts import AUDIO, OTHER_AUDIO
+from benchmarks.asr.layouts import AUDIO, OTHER_AUDIO, TIMES, excerpt_of
 from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.phones import phone_states_of_senones, phones_of
 from benchmarks.asr.prepared import Prepared, load_array
@@ -23,7 +25,9 @@ from benchmarks.asr.speech_task import Dimensions, SpeechTask
 from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets
 from benchmarks.asr.tasks import TASKS
 from benchmarks.asr.writing import UnusableUtterance
+from benchmarks.common import inputs
 from benchmarks.common.options import parse
+from benchmarks.common.tables import as_text
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, progress
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.job.learners import Learners
@@ -87,13 +91,17 @@ class SpeechModel(TrainedModel):
 
     def _recognize(self, request: Request) -> Iterator[Prediction]:
         recognizer = self._make_recognizer()
-        for file in request.files(tuple(AUDIO | OTHER_AUDIO)):
+        usual = {role: COLUMNS[role] for role in ("file", *TIMES)}
+        for sample in inputs.samples(request, (*AUDIO, *OTHER_AUDIO), usual):
+            times = {role: as_text(sample.cells.get(sample.columns.get(role, role))) for role in TIMES}
             try:
-                phones = " ".join(recognizer.recognize_file(Path(file)))
+                excerpt = excerpt_of(times, sample.name) if times["offset"] or "offset" in sample.columns else WHOLE
+                phones = " ".join(recognizer.recognize_file(sample.path, excerpt))
             except DataError as problem:
                 request.skip(str(problem))
             else:
-                yield Prediction({"file": file, "phones": phones}, f"{file}: {phones}")
+                prediction = Prediction({"file": sample.name, "phones": phones}, f"{sample.name}: {phones}")
+                yield inputs.with_cells(prediction, sample.cells)
 
     def _write_likelihoods(self, request: Request, archive: Path) -> Iterator[Prediction]:
         model = self._make_model()

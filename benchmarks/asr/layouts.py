@@ -35,6 +35,7 @@ OTHER_AUDIO = {".m4a", ".mp4", ".aac", ".wma", ".amr", ".webm"}  # soundfile can
 Sound = tuple[Path | None, Excerpt]  # a file, and the excerpt of it
 NONE: Sound = None, WHOLE
 TRANSCRIPTS = (".txt", ".lab", ".normalized.txt")  # as the Montreal Forced Aligner and LibriTTS name them
+TIMES = ("offset", "duration", "end")  # the columns of a manifest that select a part of a recording
 SECONDS = re.compile(r"\d*[.,]?\d+(e[-+]?\d\d?)?", re.IGNORECASE)
 
 
@@ -166,7 +167,7 @@ def from_rows(root: Path, rows: Rows) -> list[RecordedUtterance]:
     for row, file in enumerate(rows.files):
         cells = {role: column[row] for role, column in rows.cells.items()}
         recording = normalize_name(unpacking.original_name(file))
-        excerpt = _excerpt(cells, f"{rows.table.path}, {file}") if has_offsets else WHOLE
+        excerpt = excerpt_of(cells, f"{rows.table.path}, {file}") if has_offsets else WHOLE
         name = f"{recording}@{excerpt.begin:.3f}" if has_offsets else recording
         speaker = normalize_name(cells.get("speaker") or recording)
         spoken = RecordedUtterance(name, speaker, _words(cells["text"]), root / file if file else None, excerpt)
@@ -176,8 +177,8 @@ def from_rows(root: Path, rows: Rows) -> list[RecordedUtterance]:
     return list(utterances.values())
 
 
-def _excerpt(cells: dict[str, str], place: str) -> Excerpt:
-    times = [cells.get(role) or "0" for role in ("offset", "duration", "end")]
+def excerpt_of(cells: dict[str, str], place: str) -> Excerpt:
+    times = [cells.get(role) or "0" for role in TIMES]
     if wrong := [time for time in times if not SECONDS.fullmatch(time)]:
         raise DataError(f"{place}: {wrong[0]} is not a time in seconds")
     begin, duration, end = (float(time.replace(",", ".")) for time in times)

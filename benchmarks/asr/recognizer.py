@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.asr import audio, decoding, features
+from benchmarks.asr.commands import WHOLE, Excerpt
 from benchmarks.asr.phones import PHONE_STATES, POSITIONS, SILENCE, phone_states_of_senones, phones_of
 from benchmarks.asr.targets import Targets, merge_counts
 from horovod_dpsgd.errors import DataError
@@ -26,10 +27,10 @@ class PhoneRecognizer:
         """Return the phones of normalized frames [T, D]."""
         return phones_of(self._best_path(frames))
 
-    def recognize_file(self, path: Path) -> list[str]:
+    def recognize_file(self, path: Path, excerpt: Excerpt = WHOLE) -> list[str]:
         """Return the phones of a recording, which counts as a speaker of its own. Raises DataError if it is damaged."""
         rate = self._settings["rate"]
-        mels = features.log_mel(features.read_audio(path, rate), rate)
+        mels = features.log_mel(features.read_audio(path, rate, excerpt), rate)
         if not len(mels):
             raise DataError(f"{path} is shorter than one frame")
         if not np.ptp(mels, axis=0).any():  # digital silence, which normalization would turn into average speech

@@ -115,6 +115,14 @@ def are_predictions(header: Sequence[str]) -> bool:
     return any(set(names.split()) <= set(header) for names in PREDICTED)
 
 
+def holds_predictions(path: Path) -> bool:
+    """Like `are_predictions`, for a file of any kind."""
+    try:
+        return bool(tables.reader_of(path)) and are_predictions(tables.column_names(path, ()))
+    except DataError:  # ours can be read
+        return False
+
+
 def _name_files(cells: Sequence[str], table: Path, listing: Listing) -> bool:
     """Return whether most cells name files. Without suffixes they must also differ, or they may be labels."""
     scope, names, found = listing.scope(table), {cell.strip() for cell in cells} - {""}, 0

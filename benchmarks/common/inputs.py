@@ -98,7 +98,9 @@ def _is_note(path: Path) -> bool:
 
 def _in_table(table: Path, columns: Columns, listing: Listing, request: Request) -> Iterator[Sample]:
     found = columns.of(table, listing)
-    column, scope, split = found["file"], listing.scope(table), splits.named_in(table.name)
+    column, scope = found["file"], listing.scope(table)
+    split = "test" if "submission" in table.name.lower() else splits.named_in(table.name)
+    searched = [split] if split else ["train", *splits.HELD_OUT]  # each may have a file 1.jpg
     if is_packed := tables.holds_files(table, column):
         others = [name for name in columns.header(table) if not tables.holds_files(table, name)]
         unpacked = enumerate(unpacking.records(table, column, others), 1)
@@ -108,14 +110,15 @@ def _in_table(table: Path, columns: Columns, listing: Listing, request: Request)
     for place, cells in rows:
         name = tables.as_text(cells.pop(column) if is_packed else cells.get(column))
         try:
-            file = name and listing.locate(name, table, scope, split, "")
+            files = {file for each in searched if name and (file := listing.locate(name, table, scope, each, ""))}
         except DataError as problem:
             request.skip(str(problem))
             continue
-        if file:
-            yield Sample(listing.root / file, unpacking.original_name(str(listing.root / file)), cells, found)
+        if len(files) == 1:
+            path = listing.root / files.pop()
+            yield Sample(path, unpacking.original_name(str(path)), cells, found)
         else:
-            request.skip(f"{place}: there is no file {name!r}")
+            request.skip(f"{place}: {name!r} names {' or '.join(sorted(files)) or 'no file'}")
 
 
 def with_cells(prediction: Prediction, cells: Mapping[str, Any]) -> Prediction:

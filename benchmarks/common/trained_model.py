@@ -1,17 +1,13 @@
 """What `evaluate` and `predict` need of a run. Each program has a subclass of `TrainedModel` in its `inference.py`."""
 
-import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from benchmarks.common.listing import Entries, walk
-from benchmarks.common.litter import is_litter
 from horovod_dpsgd.errors import DataError, ModelError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import bar
@@ -19,8 +15,6 @@ from horovod_dpsgd.training import Recipe, Task, frozen_base, model_folder, run_
 from horovod_dpsgd.training.cli import TaskFactory, make_task
 from horovod_dpsgd.training.evaluation import Advance, evaluate_together
 from horovod_dpsgd.training.saved_model import SavedModel
-
-SORTED_AT_ONCE = 100_000  # names of a folder. A larger one is sorted in parts, which bounds the memory
 
 
 class Evaluation(NamedTuple):
@@ -57,28 +51,11 @@ class Request:
     stream: Callable[[str], None]
     skip: Callable[[str], None]
     output: Path | None = None
+    column: str | None = None
     top: int = 5
     seed: int = 0
     temperature: float = 0.8
     max_new_tokens: int = 200
-
-    def files(self, suffixes: tuple[str, ...]) -> Iterator[str]:
-        """Yield the files that were given, and those with one of these suffixes below the folders."""
-        for path in self.paths:
-            if not os.path.isdir(path):
-                yield str(path)
-                continue
-            for folder, name in walk(path, self._skip_folder, _by_name):
-                if name.lower().endswith(suffixes) and not is_litter(name):
-                    yield os.path.join(path, folder, name)
-
-    def _skip_folder(self, error: OSError) -> None:
-        self.skip(f"{error.filename} cannot be read ({error.strerror})")
-
-
-def _by_name(entries: Entries) -> Entries:
-    while some := sorted(islice(entries, SORTED_AT_ONCE), key=lambda entry: entry.name):
-        yield from some
 
 
 class TrainedModel:
@@ -116,6 +93,12 @@ class TrainedModel:
     def predict(self, request: Request) -> Iterator[Prediction]:
         """Yield the result for each input, without reading the training data."""
         raise NotImplementedError
+
+    def sources(self) -> list[Path]:
+        """Return the files and folders of the model and of its data, which no output may replace."""
+        data, tables = self.recipe.data_dir, self.recipe.data_options.get("manifests") or []
+        of_data = [data, *(data / table for table in tables)] if data else []
+        return [self.files, Path(self.recipe.model.removeprefix("hf:")), *of_data]
 
     def make_task(self, learners: Learners, **changes: Any) -> Task:
         """Return the run's task, with these changes to its recipe. Collective."""

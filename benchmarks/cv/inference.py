@@ -12,12 +12,13 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from benchmarks.common import classification
+from benchmarks.common import classification, inputs
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, describe_part
 from benchmarks.cv import layouts, models, preprocessing
 from benchmarks.cv.datasets import DATA_SETS
 from benchmarks.cv.decoding import decoded_ahead
 from benchmarks.cv.image_files import SUFFIXES
+from benchmarks.cv.image_tables import COLUMNS
 from benchmarks.cv.image_task import EVALUATION_PIXELS
 from benchmarks.cv.layouts import LayoutOptions
 from benchmarks.cv.pixels import Range, Ranges
@@ -69,9 +70,11 @@ class ImageClassifier(TrainedModel):
         return classification.evaluate(batches, self._classes, data_name, samples, learners)
 
     def predict(self, request: Request) -> Iterator[Prediction]:
-        files = ((Path(file), {"file": file}) for file in request.files(SUFFIXES))
-        for logits, inputs in self._classify(files, request.skip):
-            yield from classification.predictions(inputs, logits, self._classes, request.top)
+        files = ((sample.path, sample) for sample in inputs.samples(request, SUFFIXES, {"file": COLUMNS["file"]}))
+        for logits, samples in self._classify(files, request.skip):
+            names = [{"file": sample.name} for sample in samples]
+            predictions = classification.predictions(names, logits, self._classes, request.top)
+            yield from map(inputs.with_cells, predictions, (sample.cells for sample in samples))
 
     def _classify(
         self, files: Iterator[tuple[Path, Tag]], skip: Callable[[str], None]

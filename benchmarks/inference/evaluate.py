@@ -43,9 +43,13 @@ def main() -> None:
     args = p.parse_args()
     with exit_on_user_error(speaks=environment_local_rank() == 0), installed.explaining_broken_imports():
         installed.check_extra("train")
-        output.check(args.output, inputs=filter(None, [args.data_dir]))
-        output.check(args.confusion, PICTURES)
+        _check_outputs(args, [args.data_dir] if args.data_dir else [])
         _evaluate(args)
+
+
+def _check_outputs(args: argparse.Namespace, inputs: list[Path]) -> None:
+    output.check(args.output, inputs=inputs)
+    output.check(args.confusion, PICTURES, inputs)
 
 
 def _evaluate(args: argparse.Namespace) -> None:
@@ -58,6 +62,7 @@ def _evaluate(args: argparse.Namespace) -> None:
     try:
         with learners.whereabouts.starting():
             model = learners.all_or_none(lambda: runs.open_run(args, args.task), "reading the run")
+            learners.by_first(lambda: _check_outputs(args, model.sources()))
             hardware.use_device(learners, model.recipe.device)
             evaluation = runs.evaluate(model, args.data_dir, args.split, learners)
             learners.by_first(lambda: _report(model, evaluation, args))

@@ -6,7 +6,8 @@
     horovod-dpsgd predict RUN recording.wav                    speech: phones
     horovod-dpsgd predict RUN feats.scp --output scores.ark    speech: log-likelihoods for Kaldi's decoders
 
-A file that cannot be read is named and skipped.
+A table may list images or recordings, or hold them. Its columns, such as ids, are copied to --output. A file or row
+that cannot be read is named and skipped.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ def main() -> None:
     add = p.add_argument
     add("paths", type=Path, nargs="*", metavar="FILE_OR_FOLDER", help="inputs; folders are searched recursively")
     add("--prompt", dest="prompts", action="append", metavar="TEXT", help="a text as input; may be repeated")
+    add("--column", metavar="NAME", help="the name or number of the column of tables that has the inputs")
     add("--top", type=count, metavar="N", help="the number of classes for each input (default: 5)")
     add("--seed", type=count_from_zero, help="the seed of generated text (default: 0)")
     add("--temperature", type=amount, help="of generated text; 0 takes the most probable token (default: 0.8)")
@@ -64,13 +66,13 @@ def _predict(args: argparse.Namespace) -> None:
     from benchmarks.inference import runs
 
     model, tally = runs.open_run(args), Tally()
-    output.check(args.output, (*output.FORMATS, *model.own_formats), args.paths)
+    output.check(args.output, (*output.FORMATS, *model.own_formats), [*args.paths, *model.sources()])
     options = {name: getattr(args, name) for name in OPTIONS if getattr(args, name) is not None}
     for name in options.keys() - set(model.options):
         option = "prompt" if name == "prompts" else name.replace("_", "-")
         raise UserError(f"--{option} does not apply to a model of task {model.recipe.task}")
     stream = (lambda _text: None) if args.output else _show
-    request = Request(args.paths, options.pop("prompts", ()), stream, tally.skip, args.output, **options)
+    request = Request(args.paths, options.pop("prompts", ()), stream, tally.skip, args.output, args.column, **options)
     # On a screen the results themselves show the progress
     predictions = tally.counted(model.predict(request), has_bar=bool(args.output) or not sys.stdout.isatty())
     if args.output and args.output.suffix.lower() in output.FORMATS:

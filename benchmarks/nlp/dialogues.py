@@ -108,7 +108,7 @@ class Dialogues(Text):
                     raise ValueError("a conversation needs a chat template, but the run's tokenizer has none")
                 prompt = list(messages.read(prompt))
                 prompt = prompt[:-1] if prompt[-1]["role"] == "assistant" else prompt
-            part = self._rendered((prompt, ANSWER_MARK), dict(others))
+            part = self._rendered((prompt, ANSWER_MARK), {key.strip().lower(): cell for key, cell in others.items()})
         except Exception as error:  # as in `parts`
             raise DataError(str(error)) from error
         if not part.answers:

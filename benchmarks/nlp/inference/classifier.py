@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.common import classification
+from benchmarks.common.inputs import with_cells
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
 from benchmarks.common.wording import abridged
@@ -88,7 +89,8 @@ class TextClassifier(TextModel):
             truncated += int((encoded.attention_mask.sum(1) == self._tokenizer.model_max_length).sum())
             logits = model(input_ids=encoded.input_ids, attention_mask=encoded.attention_mask).logits
             fields = [{"text": each.text, "input": each.source} for each in some]
-            yield from classification.predictions(fields, logits, self._classes, request.top)
+            predictions = classification.predictions(fields, logits, self._classes, request.top)
+            yield from map(with_cells, predictions, (each.others for each in some))
         if truncated:
             say(f"{truncated:,} of the texts were classified by their first {self._tokenizer.model_max_length} tokens")
 

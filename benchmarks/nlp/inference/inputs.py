@@ -3,11 +3,11 @@
 import json
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.common import tables
+from benchmarks.common import inputs, tables
+from benchmarks.common.columns import holds_predictions
 from benchmarks.common.trained_model import Request
 from benchmarks.nlp import layouts
 from horovod_dpsgd.errors import DataError
@@ -27,34 +27,37 @@ def read(request: Request, columns: Sequence[str]) -> Iterator[Input]:
     """Yield the inputs one at a time. Of a table, the first of the `columns` that it has is read."""
     for number, prompt in enumerate(request.prompts, 1):
         yield Input(f"prompt {number}", os.fsencode(prompt).decode(errors="replace"), "prompt", {})
-    for path in map(Path, request.files(tuple(layouts.KINDS))):
-        each = None
-        try:
-            for each in _in_file(path, columns):
-                if each.text.strip():
-                    yield each
-                else:
-                    request.skip(f"{each.source} has no text")
-        except DataError as problem:
-            request.skip(f"the rest of a table cannot be read ({problem})" if each else str(problem))
+    columns = [request.column] if request.column else sorted(columns, key=str.isdecimal)  # a name is safer
+    for each in inputs.read(request, lambda path: _in_file(path, columns, request), holds_predictions):
+        if each.text.strip():
+            yield each
+        else:
+            request.skip(f"{each.source} has no text")
 
 
-def _in_file(path: Path, columns: Sequence[str]) -> Iterator[Input]:
-    if not (reader := tables.reader_of(path)):
+def _in_file(path: Path, columns: Sequence[str], request: Request) -> Iterator[Input]:
+    if not layouts.END.search(path.name) and path not in request.paths:
+        raise DataError(f"{path} is neither a table nor a .txt file (name it to read it as text)")
+    if not (tables.reader_of(path) or request.column):
         yield Input(str(path), text_files.read(path).removesuffix("\n"), "prompt", {})
         return
-    column = _column(path, reader, columns)
-    # JSON has no header to find, and a record that lacks the key should not end the file
-    for place, (record, *_) in reader(path, [tables.RECORD] if reader is tables.json_rows else [tables.RECORD, column]):
-        cells = {key.strip().lower(): cell for key, cell in record.items()} if isinstance(record, dict) else {}
-        cell = cells.pop(column.strip().lower(), None)
+    column = _column(path, columns)
+    for place, cells in tables.usable_records(path, column, request.skip):
+        cell = cells.pop(_spelled(column, list(cells)), None)
         cell = cell if isinstance(cell, str | bytes | None) else json.dumps(cell, ensure_ascii=False, default=str)
-        yield Input(f"{path}, {place}", tables.as_bytes(cell, place).decode(errors="replace"), column, cells)
+        yield Input(place, tables.as_bytes(cell, place).decode(errors="replace"), column, cells)
 
 
-def _column(path: Path, reader: tables.Reader, columns: Sequence[str]) -> str:
+def _column(path: Path, columns: Sequence[str]) -> str:
     for column in columns:
-        with suppress(tables.MissingColumn):
-            next(reader(path, [column]), None)
-            return column
-    raise DataError(f"{path} has no column named {' or '.join(dict.fromkeys(columns))}")
+        names = tables.column_names(path, [column])
+        if _spelled(column, names) in names:
+            return tables.name_of(column, names)
+    raise DataError(f"{path} has no column named {' or '.join(dict.fromkeys(columns))} (--column selects another)")
+
+
+def _spelled(column: str, names: Sequence[str]) -> str:
+    """Return the column as it is among `names`, which may differ in case and padding."""
+    column = tables.name_of(column, names)
+    similar = (name for name in names if name.strip().lower() == column.strip().lower())
+    return column if column in names else next(similar, column)

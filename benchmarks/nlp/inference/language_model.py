@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from benchmarks.common.inputs import with_cells
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part, progress
 from benchmarks.nlp import corpora, dialogues, layouts, messages, models, token_files
@@ -117,7 +118,8 @@ class LanguageModel(TextModel):
             new = Continuation(prompt or self._beginning("\n") or [0], ends | closing, spelling, request)
             new.generate(model, context)
             reason = "stop" if new.has_ended else "length"
-            yield Prediction({"input": each.source, "prompt": each.text, "text": new.text, "finish_reason": reason}, "")
+            fields = {"input": each.source, "prompt": each.text, "text": new.text, "finish_reason": reason}
+            yield with_cells(Prediction(dict(fields), ""), each.others)
 
     def _prepare_generation(self, model: Any) -> tuple[int, set[int]]:
         """Return how many tokens the model can read, and its end tokens. Drop its own defaults, such as top_p."""
