@@ -31,7 +31,7 @@ def open_run(args: argparse.Namespace, own_task: str | None = None) -> TrainedMo
     recipe.stored_run = run
     if args.device == "cuda" and not torch.cuda.is_available():
         raise UserError("--device cuda: PyTorch finds no GPU here")
-    recipe.device = "cuda" if args.device != "cpu" and torch.cuda.is_available() else "cpu"
+    recipe.device = "cpu"  # until `devices.choose`
     if own_task:
         return TrainedModel(run, recipe, saved_model.load([args.run], args.step, args.best), _factory_in(own_task))
     try:

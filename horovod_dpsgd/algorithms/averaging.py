@@ -130,6 +130,6 @@ def consensus_distance(algorithm: Algorithm, is_sharded: bool = False) -> float:
     learners, squares = algorithm.learners, 0.0
     pieces = max(learners.gather_local(-(-algorithm.parameters.numel // AT_ONCE)))  # shards differ in size
     for piece in algorithm.parameters.gather().tensor_split(pieces or 1):
-        piece = piece.double()
+        piece = piece.cpu().double()  # the GPU may have no room
         squares += float(difference(piece, learners.mean(piece)).square().sum())
     return learners.mean_of(sum(learners.gather_local(squares)) if is_sharded else squares) ** 0.5

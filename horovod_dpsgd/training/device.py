@@ -1,41 +1,88 @@
-"""`--device auto`: a GPU for each rank if all ranks have one and the run works there, and otherwise the CPU."""
+"""Choose the device of a run, or of its use: a GPU for each rank if a trial succeeds there, and otherwise the CPU."""
 
 import gc
 import os
 from collections.abc import Callable
-from itertools import islice
-from typing import cast
+from functools import cache, partial
+from typing import Literal, cast
 
 import torch
 
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training import kernels, trial_step
 from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.task import Task, to_device
+from horovod_dpsgd.training.task import Task
 
-EXCHANGE_COPIES = 3  # of the trained weights that the exchange and an evaluated mean hold on the GPU, about
+Device = Literal["cpu", "cuda"]
+
+
+def select(wanted: str, learners: Learners, trial: Callable[[], str | None], may_share: bool = False) -> Device:
+    """Return "cuda" or "cpu" for a `--device`, and make this rank's GPU the current one. Collective.
+
+    trial: for "auto", returns why the GPUs cannot be used, as `failure_of` does.
+    may_share: whether "auto" lets several ranks use one GPU.
+    """
+    ranks = learners.fixed_group.patient()
+    if wanted != "auto":
+        hardware.use_device(learners, wanted)
+        return cast(Device, wanted)
+    if not any(ranks.gather(torch.cuda.is_available())):
+        return "cpu"
+    obstacle = (None if may_share else _lack_of_gpus(learners)) or trial()
+    if obstacle and ranks.rank == 0:
+        say(f"using the CPU, and the GPUs stay idle: {obstacle}")
+    return "cpu" if obstacle else "cuda"
+
+
+def failure_of(work: Callable[[], object], learners: Learners) -> str | None:
+    """Return why `work` fails on the GPU of any rank: it may be too small, too old or busy. Collective."""
+    failure = None
+    try:
+        hardware.use_device(learners, "cuda")
+        work()
+        torch.cuda.synchronize()
+    except Exception as error:  # a task's own code may raise anything. If the GPU is not the cause, it will again
+        reason = str(error).strip().partition("\n")[0]
+        failure = f"a trial on {learners.hosts[learners.rank]} has failed ({type(error).__name__}: {reason})"
+    gc.collect()
+    torch.cuda.empty_cache()
+    return next(filter(None, learners.fixed_group.patient().gather(failure)), None)
 
 
 def choose(recipe: Recipe, learners: Learners, make_task: Callable[[Recipe], Task]) -> tuple[Recipe, Task]:
-    """Return the recipe with its device, and its task. Collective. Each learner of an elastic job chooses for itself.
+    """Return the recipe with its device and `accumulate`, and its task. Collective.
 
-    The device is `auto` if neither the command line, nor the recipe's file, nor a resumed run has set it.
+    The device is `auto` if neither the command line, nor the recipe's file, nor a resumed run has set it. Each learner
+    of an elastic job chooses for itself.
     """
-    ranks = learners.fixed_group.patient()
-    if "device" in recipe.model_fields_set or not any(ranks.gather(torch.cuda.is_available())):
-        hardware.use_device(learners, recipe.device)
-        return recipe, make_task(recipe)
+    wanted = recipe.device if "device" in recipe.model_fields_set else "auto"
     on_gpu = recipe.model_copy(update={"device": "cuda"})
-    obstacle = _lack_of_gpus(learners)
-    if not obstacle:
-        task = make_task(on_gpu)
-        obstacle = next(filter(None, ranks.gather(_failure_of_trial(on_gpu, task, learners))), None)
-        if not obstacle:
-            return on_gpu, task
-    if ranks.rank == 0:
-        say(f"training on the CPU, and the GPUs stay idle: {obstacle}")
-    return recipe, make_task(recipe)
+    gpu_task = cache(partial(make_task, on_gpu))
+    if select(wanted, learners, lambda: _fit_to_gpus(on_gpu, gpu_task(), learners)) == "cpu":
+        return recipe, make_task(recipe)
+    if wanted == "cuda":
+        kernels.configure(recipe.fast_kernels)
+        failure = recipe.auto_accumulate and _fit_to_gpus(on_gpu, gpu_task(), learners)
+        if failure and learners.fixed_group.rank == 0:  # the run itself may need less than the trial reserves
+            say(f"warning: {failure}")
+    return on_gpu, gpu_task()
+
+
+def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners) -> str | None:
+    """Set the least `accumulate` with which a step fits every rank's GPU, or return why there is none. Collective."""
+    ranks, needed = learners.fixed_group.patient(), []
+    kernels.configure(recipe.fast_kernels)
+    if failure := failure_of(lambda: needed.append(trial_step.least_accumulate(recipe, task, learners.size)), learners):
+        may_help = "OutOfMemoryError" in failure and not recipe.auto_accumulate
+        return failure + ". A larger value of accumulate may fit" * may_help
+    if (accumulate := max(ranks.gather(needed[0]))) > recipe.accumulate:
+        recipe.accumulate = accumulate
+        if ranks.rank == 0:
+            parts = f"{accumulate} micro-batches of {recipe.samples_at_once(learners.size)}"
+            say(f"a rank's batch does not fit its GPU, so each step has {parts} (accumulate={accumulate})")
+    return None
 
 
 def describe(device: str) -> str:
@@ -68,33 +115,3 @@ def _gpu_of(local_rank: int) -> str | None:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     uuid = getattr(torch.cuda.get_device_properties(index), "uuid", "")  # new in PyTorch 2.5
     return f"{visible.split(',')[index] if visible else index} {uuid}"
-
-
-def _failure_of_trial(recipe: Recipe, task: Task, learners: Learners) -> str | None:
-    """Return why a step fails on this rank's GPU: it may be too small, too old or busy, or the task is for CPUs."""
-    failure = None
-    try:
-        hardware.use_device(learners, "cuda")
-        _try_step(recipe, task, learners.size)
-    except Exception as error:  # a task's own code may raise anything. If the GPU is not the cause, it will again
-        reason = str(error).strip().partition("\n")[0]
-        failure = f"a trial step on {learners.hosts[learners.rank]} has failed ({type(error).__name__}: {reason})"
-    gc.collect()
-    torch.cuda.empty_cache()
-    return failure
-
-
-def _try_step(recipe: Recipe, task: Task, ranks: int) -> None:
-    model = task.make_model().to("cuda")
-    network = cast(torch.nn.Module, torch.compile(model)) if recipe.compile else model
-    copies = (bool(recipe.momentum) if recipe.optimizer == "sgd" else 2) + (EXCHANGE_COPIES if ranks > 1 else 1)
-    _reserved = [p.new_empty(copies * p.numel()) for p in model.parameters() if p.requires_grad]
-    for on_host in task.train_batches(iter([torch.arange(recipe.samples_at_once(ranks))])):
-        batch = to_device(on_host, "cuda")
-        with torch.autocast("cuda", torch.bfloat16, enabled=recipe.amp):
-            loss = task.loss(network.train(), batch)
-        loss.backward()
-    with torch.no_grad():
-        for on_host in islice(task.shard_batches("heldout", 0, ranks), 1):
-            task.score(model.eval(), to_device(on_host, "cuda"))
-    torch.cuda.synchronize()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -99,6 +100,14 @@ class Task(ABC):
     @abstractmethod
     def score(self, model: nn.Module, batch: Batch) -> Score:
         """Return the summed losses and errors of `model` on an evaluation `batch`."""
+
+    def largest_batch(self, samples: int) -> Batch:
+        """Return a training batch of this many `samples`, on which a run tries whether a step fits its GPU.
+
+        The default takes the first samples. Override it if some need more memory than others, as longer texts do.
+        """
+        (batch,) = islice(self.train_batches(iter([torch.arange(samples)])), 1)
+        return batch
 
     @property
     def chance_loss(self) -> float:

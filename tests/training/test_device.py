@@ -2,7 +2,7 @@
 
 import pytest
 import simulated_gpu
-from conftest import HUNG, find_program, python_with_pytorch, run
+from conftest import HUNG, find_program, python_with_pytorch, run, slow
 
 from horovod_dpsgd.training.run_folder import read_result
 
@@ -39,3 +39,24 @@ def test_the_elastic_learners_of_a_host_need_a_gpu_each(loaded_python, tmp_path,
     launcher = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2"]
     run([*launcher, *TRAIN, f"--output={tmp_path}"], HUNG, 0, env={"SIMULATED_GPUS": gpus})
     assert read_result(tmp_path)["device"] == device
+
+
+def test_all_ranks_accumulate_as_the_smallest_gpu_needs(mpirun, tmp_path):
+    words = [*TRAIN, "--batch-size=24", "--output", tmp_path]
+    assert "3 micro-batches of 4" in mpirun(2, *words, env={"MICRO_BATCHES": "12,5"}).stderr
+    result = read_result(tmp_path)
+    assert (result["device"], result["config"]["accumulate"]) == ("cuda", 3) and result["peak_gpu_memory_bytes"] > 0
+    mpirun(2, *words, "--resume", "--max-steps=3", env={"MICRO_BATCHES": "2,12"})
+    result = read_result(tmp_path)
+    assert result["config"]["accumulate"] == 6 and result["heldout"]["loss"] == pytest.approx((3 - 4 * 0.97**3) ** 2)
+
+
+def test_the_users_accumulate_is_not_changed(mpirun, tmp_path):
+    done = mpirun(1, *TRAIN, "--set=accumulate=1", "--output", tmp_path, env={"MICRO_BATCHES": "1"})
+    assert "larger value of accumulate" in done.stderr and read_result(tmp_path)["device"] == "cpu"
+
+
+@pytest.mark.parametrize("run_name", ["cv/imagenet", slow("all")])
+def test_the_papers_recipes_start_on_gpus_of_16_and_40_gb(loaded_python, run_name):
+    lines = run([loaded_python, str(find_program("recipes_fit.py")), run_name], 3 * HUNG, 0).stdout.splitlines()
+    assert any(line.startswith("| imagenet | resnet50 |") and line.endswith("| 4 | 2 |") for line in lines), lines

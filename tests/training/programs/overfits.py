@@ -1,6 +1,8 @@
 """A training script with a task of its own, whose held-out loss first falls and then rises.
 
 Its one weight moves from 0 towards 4, and the held-out data want 1. LOSS=numpy makes it a task that needs a CPU.
+With MICRO_BATCHES=4,2 the GPU of rank 0 has room for four samples at a time, and that of rank 1 for two.
+With SPREAD=1 the ranks get targets around 4, so that their weights drift apart unless they are averaged.
 """
 
 import os
@@ -8,6 +10,7 @@ from pathlib import Path
 
 import torch
 
+import horovod_dpsgd as dpsgd
 from horovod_dpsgd.training import Score, Task, main
 
 
@@ -32,7 +35,11 @@ class Overfits(Task):
     def loss(self, model, batch):
         if os.environ.get("LOSS") == "numpy":
             batch[0].numpy()
-        return (model(batch[0]) - 4).square().mean() / 2
+        limits = os.environ.get("MICRO_BATCHES")
+        if limits and batch[0].is_cuda and len(batch[0]) > int(limits.split(",")[dpsgd.rank()]):
+            raise torch.cuda.OutOfMemoryError("CUDA out of memory")
+        offset = 2 * dpsgd.rank() + 1 - dpsgd.size() if os.environ.get("SPREAD") else 0
+        return (model(batch[0]) + offset - 4).square().mean() / 2
 
     def score(self, model, batch):
         distances = (model(batch[0]) - 1).abs()

@@ -1,0 +1,35 @@
+"""The device on which `evaluate` and `predict` use a run. They choose it as training does, by a trial."""
+
+from functools import partial
+from pathlib import Path
+
+import torch
+
+from benchmarks.common.trained_model import TrainedModel
+from horovod_dpsgd.job.groups.alone import Alone
+from horovod_dpsgd.job.learners import Learners, describe
+from horovod_dpsgd.training import device, kernels, trial_step
+
+BATCH_BYTES = 2**30  # about what the forward pass of a built-in task needs
+
+
+def choose(model: TrainedModel, wanted: str, learners: Learners | None = None, data_dir: Path | None = None) -> None:
+    """Set the device of the model's recipe for a `--device`. Collective, if `learners` are given."""
+    ranks = learners or describe(Alone())
+
+    def trial() -> str | None:
+        if type(model) is not TrainedModel:
+            return device.failure_of(partial(_fill_memory, model), ranks)
+        # A user's own task may work on CPUs only
+        task = model.make_task(ranks, device="cuda", data_dir=data_dir or model.recipe.data_dir)
+        return device.failure_of(lambda: trial_step.evaluate(task.make_model().to("cuda"), task, ranks.size), ranks)
+
+    model.recipe.device = device.select(wanted, ranks, trial, may_share=True)
+    if model.recipe.device == "cuda":
+        kernels.configure(model.recipe.fast_kernels)  # so that the scores are those of the run
+
+
+def _fill_memory(model: TrainedModel) -> None:
+    """Take the memory of the weights and a batch, and launch a kernel, which fails if PyTorch has none for this GPU."""
+    nbytes = sum(tensor.nbytes for tensor in model.saved.weights.values() if torch.is_tensor(tensor))
+    torch.empty(nbytes + BATCH_BYTES, dtype=torch.uint8, device="cuda")[:1].fill_(1)
