@@ -5,7 +5,8 @@
 
     mpirun -np 16 --oversubscribe python benchmarks/cv/train.py --recipe cifar10-cpu --data-dir DIR
 
-With no recipe, the paper's MNIST task (Section 2.2). The layouts of DIR: docs/data.md.
+With no recipe, a small network learns MNIST. `--recipe mnist` is the paper's experiment (Section 2.2).
+The layouts of DIR: docs/data.md.
 
 Tasks (--set task=NAME):
     folder (your own images), mnist, mnist-images, fashion-mnist, idx (MNIST's file format), cifar10, imagenet
@@ -27,11 +28,11 @@ sys.path.insert(0, str(HERE.parents[1]))
 from benchmarks.common import early  # noqa: E402
 
 if __name__ == "__main__":
-    early.check_arguments(__doc__, "mnist", "train", images=True, recipes=HERE / "recipes")
+    early.check_arguments(__doc__, "mnist-default", "train", images=True, recipes=HERE / "recipes")
 
     from benchmarks.cv.tasks import TASKS
     from horovod_dpsgd.job.groups import openmpi
     from horovod_dpsgd.training import main
 
     openmpi.use_large_fragments()
-    main(__doc__, TASKS, HERE / "recipes", default_recipe="mnist")
+    main(__doc__, TASKS, HERE / "recipes", default_recipe="mnist-default")

@@ -24,6 +24,7 @@ from horovod_dpsgd.training.run_log import METRICS
 HOSTS, RANKS, LOG_EVERY = "host1:2,host2:2", 4, 20
 WARMUP_STEPS, STEPS = 40, 300
 TRAIN = [str(Path(__file__).parents[1] / "cv/train.py"), "--synthetic", "--batch-size=500", f"--log-every={LOG_EVERY}"]
+TRAIN += ["--recipe=mnist"]
 
 
 def cpu_seconds(word: str) -> float:

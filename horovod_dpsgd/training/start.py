@@ -87,8 +87,8 @@ def _build_task(recipe: Recipe, make: TaskFactory, learners: Learners, folder: P
     if recipe.stored_run:
         with run_folder.writing(folder) if takes_turns else nullcontext():
             ranks.all_or_none(partial(run_folder.resume_task, folder, task), "resuming")
+    recipe.steps_per_epoch(task.samples)  # which raises if the data do not fill the batch that suits the learning rate
     recipe.fit_batch(learners.size, task.samples)
-    recipe.total_steps(task.samples)  # which raises if the data do not fill a batch
     return task
 
 

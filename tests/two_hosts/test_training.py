@@ -31,7 +31,7 @@ def test_every_algorithm_trains_on_both_hosts(loaded_python, tmp_path, soak, opt
     assert (ended["steps"], ended["diverged"]) == (30, False)
     if options == ["dpsgd"]:
         output = done.stdout + done.stderr
-        assert "4 learners on 2 node(s), device cpu, topology complete by shared memory and one-sided MPI, 30" in output
+        assert "4 learners on 2 node(s), device cpu, topology matching by shared memory and one-sided MPI, 30" in output
         assert not re.search("UCX|MPI_ERR|osc_|exchanges the whole model", output), output
 
 

@@ -22,6 +22,7 @@ base_batch_size: 32
 warmup: 200
 decay: cosine
 batch_size: 256             # 16 for each of 16 learners
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 max_steps: 400
 
 log_every: 10

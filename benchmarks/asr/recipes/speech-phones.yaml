@@ -27,6 +27,7 @@ clip_norm: 1.0
 warmup: 100
 decay: cosine
 batch_size: 64
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 epochs: 13
 
 eval_every: 1000

@@ -25,6 +25,7 @@ warmup_from: 0.1            # our reading of Section 4.2, which warms up the bas
 momentum: 0.0               # not mentioned
 weight_decay: 0.0           # not mentioned
 batch_size: 8192            # Table 2: 256 (baseline), 2048, 4096, 8192
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 epochs: 20                  # Section 4.2: 10 of warm-up, 10 of annealing
 decay: exponential
 decay_epochs: [10]          # Section 4.2: for the remaining 10 epochs

@@ -18,6 +18,7 @@ warmup_epochs: 10           # not confirmed
 momentum: 0.9               # kuangliu/pytorch-cifar main.py
 weight_decay: 0.0005        # kuangliu/pytorch-cifar main.py
 batch_size: 8192            # the largest of 1024, 2048, 4096, 8192; not confirmed for CIFAR
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 epochs: 320                 # not confirmed
 decay: steps
 decay_epochs: [160, 240]    # not confirmed (pytorch-cifar, until 20 Nov 2020, had 150 and 250 of 350 epochs)

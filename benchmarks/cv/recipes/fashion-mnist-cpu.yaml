@@ -19,6 +19,7 @@ warmup_epochs: 3
 momentum: 0.9
 weight_decay: 0.0001
 batch_size: 1024            # 64 for each of 16 learners
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 epochs: 24                  # 9 steps each
 decay: steps
 decay_epochs: [16, 21]

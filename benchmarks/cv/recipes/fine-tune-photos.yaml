@@ -22,6 +22,7 @@ warmup_epochs: 0.5
 decay: cosine
 clip_norm: 1.0
 batch_size: 32
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 epochs: 10
 
 log_every: 10

@@ -21,6 +21,7 @@ warmup: 8
 decay: cosine
 clip_norm: 1.0
 batch_size: 64
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 max_steps: 80
 
 log_every: 10

@@ -19,6 +19,7 @@ warmup_epochs: 5            # Section 4.1
 momentum: 0.9               # not stated; pytorch/examples imagenet/main.py (2020)
 weight_decay: 0.0001        # not stated; pytorch/examples imagenet/main.py (2020)
 batch_size: 8192            # Table 1: 2048, 4096, 8192
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 epochs: 100                 # Section 4.1
 decay: steps
 decay_epochs: [30, 60, 90]  # Section 4.1: every 30 epochs

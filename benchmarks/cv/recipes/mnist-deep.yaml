@@ -12,6 +12,7 @@ optimizer: sgd
 lr: 0.5
 momentum: 0.9
 batch_size: 1024            # 128 for each of 8 learners
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 max_steps: 450
 warmup: 200                 # SSGD fails between steps 75 and 250, when the loss begins to fall
 decay: cosine

@@ -14,6 +14,7 @@ lr: 1.0                     # Section 2.2: alpha = 1
 synthetic_lr: 0.05          # for --synthetic, whose random images are brighter than digits
 momentum: 0.0               # eq. 1 and 2 have none
 batch_size: 2000            # Section 2.2: nB = 2000, so 400 a learner
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 max_steps: 1500             # not stated in the text, not confirmed: 50 epochs
 
 log_every: 10

@@ -18,6 +18,7 @@ warmup_epochs: 0.1
 decay: cosine
 clip_norm: 1.0              # this and the next two are Trainer's defaults
 batch_size: 8
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 epochs: 3
 
 log_every: 10

@@ -17,6 +17,7 @@ warmup: 10
 decay: cosine
 clip_norm: 1.0
 batch_size: 16
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 max_steps: 100
 
 log_every: 10

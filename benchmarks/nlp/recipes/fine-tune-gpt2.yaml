@@ -19,6 +19,7 @@ warmup: 3
 decay: cosine
 clip_norm: 1.0
 batch_size: 8
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 max_steps: 30
 
 log_every: 10

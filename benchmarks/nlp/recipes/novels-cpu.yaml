@@ -28,6 +28,7 @@ warmup: 100               # experiments compare shorter ones
 decay: cosine
 clip_norm: 0.25
 batch_size: 64              # sequences: 4 for each of 16 learners
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 max_steps: 400
 
 log_every: 10

@@ -33,6 +33,7 @@ decay: cosine               # tutorial: to 0 at the end
 clip_norm: 0.25             # tutorial; under DPSGD each learner clips its own gradient: not confirmed
 weight_decay: 0             # tutorial
 batch_size: 256             # Section 4.5: sequences, 16 a learner
+min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 epochs: 200                 # Table 5
 
 log_every: 50
