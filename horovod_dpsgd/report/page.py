@@ -21,7 +21,7 @@ from matplotlib.figure import Figure
 from horovod_dpsgd import __version__
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.report.compared import Comparison, Setting, short, written
-from horovod_dpsgd.report.runs import Run, staleness_percent, task_measures
+from horovod_dpsgd.report.runs import Run, resource_measures, staleness_percent, task_measures
 from horovod_dpsgd.terminal.progress import bar
 
 MIN_SEEDS = 3  # of each algorithm, before one is called the best
@@ -165,6 +165,7 @@ def render(runs: Sequence[Run]) -> str:
         head=_head(compared),
         columns=COLUMNS,
         measures=measures,
+        resources=[Column(heading, of, "{:.1f}".format) for heading, of in resource_measures(runs).items()],
         learning=[drawn[curve] for curve in (*LEARNING, *OVER_TIME) if curve in drawn],
         missing=[curve.title.lower() for curve in LEARNING if curve not in drawn],
         dynamics=[drawn[curve] for curve in DYNAMICS if curve in drawn],

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -67,6 +67,11 @@ class Run:
     def step_seconds(self) -> float:
         """The median time of a step, without evaluation and diagnostics."""
         return self.number("step_seconds_median")
+
+    def percent_of_time(self, activity: str) -> float:
+        """Return the share of an activity in `time_split`; NaN if that was not measured."""
+        seconds = self.result["time_split"] or {}
+        return float(100 * seconds[activity] / total) if (total := sum(seconds.values())) else float("nan")
 
     def number(self, key: str) -> float:
         """Return a number of the result; NaN if it is null or missing."""
@@ -207,6 +212,17 @@ def task_measures(runs: Iterable[Run]) -> dict[str, str]:
     keys = [key for run in runs for key, value in run.result["heldout"].items() if isinstance(value, int | float)]
     own = [key for key in keys if key not in ("loss", "error_percent") and not key.startswith("unigram_")]
     return {key.replace("top5", "top-5").replace("_percent", " %").replace("_", " "): key for key in own}
+
+
+def resource_measures(runs: Iterable[Run]) -> dict[str, Callable[[Run], float]]:
+    """Return, by their headings, the shares of the time and the GPU memory, as far as any run has measured them."""
+    measures: dict[str, Callable[[Run], float]] = {}
+    for run in runs:
+        for activity in run.result["time_split"] or ():
+            measures[f"{activity.replace('_', ' ')} %"] = partial(Run.percent_of_time, activity=activity)
+        if run.result["peak_gpu_memory_bytes"]:
+            measures["peak GPU memory, GiB"] = lambda run: run.number("peak_gpu_memory_bytes") / 2**30
+    return measures
 
 
 def by_settings(runs: Iterable[Run]) -> list[list[Run]]:

@@ -2,12 +2,13 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Literal
 
 import numpy as np
 
 from horovod_dpsgd.report.compared import Comparison
-from horovod_dpsgd.report.runs import Run
+from horovod_dpsgd.report.runs import Run, resource_measures
 
 SHOWN = ("learners", "batch_size", "lr")  # keys that have columns of their own, and so are not part of names
 Columns = Mapping[str, Callable[[Sequence[Run]], str]]  # by heading, a function that makes the cell of a row's runs
@@ -24,10 +25,23 @@ COLUMNS: Columns = {
 
 def comparison(runs: Iterable[Run], extra: Columns | None = None) -> str:
     """Return a table with one row for all runs that differ only in the seed. extra: more columns."""
-    columns, compared = {**COLUMNS, **(extra or {})}, Comparison(list(runs))
-    rows = []
+    return _by_setting(runs, {**COLUMNS, **(extra or {})}, known=SHOWN)
+
+
+def resources(runs: Sequence[Run]) -> str:
+    """Return a table of where the time went, or "" if no run has measured that."""
+
+    def cell(value_of: Callable[[Run], float], group: Sequence[Run]) -> str:
+        return median_and_range(list(filter(np.isfinite, map(value_of, group))), 1)
+
+    columns = {heading: partial(cell, value_of) for heading, value_of in resource_measures(runs).items()}
+    return _by_setting(runs, columns, known=()) if columns else ""
+
+
+def _by_setting(runs: Iterable[Run], columns: Columns, known: tuple[str, ...]) -> str:
+    compared, rows = Comparison(list(runs)), []
     for setting in compared.settings:
-        name = replace(setting, condition=compared.condition(setting.runs[0], known=SHOWN)).name
+        name = replace(setting, condition=compared.condition(setting.runs[0], known=known)).name
         rows.append([name, *(cell(setting.runs) for cell in columns.values())])
     return markdown(["algorithm", *columns], rows)
 

@@ -110,7 +110,7 @@ def _train(trainer: Trainer) -> None:
             print(messages.interruption(trainer.state, trainer.outcome()), flush=True)
         sys.exit(INTERRUPTED_STATUS)
     if trainer.coordinator.is_first:
-        print(messages.summary(trainer.task, result), flush=True)
+        print(messages.time_split(trainer.state, result), messages.summary(trainer.task, result), sep="\n", flush=True)
 
 
 def _should_log(record: logging.LogRecord) -> bool:

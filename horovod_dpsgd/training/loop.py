@@ -7,14 +7,17 @@ import numpy as np
 
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Requests
+from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.training import checkpoint, coordinators, initial_model, messages
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.result import epochs_of, outcome_of
+from horovod_dpsgd.training.result import epochs_of, outcome_of, resources_of
 from horovod_dpsgd.training.run_log import INTERRUPTED
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.step import TrainingStep
 from horovod_dpsgd.training.task import Task
+
+ADVICE_AFTER_SECONDS = 300  # a long run names the remedy for its waits early, but not for those of its start
 
 
 class Trainer:
@@ -40,34 +43,40 @@ class Trainer:
         self.state = RunState(recipe, task, learners, folder, self.model)
         self.coordinator = coordinators.create(self.state, resume_from, requests)
         self._train_step = TrainingStep(self.state, self.coordinator)
+        self._has_advised = False
 
     def train(self) -> dict[str, Any] | None:
         """Train to the end, or until the run has diverged; return what `result.json` holds.
 
         None if the run was interrupted: there is a checkpoint to resume from, and no result.
         """
-        state, coordinator = self.state, self.coordinator
-        self.model.train()
+        state = self.state
         try:
-            with coordinator.running():
-                state.begin()
-                state.log.say(messages.plan(state, coordinator))
-                for interval in coordinator.intervals():
-                    for step, batch in interval:
-                        self._train_step(step, batch)
-                    due = coordinator.end_interval()
-                    if due.log:
-                        self._log_losses()
-                    if coordinator.has_diverged():
-                        break
-                    if due.evaluation and not state.is_at_end:
-                        self._evaluate()
-                    coordinator.save_if_due()
-            return self._finish()
+            with state.timeline.recording():
+                self._train_steps()
+                return self._finish()
         except coordinators.Interrupted as interruption:
             state.interrupted_by = str(interruption)
             state.log.end(INTERRUPTED, {"step": state.step, "by": state.interrupted_by} | self.outcome())
             return None
+
+    def _train_steps(self) -> None:
+        state, coordinator = self.state, self.coordinator
+        self.model.train()
+        with coordinator.running():
+            state.begin()
+            state.log.say(messages.plan(state, coordinator))
+            for interval in coordinator.intervals():
+                for step, batch in interval:
+                    self._train_step(step, batch)
+                due = coordinator.end_interval()
+                if due.log:
+                    self._log_losses()
+                if coordinator.has_diverged():
+                    break
+                if due.evaluation and not state.is_at_end:
+                    self._evaluate()
+                coordinator.save_if_due()
 
     def close(self) -> None:
         self.state.best.wait()
@@ -92,11 +101,17 @@ class Trainer:
             "train_loss_max": float(np.max(losses)),
         }
         coordinator.log_metrics(metrics | times)
+        seconds = state.timeline.seconds()
+        if not self._has_advised and sum(seconds.values()) > ADVICE_AFTER_SECONDS:
+            for line in messages.remedies(state, seconds):
+                state.log.say(line)
+                self._has_advised = True
 
     def _evaluate(self, is_final: bool = False) -> Heldout:
         """Evaluate the mean of the learners' models, and keep it if it is the best so far."""
         state, task = self.state, self.task
-        with self.coordinator.averaged():
+        self.model.zero_grad()  # makes room for the copy of this learner's own weights
+        with timeline.section("evaluating"), self.coordinator.averaged():
             # Models are compared on the same samples. Only the result is always of the whole held-out set
             compared = self._score("interim" if task.interim_samples else "heldout")
             heldout = self._score("heldout") if is_final and task.interim_samples else compared
@@ -118,7 +133,9 @@ class Trainer:
         state, coordinator = self.state, self.coordinator
         seconds, heldout = state.seconds, self._evaluate(is_final=True)
         state.divergence.end(state.step, heldout.loss)
-        measurements = coordinator.final_measurements(heldout)
+        with timeline.section("evaluating"):
+            measurements = coordinator.final_measurements(heldout)
+        measurements |= resources_of(state)
         state.best.wait()
         result = self.outcome(heldout) | measurements | {"wall_seconds": seconds}
         coordinator.write_result(result)

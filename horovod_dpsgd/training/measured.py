@@ -10,6 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.pytorch import timeline
+
 
 class StepRecord:
     """One learner's steps since the run was started or resumed.
@@ -44,7 +46,8 @@ class StepRecord:
     def waiting(self) -> Iterator[None]:
         """Time spent inside the block is time waited for others."""
         start = time.perf_counter()
-        yield
+        with timeline.section("waiting_for_partners"):
+            yield
         self.waited_seconds += time.perf_counter() - start
 
     def take_losses(self, first: int, end: int) -> tuple[Tensor, dict[str, float]]:

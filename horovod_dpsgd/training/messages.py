@@ -1,17 +1,24 @@
 """What a run tells its user: the plan, each evaluation, and how it has ended."""
 
 import math
+import os
 import shlex
+from collections.abc import Mapping
 from typing import Any
 
+from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.job.signals import AUTO_MINUTES
-from horovod_dpsgd.training import batch_norm, device
+from horovod_dpsgd.pytorch.timeline import Activity
+from horovod_dpsgd.training import batch_norm, device, kernels
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.result import what_was_trained
+from horovod_dpsgd.training.run_log import describe_speed
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.task import Task
+
+LONG_WAIT = 0.2  # of a run's time
 
 
 def plan(state: RunState, coordinator: Coordinator) -> str:
@@ -27,6 +34,8 @@ def plan(state: RunState, coordinator: Coordinator) -> str:
         )
     if warning := batch_norm.warning(state.model, recipe, state.learners.size):
         lines.append(warning)
+    if recipe.device == "cuda" and not recipe.amp and not state.step and kernels.gains_from_amp():
+        lines.append("this GPU has tensor cores for bfloat16: --amp makes most models faster, and saves memory")
     if recipe.compile:
         lines.append("the first step compiles the model, which may take minutes")
     if state.samples_before != task.samples:
@@ -37,7 +46,7 @@ def plan(state: RunState, coordinator: Coordinator) -> str:
 
 
 def _training(state: RunState, coordinator: Coordinator) -> str:
-    """Return the run's topology, length, data, model and folder."""
+    """Return the run's topology, length, batch, data, model and folder."""
     recipe, task, algorithm = state.recipe, state.task, coordinator.algorithm
     weights = sum(p.numel() for p in state.model.parameters())
     trained = sum(p.numel() for p in state.model.parameters() if p.requires_grad)
@@ -49,7 +58,9 @@ def _training(state: RunState, coordinator: Coordinator) -> str:
     length = f"{state.total_steps} steps ({state.total_steps / recipe.steps_per_epoch(task.samples):.3g} epochs)"
     if isinstance(algorithm, Decentralized):
         length = f"topology {algorithm.topology_name} by {algorithm.exchange.route}, {length}"
-    return f"{length}, {task.data}, {network} -> {state.folder}"
+    batch = f"batch {recipe.batch_size} ({recipe.batch_size // state.learners.size} per rank"
+    batch += f", in {recipe.accumulate} micro-batches)" if recipe.accumulate > 1 else ")"
+    return f"{length}, {batch}, {task.data}, {network} -> {state.folder}"
 
 
 def _checkpoints(state: RunState) -> str:
@@ -80,6 +91,45 @@ def interruption(state: RunState, outcome: dict[str, Any]) -> str:
     )
 
 
+def time_split(state: RunState, result: dict[str, Any]) -> str:
+    """Return where the time has gone, and what would shorten a long wait."""
+    seconds, peak = result["time_split"], result["peak_gpu_memory_bytes"]
+    total = sum(seconds.values()) or math.inf
+    shares = (f"{100 * part / total:.0f} % {name.replace('_', ' ')}" for name, part in seconds.items())
+    memory = f"; peak GPU memory {peak / 2**30:.1f} GiB" if peak else ""
+    return "\n".join([f"time: {', '.join(shares)}{memory}", *remedies(state, seconds)])
+
+
+def remedies(state: RunState, seconds: Mapping[Activity, float]) -> list[str]:
+    """Return a line for each wait that takes much of the time."""
+    lines, limit = [], LONG_WAIT * sum(seconds.values())
+    if seconds["waiting_for_data"] > limit:
+        lines.append(
+            "waiting for data takes over a fifth of the time: keep the data on a local disk, and give each rank more "
+            "CPU cores (with mpirun, --bind-to none) and, for image files, more data_options.workers"
+        )
+    if seconds["waiting_for_partners"] > limit and state.learners.size > 1:
+        lines.append(f"waiting for partners takes over a fifth of the time: {_remedy_for_partners(state)}")
+    return lines
+
+
+def _remedy_for_partners(state: RunState) -> str:
+    recipe, learners = state.recipe, state.learners
+    if learners.local_size > (os.cpu_count() or 1):
+        return f"{learners.local_size} ranks share {os.cpu_count()} CPU cores, so start fewer on each host"
+    algorithm = ALGORITHMS[recipe.algo]
+    if "topology" not in algorithm.takes:
+        return "use a larger --batch-size, or --algo dpsgd"
+    options = ["a larger --batch-size"]
+    if 1 < learners.local_size < learners.size and recipe.may_have_several_ranks and not recipe.ranks_per_learner:
+        options.append("--set ranks_per_learner=host")
+    if learners.local_size < learners.size and recipe.compression == "none":
+        options.append("--set compression=64 on a slow link")
+    if not algorithm.asynchronous:
+        options.append("--algo adpsgd against stragglers")
+    return f"use {', or '.join(options)}"
+
+
 def summary(task: Task, result: dict[str, Any]) -> str:
     heldout, best = result["heldout"], result["best"]
     end = f"{result['steps']} steps"
@@ -87,7 +137,7 @@ def summary(task: Task, result: dict[str, Any]) -> str:
         end = f"diverged at step {result['diverged_at_step']}"
     elif result["diverged"]:
         end += f", no better than guessing since step {result['diverged_at_step']} (counts as diverged)"
-    speed = f"{result['samples_per_second'] or 0:.0f} samples/s"
+    speed = describe_speed(result["samples_per_second"] or 0, task.tokens_per_sample)
     line = f"{result['task']} {result['algo']}: {end}, {_scores(task, heldout)}, {speed}; {what_was_trained(result)}"
     if best and best["step"] != result["steps"]:
         line += f"; the best loss was {best['loss']:.4f}, at step {best['step']} (export --best writes that model)"

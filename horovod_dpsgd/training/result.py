@@ -4,6 +4,7 @@ from collections import Counter
 from typing import Any
 
 import numpy as np
+import torch
 
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.algorithms.averaging import consensus_distance
@@ -21,7 +22,7 @@ STEPS_OF_TRAFFIC = 64  # enough to average over a random topology
 MEASUREMENTS = (
     "heldout_by_learner", "consensus_distance", "samples_per_second", "step_seconds_median", "step_seconds_by_learner",
     "steps_by_learner", "exposed_communication_seconds_median", "staleness", "skipped_averages", "bytes_sent_per_step",
-    "bytes_sent_between_nodes_per_step",
+    "bytes_sent_between_nodes_per_step", "time_split", "peak_gpu_memory_bytes",
 )  # fmt: skip
 
 
@@ -112,6 +113,20 @@ def measurements_of(
         "bytes_sent_per_step": _bytes_sent(algorithm, recipe.local_steps, between_nodes=False),
         "bytes_sent_between_nodes_per_step": _bytes_sent(algorithm, recipe.local_steps, between_nodes=True),
         "machine": "; ".join(dict.fromkeys(learners.gather(machine.in_words()))),
+    }
+
+
+def resources_of(state: RunState) -> dict[str, Any]:
+    """Return a rank's mean seconds for each activity, and the highest peak of any rank's GPU memory. Collective."""
+    peak = 0
+    if state.recipe.device == "cuda":
+        torch.cuda.synchronize()  # the run has ended, and the timeline needs its last event
+        peak = torch.cuda.max_memory_allocated()
+    own = state.timeline.seconds()
+    peaks, *seconds = np.array(list(state.learners.gather_living([peak, *own.values()]).values())).T
+    return {
+        "time_split": {activity: float(by_rank.mean()) for activity, by_rank in zip(own, seconds, strict=True)},
+        "peak_gpu_memory_bytes": int(peaks.max()) or None,
     }
 
 

@@ -10,6 +10,7 @@ import math
 import platform
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -55,12 +56,18 @@ class SilentRunLog:
 
 
 class RunLog(SilentRunLog):
-    """The log of rank 0, in `folder`. done: the steps of `total` that a resumed run has already taken."""
+    """The log of rank 0, in `folder`.
 
-    def __init__(self, folder: Path, recipe: Recipe, done: int, total: int, task_name: str = "") -> None:
+    done: the steps of `total` that a resumed run has already taken. tokens: `Task.tokens_per_sample`.
+    """
+
+    def __init__(
+        self, folder: Path, recipe: Recipe, done: int, total: int, task_name: str = "", tokens: int | None = None
+    ) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
-        self.folder = folder
+        self.folder, self._batch_size, self._tokens = folder, recipe.batch_size, tokens
+        self._shown_loss = ""
         write_whole(folder / CONFIG, recipe.text())
         (folder / INTERRUPTED).unlink(missing_ok=True)
         if (folder / RESULT).exists():  # of a shorter run, which now continues
@@ -71,7 +78,11 @@ class RunLog(SilentRunLog):
         self._bar = progress.bar(f"{task_name or recipe.task} {recipe.algo}", total, done=done)
 
     def done(self, steps: int) -> None:
-        self._bar.update(steps - self._bar.n)
+        bar = self._bar
+        if not bar.disable:  # under TQDM_DISABLE=1 it has no clock
+            rate = (steps - bar.initial) * self._batch_size / (time.time() - bar.start_t)
+            bar.set_postfix_str(describe_speed(rate, self._tokens) + self._shown_loss, refresh=False)
+        bar.update(steps - bar.n)
 
     @contextmanager
     def aside(self, work: str, total: int | None = None, unit: str = "") -> Iterator[Callable[[int], object]]:
@@ -84,7 +95,8 @@ class RunLog(SilentRunLog):
         for name, value in values.items():
             self._events.add_scalar(name, value, step)
         if "train_loss" in values:
-            self._bar.set_postfix_str(f"loss {values['train_loss']:.4g}", refresh=False)
+            self._shown_loss = f", loss {values['train_loss']:.4g}"
+            self.done(self._bar.n)
 
     def histogram(self, step: int, name: str, counts: dict[int, int]) -> None:
         values = np.array(list(counts), dtype=float)
@@ -113,6 +125,11 @@ class RunLog(SilentRunLog):
         self._bar.close()
         self._events.close()
         self._lines.close()
+
+
+def describe_speed(samples_per_second: float, tokens_per_sample: int | None) -> str:
+    rate = samples_per_second * (tokens_per_sample or 1)
+    return f"{rate:.{int(rate < 10)}f} {'tokens' if tokens_per_sample else 'samples'}/s"
 
 
 def versions() -> dict[str, str]:

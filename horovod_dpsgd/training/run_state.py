@@ -5,11 +5,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.timeline import Timeline
 from horovod_dpsgd.training.best_model import BestModel
 from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.from_recipe import make_schedule
@@ -37,6 +39,7 @@ class RunState:
         keeps_best = bool(recipe.eval_every or recipe.checkpoint_at_end)
         self.best = BestModel(folder, writes=keeps_best and learners.fixed_group.rank == 0)
         self.log, self.measured = SilentRunLog(), StepRecord()
+        self.timeline = Timeline(recipe.device)
         self.interrupted_by = ""
         self.samples_before = task.samples
         self.code = [learners.fixed_group.by_first(git_revision)]  # now, because the code may change during training
@@ -53,11 +56,15 @@ class RunState:
 
     def open_log(self) -> None:
         """Make this process the one that logs, from the current step on."""
-        self.log = RunLog(self.folder, self.recipe, self.step, self.total_steps, self.task.reported_as)
+        name, tokens = self.task.reported_as, self.task.tokens_per_sample
+        self.log = RunLog(self.folder, self.recipe, self.step, self.total_steps, name, tokens)
 
     def begin(self) -> None:
         """Call it before the first step, when the run has been resumed."""
         self.best.begin(self.step)
+        self.timeline.restart()
+        if self.recipe.device == "cuda":
+            torch.cuda.reset_peak_memory_stats()  # the trial may have filled the GPU
         self._started = time.perf_counter()
 
     def check_resume(self, origin: str, step: int, data: dict[str, Any], classes: Sequence[str] = ()) -> None:

@@ -6,7 +6,8 @@ from contextlib import nullcontext
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.training import diagnostics
+from horovod_dpsgd.pytorch import timeline
+from horovod_dpsgd.training import diagnostics, kernels
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.delays import Stopwatch, delay
 from horovod_dpsgd.training.run_state import RunState
@@ -55,7 +56,8 @@ class TrainingStep:
     def _log_diagnostics(self, step: int, batch: Batch, lr: float) -> None:
         state, algorithm = self._state, self._coordinator.algorithm
         with state.measured.paused(), state.log.aside("measuring noise and learning rate"):
-            dynamics = diagnostics.measure(algorithm, self._recipe, state.task, self._loss, step, batch, lr)
+            with timeline.section("evaluating"), kernels.full_precision():
+                dynamics = diagnostics.measure(algorithm, self._recipe, state.task, self._loss, step, batch, lr)
             state.log.metrics(step + 1, dynamics)
 
     def _simulate_straggler(self, computing: Stopwatch) -> None:

@@ -54,9 +54,10 @@ def test_a_renamed_export_loads_its_own_weights(tmp_path, suffix):
 
 
 @pytest.mark.parametrize("version", ["current", "0.6.0"])
-def test_a_photo_is_resized_and_cropped(tmp_path, version):
+def test_a_photo_is_resized_and_cropped(tmp_path, monkeypatch, version):
     task = image_task()
     if version == "0.6.0":
+        monkeypatch.setattr(model_folder, "FORMAT", 10)
         code = task.loading_code(None, False).replace("    v2.Resize(32),\n    v2.CenterCrop(32),\n", "")
         task.loading_code = lambda *_: code.replace("any size", "32 x 32 pixels")
     export(task, tmp_path, "model")
@@ -69,10 +70,11 @@ def test_a_photo_is_resized_and_cropped(tmp_path, version):
 
 
 @pytest.mark.parametrize("version", ["current", "0.6.0"])
-def test_a_single_file_keeps_all_end_tokens(tmp_path, version):
+def test_a_single_file_keeps_all_end_tokens(tmp_path, monkeypatch, version):
     task = language_task(save_base(tmp_path, "llama"), pretrained=True)
     transformers.GenerationConfig(eos_token_id=[1, 9]).save_pretrained(tmp_path / "base")
     if version == "0.6.0":
+        monkeypatch.setattr(model_folder, "FORMAT", 10)
         task.loading_code = lambda *_: (
             "from transformers import AutoConfig, AutoModelForCausalLM\n"
             "model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(folder)).eval()\n"

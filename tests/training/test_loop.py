@@ -10,14 +10,14 @@ from contextlib import closing
 
 import pytest
 import torch
-from conftest import HUNG, environment, error_line, find_program, run
+from conftest import HUNG, environment, error_line, find_program, run, slow
 
 from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.errors import DataError, ModelError, UserError
 from horovod_dpsgd.job import signals
 from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
-from horovod_dpsgd.training import checkpoint, recipe_file, saved_model
+from horovod_dpsgd.training import Score, Task, checkpoint, recipe_file, run_folder, saved_model
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.run_folder import read_result
 
@@ -51,7 +51,7 @@ def job(request, mpirun, loaded_python):
 
 
 @pytest.mark.mpi
-def test_every_kind_of_job_obeys_the_same_recipe(job, tmp_path):
+def test_every_kind_of_job_logs_evaluates_saves_and_resumes_alike(job, tmp_path):
     first, second = tmp_path / "first", tmp_path / "second"
     printed = job("--checkpoint-every=5", "--keep=4", "--output", first).stdout
     metrics = list(map(json.loads, (first / "metrics.jsonl").read_text().splitlines()))
@@ -77,6 +77,19 @@ def test_every_kind_of_job_obeys_the_same_recipe(job, tmp_path):
     job(*again)
     assert read_result(second)["steps"] == 10 and not checkpoints(second)
     assert weight_of(second, best=True) == pytest.approx(weight_after(20), rel=job.tolerance)
+
+
+@pytest.mark.mpi
+def test_every_kind_of_job_averages_learners_whose_data_differ(job, tmp_path, monkeypatch):
+    """Alone they would end at 3 and 5. Together they cannot both fit their data."""
+    monkeypatch.setenv("SPREAD", "1")
+    job("--max-steps=150", "--eval-every=0", "--output", tmp_path)
+    metrics = map(json.loads, (tmp_path / "metrics.jsonl").read_text().splitlines())
+    losses = [line["train_loss"] for line in metrics if "train_loss" in line]
+    distance = read_result(tmp_path)["consensus_distance"]  # which an elastic job does not measure
+    assert losses[-1] > 0.3 if distance is None else distance < 0.3
+    seconds = read_result(tmp_path)["time_split"]
+    assert len(seconds) == 5 and min(seconds.values()) > 0
 
 
 def refused_shorter(job, folder):
@@ -145,6 +158,20 @@ def test_the_default_clock_adds_one_checkpoint_to_those_that_were_asked_for(trai
     monkeypatch.setattr(signals, "ROUND_SECONDS", 0)  # every third step then follows a request
     folder = train("run", checkpoint_minutes="auto", checkpoint_every=13, checkpoint_at_end=False, keep=keep)
     assert list(map(checkpoint.step_of, checkpoint.folders(folder / "checkpoints"))) == [30, *steps]
+    train("run", checkpoint_minutes="auto", max_steps=36, checkpoint_every=13, checkpoint_at_end=False, keep=keep)
+    assert list(map(checkpoint.step_of, checkpoint.folders(folder / "checkpoints"))) == [36, *steps]
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("local", [False, slow(True)])
+def test_the_default_clock_of_an_elastic_job_displaces_no_checkpoint(loaded_python, tmp_path, local):
+    hurried = "from horovod_dpsgd.job.signals import Requests\nRequests.is_overdue = lambda _: True\n"
+    (tmp_path / "train.py").write_text(hurried + PROGRAM.read_text())
+    shutil.copy(PROGRAM.with_suffix(".yaml"), tmp_path)
+    words = ["--checkpoint-every=11", "--keep=2", "--set=checkpoint_at_end=false", f"--set=local_checkpoints={local}"]
+    launcher = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2"]
+    run([*launcher, f"{tmp_path}/train.py", *words, f"--output={tmp_path}"], HUNG, 0)
+    assert sorted({torch.load(path)["step"] for path in checkpoints(tmp_path)})[:-1] == [11, 22]
 
 
 @pytest.mark.parametrize(("keep", "counts"), [(0, [1, 2, 3, 4]), (1, [4]), (3, [2, 3, 4])])
@@ -176,6 +203,36 @@ def test_a_damaged_best_model_is_named_and_does_not_stop_a_resume(train, capsys)
     assert "is damaged" in error_line(DataError, lambda: weight_of(folder, best=True))
     assert weight_of(train("run"), best=True) == pytest.approx(weight_after(10))
     assert "best.pt is damaged" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("content", [{"weight": torch.ones(1)}, torch.nn.Linear(1, 1), torch.ones(2), {"record": 3}])
+def test_a_best_pt_of_the_user_stays_where_it_is(train, tmp_path, content):
+    (tmp_path / "run").mkdir()
+    torch.save(content, theirs := tmp_path / "run/best.pt")
+    before = theirs.read_bytes()
+    train("run", max_steps=5)
+    assert weight_of(train("run"), best=True) == pytest.approx(weight_after(10))
+    assert theirs.read_bytes() == before
+
+
+def test_a_new_run_overwrites_none_of_the_files_in_its_folder(train, tmp_path):
+    (folder := tmp_path / "run").joinpath("export").mkdir(parents=True)
+    names = {"metrics.jsonl", "result.json", "interrupted.json", "best.pt", ".best.pt.old", "export/classes.json"}
+    for name in names:
+        (folder / name).write_text(json.dumps([name]))
+    run_folder.claim(folder, resume=False)
+    run_folder.write_task(folder, task := Classifier(5, "ab"))
+    train("run", task)
+    contents = {path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    assert contents >= {json.dumps([name]).encode() for name in names}
+
+
+@pytest.mark.parametrize(("classes", "errors"), [(0, None), (1, 0)])
+def test_a_converged_regression_has_not_diverged_and_has_no_accuracy(train, capsys, classes, errors):
+    members = {"classes": classes, "chance_loss": Task.chance_loss, "score": lambda *_: Score(1.0, errors, 12)}
+    result = read_result(train("run", type("Regression", (Overfits,), members)(), max_steps=130, eval_every=100))
+    assert not result["diverged"] and result["heldout"]["error_percent"] == errors
+    assert "top-1" not in capsys.readouterr().out
 
 
 def test_a_run_that_has_a_checkpoint_no_longer_needs_the_one_it_started_from(train):

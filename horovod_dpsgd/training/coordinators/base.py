@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms import Algorithm
+from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_alone
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.task import Batch, Part, Sampler, to_device
@@ -82,8 +83,13 @@ class Coordinator(ABC):
                 steps.append(part.step)
                 yield sampler.indices(part)
 
-        for batch in self.task.train_batches(indices()):
-            yield steps.popleft(), to_device(batch, recipe.device)
+        batches = iter(self.task.train_batches(indices()))
+        while True:
+            with timeline.section("waiting_for_data"):
+                if (batch := next(batches, None)) is None:
+                    return
+                batch = to_device(batch, recipe.device)
+            yield steps.popleft(), batch
 
     # Reductions
 

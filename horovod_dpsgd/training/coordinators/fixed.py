@@ -13,6 +13,7 @@ from typing import Any
 from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
+from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.system.processes import is_launched
 from horovod_dpsgd.training import checkpoint, frozen_base, model_folder, upgrade
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval
@@ -121,7 +122,7 @@ class FixedCoordinator(Coordinator):
         state = self.state
         if not self._is_save_due():
             return
-        with state.log.aside("saving a checkpoint"), self._requests.saving():
+        with state.log.aside("saving a checkpoint"), self._requests.saving(), timeline.section("saving"):
             self._save()
         self._requests.saved()
         if not state.is_at_end:
