@@ -57,7 +57,7 @@ class Recipe(BaseModel):
 
     _stored_run: Path | None = PrivateAttr(None)
 
-    format: int = FORMAT  # in which runs are stored
+    format: int = Field(FORMAT, ge=FORMAT, le=FORMAT)  # in which runs are stored
     legacy: list[Legacy] = []  # what a run of an older format keeps doing; `upgrade` sets it
 
     # What is trained

@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import recipe_yaml, upgrade
 from horovod_dpsgd.training.recipe import ELSEWHERE, LENGTHS, TEXT_KEYS, Recipe
 
@@ -82,18 +82,21 @@ def load(
 
 
 def read(path: Path, text: str = "") -> tuple[dict[str, Any], dict[str, int]]:
-    """Return the keys of a recipe file in today's format, and the line of each. Raises UserError."""
+    """Return the keys of a recipe file in today's format, and the line of each. Raises RecipeError."""
     keys, lines = recipe_yaml.parse(text or recipe_yaml.read(path), str(path), TEXT_KEYS)
     if not isinstance(keys, dict):
         raise RecipeError(f"{path} must hold keys and values")
-    return upgrade.recipe(keys, path), lines
+    try:
+        return upgrade.recipe(keys, path), lines
+    except DataError as error:
+        raise RecipeError(str(error)) from error
 
 
 def _keep_settled(keys: dict[str, Any], stored: Recipe) -> None:
     if keys.get("min_rank_batch"):
         keys.update(batch_size=stored.batch_size, min_rank_batch=stored.min_rank_batch)
     if "accumulate" not in keys:
-        keys.setdefault("auto_accumulate", True)
+        keys.setdefault("auto_accumulate", stored.auto_accumulate)
     for key in SETTLED:
         keys.setdefault(key, getattr(stored, key))
 

@@ -68,7 +68,8 @@ def _recipe_to_13(keys: Keys) -> Keys:
 
 
 def _with_legacy(keys: Keys, *names: str) -> Keys:
-    return keys | {"legacy": [*keys.get("legacy", []), *names]}
+    legacy = keys.get("legacy", [])
+    return keys | {"legacy": [*legacy, *names]} if isinstance(legacy, list) else keys  # else `Recipe` refuses it
 
 
 def manifest(keys: Keys, path: Path) -> Keys:

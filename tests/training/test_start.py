@@ -59,7 +59,7 @@ def test_a_newer_format_is_refused_and_not_taken_for_damage(tmp_path):
     (saved := checkpoint.folder_of(tmp_path, 5)).mkdir()
     for path in (tmp_path / "config.yaml", saved / checkpoint.MANIFEST):
         path.write_text(newer)
-    assert f"format {FORMAT + 1}" in error_line(DataError, settled, f"--output {tmp_path} --resume", 1)
+    assert f"format {FORMAT + 1}" in error_line(RecipeError, settled, f"--output {tmp_path} --resume", 1)
     assert f"format {FORMAT + 1}" in error_line(DataError, checkpoint.newest, tmp_path, print)
 
 
