@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 import torch
@@ -42,6 +43,10 @@ class Gradients(ABC):
     def network(self, module: nn.Module) -> nn.Module:
         """See `Algorithm.network`."""
         return module
+
+    def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
+        """See `Algorithm.micro_batch`."""
+        return nullcontext()
 
     def take_ddp(self, models: Sequence[DistributedDataParallel], is_uneven: bool) -> None:
         """See `Adaptable.take_ddp`."""

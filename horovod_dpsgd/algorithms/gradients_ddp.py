@@ -6,18 +6,24 @@ low-rank factors, and adds the approximation error to the next gradient.
 
 import inspect
 import time
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor, distributed, nn
+from torch.autograd.graph import get_gradient_edge
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 
 from horovod_dpsgd.algorithms.gradients import Gradients
 from horovod_dpsgd.job import process_group
 from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
-from horovod_dpsgd.pytorch.unused import reaching
+from horovod_dpsgd.pytorch import ddp
 
 FIRST_COMPRESSED = 10  # the first compressed step. PyTorch allows 2, but early gradients change fastest
 
@@ -25,6 +31,7 @@ FIRST_COMPRESSED = 10  # the first compressed step. PyTorch allows 2, but early 
 class ByDDP(Gradients):
     backend = "ddp"
     _compression: PowerSGDState | None = None
+    _hooks: Sequence[RemovableHandle] = ()
 
     def network(self, module: nn.Module) -> nn.Module:
         learners, parameters, settings = self.algorithm.learners, self.algorithm.parameters, self.algorithm.settings
@@ -33,16 +40,13 @@ class ByDDP(Gradients):
             has_nccl = can_use_nccl(learners.group, parameters.device if parameters.device.type == "cuda" else None)
             process_group.start(learners, "cpu:gloo,cuda:nccl" if has_nccl else "gloo")
         limit = timedelta(seconds=learners.stall_timeout) if learners.stall_timeout else None
-        for p in parameters.parameters:
-            p.register_post_accumulate_grad_hook(self._note_gradient)
         group, rank = distributed.new_group(timeout=limit), settings.power_sgd_rank
         # PowerSGD sends in callbacks. gloo pairs messages by their order, which several buckets do not keep
         options = {"bucket_cap_mb": 1 + parameters.nbytes // 2**20} if rank else {}
         if "init_sync" in inspect.signature(DistributedDataParallel).parameters:  # PyTorch 2.4 lacks it
             options["init_sync"] = False  # the algorithm has made the weights equal
-        network = _Accumulating(settings.accumulate, module, process_group=group, **options)
-        if learners.group.uses_mpi:  # in place of Horovod, which accepts unused parameters
-            network.register_forward_hook(lambda _module, _inputs, output: reaching(parameters.parameters, output))
+        network = self._network = _AllowingUnused(module, process_group=group, **options)
+        self._hooks = network.hooks
         if rank:
             self._compression = PowerSGDState(group, rank, FIRST_COMPRESSED, random_seed=settings.seed)
             network.register_comm_hook(self._compression, powerSGD_hook)
@@ -51,11 +55,12 @@ class ByDDP(Gradients):
             network.register_comm_hook(group, lambda group, bucket: bf16_compress_hook(group, bucket))
         return network
 
-    def _note_gradient(self, _: Tensor) -> None:
-        self._last_gradient = time.perf_counter()
+    def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
+        return nullcontext() if is_last else self._network.no_sync()
 
     def average(self, has_own: bool) -> bool:
-        self.exposed_seconds = time.perf_counter() - self._last_gradient  # the backward pass has waited for the mean
+        self._network.end_step()
+        self.exposed_seconds = time.perf_counter() - self._network.last_gradient_at  # DDP has waited for the mean
         return True
 
     def compression(self, step: int) -> float:
@@ -66,15 +71,51 @@ class ByDDP(Gradients):
         rate, *_ = self._compression.compression_stats()
         return rate or 1.0  # 0: no step has been compressed yet
 
+    def close(self) -> None:
+        for hook in self._hooks:  # they would keep the model alive
+            hook.remove()
 
-class _Accumulating(DistributedDataParallel):
-    """Averages the sum of the gradients of several backward passes, during the last one."""
 
-    def __init__(self, passes: int, module: nn.Module, **options: Any) -> None:
+class _AllowingUnused(DistributedDataParallel):
+    """DDP that averages zeros for the parameters that a backward pass has not reached, as Horovod does.
+
+    They are found after that pass. `find_unused_parameters` searches the graph before it, where it cannot see those
+    under reentrant checkpointing, and costs another all-reduce.
+    """
+
+    def __init__(self, module: nn.Module, **options: Any) -> None:
         super().__init__(module, **options)
-        self._passes, self._begun = passes, 0
+        ids = ddp.in_buckets(self)
+        self._reduced = {id(p): p for p in module.parameters() if id(p) in ids}
+        self._awaited: dict[int, Tensor] = {}  # the parameters whose gradients the all-reduce still lacks
+        self._is_averaged, self.last_gradient_at = False, 0.0
+        self.hooks = [  # on the nodes that DDP watches, since a tensor's own hook misses undefined gradients
+            get_gradient_edge(p).node.register_prehook(partial(self._note_gradient, key))
+            for key, p in self._reduced.items()
+        ]
+
+    def _note_gradient(self, key: int, _gradients: object) -> None:
+        self._is_averaged = self._awaited.pop(key, None) is not None and not self._awaited
+        self.last_gradient_at = time.perf_counter()
 
     def forward(self, *inputs: Any, **named: Any) -> Any:
-        self._begun += 1
-        self.require_backward_grad_sync = self._begun % self._passes == 0
-        return super().forward(*inputs, **named)
+        if len(self._awaited) < len(self._reduced):  # a backward pass has run since the last forward pass
+            self._finish_all_reduce()
+        output = super().forward(*inputs, **named)
+        if torch.is_grad_enabled() and self.require_backward_grad_sync:
+            self._awaited = self._reduced.copy()
+        # Buffers are broadcast once in a step. A second time would overwrite what BatchNorm has saved for backward
+        self.require_forward_param_sync = False
+        return output
+
+    def end_step(self) -> None:
+        """Leave the mean gradient in `p.grad`, whichever passes the step has run. Collective."""
+        if not (self._is_averaged or self._awaited):  # the last backward pass has bypassed DDP
+            self.reducer.prepare_for_backward([])
+            self._awaited = self._reduced.copy()
+        self._finish_all_reduce()
+        self._is_averaged, self.require_forward_param_sync = False, True
+
+    def _finish_all_reduce(self) -> None:
+        if unused := list(self._awaited.values()):
+            torch.autograd.backward(unused, [p.new_zeros(()).expand_as(p) for p in unused])

@@ -57,6 +57,9 @@ class SSGD(Adaptable):
     def begin_step(self) -> None:
         return None  # nothing is sent before the first gradient is ready
 
+    def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
+        return self.gradients.micro_batch(is_last)
+
     def end_step(self, update: bool = True) -> None:
         if not self._is_updated and self.gradients.average(update):  # g_a = mean_j grad L_j(w(t))
             self.clip_gradients()

@@ -34,6 +34,11 @@ def test_which_builds_of_horovod_are_used(monkeypatch, built, is_on_gpu, has_own
 
 
 @pytest.mark.mpi
+def test_ddp_averages_the_gradients_of_any_loss(mpirun):
+    assert mpirun(2, find_program("ddp_averages_any_loss.py")).stdout.count("equal") == 2
+
+
+@pytest.mark.mpi
 def test_all_ranks_use_ddp_if_one_lacks_horovod(mpirun):
     assert mpirun(2, PROGRAM).stderr.count("SSGD uses PyTorch's DDP, because Horovod") == 2  # once for each algorithm
 
