@@ -27,7 +27,7 @@ from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.parameters import FlatParameters
-from horovod_dpsgd.system.network import interface_speeds
+from horovod_dpsgd.system import interfaces
 from horovod_dpsgd.terminal.command_line import OneLineParser, amount, count
 
 SWAPS = 4  # of a round: the steps in which learner 0 has a partner on another host
@@ -96,7 +96,7 @@ def _counters() -> np.ndarray:
 
 
 def _slower_interfaces() -> list[str]:
-    speeds = interface_speeds()
+    speeds = {name: speed for name, (_, speed) in interfaces.with_addresses().items() if speed}
     return [name for name, speed in speeds.items() if speed < max(speeds.values())]
 
 

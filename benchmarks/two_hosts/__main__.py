@@ -2,7 +2,8 @@
 
     python -m benchmarks.two_hosts --rate 1gbit mpirun -np 2 -H host1:1,host2:1 python -m horovod_dpsgd.doctor
 
-`--rate 1gbit+1ms,10gbit` makes two networks. One with a latency reports its rate as its speed, and others 10 Gbit/s.
+`--rate 1gbit+1ms,10gbit` makes two networks. A plain `10gbit`, and any other rate with a latency, looks like a network
+card of that speed. The others are virtual devices that report 10 Gbit/s, as those of a VPN do.
 The exit status is that of the command, or 3 if this machine cannot emulate two hosts.
 """
 

@@ -33,6 +33,11 @@ start_host() { # NAME; sets $pid to a process that holds the host's namespaces
 on() { nsenter --target "$1" --net -- sh -c "$2"; }
 limit() { [ "$rate" = - ] || echo "tc qdisc add dev $1 root tbf rate $rate $queue"; }
 cable() { # PORT DEVICE PID
+    if [ ! "$latency" ] && [ "$speed" = 10e3 ]; then # a macvlan counts as a network card, with its veth pair's speed
+        ip link add "$1" type veth peer name "$1-end" && ip link set "$1-end" up
+        ip link add link "$1-end" name "$2" netns "$3" type macvlan
+        return
+    fi
     [ "$latency" ] || { ip link add "$1" type veth peer name "$2" netns "$3"; return; }
     python3 "$here/cable.py" "$1" "$2" "$((5 * latency))e-1" "$speed" & # half of it on each of the two cables
     until ip link show "$2" >/dev/null 2>&1; do

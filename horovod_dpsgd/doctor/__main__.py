@@ -23,13 +23,14 @@ from horovod_dpsgd.doctor.findings import MESSAGE_BYTES, OTHER_TRANSPORT, WORLD_
 from horovod_dpsgd.doctor.probes import HEAD_START, TIME_LIMIT, attempt
 from horovod_dpsgd.doctor.training import check_training
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.job.connecting import connect, describe
+from horovod_dpsgd.job.connecting import connect, describe, has_idle_slowdown
 from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.groups.mpi import MPIGroup
 from horovod_dpsgd.job.hardware import use_device, use_threads
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
 from horovod_dpsgd.system.processes import environment_rank, is_elastic
+from horovod_dpsgd.system.tcp import SLOW_START_ADVICE
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, bytes_of, count
 
 DEFAULT_MODEL = "507MB"  # VGG11, the largest of the paper's
@@ -115,6 +116,8 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     everyone = learners.gather(probes.collect(learners))
     judges = findings.judge_launch, findings.judge_cores, findings.judge_gpus, findings.judge_versions
     report.add(*(judge(everyone) for judge in judges))
+    if has_idle_slowdown(learners):
+        report.add(Finding("warn", "TCP", SLOW_START_ADVICE))
     if not learners.group.uses_mpi:
         report.add(Finding("skip", "MPI library", "not used: only mpirun and AD-PSGD need one"))
         try_exchange(learners, args.model_size or EXCHANGED, args.compression, report)

@@ -1,6 +1,7 @@
 """Connect the learners of this job, once. Horovod is neither imported nor started here."""
 
 import functools
+import logging
 import os
 import sys
 
@@ -10,7 +11,9 @@ from horovod_dpsgd.job.elastic import learners as elastic
 from horovod_dpsgd.job.groups.find import TORCHRUN, find
 from horovod_dpsgd.job.learners import Learners, describe
 from horovod_dpsgd.job.shutdown import abort
-from horovod_dpsgd.system import processes
+from horovod_dpsgd.system import network, processes, tcp
+
+log = logging.getLogger(__name__)
 
 
 def connect_any() -> Learners:
@@ -57,7 +60,17 @@ def _connect() -> Learners:
     if is_launched or learners.size > 1:
         place = processes.RankInfo(learners.rank, learners.size, learners.local_rank, learners.local_size)
         processes.export_rank_info(place)
+    if has_idle_slowdown(learners) and learners.rank == 0:
+        log.warning(tcp.SLOW_START_ADVICE)
     return learners
+
+
+def has_idle_slowdown(learners: Learners) -> bool:
+    """Return whether a connection between the job's hosts needs `tcp.SLOW_START_ADVICE`. Collective."""
+    if learners.nodes == 1:
+        return False
+    peers = set().union(*learners.gather(set(network.addresses().values())))
+    return any(learners.gather(tcp.any_slows_down_when_idle(peers)))
 
 
 def _end(learners: Learners) -> None:

@@ -34,20 +34,13 @@ def choose_interface_for_gloo(host: str) -> None:
             os.environ["GLOO_SOCKET_IFNAME"] = name
 
 
-def interface_speeds() -> dict[str, int]:
-    """Return the Mbit/s of the interfaces that have an IPv4 address and report a speed.
-
-    Not from /sys/class/net, which may show the interfaces of another network namespace.
-    """
-    speeds = {}
-    for name in addresses():
-        settings = array.array("B", ETHTOOL_CMD.pack(ETHTOOL_GSET, 0, 0))
-        with suppress(OSError):  # the driver reports nothing
-            _ask_interface(name, SIOCETHTOOL, settings.buffer_info()[0])
-        _, low, high = ETHTOOL_CMD.unpack(settings)
-        if (speed := high << 16 | low) > 0:
-            speeds[name] = speed
-    return speeds
+def reported_speed(name: str) -> int | None:
+    """Return the Mbit/s that an interface reports, if any."""
+    settings = array.array("B", ETHTOOL_CMD.pack(ETHTOOL_GSET, 0, 0))
+    with suppress(OSError):  # the driver reports nothing
+        _ask_interface(name, SIOCETHTOOL, settings.buffer_info()[0])
+    _, low, high = ETHTOOL_CMD.unpack(settings)
+    return speed if (speed := high << 16 | low) > 0 else None
 
 
 def addresses() -> dict[str, str]:

@@ -6,12 +6,15 @@ import pytest
 
 from horovod_dpsgd.gossip.transports import put_window
 from horovod_dpsgd.job.groups import openmpi
-from horovod_dpsgd.system import network, processes
+from horovod_dpsgd.system import interfaces, processes
+from horovod_dpsgd.system.interfaces import Interface, Kind
 
 
 def configured(monkeypatch, speeds, variables):
+    """speeds: of each physical interface, and the kind of each other one."""
+    found = {name: Interface(s) if isinstance(s, Kind) else Interface(Kind.PHYSICAL, s) for name, s in speeds.items()}
     with monkeypatch.context() as patch:
-        patch.setattr(network, "interface_speeds", lambda: speeds)
+        patch.setattr(interfaces, "with_addresses", lambda: found)
         patch.setattr(os, "environ", dict(variables))
         patch.setattr(processes, "is_launched", lambda: True)
         openmpi.prefer_fast_networks()
@@ -26,9 +29,10 @@ def configured(monkeypatch, speeds, variables):
         ({"eth0": 10_000, "eth1": 25_000}, {}),
         ({"eth0": 100_000, "eth1": 25_000}, {"eth1": "101"}),
         ({"eth0": 1000, "ib0": 100_000, "eth1": 10_000}, {"eth1": "101", "eth0": "103"}),
+        ({"eth0": 100, "ens3": None, "wg0": Kind.TUNNEL, "docker0": Kind.HOST_ONLY}, {"wg0": "300", "docker0": "400"}),
     ],
 )
-def test_much_slower_interfaces_are_ranked_behind_the_others(monkeypatch, speeds, latencies):
+def test_virtual_and_much_slower_interfaces_are_ranked_behind_the_others(monkeypatch, speeds, latencies):
     variables = configured(monkeypatch, speeds, {})
     assert {name.split("_")[-1]: value for name, value in variables.items() if "latency" in name} == latencies
 

@@ -1,6 +1,8 @@
-"""Which network interfaces gloo and one-sided MPI take."""
+"""Which network interfaces gloo and one-sided MPI take, and the advice on TCP."""
 
 import os
+import sys
+from pathlib import Path
 
 import pytest
 from conftest import HUNG, mpi_library, slow
@@ -10,6 +12,7 @@ from two_hosts.test_launchers import mpirun_hosts
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
 open_mpi = pytest.mark.skipif("HYDRA" in mpi_library(), reason=f"{mpi_library()}: the settings are Open MPI's")
+needs_tun = pytest.mark.skipif(not os.access("/dev/net/tun", os.W_OK), reason="a speed or latency needs /dev/net/tun")
 
 PROGRAM = """
 import socket
@@ -54,12 +57,13 @@ def exchange(python, folder, rate=None, before=""):
 
 
 @open_mpi
-@pytest.mark.skipif(not os.access("/dev/net/tun", os.W_OK), reason="a device that reports a speed needs /dev/net/tun")
+@needs_tun
 @pytest.mark.parametrize(
     ("rate", "expected"),
     [
         ("1gbit+1ms,10gbit", "one-sided MPI, 0.0 on eth0, timed: False"),
         slow("10gbit,100mbit+1ms", "one-sided MPI, 1.0 on eth0, timed: False"),
+        ("20mbit,1gbit+1ms", "one-sided MPI, 0.0 on eth0, timed: False"),  # eth0 claims 10 Gbit/s, as a VPN does
         ("10gbit,10gbit", "timed: True"),
     ],
 )
@@ -73,3 +77,63 @@ def test_a_script_may_start_mpi_on_some_ranks_only(loaded_python, tmp_path):
     early = "import socket\nif socket.gethostname() == 'host1': from mpi4py import MPI"
     done = exchange(loaded_python, tmp_path, before=early)
     assert done.returncode == 0 and done.stdout.count("one-sided MPI") == 2, done.stdout + done.stderr
+
+
+def on_each_host(commands):
+    """Returns Python code that runs shell commands."""
+    return f"""
+import socket, subprocess
+assert socket.gethostname() in ("host1", "host2"), "only an emulated host's network may be changed"
+subprocess.run(["sh", "-ec", {"PATH=$PATH:/usr/sbin:/sbin; " + commands!r}], check=True)
+"""
+
+
+DOCKER = """
+ip link add docker0 up type bridge; ip addr add 172.17.0.1/16 dev docker0
+ip link add veth0 up master docker0 type veth peer name inside; ip link set inside up
+"""
+
+
+@open_mpi
+def test_dockers_bridge_on_both_hosts_is_avoided(loaded_python, tmp_path):
+    done = exchange(loaded_python, tmp_path, before=on_each_host(DOCKER))
+    assert done.stdout.count("one-sided MPI, 1.0 on eth0") == 2, done.stdout + done.stderr
+
+
+@needs_tun
+def test_a_bridge_has_the_speed_of_its_physical_port():
+    setup = """
+    ip link add br0 up type bridge; ip link set eth0 master br0; ip addr flush eth0; ip addr add 10.77.0.1/24 dev br0
+    ip tuntap add guest mode tap; ip link set guest master br0 up
+    ip tuntap add vpn mode tun; ip addr add 10.8.0.1/24 dev vpn
+    """
+    show = """
+from horovod_dpsgd.system import interfaces
+for name, (kind, speed) in sorted(interfaces.with_addresses().items()): print(name, kind.name, speed)
+"""
+    done = run_on_host1([sys.executable, "-c", on_each_host(setup + DOCKER) + show], HUNG, rate="1gbit+1ms,20mbit")
+    expected = ["br0 PHYSICAL 1000", "docker0 HOST_ONLY None", "eth1 VETH None", "lo PHYSICAL None", "vpn TUNNEL None"]
+    assert done.stdout.splitlines() == expected, done.stderr
+
+
+ADVICE = """
+from horovod_dpsgd.job.connecting import connect, has_idle_slowdown
+from horovod_dpsgd.system import tcp
+learners = connect()
+assert not tcp.any_slows_down_when_idle({"10.77.0.3"}), "connections to other hosts than the job's do not count"
+tcp.SETTING.write_text("0")
+assert not has_idle_slowdown(learners)
+"""
+
+
+@needs_tun
+@pytest.mark.parametrize(
+    ("rate", "control", "warnings"), [("1gbit+10ms", "cubic", 1), (None, "cubic", 0), slow("1gbit+10ms", "bbr", 0)]
+)
+def test_a_distant_link_names_the_setting_for_idle_connections(loaded_python, tmp_path, rate, control, warnings):
+    if control not in Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text():
+        pytest.skip(f"this kernel lacks {control}")
+    script = tmp_path / "advice.py"
+    script.write_text(on_each_host(f"ip route change 10.77.0.0/24 dev eth0 congctl {control}") + ADVICE)
+    done = run_on_host1(["mpirun", "-np", "2", *mpirun_hosts(1), loaded_python, str(script)], HUNG, rate=rate)
+    assert done.returncode == 0 and done.stderr.count("tcp_slow_start_after_idle=0") == warnings, done.stderr

@@ -172,7 +172,7 @@ def _wait_for_all(world: MPI.Intracomm) -> None:
     """Wait until all learners have started. If that takes long, one learner on each host warns and names likely causes.
 
     Open MPI uses every network that two hosts seem to share. Docker's bridge has the same address on every host, but
-    reaches only the host itself, and Open MPI waits forever.
+    reaches only the host itself. If the script has started MPI before `prefer_fast_networks`, it waits forever.
     """
     warns = processes.environment_local_rank() == 0
     message = (

@@ -13,11 +13,12 @@ import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from horovod_dpsgd.system import network, processes
+from horovod_dpsgd.system import interfaces, processes
 
 PREFIX = "OMPI_MCA_"
 LATENCY, FRAGMENT_SIZE = "btl_tcp_latency", "btl_tcp_max_send_size"
 DEFAULT_LATENCY = 100
+KIND_LATENCY = 100  # between two kinds of interface: more than any difference of speed adds
 MUCH_SLOWER = 4  # times. Messages lose at most a fifth of their bandwidth without such an interface
 # Each fragment of a Put is acknowledged, which costs much CPU time with the default of 128 kB
 FRAGMENT_BYTES, HEADER_BYTES = 2**20, 1024
@@ -38,13 +39,17 @@ def use_large_fragments() -> None:
 def prefer_fast_networks() -> None:
     """Call it before MPI starts. Latencies that the user has set are kept."""
     if not any(name.startswith(PREFIX + LATENCY) for name in os.environ):
-        for interface, latency in _latencies_of_slow(network.interface_speeds()).items():
+        for interface, latency in _latencies_of_slow(interfaces.with_addresses()).items():
             os.environ[f"{PREFIX}{LATENCY}_{interface}"] = str(latency)
 
 
-def _latencies_of_slow(speeds: Mapping[str, int]) -> dict[str, int]:
-    """Rank the much slower interfaces behind the others. Open MPI still takes them where no other reaches a host."""
-    ranks = {name: int(math.log(max(speeds.values()) / speed, MUCH_SLOWER)) for name, speed in speeds.items()}
+def _latencies_of_slow(found: Mapping[str, interfaces.Interface]) -> dict[str, int]:
+    """Rank virtual and much slower interfaces behind the others. Open MPI takes them where no other reaches a host."""
+    best = max((speed for _, speed in found.values() if speed), default=1)
+    ranks = {
+        name: KIND_LATENCY * kind + int(math.log(best / (speed or best), MUCH_SLOWER))
+        for name, (kind, speed) in found.items()
+    }
     return {name: DEFAULT_LATENCY + rank for name, rank in ranks.items() if rank}
 
 
