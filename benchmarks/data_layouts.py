@@ -43,8 +43,11 @@ def throughput(root: Path) -> np.ndarray:
     """Return images per second, [layouts, repeats]. Layouts alternate by batch, so other load slows all alike."""
     from benchmarks.cv.images import BatchRequest
     from benchmarks.cv.on_disk import OnDiskImages
+    from benchmarks.cv.preprocessing import CenterCrop
+    from benchmarks.cv.views import ReducedViews
 
-    parts = [OnDiskImages(layouts.find_parts(root / name)[0], SIZE, workers=0) for name in LAYOUTS]
+    views = ReducedViews(CenterCrop(SIZE, SIZE))
+    parts = [OnDiskImages(layouts.find_parts(root / name)[0], views, workers=0) for name in LAYOUTS]
     seconds, count = np.zeros((len(parts), 1 + REPEATS)), len(parts[0])
     for epoch in range(1 + REPEATS):  # the first warms up
         for seed, samples in enumerate(np.array_split(np.random.default_rng(epoch).permutation(count), count // BATCH)):

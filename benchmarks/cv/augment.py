@@ -1,10 +1,31 @@
-"""Random crops and flips of small images, a whole batch at a time."""
+"""Random crops and flips. Small images are augmented a whole batch at a time."""
 
+import math
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 from torch.nn import functional as F
+
+MIN_CROP = 0.08  # the smallest share of the area in a random crop of a large image, as is usual for ImageNet
+ASPECT_RATIOS = (3 / 4, 4 / 3)
+CROP_ATTEMPTS = 10
+
+
+def random_box(height: int, width: int, min_crop: float) -> tuple[int, int, int, int]:
+    """Return top, left, height and width of a crop, distributed as those of torchvision's RandomResizedCrop.
+
+    That class calls PyTorch for every number, which takes an eighth as long as decoding an image of ImageNet.
+    """
+    narrowest, widest = ASPECT_RATIOS
+    for size, shape, down, across in torch.rand(CROP_ATTEMPTS, 4).tolist():
+        area = height * width * (min_crop + size * (1 - min_crop))
+        ratio = narrowest * (widest / narrowest) ** shape
+        rows, columns = round(math.sqrt(area / ratio)), round(math.sqrt(area * ratio))
+        if 0 < rows <= height and 0 < columns <= width:
+            return int(down * (height - rows + 1)), int(across * (width - columns + 1)), rows, columns
+    rows, columns = min(height, round(width / narrowest)), min(width, round(height * widest))
+    return (height - rows) // 2, (width - columns) // 2, rows, columns
 
 
 @dataclass(frozen=True)
@@ -21,21 +42,25 @@ class CropAndFlip:
 
     def __str__(self) -> str:
         shifts = [f"random shifts of up to {self.padding} pixels"] if self.padding else []
-        return " and ".join(shifts + (["random horizontal flips"] if self.flips else []))
+        return " and ".join(shifts + (["random horizontal flips"] if self.flips else [])) or "none"
 
     def __call__(self, images: Tensor, seed: int) -> Tensor:
         """Return augmented copies of images [B, C, H, W] of any dtype. They depend on the images and `seed` alone."""
         generator = torch.Generator().manual_seed(seed)
         top, left = torch.randint(2 * self.padding + 1, (2, len(images)), generator=generator)
         mirrored = torch.randint(2, (len(images),), generator=generator).bool() & self.flips
-        return crop_and_flip(images, self.padding, top, left, mirrored)
+        choices = (each.to(images.device, non_blocking=True) for each in (top, left, mirrored))
+        return crop_and_flip(images, self.padding, *choices)
 
 
 def crop_and_flip(images: Tensor, padding: int, top: Tensor, left: Tensor, mirrored: Tensor) -> Tensor:
     """Crop image b at (top[b], left[b]) of its padded form, and flip it if mirrored[b]. All three are [B]."""
+    if not padding:
+        return torch.where(mirrored[:, None, None, None], images.flip(3), images)
     batch, channels, height, width = images.shape
-    rows = top[:, None] + torch.arange(height)
-    columns = left[:, None] + torch.where(mirrored[:, None], torch.arange(width - 1, -1, -1), torch.arange(width))
+    down, across = torch.arange(height, device=images.device), torch.arange(width, device=images.device)
+    rows = top[:, None] + down
+    columns = left[:, None] + torch.where(mirrored[:, None], across.flip(0), across)
     indices = (rows[:, :, None] * (width + 2 * padding) + columns[:, None, :]).view(batch, 1, height * width)
     padded = F.pad(images, [padding] * 4).flatten(2)
     # One gather takes a fifth of the time of indexing by image, channel, row and column.

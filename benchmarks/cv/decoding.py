@@ -1,6 +1,7 @@
 """Decode many image files without augmentation: into memory, or batch by batch for `evaluate` and `predict`."""
 
 import math
+import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -13,7 +14,7 @@ from torch import Tensor
 
 from benchmarks.cv.image_files import ImageFiles
 from benchmarks.cv.in_memory import Decoded, Source
-from benchmarks.cv.preprocessing import Preprocessing
+from benchmarks.cv.preprocessing import CenterCrop, Preprocessing
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.terminal.progress import bar
@@ -22,15 +23,18 @@ Tag = TypeVar("Tag")
 MAX_THREADS = 8  # that decode images. Pillow releases the GIL for most of the work
 
 
-def to_decode(images: ImageFiles, size: int, cut: bool) -> Source:
+def to_decode(images: ImageFiles, size: int, cut: bool, draft_side: int | None = None) -> Source:
     """Return image files, to be decoded into memory as `size` x `size` pixels.
 
     cut: resize the shorter side to `size` and crop the center; without it, images of any other size are an error.
+    draft_side: as in `Preprocessing`.
     """
-    return Source((images.state(), size, cut, images.ranges), partial(_read_files, images, size, cut))
+    center = CenterCrop(size, size, images.ranges, draft_side) if cut else None
+    state = images.state(), zlib.crc32(images.labels.tobytes()), size, images.ranges, center
+    return Source(state, partial(_read_files, images, size, center))
 
 
-def _read_files(images: ImageFiles, size: int, cut: bool) -> Decoded:
+def _read_files(images: ImageFiles, size: int, center: CenterCrop | None) -> Decoded:
     """Decode the images. Damaged ones are left out. Raises DataError if all are damaged."""
     pixels = np.empty((len(images.files), 3, size, size), np.uint8)
     samples: list[int] = []
@@ -38,19 +42,15 @@ def _read_files(images: ImageFiles, size: int, cut: bool) -> Decoded:
     with bar(f"decoding {images.root}", len(pixels), "image") as progress:
         for sample in range(len(pixels)):
             progress.update()
+            path = images.path(sample)
             try:
-                image = images.read(sample)
+                image = center(path).numpy() if center else np.asarray(images.read(sample)).transpose(2, 0, 1)
             except DataError as problem:
                 left_out.append(str(problem))
                 continue
-            if image.size != (size, size):
-                if not cut:
-                    wrong = f"{image.width} x {image.height}"
-                    raise DataError(f"image {images.path(sample)} is {wrong}, not {size} x {size}")
-                from torchvision.transforms.v2.functional import center_crop, resize
-
-                image = center_crop(resize(image, [size]), [size])
-            pixels[len(samples)] = np.asarray(image).transpose(2, 0, 1)
+            if image.shape != pixels.shape[1:]:
+                raise DataError(f"image {path} is {image.shape[2]} x {image.shape[1]}, not {size} x {size}")
+            pixels[len(samples)] = image
             samples.append(sample)
     if not samples:
         raise DataError(f"none of the {len(pixels)} images below {images.root} can be decoded: {left_out[0]}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +17,9 @@ from torch.nn import functional as F
 
 from benchmarks.common.listing import subfolders
 from benchmarks.common.wording import abridged
+from benchmarks.common.workers import default_workers
 from benchmarks.cv import class_folders, in_memory, models
+from benchmarks.cv.augment import CropAndFlip
 from benchmarks.cv.data_options import DataOptions, data_set_of
 from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles
 from benchmarks.cv.decoding import to_decode
@@ -26,11 +29,12 @@ from benchmarks.cv.images import BatchRequest, Images, first_of_each_class
 from benchmarks.cv.in_memory import InMemoryImages, RandomImages, Source
 from benchmarks.cv.pixels import USUAL, Range, Ranges
 from benchmarks.cv.preprocessing import FILE as PREPROCESSING
-from benchmarks.cv.preprocessing import Preprocessing, shorter_side
+from benchmarks.cv.preprocessing import CenterCrop, Preprocessing, draft_side, shorter_side
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.job.seeds import seed_for
 from horovod_dpsgd.system.files import write_json
+from horovod_dpsgd.system.processes import environment_size
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 from horovod_dpsgd.training.model_folder import ADAPTER_CONFIG, CLASS_CHECKSUMS, saved_classes
 from horovod_dpsgd.training.task_checks import check_classes
@@ -61,7 +65,8 @@ class ImageTask(Task):
 
     train: Images
     heldout: Images
-    shorter_side: int | None = None  # these two as in `Preprocessing`
+    shorter_side: int | None = None  # these three as in `Preprocessing`
+    draft_side: int | None = None
     ranges = USUAL
     saved_adapter: Path | None = None
     _class_checksums: Sequence[int | None] = ()
@@ -117,7 +122,8 @@ class ImageTask(Task):
         self.pretrained = pretrained = recipe.model_options.get("pretrained", False)
         self.network = models.called(recipe.model, self.size, pretrained)
         statistics = models.statistics(recipe.model, self.channels) if pretrained else (data_set.mean, data_set.std)
-        preprocessing = Preprocessing(self.size, self.stored_size, *statistics, self.shorter_side, self.ranges)
+        decoding = self.shorter_side, self.ranges, self.draft_side
+        preprocessing = Preprocessing(self.size, self.stored_size, *statistics, *decoding)
         self.export = ImageExport(self.model_arguments, preprocessing, self.class_names)
         self.chosen = _subset(self.train, self.options.subset)
         self.evaluated = _subset(self.heldout, self.options.heldout_subset)
@@ -127,6 +133,10 @@ class ImageTask(Task):
         self.heldout_samples = len(self.evaluated)
         if self.heldout_samples < len(self.heldout):
             self.data += f", {self.heldout_samples:,} of {len(self.heldout):,} held-out images"
+        if (limit := self.options.interim_samples) and limit < self.heldout_samples:
+            self.interim_samples = limit
+            if may_fetch and recipe.eval_every:
+                log.info("evaluations during training use %s images (data_options.interim_samples)", f"{limit:,}")
         if self.size != self.stored_size:
             self.data += f", {'shrunk' if self.size < self.stored_size else 'enlarged'} to {self.size} x {self.size}"
 
@@ -149,7 +159,7 @@ class ImageTask(Task):
         self.classes, self.data = data_set.classes, f"synthetic {data_set.title}"
         shape = self.channels, self.stored_size, self.stored_size
         self.train, self.heldout = (
-            RandomImages(samples, self.classes, shape, data_set.augmentation)
+            RandomImages(samples, self.classes, shape, self._augmentation(data_set), self.recipe.device)
             for samples in (data_set.samples, SYNTHETIC_HELDOUT)
         )
 
@@ -179,17 +189,34 @@ class ImageTask(Task):
             elif part.ranges != USUAL:
                 remarks.append(f"{part.ranges}; data_options.pixel_range: [BLACK, WHITE] sets others")
             self.ranges = part.ranges
+            self.shorter_side = self.size if self.options.in_memory else shorter_side(self.size)
+            self.draft_side = None if "full_decoding" in self.recipe.legacy else draft_side(self.shorter_side)
             if not self.options.in_memory:
-                from benchmarks.cv.on_disk import OnDiskImages  # imports torchvision: two seconds
-
-                self.shorter_side = shorter_side(self.size)
-                # Asynchronous learners share a batch counter, so a slow one holds back the batches it prefetches
-                ahead = 1 if ALGORITHMS[self.recipe.algo].asynchronous else 2
-                return OnDiskImages(part, self.size, self.options.workers, ahead, pin=self.recipe.device == "cuda")
-            part, self.shorter_side = to_decode(part, self.size, cut=True), self.size
+                center = CenterCrop(self.size, self.shorter_side, self.ranges, self.draft_side)
+                return self._on_disk(part, name, center, self._augmentation(data_set).flips)
+            part = to_decode(part, self.size, cut=True, draft_side=self.draft_side)
         decoded = in_memory.load(part, f"{self.recipe.task}-{name}")
         remarks += (f"{line}: it is left out" for line in decoded.left_out)
-        return InMemoryImages(decoded, data_set.augmentation)
+        return InMemoryImages(decoded, self._augmentation(data_set))
+
+    def _on_disk(self, files: ImageFiles, part: str, center: CenterCrop, flips: bool) -> Images:
+        from benchmarks.cv.on_disk import OnDiskImages  # these import torchvision: two seconds
+        from benchmarks.cv.views import ReducedViews, Views
+
+        recipe, workers = self.recipe, self.options.workers
+        views = (Views if "full_decoding" in recipe.legacy else ReducedViews)(center, self.options.min_crop, flips)
+        # Asynchronous learners share a batch counter, so a slow one holds back the batches it prefetches
+        ahead = 1 if ALGORITHMS[recipe.algo].asynchronous else 2
+        if workers is None:
+            ranks = environment_size()
+            batch = math.ceil(recipe.batch_size / ranks) if part == "train" else self._evaluation_batch
+            batches = math.ceil(len(files.labels) / ranks / batch)
+            workers = min(default_workers(recipe.device, batch * self.channels * self.size**2, ahead), batches)
+        return OnDiskImages(files, views, workers, ahead, pin=recipe.device == "cuda")
+
+    def _augmentation(self, data_set: DataSet) -> CropAndFlip:
+        flips = self.options.flips
+        return data_set.augmentation if flips is None else replace(data_set.augmentation, flips=flips)
 
     def continues(self, data: dict[str, float]) -> bool:
         """Return whether a run on `data` may be resumed. A few images may have been added, or removed as damaged."""
@@ -252,12 +279,19 @@ class ImageTask(Task):
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         images, samples = (self.train, self.chosen) if part == "train" else (self.heldout, self.evaluated)
-        batch = max(1, EVALUATION_PIXELS[self.recipe.device] // self.size**2)
+        if part == "interim" and self.interim_samples:
+            by_class = samples[np.argsort(images.labels[samples], kind="stable")]  # so that each keeps its share
+            samples = by_class[np.arange(self.interim_samples) * len(samples) // self.interim_samples]
+        batch = self._evaluation_batch
         if part == "train":  # these batches are for gradients, which need more memory
             batch = min(batch, self.recipe.samples_at_once(shards))
         local = samples[shard::shards]
         requests = (BatchRequest(local[at : at + batch], None, full=False) for at in range(0, len(local), batch))
         return (batch for batch in images.batches(requests) if len(batch[1]))
+
+    @property
+    def _evaluation_batch(self) -> int:
+        return max(1, EVALUATION_PIXELS[self.recipe.device] // self.size**2)
 
     # ---- loss ----
 
@@ -266,7 +300,7 @@ class ImageTask(Task):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         images, labels = batch
-        return F.cross_entropy(self.logits(model, images), labels)
+        return F.cross_entropy(self.logits(model, images), labels, label_smoothing=self.options.label_smoothing)
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
         images, labels = batch

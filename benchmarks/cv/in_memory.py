@@ -7,6 +7,7 @@ the operating system's page cache, where they may stay from one run to the next.
 import logging
 import uuid
 from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -50,25 +51,40 @@ class InMemoryImages(Images):
 
     def batches(self, requests: Iterable[BatchRequest]) -> Iterator[tuple[Tensor, Tensor]]:
         for samples, seed, _ in requests:
-            pixels = torch.from_numpy(self.pixels[samples % len(self.pixels)])  # random images repeat
+            pixels = self._take(samples)
             if seed is not None:
                 pixels = self.augmentation(pixels, seed)
             yield pixels, torch.from_numpy(self.labels[samples])
+
+    def _take(self, samples: np.ndarray) -> Tensor:
+        return torch.from_numpy(self.pixels[samples])
 
 
 class RandomImages(InMemoryImages):
     """Random images in the shape of a data set, to measure speed: `samples` of them, of which `DISTINCT` differ.
 
-    Each distinct image has a fixed random class, so that the classes can be learned.
+    Each distinct image has a fixed random class, so that the classes can be learned. The images are kept and augmented
+    on `device`, so that the host does not limit the speed.
     """
 
     DISTINCT = 500
 
-    def __init__(self, samples: int, classes: int, shape: tuple[int, int, int], augmentation: CropAndFlip) -> None:
+    def __init__(
+        self, samples: int, classes: int, shape: tuple[int, int, int], augmentation: CropAndFlip, device: str
+    ) -> None:
+        self.device = device
         rng = np.random.default_rng(0)  # the same images for the training and the held-out part
         pixels = rng.integers(0, 256, (min(samples, self.DISTINCT), *shape), np.uint8)
         labels = rng.integers(0, classes, self.DISTINCT)
         super().__init__(Decoded(pixels, labels[np.arange(samples) % len(pixels)]), augmentation)
+
+    @cached_property  # a rank may choose its GPU after the task is made
+    def _on_device(self) -> Tensor:
+        return torch.from_numpy(self.pixels).to(self.device)
+
+    def _take(self, samples: np.ndarray) -> Tensor:
+        distinct = torch.from_numpy(samples % len(self.pixels))
+        return self._on_device.index_select(0, distinct.to(self.device, non_blocking=True))
 
 
 def load(source: Source, name: str) -> Decoded:

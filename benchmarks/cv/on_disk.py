@@ -6,21 +6,20 @@ A damaged file does not end a run. It is named in the log, and another image tak
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 import torch
-from PIL import Image
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
-from torchvision.transforms import v2
 
 from benchmarks.common.workers import worker_context
 from benchmarks.cv.image_files import ImageFiles
 from benchmarks.cv.images import BatchRequest, Images
-from benchmarks.cv.preprocessing import shorter_side
+from benchmarks.cv.views import Views
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.processes import sparing_children
 
@@ -31,76 +30,71 @@ ATTEMPTS = 100  # to find a substitute for a damaged image
 
 
 class DecodedBatch(NamedTuple):
-    """A batch. damaged: an error line for each of its images that could not be decoded."""
+    """A batch. warnings: lines for the user, such as one for each image that could not be decoded."""
 
     pixels: Tensor
     labels: Tensor
-    damaged: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 class Decoder(Dataset):
     """Decodes batches: `decoder[request]`, in the learner or in a worker process."""
 
-    def __init__(self, files: ImageFiles, size: int) -> None:
-        self.files = files
-        self.for_evaluation = v2.Compose([v2.Resize(shorter_side(size)), v2.CenterCrop(size), v2.PILToTensor()])
-        # Crop a random 8 to 100 % of the area, resize it to `size`, and flip half of the images
-        self.for_training = v2.Compose([v2.RandomResizedCrop(size), v2.RandomHorizontalFlip(), v2.PILToTensor()])
+    def __init__(self, files: ImageFiles, views: Views) -> None:
+        self.files, self.views = files, views
 
     def __getitem__(self, request: BatchRequest) -> DecodedBatch | DataError:
         """Return the batch, or the error. Raising it in a worker would bury its message in two tracebacks."""
-        samples, images, damaged = [], [], []
+        if request.seed is None:
+            return self._decode(request, self.views.for_evaluation)
+        with torch.random.fork_rng(devices=[]):  # torchvision draws from the global generator, which the learner uses
+            torch.default_generator.manual_seed(request.seed)  # torch.manual_seed would also reset those of the GPUs
+            return self._decode(request, self.views.for_training)
+
+    def _decode(self, request: BatchRequest, view: Callable[[Path], Tensor]) -> DecodedBatch | DataError:
+        pixels = torch.empty(len(request.samples), 3, self.views.size, self.views.size, dtype=torch.uint8)
+        samples: list[int] = []
+        damaged = []
         for sample in request.samples:
             try:
-                image = self.files.read(sample)
+                image = view(self.files.path(sample))
             except DataError as problem:
-                damaged.append(str(problem))
-                substitute = self._substitute(sample)
+                damaged.append(f"{problem}: it is left out")
+                substitute = self._substitute(sample, view)
                 if substitute is None:
                     return DataError(f"{problem}, nor can {ATTEMPTS} others")
                 if not request.full:
                     continue
                 sample, image = substitute
+            pixels[len(samples)] = image
             samples.append(sample)
-            images.append(image)
         labels = torch.from_numpy(self.files.labels[np.array(samples, np.int64)])
-        return DecodedBatch(self._viewed(images, request.seed), labels, tuple(damaged))
+        return DecodedBatch(pixels[: len(samples)], labels, (*damaged, *self.views.warnings))
 
-    def _substitute(self, damaged: int) -> tuple[int, Image.Image] | None:
+    def _substitute(self, damaged: int, view: Callable[[Path], Tensor]) -> tuple[int, Tensor] | None:
         """Return the number of a random substitute for a damaged image, the same every time, and the substitute.
 
         None if all attempts fail: then the disk is at fault, not a single file.
         """
         for candidate in np.random.default_rng(damaged).integers(len(self.files.labels), size=ATTEMPTS):
             with suppress(DataError):  # it is reported when it is requested itself
-                return candidate, self.files.read(candidate)
+                return candidate, view(self.files.path(candidate))
         return None
-
-    def _viewed(self, images: list[Image.Image], seed: int | None) -> Tensor:
-        if not images:
-            return torch.empty(0)
-        if seed is None:
-            return torch.stack([self.for_evaluation(image) for image in images])
-        with torch.random.fork_rng(devices=[]):  # torchvision draws from the global generator, which the learner uses
-            torch.manual_seed(seed)
-            return torch.stack([self.for_training(image) for image in images])
 
 
 class OnDiskImages(Images):
-    """Images of `size` x `size` pixels from files, decoded ahead of time by `workers` processes.
+    """The `views` of image files, decoded ahead of time by `workers` processes.
 
     With 0 workers the learner decodes them itself, when they are needed. ahead: batches that each worker prefetches.
     pin: put batches into pinned memory, from which copies to a GPU overlap computation.
     """
 
-    augmentation = "random crops of 8 to 100 % of the area and random horizontal flips"
-
-    def __init__(self, files: ImageFiles, size: int, workers: int, ahead: int = 2, pin: bool = False) -> None:
-        self.labels = files.labels
-        self.decoder, self.workers, self.ahead, self.pin = Decoder(files, size), workers, ahead, pin
+    def __init__(self, files: ImageFiles, views: Views, workers: int, ahead: int = 2, pin: bool = False) -> None:
+        self.labels, self.augmentation = files.labels, views
+        self.decoder, self.workers, self.ahead, self.pin = Decoder(files, views), workers, ahead, pin
         # Loaders are kept, so that their workers live on from one evaluation to the next
         self._idle: list[tuple[DataLoader, _BatchRequests]] = []
-        self._logged: set[str] = set()  # error lines about damaged images
+        self._logged: set[str] = set()
 
     def batches(self, requests: Iterable[BatchRequest]) -> Iterator[Batch]:
         """Yield batches, as `Images.batches` does. Raises DataError if images cannot be decoded any more, and
@@ -121,9 +115,9 @@ class OnDiskImages(Images):
     def _checked(self, prepared: DecodedBatch | DataError) -> Batch:
         if isinstance(prepared, DataError):
             raise DataError(*prepared.args)  # a new one: `prepared` would refer to itself through its traceback
-        for line in prepared.damaged:
+        for line in prepared.warnings:
             if line not in self._logged:
-                log.warning("%s: it is left out", line)
+                log.warning(line)
                 self._logged.add(line)
         return prepared.pixels, prepared.labels
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from PIL import Image, ImageCms, ImageOps, PngImagePlugin
+from PIL import ExifTags, Image, ImageCms, ImageOps, JpegImagePlugin, PngImagePlugin
 
 from horovod_dpsgd.errors import DataError
 
@@ -29,6 +29,7 @@ UNREADABLE = (
 DEEP = ("I", "F", "I;16", "I;16L", "I;16B", "I;16N")
 TRANSPARENT = ("RGBA", "LA", "PA", "RGBa")
 PHOTOMETRIC, WHITE_IS_ZERO = 262, 0  # a tag of TIFFs, and its value in those that are stored as negatives
+SIDEWAYS = (5, 6, 7, 8)  # the EXIF orientations that swap width and height
 DEPTHS = (1, 8, 10, 12, 14, 16, 24, 31, 32)  # bits a pixel that cameras and tools use
 
 # Notes and color profiles in a PNG may exceed Pillow's 1 MB, those of microscopes for example: allow them its 64 MB
@@ -68,19 +69,39 @@ USUAL = Ranges()
 INTEGERS, FLOATS = Range(0, 2**16 - 1), Range(0, 1)
 
 
-def read_image(path: Path, ranges: Ranges = USUAL) -> Image.Image:
-    """Return the image in RGB. Raises DataError, with its path, if it cannot be decoded completely."""
-    with _opened(path) as image:
-        image.load()
-        with suppress(*UNREADABLE):  # only the tag is damaged: the pixels have been decoded
-            ImageOps.exif_transpose(image, in_place=True)
-        return _rgb(image, ranges)
+def read_image(path: Path, ranges: Ranges = USUAL, draft_side: int | None = None) -> Image.Image:
+    """Return the image as `decoded` does. Raises DataError, with its path, if it cannot be decoded completely."""
+    with opened(path) as image:
+        return decoded(image, ranges, draft_side)
+
+
+def decoded(image: Image.Image, ranges: Ranges, draft_side: int | None) -> Image.Image:
+    """Return an `opened` image upright and in RGB.
+
+    draft_side: decode a JPEG at 1/2, 1/4 or 1/8 of its size, which is faster, if both sides keep this many pixels.
+    """
+    if draft_side:
+        image.draft(None, (draft_side, draft_side))
+    image.load()
+    with suppress(*UNREADABLE):  # only the tag is damaged: the pixels have been decoded
+        ImageOps.exif_transpose(image, in_place=True)
+    return _rgb(image, ranges)
+
+
+def upright_size(image: Image.Image) -> tuple[int, int]:
+    """Return the width and height of an `opened` image after its rotation. A JPEG is not decoded for that."""
+    if not isinstance(image, JpegImagePlugin.JpegImageFile):
+        image.load()  # this rotates a TIFF, and a PNG's tag may follow its pixels
+    with suppress(*UNREADABLE):  # `decoded` ignores a damaged tag too
+        if image.getexif().get(ExifTags.Base.Orientation) in SIDEWAYS:
+            return image.height, image.width
+    return image.size
 
 
 def deep_pixels(path: Path) -> np.ndarray | None:
     """Return the pixels of a deep image, and None for any other image. Raises DataError, with its path, if it cannot be
     decoded completely."""
-    with _opened(path) as image:
+    with opened(path) as image:
         image.draft(None, (1, 1))  # a JPEG is decoded faster at a reduced size
         image.load()
         return np.asarray(image) if image.mode in DEEP else None
@@ -99,7 +120,8 @@ def ranges_of(images: Iterable[np.ndarray]) -> Ranges:
 
 
 @contextmanager
-def _opened(path: Path) -> Iterator[Image.Image]:
+def opened(path: Path) -> Iterator[Image.Image]:
+    """Read an image's header. Raises DataError, with its path, if that fails, or decoding it in the block."""
     try:
         with Image.open(path) as image:
             image.filename = ""  # else Pillow 12 maps the file, and scrambles gray and RGBA TIFFs that it rotates
@@ -119,7 +141,7 @@ def _rgb(image: Image.Image, ranges: Ranges) -> Image.Image:
     if image.mode in TRANSPARENT or "transparency" in image.info:
         image = image.convert("RGBA")
         return Image.alpha_composite(Image.new("RGBA", image.size, "white"), image).convert("RGB")
-    return image.convert("RGB")
+    return image if image.mode == "RGB" else image.convert("RGB")
 
 
 def _scaled(pixels: np.ndarray, ranges: Ranges) -> Image.Image:

@@ -7,14 +7,15 @@ import math
 from dataclasses import asdict, dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+from PIL import Image
 from torch import Tensor
 from torch.nn import functional as F
 
 from benchmarks.common import network_source
-from benchmarks.cv.pixels import USUAL, Range, Ranges, read_image
+from benchmarks.cv.pixels import USUAL, Range, Ranges, decoded, opened
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import write_json
 
@@ -22,13 +23,43 @@ FILE = "preprocessing.json"
 PIXELS = "benchmarks.cv.pixels"
 READ_IMAGE = """from PIL import Image, ImageOps
 def read_image(path):
-    image = ImageOps.exif_transpose(Image.open(path)).convert("RGBA")
+    image = Image.open(path){draft}
+    image = ImageOps.exif_transpose(image).convert("RGBA")
     return Image.alpha_composite(Image.new("RGBA", image.size, "white"), image).convert("{mode}")"""
+DRAFT = "\n    image.draft(None, ({0}, {0}))  # decodes a large JPEG at a reduced size"
 
 
 def shorter_side(size: int) -> int:
     """Return to what a held-out image is resized before its center is cropped: ImageNet's usual 256 for size 224."""
     return round(size * 256 / 224)
+
+
+def draft_side(shorter_side: int) -> int:
+    """Return down to which size a JPEG may be reduced in decoding, so that it hardly shows after resizing."""
+    return 2 * shorter_side
+
+
+class CenterCrop(NamedTuple):
+    """Resizes an image to `shorter_side`, and returns its center as uint8 [C, size, size]. See `Preprocessing`."""
+
+    size: int
+    shorter_side: int
+    ranges: Ranges = USUAL
+    draft_side: int | None = None
+    is_gray: bool = False
+
+    def __call__(self, path: Path) -> Tensor:
+        """Raises DataError if the file is damaged."""
+        with opened(path) as image:
+            return self.of(image)
+
+    def of(self, image: Image.Image) -> Tensor:
+        """The same for an `opened` image."""
+        from torchvision.transforms.v2.functional import center_crop, pil_to_tensor, resize  # takes seconds
+
+        image = decoded(image, self.ranges, self.draft_side)
+        image = image.convert("L") if self.is_gray else image
+        return pil_to_tensor(center_crop(resize(image, [self.shorter_side]), [self.size]))
 
 
 @dataclass(frozen=True)
@@ -41,6 +72,7 @@ class Preprocessing:
         mean, std: For each channel, of pixels in [0, 1].
         shorter_side: Images are resized to this (default: `stored_size`), and their center is cropped.
         ranges: The levels of black and white in gray images of more than 8 bits.
+        draft_side: Large JPEGs are decoded at a reduced size, but at least at this one. By default they are not.
     """
 
     size: int
@@ -49,6 +81,7 @@ class Preprocessing:
     std: tuple[float, ...]
     shorter_side: int | None = None
     ranges: Ranges = USUAL
+    draft_side: int | None = None
 
     def write(self, folder: Path) -> None:
         write_json(folder / FILE, asdict(self))
@@ -66,11 +99,8 @@ class Preprocessing:
 
     def pixels(self, path: Path) -> Tensor:
         """Return an image of any size as uint8 [C, stored_size, stored_size]. Raises DataError if it is damaged."""
-        from torchvision.transforms.v2.functional import center_crop, pil_to_tensor, resize  # takes seconds
-
-        image = read_image(path, self.ranges)
-        image = image.convert("L") if len(self.mean) == 1 else image
-        return pil_to_tensor(center_crop(resize(image, [self.shorter_side or self.stored_size]), [self.stored_size]))
+        resized = self.shorter_side or self.stored_size
+        return CenterCrop(self.stored_size, resized, self.ranges, self.draft_side, len(self.mean) == 1)(path)
 
     def normalized(self, images: Tensor, channels_last: bool = False) -> Tensor:
         """Convert uint8 pixels to float32 of about mean 0 and variance 1, in the network's image size."""
@@ -91,10 +121,11 @@ class Preprocessing:
         elif self.size > self.stored_size:
             steps.append(f"v2.Resize({self.size}, antialias=False)")
         steps.append(f"v2.Normalize({list(self.mean)}, {list(self.std)})")
-        reading = READ_IMAGE.format(mode="L" if len(self.mean) == 1 else "RGB")
+        draft = DRAFT.format(self.draft_side) if self.draft_side else ""
+        reading = READ_IMAGE.format(draft=draft, mode="L" if len(self.mean) == 1 else "RGB")
         if self.ranges != USUAL:  # Pillow would clip them to 8 bits
             reading = network_source.import_code(PIXELS, "Range", "Ranges", "read_image as read_deep_image")
-            reading += f"\ndef read_image(path):\n    return read_deep_image(path, {self.ranges!r})"
+            reading += f"\ndef read_image(path):\n    return read_deep_image(path, {self.ranges!r}, {self.draft_side})"
         return (
             f"{reading}\nimport torch\nfrom torchvision.transforms import v2\n"
             + "transform = v2.Compose([\n"

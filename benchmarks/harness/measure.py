@@ -8,7 +8,6 @@ is done.
 from __future__ import annotations
 
 import os
-import re
 import time
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system import machine
 
 MIN_ROUNDS = 3  # run even if the time budget is spent
 START_DELAY = 1e-3  # seconds per learner between agreeing on a start time and starting, so that all can wake up
@@ -121,8 +121,7 @@ def on_one_machine(learners: Learners) -> bool:
 def fits_in_memory(learners: Learners, nbytes: int) -> bool:
     """Return whether every learner can allocate `nbytes`, with a margin for activations. Collective."""
     sharing = learners.size if on_one_machine(learners) else learners.local_size
-    available = 1024 * int(re.findall(r"MemAvailable:\s*(\d+)", Path("/proc/meminfo").read_text())[0])
-    return all(learners.gather(sharing * nbytes <= 0.7 * available))
+    return all(learners.gather(sharing * nbytes <= 0.7 * machine.free_memory()))
 
 
 def bytes_sent(interfaces: Container[str] | None = None) -> int:

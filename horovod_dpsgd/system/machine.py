@@ -1,4 +1,4 @@
-"""Describe this machine, for results."""
+"""Describe this machine."""
 
 import os
 import re
@@ -9,6 +9,11 @@ def in_words() -> str:
     """Return for instance "AMD EPYC 7763, 16 cores, 128 GiB of memory"."""
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     return f"{_cpu()}, {os.cpu_count()} cores, {memory:.0f} GiB of memory"
+
+
+def free_memory() -> int:
+    """Return the bytes that are available without swapping. `cgroups.free_memory` may allow fewer."""
+    return 1024 * int(re.findall(r"MemAvailable:\s*(\d+)", Path("/proc/meminfo").read_text())[0])
 
 
 def cores_in(description: str) -> int:

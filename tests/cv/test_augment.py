@@ -7,7 +7,7 @@ import pytest
 import torch
 from torchvision.transforms import v2
 
-from benchmarks.cv.augment import CropAndFlip, crop_and_flip
+from benchmarks.cv.augment import CropAndFlip, crop_and_flip, random_box
 
 RNG = np.random.default_rng(0)
 
@@ -19,13 +19,25 @@ def reference_crop(image: torch.Tensor, padding: int, top: int, left: int, mirro
 
 
 @pytest.mark.parametrize("shape", [(3, 32, 32), (1, 28, 28), (3, 5, 9)])
-def test_crop_and_flip_is_torchvisions(shape):
+@pytest.mark.parametrize("padding", [0, 4])
+def test_crop_and_flip_is_torchvisions(shape, padding):
     images = torch.from_numpy(RNG.integers(0, 256, (40, *shape), np.uint8))
-    top, left = torch.randint(9, (2, 40))
+    top, left = torch.randint(2 * padding + 1, (2, 40))
     mirrored = torch.randint(2, (40,)).bool()
-    ours = crop_and_flip(images, 4, top, left, mirrored)
+    ours = crop_and_flip(images, padding, top, left, mirrored)
     places = zip(images, top.tolist(), left.tolist(), mirrored.tolist(), strict=True)
-    assert torch.equal(ours, torch.stack([reference_crop(image, 4, *place) for image, *place in places]))
+    assert torch.equal(ours, torch.stack([reference_crop(image, padding, *place) for image, *place in places]))
+
+
+@pytest.mark.parametrize(("height", "width", "min_crop"), [(375, 500, 0.08), (500, 300, 0.5), (200, 900, 0.08)])
+def test_boxes_are_distributed_as_torchvisions(height, width, min_crop):
+    torch.manual_seed(0)
+    arguments = torch.empty(0, height, width), (min_crop, 1), (3 / 4, 4 / 3)
+    theirs = np.array([v2.RandomResizedCrop.get_params(*arguments) for _ in range(600)])
+    ours = np.array([random_box(height, width, min_crop) for _ in range(6000)])
+    assert (ours >= 0).all() and (ours[:, :2] + ours[:, 2:] <= (height, width)).all()
+    for quartile in np.quantile(ours, [0.25, 0.5, 0.75], axis=0):
+        np.testing.assert_allclose((theirs <= quartile).mean(0), (ours <= quartile).mean(0), atol=0.06)
 
 
 def test_places_and_flips_are_drawn_evenly():

@@ -33,6 +33,8 @@ from benchmarks.cv import class_folders, datasets, image_task, in_memory
 from benchmarks.cv.image_task import ImageTask
 from benchmarks.cv.images import BatchRequest, first_of_each_class
 from benchmarks.cv.on_disk import DecodedBatch, OnDiskImages
+from benchmarks.cv.preprocessing import CenterCrop
+from benchmarks.cv.views import Views
 from benchmarks.harness import mpi
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Recipe, recipe_file
@@ -465,6 +467,7 @@ def test_wrong_idx_shapes_are_named(tmp_path):
         ("cifar10", {"augment": "no"}, "data_options.augment: Input should be a valid boolean"),
         ("cifar10", {"subset": 0}, "data_options.subset: Input should be greater than 0"),
         ("cifar10", {"subset": 2.5}, "data_options.subset: Input should be a valid integer"),
+        ("cifar10", {"min_crop": 0.5}, "min_crop: these images are in memory"),
         ("cifar10", {"workers": 2}, "workers"),
         ("cifar10", {"image_size": 64}, "image_size"),
         ("cifar10", {"image_size": 10}, "10 does not divide 32"),
@@ -512,8 +515,9 @@ def test_loss_and_score_are_of_normalised_images(cifar):
     assert score.errors == float((logits.argmax(1) != batch[1]).sum())
 
 
-def test_evaluation_and_training_views_are_torchvisions(folder):
-    found = task("folder", folder, image_size=56)
+def test_with_full_decoding_all_views_are_torchvisions(folder):
+    Image.fromarray(RNG.integers(0, 256, (1000, 1100, 3), np.uint8)).save(folder / "train/ape/0000.png", "JPEG")
+    found = ImageTask(recipe("folder", folder, data_options={"image_size": 56}, legacy=["full_decoding"]))
     listed = class_folders.find(folder / "train")
     images = [listed.read(sample) for sample in range(18)]
     evaluation = v2.Compose([v2.Resize(64), v2.CenterCrop(56), v2.PILToTensor()])
@@ -610,7 +614,7 @@ def test_workers_do_not_load_mpi(folder):
     class Probe(OnDiskImages):
         pass
 
-    images = Probe(class_folders.find(folder / "train"), 16, workers=1)
+    images = Probe(class_folders.find(folder / "train"), Views(CenterCrop(16, 16)), workers=1)
     images.decoder = LoadedModules()
     ((loaded, _),) = images.batches([BatchRequest(np.arange(1), None)])
     assert loaded.tolist() == [0]
@@ -659,6 +663,31 @@ def test_a_heldout_subset_is_all_that_is_evaluated(folder):
     found = task("folder", folder, image_size=16, heldout_subset=4)
     assert (found.heldout_samples, found.data) == (4, "own (3 classes), 4 of 9 held-out images")
     assert all_of(found, "heldout")[1].tolist() == [0, 0, 1, 2]
+
+
+def test_interim_evaluations_are_bounded_and_keep_the_share_of_each_class(folder, monkeypatch):
+    found = task("folder", folder, image_size=16, interim_samples=6)
+    assert all_of(found, "interim")[1].tolist() == [0, 0, 1, 1, 2, 2] and len(all_of(found, "heldout")[1]) == 9
+    monkeypatch.setattr(image_task, "SYNTHETIC_HELDOUT", 50_000)
+    assert ImageTask(recipe("cifar10", None, synthetic=True)).interim_samples == 10_000
+    assert ImageTask(recipe("cifar10", None, synthetic=True, legacy=["unbounded_evaluations"])).interim_samples is None
+
+
+@pytest.mark.parametrize("options", [{"in_memory": True}, {"min_crop": 1}])
+def test_flips_and_crops_can_be_turned_off(tmp_path, options):
+    image = torch.from_numpy(write_folders(tmp_path / "data/train", 1, (16, 16))[0])
+    write_folders(tmp_path / "data/val", 1)
+    for flips, expected in ((False, [image]), (None, [image, image.flip(2)])):
+        ((seen, _),) = train_batches(task("folder", tmp_path / "data", image_size=16, flips=flips, **options), [0] * 20)
+        assert torch.equal(seen.unique(dim=0), torch.stack(expected).unique(dim=0))
+
+
+def test_label_smoothing_applies_only_to_training(cifar):
+    plain, smooth = task("cifar10", cifar[0]), task("cifar10", cifar[0], label_smoothing=0.2)
+    model, batch = plain.make_model().requires_grad_(False), all_of(plain, "heldout")
+    against_uniform = -plain.logits(model, batch[0]).log_softmax(1).mean()
+    torch.testing.assert_close(smooth.loss(model, batch), 0.8 * plain.loss(model, batch) + 0.2 * against_uniform)
+    assert smooth.score(model, batch) == plain.score(model, batch)
 
 
 def test_first_of_each_class():
