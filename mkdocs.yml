@@ -34,6 +34,8 @@ nav:
   - Training commands:
       - Recipes, data and runs: docs/training.md
       - Images and speech: docs/data.md
+      - Text: benchmarks/nlp/README.md
+      - Speech: benchmarks/asr/README.md
       - Fine-tuning: docs/fine-tuning.md
       - Evaluating and predicting: docs/inference.md
   - Troubleshooting: docs/troubleshooting.md
@@ -49,7 +51,7 @@ nav:
       - Contributing: CONTRIBUTING.md
       - Changelog: CHANGELOG.md
 
-# Pages outside docs/ are reached by links. Messages of released versions name sharded.md
+# Other pages outside docs/ are reached by links. Messages of released versions name sharded.md
 not_in_nav: |
   /docs/sharded.md
   /benchmarks/
