@@ -4,6 +4,7 @@ import sys
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 
@@ -78,6 +79,7 @@ NEW_NAMES = {
     for (old, new), modules in MOVES.items()
     for module in modules.split()
 }
+_private_modules: dict[str, ModuleType] = {}
 
 
 class OldNames(MetaPathFinder, Loader):
@@ -87,12 +89,41 @@ class OldNames(MetaPathFinder, Loader):
     """
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name in NEW_NAMES and name.startswith("benchmarks."):
+            ours = _our_benchmarks()
+            old = ours and ours.joinpath(*name.split(".")[1:])
+            if not old or old.with_suffix(".py").exists() or any(old.glob("*.py")):  # the module is the user's
+                return None
         return ModuleSpec(name, self) if name in NEW_NAMES else None
 
     def exec_module(self, module: ModuleType) -> None:
-        name, package = NEW_NAMES[module.__name__], Path(__file__).parent
-        if name.startswith("benchmarks."):  # in an installed package (setup.py), or next to it in a clone
-            home = str(package / "programs" if (package / "programs").is_dir() else package.parent)
-            if home not in sys.path:
-                sys.path.append(home)
-        sys.modules[module.__name__] = import_module(name)
+        name = NEW_NAMES[module.__name__]
+        is_hidden = name.startswith("benchmarks.") and not _our_benchmarks()
+        sys.modules[module.__name__] = _import_privately(name) if is_hidden else import_module(name)
+
+
+def _our_benchmarks() -> Path | None:
+    """Return the folder that `import benchmarks` finds, unless it is another project's package of that name."""
+    spec = find_spec("benchmarks")
+    folder = Path(spec.origin).parent if spec and spec.origin else None
+    return folder if folder and (folder / "paper/landscape/hessian.py").exists() else None
+
+
+def _import_privately(name: str) -> ModuleType:
+    """Import a module of our `benchmarks`. If the user has such a package, that name is theirs again afterwards."""
+
+    def take_modules() -> dict[str, ModuleType]:
+        return {key: sys.modules.pop(key) for key in list(sys.modules) if key.partition(".")[0] == "benchmarks"}
+
+    package = Path(__file__).parent  # ours are inside it after an installation (setup.py), and beside it in a clone
+    home = str(package / "programs" if (package / "programs").is_dir() else package.parent)
+    is_taken, theirs = find_spec("benchmarks"), take_modules()
+    sys.modules.update(_private_modules)
+    sys.path.insert(0, home)
+    try:
+        return import_module(name)
+    finally:
+        sys.path.remove(home)
+        if is_taken:
+            _private_modules.update(take_modules())
+            sys.modules.update(theirs)

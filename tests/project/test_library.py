@@ -9,6 +9,7 @@ import zipfile
 from importlib import import_module
 from pathlib import Path
 
+import pytest
 import torch
 from conftest import HUNG, REPOSITORY, environment, run
 
@@ -61,6 +62,24 @@ def test_modules_that_have_moved_keep_their_released_names():
             raise
         assert not [name for name in names if not hasattr(found, name)], f"{module} has lost these names"
         assert found.__name__ != module, "the module itself, and not a second copy"
+
+
+@pytest.mark.parametrize("is_a_fork_of_ours", [False, True])
+def test_a_users_own_benchmarks_are_not_redirected(loaded_python, tmp_path, is_a_fork_of_ours):
+    own = tmp_path / "benchmarks"
+    if is_a_fork_of_ours:
+        shutil.copytree(REPOSITORY / "benchmarks", own)
+    (own / "timing").mkdir(parents=True, exist_ok=True)
+    for name in ("__init__", "speed", "timing/loops"):
+        (own / f"{name}.py").write_text("IS_MINE = True")
+    (tmp_path / "script.py").write_text(
+        "import importlib.util, horovod_dpsgd, benchmarks.speed\n"
+        "from horovod_dpsgd.diagnostics import landscape, planes\n"  # they are in our benchmarks now
+        "import benchmarks.timing.loops\n"
+        "assert benchmarks.speed.IS_MINE and benchmarks.timing.loops.IS_MINE and landscape is planes\n"
+        f"assert bool(importlib.util.find_spec('benchmarks.cache')) == {is_a_fork_of_ours}"
+    )
+    run([loaded_python, str(tmp_path / "script.py")], HUNG, 0, env={"TESTS_REIMPORT": "1"})
 
 
 def build(kind: str, source: Path) -> None:
