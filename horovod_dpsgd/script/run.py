@@ -8,7 +8,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ from typing import Any
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from horovod_dpsgd.algorithms.base import copy_state, map_state
-from horovod_dpsgd.job.elastic.state import pack, unpack
+from horovod_dpsgd.job.elastic.state import check_packable, pack, unpack
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals, Rounds
 from horovod_dpsgd.pytorch import dtensor
@@ -63,6 +63,8 @@ class Run:
         self.on_step: Callable[[int, int], None] | None = None
         self.before_training: list[Callable[[], None]] = []
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
+        self._optional: set[int] = set()  # the indices in `registered` of the objects given to `register_optional`
+        self._warn_once = cache(log.warning)
         self._reader: Reader | None = None
         self._last_step = 0
         self._has_jumped = True  # whether the step was set, by a load or a join, instead of incremented
@@ -108,11 +110,27 @@ class Run:
 
     def register(self, thing: Any) -> None:
         self.registered.append(stateful(thing))
-        self._claim(self.registered[-1:])
+        self._claim(len(self.registered) - 1)
+
+    def register_optional(self, thing: Any) -> None:
+        """Register an object that is left out, with a warning, whenever its state cannot be sent."""
+        self._optional.add(len(self.registered))
+        self.register(thing)
+
+    def _state_of(self, index: int) -> Any:
+        state = self.registered[index].state_dict()
+        if index in self._optional:
+            try:
+                check_packable(state)
+            except TypeError as error:
+                name = type(self.registered[index]).__name__
+                self._warn_once("a new learner will not receive the %s, as %s", name, str(error))
+                return None
+        return state
 
     def registered_states(self, of_shards: Callable[[Any], Any] = dtensor.local) -> dict[str, list[Any]]:
         """of_shards: converts the values of a state that has sharded tensors."""
-        states = [thing.state_dict() for thing in self.registered]
+        states = [self._state_of(index) for index in range(len(self.registered))]
         states = [map_state(of_shards, state) if registered.has_shards(state) else state for state in states]
         on_gpu = [[keys for keys, t in registered.tensors_in(state) if not t.is_cpu] for state in states]
         return {"registered": states, "on_gpu": on_gpu}
@@ -120,12 +138,13 @@ class Run:
     def load_registered(self, state: dict[str, Any]) -> None:
         """state: has the entries of `registered_states`, of which checkpoints of earlier versions lack the second."""
         self._unclaimed = list(zip_longest(state["registered"], state.get("on_gpu", ()), fillvalue=[]))
-        self._claim(self.registered)
+        self._claim(0)
 
-    def _claim(self, things: list[Any]) -> None:
-        for thing, (state, on_gpu) in zip(things, self._unclaimed, strict=False):
-            registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
-        del self._unclaimed[: len(things)]
+    def _claim(self, first: int) -> None:
+        for index, thing in enumerate(self.registered[first : first + len(self._unclaimed)], first):
+            state, on_gpu = self._unclaimed.pop(0)
+            if state is not None or index not in self._optional:
+                registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
 
     def optimizer_state(self, with_base: bool = False) -> dict[str, Any]:
         """Return the optimizer's state, with the tensors that training changes. with_base: and a frozen base."""

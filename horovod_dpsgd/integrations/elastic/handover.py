@@ -4,10 +4,8 @@ from typing import Any
 
 from torch import nn
 
-from horovod_dpsgd.job.elastic.state import check_packable
 from horovod_dpsgd.pytorch.tensors import is_wrapper
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
-from horovod_dpsgd.script.run import stateful
 from horovod_dpsgd.script.warnings import log
 
 
@@ -22,12 +20,7 @@ def register_checkpointed(accelerator: Any, optimizer: DecentralizedOptimizer, w
     models = filter(_can_change, accelerator._models) if with_models else ()
     things = {id(thing): thing for thing in (*models, *accelerator._custom_objects) if id(thing) not in known}
     for thing in things.values():
-        try:
-            check_packable(stateful(thing).state_dict())
-        except TypeError as error:  # accelerate pickles it, so the script is not wrong
-            log.warning("a new learner will not receive the %s, as %s", type(thing).__name__, error)
-        else:
-            optimizer.register_state(thing)
+        optimizer._run.register_optional(thing)  # accelerate pickles it, so any state is valid
     if accelerator._load_model_state_pre_hook and not accelerator._custom_objects:
         log.warning("a new learner will not receive what only a hook loads: pass that to register_for_checkpointing()")
 

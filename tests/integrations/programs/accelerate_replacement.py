@@ -50,7 +50,9 @@ is_replacement = (folder / "died").exists()
 accelerator = DecentralizedAccelerator(
     gradient_accumulation_steps=2, rescale_updates=True, asynchronous=loop == "intervals"
 )
-accelerator.register_for_checkpointing(notes := Notes(epoch=0), Notes(cannot_be_sent=folder))
+# A path cannot be sent. Whether an object holds one changes during training, and differs between learners
+later, at_start = Notes(), Notes(path=folder if is_replacement else None)
+accelerator.register_for_checkpointing(later, at_start, notes := Notes(epoch=0), Notes(path=folder))
 torch.manual_seed(0)
 model, teacher = nn.Sequential(nn.Linear(3, 3).requires_grad_(False), nn.Linear(3, 3), nn.Linear(3, 3)), nn.Linear(1, 1)
 loader = DataLoader(torch.randn(76, 3), 2, shuffle=True)  # the last step of a pass has only one batch
@@ -68,6 +70,7 @@ for part, batches in parts():
             optimizer.zero_grad()
         lengths[-1] += 1
         if part == 1:
+            later["path"] = folder
             notes["mark"] = nn.init.constant_(teacher.bias, 7).item()
         if is_replacement and accelerator.sync_gradients:
             (folder / "back").touch()
