@@ -21,7 +21,9 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import nn
 
+from horovod_dpsgd import upgrade
 from horovod_dpsgd.errors import ModelError
+from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.job.coded_mean import Coding
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
@@ -254,13 +256,14 @@ class Algorithm(ABC):
         Call it between steps, after `settle`.
         """
         state = {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
-        return {"algorithm": self.name, "step": self.step} | copy_state(state)
+        return {"format": FORMAT, "algorithm": self.name, "step": self.step} | copy_state(state)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from `state`, saved by the same algorithm with as many learners. Collective.
 
         Raises ValueError for the state of another algorithm, and ModelError for that of another model.
         """
+        state = upgrade.algorithm_state(state)
         if state.get("algorithm") != self.name:
             raise ValueError(f"cannot load this state into {self.name}: its algorithm is {state.get('algorithm')!r}")
         _check_same_model(self.model.state_dict(), state["model"])

@@ -13,6 +13,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from horovod_dpsgd import upgrade
 from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.aliases import find_aliases
@@ -229,6 +230,7 @@ class Decentralized(Adaptable):
         return super().state_dict() | self.own_state()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        state = upgrade.algorithm_state(state)
         self._settle_exchanges()
         super().load_state_dict(state)
         self._restart_exchanges()

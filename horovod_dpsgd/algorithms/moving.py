@@ -70,12 +70,6 @@ def fingerprints(tensors: Iterable[Tensor]) -> Tensor:
     return hashes ^ (hashes >> 32)  # the low bits of round numbers are zero, and so are those of their products
 
 
-def legacy_fingerprint(tensor: Tensor) -> int:
-    """Return the `fingerprint` in states that were saved up to version 0.3.0: the sum of the values as integers."""
-    words = tensor.detach().cpu().view(INTEGER_DTYPES[tensor.itemsize])
-    return int(words.sum(dtype=torch.promote_types(words.dtype, torch.int32)))
-
-
 def _words(t: Tensor) -> Tensor:
     """Return the values in row-major order as 32-bit integers, or as bytes if they do not fill these."""
     data = t.detach().contiguous().as_strided((t.numel(),), (1,)).view(torch.uint8)

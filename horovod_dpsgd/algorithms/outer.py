@@ -70,7 +70,7 @@ class OuterUpdate:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`. Parameters that it lacks begin from their current weights."""
         saved = copy_state(state["optimizer"])
-        names = own_names(state.get("names", self._names), self._names).values()
+        names = own_names(state["names"] or self._names, self._names).values()  # without names, by their order
         places = {name: place for place, name in enumerate(names)}
         known = {index: places[name] for index, name in enumerate(self._names) if name in places}
         for index, place in known.items():

@@ -47,7 +47,7 @@ class Epochs:
     def _reads_on(self, reader: Reader) -> bool:
         """Return whether an epoch is shorter than a pass. The first step shows how many batches are accumulated."""
         length, per_step = length_of(self._loader), reader.positions.most_per_step
-        if length and not per_step and self._position():  # nothing was counted yet, as in a checkpoint of version 0.5
+        if length and not per_step and self._position():  # the loaded state has no data positions
             return False
         return not self._is_one_pass and (not length or (self._steps + 1) * max(1, per_step) < length)
 

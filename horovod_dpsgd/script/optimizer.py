@@ -16,7 +16,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from horovod_dpsgd import topology
+from horovod_dpsgd import topology, upgrade
 from horovod_dpsgd.algorithms import Settings, averaging
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.base import copy_state
@@ -456,9 +456,10 @@ class DecentralizedOptimizer(Wrapper):
 
         If every learner loads its own state, all resume exactly. If all load the same one, or only rank 0 loads one
         before the first step, all resume from rank 0's. Any other combination raises `ValueError` at the next step.
+        The state of an earlier version is upgraded, and one of a newer format raises `DataError`.
         """
         with self._inside("load_state_dict()"):
-            self._run.load_from_script(state_dict)
+            self._run.load_from_script(state_dict and upgrade.optimizer_state(state_dict))
 
     def _inside(self, call: str) -> AbstractContextManager[None]:
         """Name a call for stall messages. Raises RuntimeError after `close`."""

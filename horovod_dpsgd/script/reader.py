@@ -43,8 +43,7 @@ class Reader:
         positions = self.positions
         with suppress(StopIteration):
             while True:
-                if not positions.ranks:  # version 0.5 took the batch size from the loader alone
-                    positions.ranks = positions.width
+                if positions.has_batch_size is None:
                     positions.has_batch_size = bool(getattr(self.loader, "batch_size", None))
                 positions.set_division(self._ranks, self._batch_size)
                 self._warn_if_read_by_script()

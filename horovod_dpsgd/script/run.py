@@ -9,7 +9,6 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, cached_property, partial
-from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +24,6 @@ from horovod_dpsgd.script.asynchronous_requests import Reservations
 from horovod_dpsgd.script.latest_means import LatestMeans
 from horovod_dpsgd.script.reader import Reader
 from horovod_dpsgd.script.state import registered
-from horovod_dpsgd.script.state.progress import progress_in
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED, from_root
 from horovod_dpsgd.script.step.participant import Participant
 from horovod_dpsgd.script.warnings import log
@@ -136,8 +134,8 @@ class Run:
         return {"registered": states, "on_gpu": on_gpu}
 
     def load_registered(self, state: dict[str, Any]) -> None:
-        """state: has the entries of `registered_states`, of which checkpoints of earlier versions lack the second."""
-        self._unclaimed = list(zip_longest(state["registered"], state.get("on_gpu", ()), fillvalue=[]))
+        """state: has the entries of `registered_states`."""
+        self._unclaimed = list(zip(state["registered"], state["on_gpu"], strict=True))
         self._claim(0)
 
     def _claim(self, first: int) -> None:
@@ -241,7 +239,7 @@ class Run:
         """
         readers, what = self.everyone.patient(), "reading a checkpoint"
         state = readers.all_or_none(read if readers.rank == 0 or self.local_checkpoints else lambda: None, what)
-        own = (progress_in(state["optimizer"][DECENTRALIZED])["batches"], state.get("job")) if state else (-1, None)
+        own = (state["optimizer"][DECENTRALIZED]["progress"]["batches"], state.get("job")) if state else (-1, None)
         found = readers.gather(own, what)
         newest = max(found, key=lambda each: each[0])
         state = state if own == newest else read_copy(*newest)

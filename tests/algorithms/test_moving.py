@@ -3,7 +3,8 @@
 import pytest
 import torch
 
-from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, ROW, fingerprint, fingerprints, legacy_fingerprint
+from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, ROW, fingerprint, fingerprints
+from horovod_dpsgd.upgrade import summed_fingerprint
 
 DTYPES = [torch.bool, torch.uint8, torch.bfloat16, torch.float32, torch.float64, torch.int64]
 
@@ -36,4 +37,4 @@ def test_fingerprints_are_those_in_saved_states():
     large = torch.arange(2**20 + 3, dtype=torch.int32)
     assert [fingerprint(large[:5]), fingerprint(large)] == [1295097661878432182, 9121730688192863340]
     for t in (large.bfloat16(), large.to(torch.uint8)):
-        assert legacy_fingerprint(t) == int(t.view(INTEGER_DTYPES[t.itemsize]).sum(dtype=torch.int32))
+        assert summed_fingerprint(t) == int(t.view(INTEGER_DTYPES[t.itemsize]).sum(dtype=torch.int32))

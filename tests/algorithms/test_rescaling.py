@@ -15,6 +15,7 @@ import torch
 from torch import nn, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from horovod_dpsgd import upgrade
 from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
 from horovod_dpsgd.algorithms.rescaling.optimizers import OptimizerTraits, Rule
 from horovod_dpsgd.algorithms.rescaling.signal import SignalEstimator
@@ -490,7 +491,8 @@ def test_a_state_without_momentum_and_sketch_goes_on_with_the_same_factors():
     signal = {key: saved["signal"][key] for key in ("last", "present")}
     signal |= {"pending": [rows[:2].sum(1) for rows in saved["signal"]["pending"]], "sums": saved["signal"]["sums"][:7]}
     resumed = Rescaler(optimizer, model, lambda: N)
-    resumed.load_state_dict({"rescaling": {"updates": 12, "factors": saved["factors"], "signal": signal}})
+    old = {"rescaling": {"updates": 12, "factors": saved["factors"], "signal": signal}}
+    resumed.load_state_dict(upgrade.algorithm_state(old))
     train(model, optimizer, range(12, 30), resumed)
     assert all(map(torch.equal, model, whole))
 

@@ -4,9 +4,10 @@ from types import SimpleNamespace
 import pytest
 from torch.utils.data import DataLoader, DistributedSampler
 
+from horovod_dpsgd import upgrade
 from horovod_dpsgd.script import epochs
 from horovod_dpsgd.script.epochs import Epochs
-from horovod_dpsgd.script.state.progress import Progress, progress_in
+from horovod_dpsgd.script.state.progress import Progress
 
 
 class Learner:
@@ -129,7 +130,7 @@ def test_a_jump_into_another_epoch_shuffles_as_the_others_do():
 
 
 def test_a_state_of_version_0_1_gives_the_position_by_its_step(caplog):
-    old = 6, progress_in({"step": 6, "saved_by": "learner 0 of 2, topology matching, seed 0"})
+    old = 6, upgrade.algorithm_state({"step": 6, "saved_by": "learner 0 of 2, topology matching, seed 0"})["progress"]
     assert old[1]["batches"] == 12
     assert "".join(Learner(2, old).train("abcd")) == "1cd2abcd" and not caplog.text
     assert Learner(4, old).train("abcd") and "does not record its epoch" in caplog.text

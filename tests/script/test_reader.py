@@ -9,6 +9,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd import upgrade
 from horovod_dpsgd.script import epochs
 from horovod_dpsgd.script.reader import Reader
 from horovod_dpsgd.script.state.data_positions import DataPositions
@@ -132,7 +133,7 @@ def test_more_ranks_need_the_batch_size(caplog, ranks, saved_size, size, skipped
     if is_of_0_5:
         del state["data_positions"]["ranks"], state["data_positions"]["has_batch_size"]
         skipped, is_known = 20 // ranks, ranks == 2
-    after.load_state_dict(state, 10)
+    after.load_state_dict(upgrade.algorithm_state(state), 10)
     assert next(Reader(stream, after, ranks, size).rest_of_pass()) == skipped
     assert ("position in the data is not known" in caplog.text) != is_known
 

@@ -171,12 +171,12 @@ class MomentHorizons:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of `state_dict` into a new object. If it is empty, each horizon grows from 1."""
-        self._windows = {i: Window(*values) for i, *values in state.get("windows", ())}
-        if starts := state.get("starts"):
+        """Load the result of `state_dict` into a new object."""
+        self._windows = {i: Window(*values) for i, *values in state["windows"]}
+        if starts := state["starts"]:
             positions, totals = starts
             self._starts = StartingSums(positions, Readback(totals))
-        if (squares := state.get("last_squares")) is not None:
+        if (squares := state["last_squares"]) is not None:
             self._last_squares, self._usual_squares = Readback(squares), state["usual_squares"]
 
 

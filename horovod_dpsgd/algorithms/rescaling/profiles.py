@@ -110,9 +110,9 @@ class Profiles:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        subset, codes = state.get("outgoing", (0, _as_tensor(b"")))
-        self._subset_count, self.outgoing = state.get("shares", 0), Message(subset, codes.numpy().tobytes())
-        self._received = {subset: codes.numpy().tobytes() for subset, codes in state.get("received", ())}
+        subset, codes = state["outgoing"]
+        self._subset_count, self.outgoing = state["shares"], Message(subset, codes.numpy().tobytes())
+        self._received = {subset: codes.numpy().tobytes() for subset, codes in state["received"]}
 
 
 def _axes(moments: dict[int, Moment]) -> Iterator[tuple[int, Moment, int]]:

@@ -89,6 +89,7 @@ class Rescaler:
         self._adjusts_moments, self._horizons = adjusts_moments, dict[int, LongerHorizon]()
         self._second_moment = SecondMoment(optimizer, model, PROFILE_OVERHEAD * WINDOW * exchanged_bytes)
         self.profiles = self._second_moment.profiles
+        self._initial_state = self._copy_of_state()
 
     @property
     def traits(self) -> OptimizerTraits:
@@ -268,6 +269,9 @@ class Rescaler:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state in host memory, under one key; nothing before the first rescaled update."""
+        return {"rescaling": self._copy_of_state()} if self.updates else {}
+
+    def _copy_of_state(self) -> dict[str, Any]:
         state = {
             "updates": self.updates,
             "factors": self.factors,
@@ -280,21 +284,20 @@ class Rescaler:
         }
         if self._slow_momentum:
             state["slow_momentum_updates"] = self._slow_momentum.updates
-        return {"rescaling": copy_state(state)} if self.updates else {}
+        return dict(copy_state(state))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`, among other keys. Without one the estimate starts anew."""
-        own = copy_state(state.get("rescaling", {})) if self._is_enabled else {}
-        self.updates, self._are_factors_stale = own.get("updates", 0), own.get("has_news", False)
-        self.factors, self._rate_ratios = own.get("factors", []), own.get("frequencies", [])
+        own = copy_state(state["rescaling"] if self._is_enabled and "rescaling" in state else self._initial_state)
+        self.updates, self._are_factors_stale = own["updates"], own["has_news"]
+        self.factors, self._rate_ratios = own["factors"], own["frequencies"]
         self._signal, self._rows = SignalEstimator(), RareRows()
-        self._rows.load_state_dict(own.get("rows", {}))
-        self._amsgrad_peaks = MeanSquares(*own.get("peaks", NO_PEAKS))
-        self._second_moment.load_state_dict(own.get("second_moment", {}))
-        if self._slow_momentum:
+        self._signal.load_state_dict(own["signal"])
+        self._rows.load_state_dict(own["rows"])
+        self._amsgrad_peaks = MeanSquares(*own["peaks"])
+        self._second_moment.load_state_dict(own["second_moment"])
+        if self._slow_momentum:  # the state may have been saved without that option
             self._slow_momentum.updates = own.get("slow_momentum_updates", {})
-        if own:
-            self._signal.load_state_dict(own["signal"])
 
 
 def _decay_divisor(traits: ParameterTraits, factor: float, rate_ratio: float, horizon: LongerHorizon | None) -> float:

@@ -80,8 +80,8 @@ class RareRows:
         return {"hits": self.hits, "updates": self.updates, "shares": fractions, "recent": self.recent}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.hits, self.updates, self.recent = state.get("hits", {}), state.get("updates", 0), state.get("recent", {})
-        self.fractions = {i: Fractions(*each) for i, each in state.get("shares", {}).items()}
+        self.hits, self.updates, self.recent = state["hits"], state["updates"], state["recent"]
+        self.fractions = {i: Fractions(*each) for i, each in state["shares"].items()}
 
     @torch.no_grad()
     def after_update(self) -> None:

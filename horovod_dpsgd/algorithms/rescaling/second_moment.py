@@ -74,8 +74,8 @@ class SecondMoment:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._horizons = MomentHorizons()
-        self._horizons.load_state_dict(state.get("memory", {}))
-        self.profiles.load_state_dict(state.get("profiles", {}))
+        self._horizons.load_state_dict(state["memory"])
+        self.profiles.load_state_dict(state["profiles"])
 
 
 def _allows_longer_horizon(moment: Moment, traits: ParameterTraits) -> bool:

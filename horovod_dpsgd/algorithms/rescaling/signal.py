@@ -17,6 +17,7 @@ Muon and LAMB normalize the momentum m = sum_k a_k g_t-k, in which the fraction 
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -61,17 +62,16 @@ class SignalEstimator:
     def __init__(self) -> None:
         self._pending: list[ObservedStep] = []
         self._trained_rows: dict[int, Tensor] = {}
-        self._set_tensors({}, 0)
+        self._set_tensors(defaultdict(lambda: torch.zeros(0, 0, dtype=torch.float32, device="cpu")), 0)
 
     def _set_tensors(self, state: dict[str, Any], count: int) -> None:
-        """Take the tensors of a `state_dict`, cut or padded for `count` parameters. What is missing starts at zero."""
-        empty = torch.zeros(0, 0, dtype=torch.float32, device="cpu")
+        """Take the tensors of a `state_dict`, cut or padded with zeros for `count` parameters."""
 
         def rows(key: str, length: int) -> Tensor:
-            return _padded(state.get(key, empty).to("cpu", torch.float64), length, count)
+            return _padded(state[key].to("cpu", torch.float64), length, count)
 
-        self._last = _padded(state.get("last", empty), count, SAMPLES)  # the latest sample of each gradient
-        self._momentum = _padded(state.get("momentum", empty), count, SAMPLES)  # of the samples
+        self._last = _padded(state["last"], count, SAMPLES)  # the latest sample of each gradient
+        self._momentum = _padded(state["momentum"], count, SAMPLES)  # of the samples
         self._stats = GradientStats(*rows("sums", len(GradientStats._fields)))
         self._partner_stats = PartnerStats(*rows("shared", len(PartnerStats._fields)))
         self._usage = UsageCounts(*rows("uses", len(UsageCounts._fields)))
@@ -210,17 +210,9 @@ class SignalEstimator:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of `state_dict`, also that of an earlier version."""
         self._set_tensors(state, len(state["last"]))
-        self._trained_rows = dict(state.get("trained_rows", ()))
-        products = [t if t.dim() == 3 else _upgraded_products(*t) for t in state["pending"]]
-        self._pending = list(map(ObservedStep, products, state["present"], state.get("places", [0] * len(products))))
-
-
-def _upgraded_products(with_last: Tensor, square: Tensor) -> Tensor:
-    """Version 0.2.0 saved only these two products of a step, and each in one part."""
-    products = Products(with_last, square, momentum_square=square, projection=torch.zeros_like(square))
-    return _padded(torch.stack(products)[:, None], len(products), PROJECTIONS, len(square))
+        self._trained_rows = dict(state["trained_rows"])
+        self._pending = list(map(ObservedStep, state["pending"], state["present"], state["places"]))
 
 
 def _sketch(projections: Tensor, has_gradient: Tensor, slots: list[int]) -> Tensor:

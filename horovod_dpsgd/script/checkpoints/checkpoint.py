@@ -13,6 +13,7 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from horovod_dpsgd import upgrade
 from horovod_dpsgd.algorithms.base import map_state
 from horovod_dpsgd.errors import DataError, MachineError
 from horovod_dpsgd.job.elastic.health import survey
@@ -119,7 +120,8 @@ class Checkpoint:
         job = cast(ElasticLearners, learners).leader.options.job if is_elastic else learners.broadcast(uuid.uuid4().hex)
         self._folder = CheckpointFolder(self._path, job, run.replica.counterparts.rank, run.min_learners, self._keep)
         state = run.read_checkpoint(partial(self._folder.load, run.progress.batches), self._folder.load_copy)
-        self._saved_classes = state.get("registered_classes", []) if state else []
+        state = state and upgrade.checkpoint(state, str(self._path))  # only now is it this rank's own
+        self._saved_classes = state["registered_classes"] if state else []
         self._check_registered()
         if state:
             self._run.load_checkpoint(state)

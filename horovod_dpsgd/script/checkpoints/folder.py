@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 
+from horovod_dpsgd import upgrade
 from horovod_dpsgd.errors import DataError, MachineError
 from horovod_dpsgd.script.checkpoints import local_files
 from horovod_dpsgd.system import retention
@@ -32,7 +33,9 @@ NAME = re.compile(r"checkpoint-(?P<count>\d+)\.pt")
 PARTIAL = re.compile(r"\.(checkpoint|learner-\d+)-(?P<count>\d+)\.pt\.\w+")
 CLAIM = re.compile(r"\.claim-(?P<count>\d+)")
 TEMPORARY = "temporary"  # a key that only the checkpoints of the default clock have: see `retention`
-UNREADABLE = (OSError, RuntimeError, EOFError, pickle.UnpicklingError)  # what torch.load raises
+MALFORMED = (RuntimeError, EOFError, pickle.UnpicklingError)
+UNREADABLE = (OSError, *MALFORMED)  # what torch.load raises
+DISK_ERROR = "{} cannot be read. Check the disk, and try again: {}"
 
 
 class CheckpointFolder:
@@ -52,6 +55,7 @@ class CheckpointFolder:
     def load(self, batches: int) -> Any:
         """Return the newest intact checkpoint, or None if none has a batch count above `batches`."""
         self._check_writable()
+        self._check_formats()
         damaged: dict[Path, str] = {}
         state = None
         while state is None:
@@ -70,7 +74,7 @@ class CheckpointFolder:
             except UNREADABLE as error:
                 if all(map(os.path.lexists, candidates)):  # else a newer one has just replaced it
                     if isinstance(error, OSError):
-                        raise DataError(f"{self.path} cannot be read. Check the disk, and try again: {error}") from None
+                        raise DataError(DISK_ERROR.format(self.path, error)) from None
                     raise DataError(f"{newer[-1]} cannot be loaded. Delete it to train without it: {error}") from None
         if damaged and state is None and not batches:
             raise DataError(f"{'; '.join(damaged.values())}. No checkpoint is intact: delete them to start from step 0")
@@ -172,6 +176,17 @@ class CheckpointFolder:
             return path not in self._at_start and peek(path).get("job") != self._job
         except UNREADABLE:  # it has just been deleted, or it is damaged
             return False
+
+    def _check_formats(self) -> None:
+        """Raise DataError for a file of a newer format, even an outdated one, which a save would delete."""
+        for path in self._files(local_files.NAME, NAME):
+            try:
+                # `load` reports what is wrong with a file itself, if it needs that one
+                with suppress(FileNotFoundError, PermissionError, *MALFORMED):
+                    if not damage(path, with_tensors=False):
+                        upgrade.optimizer_state(peek(path).get("optimizer", {}), str(path))
+            except OSError as error:
+                raise DataError(DISK_ERROR.format(self.path, error)) from None
 
     def _check_writable(self) -> None:
         probe = self.path / f".probe-{uuid.uuid4().hex}"

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from horovod_dpsgd import upgrade
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.system.checkpoint_files import peek
 
@@ -37,13 +38,14 @@ def of_framework(folder: Path) -> dict[int, Path]:
 
 def saved_with(newest: Path, paths: Iterable[Path]) -> list[Path]:
     """Return `newest`, and those of the files that belong to the same checkpoint."""
-    last = decentralized_part(peek(newest))
+    last = decentralized_part(peek(newest), str(newest))
 
-    def belongs(other: dict[str, Any]) -> bool:
+    def belongs(path: Path) -> bool:
+        other = decentralized_part(peek(path), str(path))
         is_same_run = other["progress"].get("run") == last["progress"].get("run")
         return bool(is_same_run and abs(other["step"] - last["step"]) <= TOGETHER)
 
-    return [newest, *(path for path in paths if path != newest and belongs(decentralized_part(peek(path))))]
+    return [newest, *(path for path in paths if path != newest and belongs(path))]
 
 
 def to_resume_from(files: list[Path], own: Path | None, min_learners: int) -> list[Path]:
@@ -66,14 +68,14 @@ def load_mean(paths: Sequence[Path]) -> Any:
     return state
 
 
-def decentralized_part(state: Any) -> dict[str, Any]:
+def decentralized_part(state: Any, origin: str = "the checkpoint") -> dict[str, Any]:
     """Return the step, the progress and the weights in a file. Fixed groups under a framework save a list."""
     optimizer = state[0] if isinstance(state, list) else state.get("optimizer", state)
-    return dict(optimizer[DECENTRALIZED])
+    return upgrade.algorithm_state(optimizer[DECENTRALIZED], origin)
 
 
 def _weights(state: Any) -> dict[str | int, Tensor]:
     part = decentralized_part(state)
     named = part["model"] | dict(enumerate(part["beside"]))
-    names = named.keys() - set(part.get("unaveraged", ()))
+    names = named.keys() - set(part["unaveraged"])
     return {name: t for name in names if type(t := named[name]) is Tensor and t.is_floating_point() and t.itemsize > 1}

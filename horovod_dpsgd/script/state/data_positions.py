@@ -18,7 +18,7 @@ class DataPositions:
     batches: the count of each learner. It was up to date when they had taken `steps` since the job's step `origin`.
     width: the samples in one batch of all ranks together. It is 0, and nothing is saved, unless a loop uses the counts.
     ranks, has_batch_size: the number of ranks, and whether the batch size is known. If not, `width` equals `ranks`.
-        States of version 0.5 have neither, so that `ranks` is 0.
+        `has_batch_size` is None if a loaded state leaves that to the loader's attribute `batch_size`.
     passes: the passes over its loader that the learner who saved this state had finished.
     per_step, most_per_step: the batches of the last step, and of the largest one.
     """
@@ -41,7 +41,8 @@ class DataPositions:
         size = self._learners.size
         self.batches, self.steps = [step] * size, [step] * size
         self.width = self.per_step = self.most_per_step = self.origin = self.ranks = self.passes = 0
-        self.has_batch_size = self._is_size_assumed = False
+        self.has_batch_size: bool | None = False
+        self._is_size_assumed = False
         self._is_loaded = True  # and no step has followed yet
         vars(self).update({name: value for name, value in state.get("data_positions", {}).items() if name in SAVED})
         was_asynchronous = self.origin or len(set(self.steps)) > 1

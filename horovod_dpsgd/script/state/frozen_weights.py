@@ -1,16 +1,17 @@
 """The model weights in the optimizer's state dict. A large frozen base is left out: the script loads it itself."""
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
-from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, fingerprint, legacy_fingerprint
+from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, fingerprint
 from horovod_dpsgd.pytorch.state import own_names
 from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
 from horovod_dpsgd.script.warnings import listed, log
+from horovod_dpsgd.upgrade import summed_fingerprint
 
 LARGE = 4096  # numbers: fewer are not worth leaving out
 
@@ -23,6 +24,7 @@ class SavedWeights:
         self._algorithm, self._merged = algorithm, merged
         self._at_start: dict[str, int] | None = None
         self.expected: dict[str, int] = {}  # what a loaded state has left out
+        self._fingerprint_functions = fingerprint_functions({})
         self.has_other_base = False  # than that state was trained with
 
     def _named(self) -> list[tuple[str, Tensor]]:
@@ -51,8 +53,8 @@ class SavedWeights:
         differing = [
             name
             for name, t in self._tensors().items()
-            if name in expected and expected[name] != (frozen.get(name) or fingerprint(t))
-            if expected[name] != legacy_fingerprint(t)
+            if name in expected and expected[name] != frozen.get(name)
+            if all(expected[name] != of(t) for of in self._fingerprint_functions)
         ]
         self.has_other_base = bool(differing)
         if differing:
@@ -79,10 +81,11 @@ class SavedWeights:
 
     def completed(self, saved: dict[str, Any]) -> dict[str, Any]:
         """Return all weights from the result of `save`, with this model's names."""
-        (model, wrapped), left_out = self._state(), saved.get("unchanged") or saved.get("left_out", {})
-        weights = saved["model"] | saved.get("wrapped", {})
+        (model, wrapped), left_out = self._state(), saved.get("unchanged") or saved["left_out"]
+        weights = saved["model"] | saved["wrapped"]
         names = own_names([*weights, *left_out], model | wrapped)
         self.expected = {names[name]: value for name, value in left_out.items()}
+        self._fingerprint_functions = fingerprint_functions(saved)
         kept = {name: t for name, t in (model | wrapped).items() if name in self.expected}
         return kept | {names[name]: t for name, t in weights.items()}
 
@@ -101,6 +104,11 @@ class SavedWeights:
             self._algorithm.model.load_state_dict(weights)  # a model's own method may not take `strict`
         except RuntimeError:  # quantized layers save more than they load, and some models only their adapters
             self._algorithm.model.load_state_dict(weights, strict=False)
+
+
+def fingerprint_functions(saved: dict[str, Any]) -> list[Callable[[Tensor], int]]:
+    """Return the functions that may have made the fingerprints in a loaded state."""
+    return [fingerprint, summed_fingerprint] if saved.get("summed_fingerprints") else [fingerprint]
 
 
 def is_plain(t: Tensor) -> bool:

@@ -1,7 +1,5 @@
 """How far a run has come, in terms that stay valid when it resumes with another number of learners."""
 
-from typing import Any
-
 from horovod_dpsgd.script.warnings import log
 
 SAVED = ("batches", "size", "epoch_steps", "epoch_batches", "offset", "read")
@@ -52,12 +50,3 @@ class Progress:
             self.read = self.read * epoch_batches // self.epoch_batches
         self.size, self.epoch_steps, self.epoch_batches = self._learners, epoch_steps, epoch_batches
         return step + self.offset
-
-
-def progress_in(state: dict[str, Any]) -> dict[str, int]:
-    """Return the progress in the "decentralized" part of an optimizer's state. Version 0.1 saved only the step."""
-    if "progress" in state:
-        return dict(state["progress"])
-    # Those files have the number of learners nowhere but in this text: "learner 0 of 4, topology ..."
-    size = int(state["saved_by"].split()[3].rstrip(","))
-    return Progress(size).state_dict() | {"batches": state["step"] * size}

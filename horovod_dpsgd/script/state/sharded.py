@@ -36,7 +36,7 @@ except ImportError as error:
     raise MachineError(f"sharded models need PyTorch 2.6 or newer; with {torch.__version__}: {error}") from error
 
 # The rest of an optimizer's own state is laid out by shards: the scales of compression, and a message in flight
-PORTABLE = ("step", "saved_by", "progress", "data_positions", "rescaling", "unaveraged")
+PORTABLE = ("format", "step", "saved_by", "progress", "data_positions", "rescaling", "unaveraged")
 
 _shards: weakref.WeakKeyDictionary[nn.Module, Shards] = weakref.WeakKeyDictionary()  # optimizers can share a model
 
@@ -85,9 +85,9 @@ class Sharded(Replica):
         state = state | {"state": parts}
         if saved := state.get(DECENTRALIZED):
             model = self._script_model
-            model.load_state_dict(sharded_for(model.state_dict(), saved["model"]), strict=not saved.get("left_out"))
+            model.load_state_dict(sharded_for(model.state_dict(), saved["model"]), strict=not saved["left_out"])
             self.refresh()
-            beside = list(map(local_like, self._beside(), saved.get("beside", ())))
+            beside = list(map(local_like, self._beside(), saved["beside"]))
             own = self._portable(saved, local_like, "/") | {"model": self.model.state_dict(), "beside": beside}
             state[DECENTRALIZED] = own
         return state
@@ -98,7 +98,7 @@ class Sharded(Replica):
 
     def _portable(self, own: State, convert: Callable[[Any, Any], Any], separator: str = ".") -> State:
         """Return the entries that do not depend on the shards, and an outer optimizer's with `convert`ed tensors."""
-        portable = {key: own[key] for key in PORTABLE if key in own}
+        portable = {key: own[key] for key in PORTABLE if key in own} | {"wrapped": {}, "left_out": {}}
         if outer := own.get("outer"):
             named = dict(self._script_model.named_parameters())
             names = list(own_names([name.replace("/", ".") for name in outer["names"]], named).values())

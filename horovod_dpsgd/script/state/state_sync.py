@@ -16,7 +16,8 @@ from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import copy_state, map_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
-from horovod_dpsgd.algorithms.moving import Followers, fingerprint, legacy_fingerprint
+from horovod_dpsgd.algorithms.moving import Followers, fingerprint
+from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.job.coded_mean import Coding
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import RUNNING_STATISTICS, checksum, running_statistics
@@ -24,11 +25,10 @@ from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
 from horovod_dpsgd.pytorch.tensors import is_wrapper
 from horovod_dpsgd.script.state.data_positions import DataPositions
-from horovod_dpsgd.script.state.frozen_weights import SavedWeights
-from horovod_dpsgd.script.state.progress import Progress, progress_in
+from horovod_dpsgd.script.state.frozen_weights import SavedWeights, fingerprint_functions
+from horovod_dpsgd.script.state.progress import Progress
 from horovod_dpsgd.script.warnings import log
-
-DECENTRALIZED = "decentralized"  # the key of DPSGD's own state in a PyTorch state dict
+from horovod_dpsgd.upgrade import DECENTRALIZED
 
 # The checksums of tensors when the optimizer of their model was closed. PyTorch's count of writes to a tensor misses
 # those of fused optimizers and to p.data. They are kept by module and id: a weak reference to a tensor would make
@@ -119,7 +119,8 @@ class StateSync:
         with_base: whether to include a large frozen base.
         """
         algorithm = self.algorithm
-        state = {"step": algorithm.step, "saved_by": self._loaded.name} | self.saved_weights.save(with_base)
+        state = {"format": FORMAT, "step": algorithm.step, "saved_by": self._loaded.name}
+        state |= self.saved_weights.save(with_base)
         state |= {"beside": self._beside_the_model(), "progress": self.progress.state_dict()}
         state["unaveraged"] = self._unaveraged_buffers()
         plain = algorithm.optimizer.state_dict()
@@ -141,18 +142,16 @@ class StateSync:
 
         is_for_all: whether every learner loads it, including its weights, as if it had saved it itself.
         """
-        if "saved_by" in state and "optimizer" in state:  # format 1: the optimizer's state has a key
-            state = state["optimizer"] | {DECENTRALIZED: state}
         own_state = state.get(DECENTRALIZED, {})
         if own_state:
-            self.progress.load_state_dict(progress_in(own_state))
+            self.progress.load_state_dict(own_state["progress"])
             self.positions.load_state_dict(own_state, own_state["step"])
         if isinstance(self.algorithm, Decentralized):
             self.algorithm.trained_alone.load_state_dict(own_state)
         if own_state and (is_for_all or self._is_elastic):
             own_state = own_state | {"saved_by": self._loaded.name}
         plain = copy_state({k: v for k, v in state.items() if k != DECENTRALIZED})
-        accepted = (_fingerprint(plain, of) for of in (fingerprint, legacy_fingerprint))
+        accepted = (_fingerprint(plain, of) for of in fingerprint_functions(own_state))
         if "fingerprint" in own_state and own_state["fingerprint"] not in accepted:
             log.warning(
                 "the optimizer's state has changed since state_dict() made it. torch.distributed.checkpoint mixes the "
@@ -165,7 +164,7 @@ class StateSync:
             self.algorithm.optimizer.load_state_dict(plain)
         if own_state.get("saved_by") == self._loaded.name:
             self.saved_weights.restore(weights)
-            for p, saved in zip(self._beside_the_model(), own_state.get("beside", ()), strict=False):
+            for p, saved in zip(self._beside_the_model(), own_state["beside"], strict=False):
                 p.copy_(saved)
         if own_state:
             self.weights_may_differ = False

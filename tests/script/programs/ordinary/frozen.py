@@ -110,6 +110,7 @@ def check_a_state_with_the_sums_of_earlier_versions_warns_only_of_another_base()
     total = sum(int(state["momentum_buffer"].view(torch.int64).sum()) for state in saved["state"].values())
     sums["mask"] = int(model.mask.view(torch.int32).sum(dtype=torch.int32))
     saved["decentralized"] |= {"left_out": sums, "fingerprint": total % 2**31}
+    del saved["decentralized"]["format"], saved["decentralized"]["unaveraged"]
     for change in (0, 1):
         model[0].bias += change
         with warnings() as lines:

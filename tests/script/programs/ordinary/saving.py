@@ -199,18 +199,3 @@ def check_parameters_beside_the_model_are_saved() -> None:
     optimizer.load_state_dict(saved)
     assert torch.equal(scale, trained)
     optimizer.close()
-
-
-def check_the_form_of_version_0_1_0_loads() -> None:
-    model = problems.model()
-    optimizer = wrap(model)
-    for step in range(2):
-        train(model, optimizer, step)
-    identity = f"learner {learners.rank} of {learners.size}, topology matching, seed 0"
-    old = optimizer.algorithm.state_dict() | {"saved_by": identity}
-    train(model, optimizer, 2)
-    after = problems.flat(model)
-    optimizer.load_state_dict(old)
-    train(model, optimizer, 2)
-    assert torch.equal(problems.flat(model), after)
-    optimizer.close()
