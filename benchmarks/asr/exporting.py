@@ -11,6 +11,7 @@ from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.prepared import SENONES, Prepared
 from benchmarks.asr.targets import COUNTS, PHONE_NAMES, Targets
 from benchmarks.common import network_source
+from benchmarks.common.own_network import OwnNetwork
 
 TRANSITIONS = "transition_counts.npy"  # between phone states: the bigram of phones, and their durations
 # What features.py and audio.py do
@@ -28,21 +29,27 @@ def features(recordings):
     return [(frames - mean) / variance.clamp(min=1e-6).sqrt() for frames in all_frames]'''
 
 
-def save_files(prepared: Prepared | None, targets: Targets | None, folder: Path) -> None:
+def save_files(prepared: Prepared | None, targets: Targets | None, folder: Path, own: OwnNetwork | None) -> None:
     """Write the network's source and, unless the data are synthetic, their description."""
-    network_source.write(AcousticModel.__module__, folder)
+    if own:
+        own.save_sources(folder)
+    else:
+        network_source.write(AcousticModel.__module__, folder)
     if prepared and targets:
         targets.save(folder)
         if prepared.manifest.is_from_audio and find_spec("pocketsphinx"):  # a host that only trains may lack it
             np.save(folder / TRANSITIONS, count_transitions(prepared))
 
 
-def loading_code(dimensions: dict[str, Any], unroll: int, targets: Targets | None) -> str:
+def loading_code(dimensions: dict[str, Any], unroll: int, targets: Targets | None, own: OwnNetwork | None) -> str:
     """Implement `Task.loading_code`. dimensions: the arguments of `AcousticModel`."""
-    lines = [
+    built_in = [
         network_source.import_code(AcousticModel.__module__, "AcousticModel"),
         f"model = {network_source.call_code('AcousticModel', **dimensions)}",
         "model.load_state_dict(state_dict)",
+    ]
+    lines = [
+        own.loading_code() if own else "\n".join(built_in),
         "model.eval()",
         f"# model(frames [batch, time, {dimensions['input']}]) gives logits [batch, time, {dimensions['states']}].",
         f"# It was trained and evaluated on sequences of {unroll} frames.",

@@ -21,7 +21,7 @@ from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.phones import phone_states_of_senones, phones_of
 from benchmarks.asr.prepared import Prepared, load_array
 from benchmarks.asr.recognizer import PhoneRecognizer
-from benchmarks.asr.speech_task import Dimensions, SpeechTask
+from benchmarks.asr.speech_task import Dimensions, SpeechTask, own_network
 from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets
 from benchmarks.asr.tasks import TASKS
 from benchmarks.asr.writing import UnusableUtterance
@@ -136,6 +136,8 @@ class SpeechModel(TrainedModel):
 
     def _make_model(self) -> nn.Module:
         of_data = {"input": self._targets.manifest.dimension, "states": len(self._targets.counts)}
+        if self.recipe.has_model_file:
+            return self.loaded(own_network(self.recipe, **of_data).make())
         dimensions = parse(Dimensions, "model_options", of_data | self.recipe.model_options)
         return self.loaded(AcousticModel(**dict(dimensions)))
 

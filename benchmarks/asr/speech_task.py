@@ -17,6 +17,7 @@ from benchmarks.asr.phones import PHONE_STATES
 from benchmarks.asr.prepared import Prepared, SubSequences
 from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets, merge_counts
 from benchmarks.common.options import Options, parse
+from benchmarks.common.own_network import OwnNetwork
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 
@@ -53,6 +54,12 @@ class Dimensions(Options):
     dropout: float = Field(0.0, ge=0, lt=1)
 
 
+def own_network(recipe: Recipe, input: int, states: int) -> OwnNetwork:
+    """Return the network of a recipe whose model is FILE.py:NAME."""
+    frames = parse(DataOptions, "data_options", recipe.data_options).unroll
+    return OwnNetwork(recipe, {"input": input, "states": states}, torch.zeros(frames, input), (frames, states))
+
+
 class SpeechTask(Task):
     """Classify each frame of speech by its tied state.
 
@@ -66,8 +73,8 @@ class SpeechTask(Task):
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True, targets: Targets | None = None) -> None:
         self.options = parse(DataOptions, "data_options", recipe.data_options)
-        if recipe.model != "bilstm":
-            raise RecipeError(f"task {recipe.task} supports only the model bilstm")
+        if recipe.model != "bilstm" and not recipe.has_model_file:
+            raise RecipeError(f"task {recipe.task} supports only the model bilstm, or your own as FILE.py:NAME")
         self.recipe = recipe
         self.train: SubSequences | RandomSpeech
         self.heldout: SubSequences | RandomSpeech
@@ -133,7 +140,9 @@ class SpeechTask(Task):
         self.levels = levels(targets.counts, evaluated, targets.silence)
 
     def _choose_model(self, **of_data: int) -> None:
-        self.dimensions = parse(Dimensions, "model_options", of_data | self.recipe.model_options)
+        self.own_network = own_network(self.recipe, **of_data) if self.recipe.has_model_file else None
+        options = {} if self.own_network else self.recipe.model_options
+        self.dimensions = parse(Dimensions, "model_options", of_data | options)
         self.classes = self.dimensions.states
 
     def _choose_heldout(self) -> None:
@@ -144,14 +153,14 @@ class SpeechTask(Task):
             self.data += f"; {wanted:,} of {available:,} held out"
 
     def make_model(self) -> nn.Module:
-        return AcousticModel(**dict(self.dimensions))
+        return self.own_network.make() if self.own_network else AcousticModel(**dict(self.dimensions))
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
-        exporting.save_files(self.prepared, self.targets, folder)
+        exporting.save_files(self.prepared, self.targets, folder, self.own_network)
         return {key: key for key in model.state_dict()}
 
     def loading_code(self, model: nn.Module, single_file: bool) -> str:
-        return exporting.loading_code(dict(self.dimensions), self.options.unroll, self.targets)
+        return exporting.loading_code(dict(self.dimensions), self.options.unroll, self.targets, self.own_network)
 
     def check_init_from(self, folder: Path) -> None:
         if not (self.prepared and self.targets and (folder / COUNTS).exists()):

@@ -9,7 +9,8 @@ Tasks (--set task=NAME):
     speech (any prepared corpus), swb300, swb2000
 
 Models (--set model=NAME):
-    bilstm, whose size is set by model_options.layers, cells and bottleneck
+    bilstm, whose size is set by model_options.layers, cells and bottleneck;
+    your own: FILE.py:NAME (docs/own-models.md)
 """
 
 import sys

@@ -7,6 +7,7 @@ from typing import Any
 from torch import nn
 
 from benchmarks.common import lora, network_source
+from benchmarks.common.own_network import OwnNetwork
 from benchmarks.cv import models
 from benchmarks.cv.models import from_timm
 from benchmarks.cv.preprocessing import Preprocessing
@@ -15,15 +16,21 @@ from horovod_dpsgd.training.model_folder import CLASSES
 
 @dataclass(frozen=True)
 class ImageExport:
-    """Implements `save_config` and `loading_code` of the image tasks. arguments: those of `models.make`."""
+    """Implements `save_config` and `loading_code` of the image tasks.
 
-    arguments: dict[str, Any]
+    network: the arguments of `models.make`, or the user's own.
+    """
+
+    network: dict[str, Any] | OwnNetwork
     preprocessing: Preprocessing
     class_names: tuple[str, ...] = ()
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
-        spec = models.specify(**self.arguments)
         self.preprocessing.write(folder)
+        if isinstance(self.network, OwnNetwork):
+            self.network.save_sources(folder)
+            return {key: key for key in model.state_dict()}
+        spec = models.specify(**self.network)
         if spec.lora_rank:
             # Runs of earlier versions froze one of two new output layers, and gave it an adapter
             head = {f"{name}.{key}" for name in from_timm.classifiers(model) for key in ("weight", "bias")}
@@ -35,7 +42,10 @@ class ImageExport:
         return {key: key for key in model.state_dict()}
 
     def loading_code(self, model: nn.Module, single_file: bool) -> str:
-        lines = [models.loading_code(models.specify(**self.arguments), model, single_file), "model.eval()"]
+        if isinstance(self.network, OwnNetwork):
+            lines = [self.network.loading_code(), "model.eval()"]
+        else:
+            lines = [models.loading_code(models.specify(**self.network), model, single_file), "model.eval()"]
         if self.class_names:
             lines += ["import json", f'with open(f"{{folder}}/{CLASSES}") as file:']
             lines.append("    classes = json.load(file)  # the name of each output")

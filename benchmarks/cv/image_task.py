@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common.listing import subfolders
+from benchmarks.common.own_network import OwnNetwork
 from benchmarks.common.wording import abridged
 from benchmarks.common.workers import default_workers
 from benchmarks.cv import class_folders, in_memory, models
@@ -68,6 +69,7 @@ class ImageTask(Task):
     shorter_side: int | None = None  # these three as in `Preprocessing`
     draft_side: int | None = None
     ranges = USUAL
+    own_network: OwnNetwork | None = None
     saved_adapter: Path | None = None
     _class_checksums: Sequence[int | None] = ()
     _uses_tables = False
@@ -101,7 +103,9 @@ class ImageTask(Task):
         recipe, data_set = self.recipe, data_set_of(self.recipe)
         self.reported_as = "folder" if data_set is DATA_SETS["folder"] else ""
         self.channels, self.size = data_set.channels, self.options.image_size or data_set.size
-        if self.options.pretrained_size and not self.options.image_size and recipe.model_options.get("pretrained"):
+        self.pretrained = recipe.model_options.get("pretrained", False)
+        has_known_weights = self.pretrained and not recipe.has_model_file
+        if self.options.pretrained_size and not self.options.image_size and has_known_weights:
             self.size = models.pretrained_size(recipe.model)
         self.stored_size = self.size if data_set.any_size else data_set.size
         if recipe.synthetic:
@@ -112,19 +116,15 @@ class ImageTask(Task):
             if may_fetch:  # only one learner of each node logs
                 self._log_what_was_found(files, remarks)
         self.other_errors = ("top5",) if self.classes >= TOP5_CLASSES else ()
-        fixed = {"name": recipe.model, "classes": self.classes, "image_size": self.size, "channels": self.channels}
-        if clashing := fixed.keys() & recipe.model_options.keys():
-            raise RecipeError(f"model_options: {', '.join(sorted(clashing))} cannot be set there")
-        self.model_arguments: dict[str, Any] = {**fixed, **recipe.model_options}
-        frozen = models.check(**self.model_arguments)  # fail early, while a bad option is still a one-line error
+        frozen = self._choose_model()
         if may_fetch:
             self._log_what_is_trained(frozen)
-        self.pretrained = pretrained = recipe.model_options.get("pretrained", False)
-        self.network = models.called(recipe.model, self.size, pretrained)
-        statistics = models.statistics(recipe.model, self.channels) if pretrained else (data_set.mean, data_set.std)
+        statistics = data_set.mean, data_set.std
+        if has_known_weights:
+            statistics = models.statistics(recipe.model, self.channels)
         decoding = self.shorter_side, self.ranges, self.draft_side
         preprocessing = Preprocessing(self.size, self.stored_size, *statistics, *decoding)
-        self.export = ImageExport(self.model_arguments, preprocessing, self.class_names)
+        self.export = ImageExport(self.own_network or self.model_arguments, preprocessing, self.class_names)
         self.chosen = _subset(self.train, self.options.subset)
         self.evaluated = _subset(self.heldout, self.options.heldout_subset)
         self.samples = len(self.chosen)
@@ -226,9 +226,24 @@ class ImageTask(Task):
 
     # ---- model ----
 
+    def _choose_model(self) -> list[str]:
+        """Check the model early, while a bad option is still a one-line error. Return the layers that LoRA skips."""
+        recipe = self.recipe
+        if recipe.has_model_file:
+            self.own_network = models.of_user(recipe, self.classes, self.size, self.channels)
+            return []
+        fixed = {"name": recipe.model, "classes": self.classes, "image_size": self.size, "channels": self.channels}
+        if clashing := fixed.keys() & recipe.model_options.keys():
+            raise RecipeError(f"model_options: {', '.join(sorted(clashing))} cannot be set there")
+        self.model_arguments: dict[str, Any] = {**fixed, **recipe.model_options}
+        self.network = models.called(recipe.model, self.size, self.pretrained)
+        return models.check(**self.model_arguments)
+
     def make_model(self) -> nn.Module:
         if self._table_error:
             raise self._table_error
+        if self.own_network:
+            return self.own_network.make()
         return models.build(models.specify(**self.model_arguments), self.saved_adapter)
 
     def load_config(self, folder: Path) -> None:

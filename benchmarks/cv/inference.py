@@ -81,19 +81,23 @@ class ImageClassifier(TrainedModel):
     ) -> Iterator[tuple[Tensor, list[Tag]]]:
         """Yield batches of logits, with the tags of their files. Threads decode the next batches meanwhile."""
         view, device = self._preprocessing, self.recipe.device
-        model = self._make_model().to(memory_format=torch.channels_last)
+        model, channels_last = self._make_model(), not self.recipe.has_model_file  # a user's `view` may fail with it
+        if channels_last:
+            model = model.to(memory_format=torch.channels_last)
         size = max(1, EVALUATION_PIXELS[device] // view.size**2)
         for batch in decoded_ahead(iter(lambda: list(islice(files, size)), []), view):
             for problem in (image for image, _ in batch if isinstance(image, DataError)):
                 skip(str(problem))
             if readable := [(image, tag) for image, tag in batch if isinstance(image, Tensor)]:
                 images = torch.stack([image for image, _ in readable]).to(device)
-                yield model(view.normalized(images, channels_last=True)), [tag for _, tag in readable]
+                yield model(view.normalized(images, channels_last)), [tag for _, tag in readable]
 
     def _make_model(self) -> nn.Module:
         view = self._preprocessing
         options = {key: value for key, value in self.recipe.model_options.items() if key != "standardize"}
         shape: dict[str, Any] = {"classes": len(self._classes), "image_size": view.size, "channels": len(view.mean)}
+        if self.recipe.has_model_file:
+            return self.loaded(models.of_user(self.recipe, **shape).make())
         adapter = self.files if (self.files / model_folder.ADAPTER_CONFIG).exists() else None
         return self.loaded(models.build(models.specify(self.recipe.model, **shape, **options), adapter))
 

@@ -25,20 +25,24 @@ class ModelOptions(of_function(mlp.mlp)):  # type: ignore[misc]
 
 
 class MnistTask(Task):
-    """Classification of digits by the model "mlp". Digits are vectors of 784 pixels in [0, 1], kept in memory."""
+    """Classification of digits, kept in memory. "mlp" gets vectors of 784 pixels in [0, 1], an own network images."""
 
     classes = 10
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
-        if recipe.model != "mlp":
-            raise RecipeError("task mnist supports only the model mlp")
+        if recipe.model != "mlp" and not recipe.has_model_file:
+            raise RecipeError("task mnist supports only the model mlp, or your own as FILE.py:NAME")
         if recipe.data_options:
             raise RecipeError(f"task mnist has no data_options: remove {', '.join(recipe.data_options)}")
-        self.options = dict(parse(ModelOptions, "model_options", recipe.model_options))
+        self.own_network = models.of_user(recipe, self.classes, 28, 1) if recipe.has_model_file else None
+        options = recipe.model_options
+        if self.own_network:
+            options = {"standardize": options.get("standardize", False)}
+        self.options = dict(parse(ModelOptions, "model_options", options))
         self.standardize = self.options.pop("standardize")
         self.model_arguments = {"name": "mlp", "classes": self.classes, "image_size": 28, "channels": 1, **self.options}
         mean, std = (MEAN, STD) if self.standardize else (0.0, 1.0)
-        self.export = ImageExport(self.model_arguments, Preprocessing(28, 28, (mean,), (std,)))
+        self.export = ImageExport(self.own_network or self.model_arguments, Preprocessing(28, 28, (mean,), (std,)))
         if recipe.synthetic:
             self.data = "synthetic digits"
             self.train, self.heldout = _random_digits(60_000), _random_digits(10_000)
@@ -49,7 +53,7 @@ class MnistTask(Task):
         self.samples, self.heldout_samples = len(self.train.labels), len(self.heldout.labels)
 
     def make_model(self) -> nn.Module:
-        return models.make(**self.model_arguments)
+        return self.own_network.make() if self.own_network else models.make(**self.model_arguments)
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         return self.export.save_config(model, folder)
@@ -79,7 +83,7 @@ class MnistTask(Task):
         return Score.of(model(images), labels)
 
     def _pixels(self, images: Tensor) -> Tensor:
-        pixels = images.flatten(1).float().div_(255)
+        pixels = (images[:, None] if self.own_network else images.flatten(1)).float().div_(255)
         return pixels.sub_(MEAN).div_(STD) if self.standardize else pixels
 
 

@@ -16,7 +16,8 @@ Models (--set model=NAME):
     for large images: alexnet, vgg11, vgg11-bn, resnet50, resnext50, densenet161;
     for small images: mlp, resnet18, senet18, vgg19, densenet121, googlenet, mobilenet, mobilenetv2,
     efficientnet-b0, efficientnet-b0-2019, shufflenet-g2, shufflenet-g3, resnext29-2x64d, resnext29-32x4d,
-    vgg11-plain, vgg16-plain, alexnet-plain
+    vgg11-plain, vgg16-plain, alexnet-plain;
+    your own: FILE.py:NAME (docs/own-models.md)
 """
 
 import sys

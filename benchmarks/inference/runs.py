@@ -1,8 +1,6 @@
 """Open a run, and choose the data to score it on."""
 
 import argparse
-import runpy
-import sys
 from importlib import import_module
 from pathlib import Path
 
@@ -11,12 +9,13 @@ import torch
 from benchmarks import tasks
 from benchmarks.common import splits
 from benchmarks.common.trained_model import Evaluation, TrainedModel
+from benchmarks.common.user_code import UserCode
 from horovod_dpsgd.errors import DataError, RecipeError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal import installed
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Task, recipe_file, saved_model
-from horovod_dpsgd.training.cli import TaskFactory
+from horovod_dpsgd.training.recipe import model_identity
 from horovod_dpsgd.training.run_log import CONFIG
 
 HELD_OUT = "heldout"  # as a split: what the run has evaluated on, by its own rule and options
@@ -29,11 +28,16 @@ def open_run(args: argparse.Namespace, own_task: str | None = None) -> TrainedMo
         raise UserError(f"{run} has no {CONFIG}: give the --output folder of a training command")
     recipe = recipe_file.load(str(run / CONFIG), run, {}, elsewhere=True)
     recipe.stored_run = run
+    if args.model:
+        if model_identity(args.model) != model_identity(recipe.model):
+            raise UserError(f"--model {args.model}: the run has trained {recipe.model}")
+        recipe.model, recipe.is_model_inherited = args.model, False
     if args.device == "cuda" and not torch.cuda.is_available():
         raise UserError("--device cuda: PyTorch finds no GPU here")
     recipe.device = "cpu"  # until `devices.choose`
     if own_task:
-        return TrainedModel(run, recipe, saved_model.load([args.run], args.step, args.best), _factory_in(own_task))
+        factory = UserCode(own_task, "--task").load()
+        return TrainedModel(run, recipe, saved_model.load([args.run], args.step, args.best), factory)
     try:
         program = tasks.benchmark_of(recipe.task)
     except RecipeError:
@@ -46,17 +50,6 @@ def open_run(args: argparse.Namespace, own_task: str | None = None) -> TrainedMo
     saved = saved_model.load([args.run], args.step, args.best)
     kind = import_module(f"benchmarks.{program}.inference").MODELS[recipe.task]
     return kind(run, recipe, saved, tasks.find(recipe.task))
-
-
-def _factory_in(place: str) -> TaskFactory:
-    file, _, name = place.rpartition(":")
-    if not Path(file).is_file():
-        raise UserError(f"--task {place}: FILE.py:NAME is expected, with an existing file")
-    sys.path.insert(0, str(Path(file).absolute().parent))  # as if it were run as a script
-    names = runpy.run_path(file)
-    if name not in names:
-        raise UserError(f"--task {place}: {file} does not define {name}")
-    return names[name]
 
 
 def evaluate(model: TrainedModel, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:

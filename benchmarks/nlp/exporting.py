@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import lora, network_source
+from benchmarks.common.own_network import OwnNetwork
 from benchmarks.nlp.models import hugging_face, transformer
-from benchmarks.nlp.models.transformer import Transformer
 from benchmarks.nlp.tokenizing import END_OF_TEXT, FILE
 from horovod_dpsgd.system.files import write_json
 
@@ -51,9 +51,12 @@ def set_special_tokens(model: Any, tokenizer: Any) -> None:
             model.generation_config.eos_token_id = sorted(ends)
 
 
-def save_transformer(model: Transformer, tokenizer_file: Path | None, folder: Path) -> dict[str, str]:
-    """Write the source of our own model and its tokenizer. This needs neither transformers nor tokenizers."""
-    network_source.write(transformer.__name__, folder)
+def save_plain_model(model: Any, own: OwnNetwork | None, tokenizer_file: Path | None, folder: Path) -> dict[str, str]:
+    """Write the source of our transformer or of the user's network, and its tokenizer, without transformers."""
+    if own:
+        own.save_sources(folder)
+    else:
+        network_source.write(transformer.__name__, folder)
     if tokenizer_file:
         shutil.copyfile(tokenizer_file, folder / FILE)
         write_json(folder / "tokenizer_config.json", {"tokenizer_class": "PreTrainedTokenizerFast"})
@@ -102,13 +105,14 @@ def _tokenizer_code(tokenizer: Any, model_type: str | None = None) -> str:
     return f"{remark}from transformers import {kind}\ntokenizer = {kind}.from_pretrained(folder)\n"
 
 
-def transformer_code(model: Transformer, has_tokenizer: bool) -> str:
-    """Return the code that defines `model` and `tokenizer` for our own model."""
-    sizes = f"{model.tokens.num_embeddings}, {model.positions.num_embeddings}, {model.shape!r}"
-    code = (
-        f"{network_source.import_code(transformer.__name__, 'Shape', 'Transformer')}\n"
-        f"model = Transformer({sizes}).eval()\n"
-        "model.load_state_dict(state_dict)  # model(tokens) returns the logits of each next token\n"
-    )
+def plain_model_code(model: Any, own: OwnNetwork | None, has_tokenizer: bool) -> str:
+    """Return the code that defines `model` and `tokenizer` for our transformer or the user's network."""
+    if own:
+        code = own.loading_code()
+    else:
+        sizes = f"{model.tokens.num_embeddings}, {model.positions.num_embeddings}, {model.shape!r}"
+        code = network_source.import_code(transformer.__name__, "Shape", "Transformer")
+        code += f"\nmodel = Transformer({sizes})\nmodel.load_state_dict(state_dict)"
+    code += "\nmodel.eval()  # model(tokens) returns the logits of each next token\n"
     tokenizer = "from transformers import AutoTokenizer\ntokenizer = AutoTokenizer.from_pretrained(folder)\n"
     return code + tokenizer if has_tokenizer else code

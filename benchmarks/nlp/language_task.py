@@ -14,9 +14,10 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common.options import Options, parse
+from benchmarks.common.own_network import load_code
 from benchmarks.nlp import corpora, dialogues, exporting, layouts, models, token_files, unigram
 from benchmarks.nlp.models import hugging_face
-from benchmarks.nlp.models.transformer import Transformer
+from benchmarks.nlp.models.own import OwnLanguageModel
 from benchmarks.nlp.texts import Text, WholeText
 from benchmarks.nlp.token_files import Tokens
 from benchmarks.nlp.tokenizing import (
@@ -87,6 +88,8 @@ class LanguageTask(Task):
     records: dialogues.Dialogues | None = None  # the training text, if it consists of conversations
     tokenizing: TokenizerSource | None = None  # None for synthetic text
     tokenizer_file: Path | None = None  # the copy in the cache, beside the tokens
+    own_network: OwnLanguageModel | None = None
+    maker: models.Maker
     largest_token: int | None = None  # that occurs in the text
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True, scored: Tokens | None = None) -> None:
@@ -98,10 +101,10 @@ class LanguageTask(Task):
         if scored:
             self._hold_out(scored)
             return
+        if recipe.has_model_file:
+            load_code(recipe)  # tokenizing may take hours, so report a wrong name first
         self._read(may_fetch)
-        # Some tokenizers have a few more tokens than their pretrained models, for images or padding
-        needed = self.largest_token + 1 if self.pretrained and self.largest_token else self.classes
-        self.maker = models.find(recipe.model, needed, self.options.block_size, recipe.model_options, may_fetch)
+        self._choose_model(may_fetch)
 
     def _read(self, may_fetch: bool) -> None:
         recipe, heldout_part = self.recipe, f"the {self.options.heldout} part"
@@ -221,6 +224,16 @@ class LanguageTask(Task):
 
     # ---- model ----
 
+    def _choose_model(self, may_fetch: bool) -> None:
+        recipe, positions = self.recipe, self.options.block_size
+        if recipe.has_model_file:
+            self.own_network = OwnLanguageModel(recipe, self.classes, positions)
+            self.maker = self.own_network.make
+            return
+        # Some tokenizers have a few more tokens than their pretrained models, for images or padding
+        needed = self.largest_token + 1 if self.pretrained and self.largest_token else self.classes
+        self.maker = models.find(recipe.model, needed, positions, recipe.model_options, may_fetch)
+
     def make_model(self) -> nn.Module:
         return self.maker()
 
@@ -238,8 +251,8 @@ class LanguageTask(Task):
             )
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
-        if isinstance(model, Transformer):
-            tensors = exporting.save_transformer(model, self.tokenizer_file, folder)
+        if models.is_plain(model):
+            tensors = exporting.save_plain_model(model, self.own_network, self.tokenizer_file, folder)
             if self.records and self.records.tokenizer:  # with its chat template and its end token
                 self.records.tokenizer.save_pretrained(folder)
             return tensors
@@ -248,8 +261,8 @@ class LanguageTask(Task):
         return exporting.save_config(model, self._tokenizer, folder)
 
     def loading_code(self, model: nn.Module, single_file: bool) -> str:
-        if isinstance(model, Transformer):
-            code = exporting.transformer_code(model, has_tokenizer=self.tokenizing is not None)
+        if models.is_plain(model):
+            code = exporting.plain_model_code(model, self.own_network, has_tokenizer=self.tokenizing is not None)
         else:
             code = exporting.loading_code(model, self._tokenizer, single_file)
         if code and self.by_lines and self.tokenizing and not self.records:

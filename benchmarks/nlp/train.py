@@ -10,7 +10,8 @@ Tasks (--set task=NAME):
     text (your own), wikitext103, novels, chat (conversations), passages (text classification)
 
 Models (--set model=NAME):
-    transformer (the paper's), gpt2, or hf:NAME_OR_FOLDER, whose weights --set model_options.pretrained=true loads
+    transformer (the paper's), gpt2, or hf:NAME_OR_FOLDER, whose weights --set model_options.pretrained=true loads;
+    your own: FILE.py:NAME (docs/own-models.md)
 """
 
 import sys

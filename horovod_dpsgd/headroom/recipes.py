@@ -13,7 +13,7 @@ from horovod_dpsgd.headroom.jobs import ALGORITHMS, ShortRuns, fail, say
 from horovod_dpsgd.headroom.judgement import Outcome, of_recipe
 from horovod_dpsgd.headroom.ladder import Baseline, ladder
 from horovod_dpsgd.report.runs import Run, load
-from horovod_dpsgd.training.recipe import Recipe
+from horovod_dpsgd.training.recipe import Recipe, is_model_file
 from horovod_dpsgd.training.run_log import CONFIG, RESULT
 
 AFTER_WARMUP = 100  # the default number of steps after the warm-up
@@ -35,6 +35,7 @@ RESCALE = "rescale_updates"
 class RecipeRuns(ShortRuns):
     has_recipe = True
     _rescales = False  # whether DPSGD's runs add rescale_updates to the recipe
+    _own_model: Sequence[str] = ()  # the arguments that name the model's file again
 
     def dry_run(self) -> list[str]:
         over, steps = self.options.over, self.options.steps or "STEPS"
@@ -45,8 +46,12 @@ class RecipeRuns(ShortRuns):
 
     def prepare(self) -> None:
         self._claim_output()
+        # The pilot always runs: it checks that the recipe has not changed, and tells which model file the user names
+        (self.options.output / PILOT / RESULT).unlink(missing_ok=True)
         options, pilot = self.options, self._run(PILOT, self._pilot())
         base = Baseline(pilot)
+        if is_model_file(model := pilot.result["model"]):
+            self._own_model = [f"--set=model={json.dumps(model)}"]
         self._rescales = base.config["optimizer"] != "sgd" and not base.config[RESCALE] and not self._has_chosen()
         self.steps = options.steps or base.warmup + AFTER_WARMUP
         if self.steps <= base.warmup:
@@ -83,7 +88,7 @@ class RecipeRuns(ShortRuns):
 
     def command(self, name: str, algo: str, argv: Sequence[str], seed: int | str, steps: int | str) -> list[str]:
         """Return the command of a run that follows the recipe up to the peak rate, and then holds this rate."""
-        recipe = ["--recipe", str(self.options.output / PILOT / CONFIG), "--algo", algo]
+        recipe = ["--recipe", str(self.options.output / PILOT / CONFIG), *self._own_model, "--algo", algo]
         recipe += NO_MIXING if algo == "ssgd" else [f"--set={RESCALE}=true"] * self._rescales
         return self._bare(name, *recipe, *argv, "--seed", str(seed), "--max-steps", str(steps), *HOLD_PEAK_LR)
 
@@ -97,7 +102,7 @@ class RecipeRuns(ShortRuns):
 
     def _run(self, name: str, command: list[str]) -> Run:
         folder = self.options.output / name
-        if name == PILOT or not (folder / RESULT).exists():  # the pilot checks that the recipe has not changed
+        if not (folder / RESULT).exists():
             status, log = self._start(name, command)
             if status:
                 fail(status, log)

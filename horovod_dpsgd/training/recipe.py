@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 import shutil
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -56,6 +57,7 @@ class Recipe(BaseModel):
     model_config = ConfigDict(extra="forbid", allow_inf_nan=False, protected_namespaces=())
 
     _stored_run: Path | None = PrivateAttr(None)
+    _is_model_inherited: bool = PrivateAttr(False)
 
     format: int = Field(FORMAT, ge=FORMAT, le=FORMAT)  # in which runs are stored
     legacy: list[Legacy] = []  # what a run of an older format keeps doing; `upgrade` sets it
@@ -206,6 +208,20 @@ class Recipe(BaseModel):
         self._stored_run = folder
 
     @property
+    def has_model_file(self) -> bool:
+        """Whether `model` names the user's own code, as FILE.py:NAME."""
+        return is_model_file(self.model)
+
+    @property
+    def is_model_inherited(self) -> bool:
+        """Whether only a stored run names the model's file. Anybody may have written that, so it is not executed."""
+        return self._is_model_inherited
+
+    @is_model_inherited.setter
+    def is_model_inherited(self, value: bool) -> None:
+        self._is_model_inherited = value
+
+    @property
     def mixing(self) -> Mixing:
         return Mixing.among(vars(self))
 
@@ -345,7 +361,18 @@ def shaping(keys: Mapping[str, Any], free: Collection[str]) -> dict[str, Any]:
         group: {key: value for key, value in keys[group].items() if key != option}
         for group, option in FREE_OPTIONS.items()
     }
-    return {key: value for key, value in keys.items() if key not in free} | groups
+    model = {"model": model_identity(keys["model"])}
+    return {key: value for key, value in keys.items() if key not in free} | groups | model
+
+
+def is_model_file(model: object) -> bool:
+    """Return whether a recipe's model is FILE.py:NAME, or FILE.py by mistake. hf: and timm/ name libraries' models."""
+    return re.fullmatch(r"(?!hf:|timm/).*\.py(:[^/]*)?", str(model)) is not None
+
+
+def model_identity(model: object) -> object:
+    """Return what two recipes have in common if their model is the same: its file may have moved to another folder."""
+    return os.path.basename(str(model)) if is_model_file(model) else model
 
 
 def _is_json(value: Any) -> bool:

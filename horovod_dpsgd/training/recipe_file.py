@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import recipe_yaml, upgrade
-from horovod_dpsgd.training.recipe import ELSEWHERE, LENGTHS, TEXT_KEYS, Recipe
+from horovod_dpsgd.training.recipe import ELSEWHERE, LENGTHS, TEXT_KEYS, Recipe, is_model_file, model_identity
 
 RATES = {"lr", "lr_scale"}
 WARMUPS = {"warmup", "warmup_epochs"}
@@ -37,6 +37,7 @@ def load(
     * If the file's lr is base_lr by linear scaling, another batch size changes it.
     * An overridden batch_size or accumulate is final: it drops min_rank_batch or auto_accumulate.
     * Another model drops the file's model_options, except for `TUNING`. A pretrained one drops its tokenizer too.
+      A model FILE.py:NAME drops them all.
 
     elsewhere: the recipe is for another machine, so what this one lacks does not matter. resumed: the recipe stored by
     the run to resume. Keys that a recipe in `folder` has gained since that run began are ignored.
@@ -51,6 +52,7 @@ def load(
         known = ", ".join(sorted(p.stem for p in folder.glob("*.yaml")))
         raise RecipeError(f"recipe {name_or_file!r} cannot be read (No such file or directory); known here: {known}")
     keys, lines = read(path, text)
+    is_of_a_run = path.name == "config.yaml" or "format" in keys  # a copy under another name has that key too
     synthetic_lr = keys.pop("synthetic_lr", None)
     if synthetic_lr is not None and overrides.get("synthetic") and not RATES & overrides.keys():
         keys["lr"] = synthetic_lr
@@ -58,7 +60,7 @@ def load(
         del keys["lr"]
     if resumed and _is_built_in(path, folder):
         _drop_new_keys(keys, resumed)
-    if "model" in overrides and overrides["model"] != keys.get("model"):
+    if "model" in overrides and model_identity(overrides["model"]) != model_identity(keys.get("model")):
         _drop_own_model(keys, overrides)
     for alternatives in (LENGTHS, WARMUPS, RATES):
         if alternatives & overrides.keys():
@@ -78,7 +80,9 @@ def load(
         _lower_warmup(keys)
     if resumed:
         _keep_settled(keys, resumed)
-    return _validated(keys, places, elsewhere)
+    recipe = _validated(keys, places, elsewhere)
+    recipe.is_model_inherited = recipe.has_model_file and is_of_a_run and "model" not in overrides
+    return recipe
 
 
 def read(path: Path, text: str = "") -> tuple[dict[str, Any], dict[str, int]]:
@@ -119,6 +123,12 @@ def _drop_own_model(keys: dict[str, Any], overrides: dict[str, Any]) -> None:
     """Remove what belongs to the file's own model."""
     options, data = keys.get("model_options"), keys.get("data_options")
     kept = {key: options[key] for key in TUNING if isinstance(options, dict) and key in options}
+    if is_model_file(overrides["model"]):
+        if kept.get("pretrained"):
+            keys.pop("freeze_batch_norm", None)
+        if isinstance(data, dict) and not is_model_file(keys.get("model")):
+            data.pop("channels_last", None)  # `Tensor.view` fails on this layout
+        kept = {}
     final = _merged(kept, overrides.get("model_options", {}))
     if kept.get("pretrained") and isinstance(final, dict) and final["pretrained"] and isinstance(data, dict):
         data.pop("tokenizer", None)

@@ -25,10 +25,12 @@ def check_classes(trained: Sequence[str], task: Task) -> None:
     listed = ", ".join(changes[:MAX_LISTED] + ["..."] * (len(changes) > MAX_LISTED))
     if len(trained) != len(task.class_names) or any(old in task.class_names for old, _ in changed.values()):
         raise DataError(f"the run was trained on other classes ({listed}): restore their names, or start a new run")
-    if changes and environment_local_rank() == 0:
-        _warn_once(f"classes were renamed ({listed}): make sure that each has kept its place in their order")
+    if changes:
+        warn_once(f"classes were renamed ({listed}): make sure that each has kept its place in their order")
 
 
 @cache
-def _warn_once(line: str) -> None:
-    say(f"warning: {line}")
+def warn_once(line: str) -> None:
+    """Print a warning once on each host."""
+    if environment_local_rank() == 0:
+        say(f"warning: {line}")

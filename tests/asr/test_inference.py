@@ -17,7 +17,8 @@ from support.speech import RATE, spoken, write
 from benchmarks.asr.phones import PHONES, phone_states_of_senones
 from benchmarks.asr.speech_task import SpeechTask, mask_frequencies
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.training import Recipe, saved_model
+from horovod_dpsgd.training import Recipe, model_folder, saved_model
+from horovod_dpsgd.training.evaluation import evaluate_alone
 from horovod_dpsgd.training.run_folder import read_result
 
 
@@ -44,6 +45,20 @@ def make_run(vowels, tmp_path, learners):
         return train(recipe, SpeechTask(recipe), learners, tmp_path / "run"), recipe
 
     return make_run
+
+
+def test_a_network_of_ones_own_recognizes_vowels_and_is_exported(vowels, tmp_path, learners):
+    file = write(tmp_path / "net.py", "import torch\nmake = lambda input, states: torch.nn.Linear(input, states)")
+    training = {"optimizer": "adam", "lr": 0.02, "batch_size": 16, "max_steps": 80}
+    recipe = Recipe(task="speech", data_dir=vowels / "prepared", model=f"{file}:make", **training)
+    run = train(recipe, task := SpeechTask(recipe), learners, tmp_path / "run")
+    loss = pytest.approx(read_result(run)["heldout"]["loss"])
+    assert evaluate(run, "--model", recipe.model)["loss"] == loss
+    assert predict(run, vowels / "heldout", "--model", recipe.model)[0]["phones"] == "OW IY"
+    assert "--model" in refusal(predict, run, vowels / "heldout")
+    usage = {"folder": str(run / "export"), "state_dict": saved_model.load([run]).weights}
+    exec(model_folder.loading_code(run, single_file=True), usage)
+    assert evaluate_alone(usage["model"], task).loss == loss
 
 
 @pytest.mark.parametrize("targets", ["tied-states", "phone-states"])

@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 from benchmarks.common import lora, network_source
 from benchmarks.common.network_source import call_code
 from benchmarks.common.options import of_function, parse
+from benchmarks.common.own_network import OwnNetwork
 from benchmarks.cv.models import (
     alexnet,
     densenet,
@@ -34,6 +35,7 @@ from benchmarks.cv.models.layers import Shape
 from benchmarks.cv.models.spec import Spec
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.terminal.installed import require
+from horovod_dpsgd.training import Recipe
 
 # This project's models: for small images, of any width. Each function takes a Shape, and options as keywords.
 MODELS: dict[str, Callable[..., nn.Module]] = {
@@ -107,6 +109,15 @@ def build(spec: Spec, saved_adapter: Path | None = None) -> nn.Module:
     return lora.adapted(model, spec.lora_rank, _head(model), without=unused)
 
 
+def of_user(recipe: Recipe, classes: int, image_size: int, channels: int) -> OwnNetwork:
+    """Return the network of a recipe whose model is FILE.py:NAME."""
+    if recipe.task == "mnist":  # one of its model_options is for the data
+        options = {key: value for key, value in recipe.model_options.items() if key != "standardize"}
+        recipe = recipe.model_copy(update={"model_options": options})
+    sizes = {"classes": classes, "image_size": image_size, "channels": channels}
+    return OwnNetwork(recipe, sizes, torch.zeros(channels, image_size, image_size), (classes,))
+
+
 def _head(model: nn.Module) -> list[str]:
     """Return the names of a model's output layers. Distilled models of timm have two."""
     return from_timm.classifiers(model) or lora.layers(model)[-1:]
@@ -121,7 +132,7 @@ def _without_adapters(spec: Spec) -> nn.Module:
     if builder := own_builder(spec):
         return builder(spec.shape, **dict(parse(of_function(builder), "model_options", spec.options)))
     if name not in imagenet.PAPER and not imagenet.is_known(name):
-        known = ", ".join([*NAMES, "timm/NAME"])
+        known = ", ".join([*NAMES, "timm/NAME", "FILE.py:NAME"])
         raise RecipeError(f"unknown model {name!r}: choose one of {known}, or a classifier of torchvision's")
     return imagenet.make(spec)
 

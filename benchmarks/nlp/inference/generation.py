@@ -9,7 +9,7 @@ from torch import Tensor
 
 from benchmarks.common.trained_model import Request
 from benchmarks.nlp.inference.spelling import Spelling
-from benchmarks.nlp.models.transformer import Transformer
+from benchmarks.nlp.models import is_plain
 
 GREEDY_BELOW = 1e-5  # dividing by a lower temperature may overflow
 KEPT = 0.75  # share of a full context that `generate` restarts with. Keeping all would leave no use for its cache
@@ -30,7 +30,7 @@ class Continuation:
         is_greedy, limit, kept = temperature < GREEDY_BELOW, len(self._tokens) + self._request.max_new_tokens, context
         while not self.has_ended and len(self._tokens) < limit:
             window = torch.tensor([self._tokens[-kept:]], device=device)
-            if isinstance(model, Transformer):
+            if is_plain(model):
                 logits = model(window)[0, -1]
                 self.put(logits.argmax() if is_greedy else (logits / temperature).softmax(0).multinomial(1))
                 continue

@@ -19,7 +19,7 @@ from benchmarks.nlp.inference.spelling import Spelling
 from benchmarks.nlp.inference.text_model import TextModel
 from benchmarks.nlp.language_task import DataOptions, LanguageTask
 from benchmarks.nlp.models import hugging_face, output_layer
-from benchmarks.nlp.models.transformer import Transformer
+from benchmarks.nlp.models.own import OwnLanguageModel
 from benchmarks.nlp.texts import Part, WholeText, line_parts
 from benchmarks.nlp.tokenizing import (
     END_OF_TEXT,
@@ -124,7 +124,7 @@ class LanguageModel(TextModel):
     def _prepare_generation(self, model: Any) -> tuple[int, set[int]]:
         """Return how many tokens the model can read, and its end tokens. Drop its own defaults, such as top_p."""
         context = self._options.block_size - 1  # the last token of a block is never an input
-        if isinstance(model, Transformer):
+        if models.is_plain(model):
             ends = set(map(self._encoder.tokenizer.token_to_id, (END_OF_TEXT, "</s>")))
         else:
             if self.recipe.model_options.get("pretrained"):
@@ -157,6 +157,8 @@ class LanguageModel(TextModel):
     # ---- the run's files ----
 
     def _make_model(self) -> Any:
+        if self.recipe.has_model_file:
+            return self.loaded(OwnLanguageModel(self.recipe, self._encoder.vocabulary, self._options.block_size).make())
         if self.has_config:
             model = hugging_face.saved_model("AutoModelForCausalLM", self.files)
             output_layer.probe(model)

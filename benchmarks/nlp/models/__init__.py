@@ -72,7 +72,7 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
     elif named:
         config = hugging_face.named_config(place, vocabulary, positions, others, common.pretrained, may_fetch)
     else:
-        raise RecipeError(f"unknown model {name!r}: choose transformer, gpt2, or {hugging_face.PREFIX}NAME_OR_FOLDER")
+        raise RecipeError(f"unknown model {name!r}: choose transformer, gpt2, hf:NAME_OR_FOLDER or FILE.py:NAME")
     maker = partial(hugging_face.make, config, place if common.pretrained else None, getattr(torch, common.base_dtype))
     return partial(_make, maker, common)
 
@@ -112,10 +112,15 @@ def layer_norm_gains(model: nn.Module) -> list[Tensor]:
     return [weight for weight in weights if isinstance(weight, Tensor)]
 
 
+def is_plain(model: nn.Module) -> bool:
+    """Return whether `model(tokens)` gives logits, unlike a model of transformers. The model may be wrapped."""
+    inner = _unwrapped(model)
+    return isinstance(inner, Transformer) or any(hasattr(each, "returns_plain_logits") for each in (model, inner))
+
+
 def logits(model: nn.Module, tokens: Tensor) -> Tensor:
     """Return logits [B, T, vocabulary] for tokens [B, T]. The model may be compiled, and in DistributedDataParallel."""
-    ours = isinstance(_unwrapped(model), Transformer)
-    return model(tokens) if ours else model(input_ids=tokens, use_cache=False).logits
+    return model(tokens) if is_plain(model) else model(input_ids=tokens, use_cache=False).logits
 
 
 def logits_at(model: nn.Module, tokens: Tensor, chosen: Tensor) -> tuple[Tensor, Callable[[Tensor], Tensor]]:
