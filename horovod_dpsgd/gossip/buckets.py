@@ -1,12 +1,15 @@
 """Collective operations on many tensors, in buckets that are small next to them."""
 
 from collections.abc import Iterator, Sequence
+from typing import TypeVar
 
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import cut
 from horovod_dpsgd.parameters import copy_by_dtype
+
+Item = TypeVar("Item")
 
 
 def in_buckets(tensors: Sequence[Tensor], limit: int, dtype: torch.dtype, device: torch.device) -> Iterator[Tensor]:
@@ -28,9 +31,9 @@ def views_by_bucket(tensors: Sequence[Tensor], limit: int) -> list[list[Tensor]]
     return grouped(pieces, [piece.numel() for piece in pieces], limit)
 
 
-def grouped(tensors: Sequence[Tensor], sizes: list[int], limit: int) -> list[list[Tensor]]:
-    """Return consecutive tensors in groups whose sizes add up to at most `limit`. A larger tensor is alone."""
-    return [[tensors[index] for index, _, _ in block] for block in cut(sizes, limit, uncut=[True] * len(sizes))]
+def grouped(items: Sequence[Item], sizes: list[int], limit: int) -> list[list[Item]]:
+    """Return consecutive items in groups whose sizes add up to at most `limit`. A larger item is alone."""
+    return [[items[index] for index, _, _ in block] for block in cut(sizes, limit, uncut=[True] * len(sizes))]
 
 
 def _pieces(tensor: Tensor, limit: int) -> list[Tensor]:

@@ -98,6 +98,23 @@ def test_weights_stay_when_they_are_frozen_or_the_learning_rate_is_zero():
     assert not learner.train(3).any()
 
 
+@pytest.mark.parametrize("zero", [0.0, torch.tensor(0.0)])
+def test_no_momentum_builds_up_at_a_learning_rate_of_zero(zero):
+    learner = Learner(noise=0, lr=zero)
+    learner.train(40)
+    learner.optimizer.param_groups[0]["lr"] = 0.01
+    assert learner.train(1).mean().item() == pytest.approx(-0.01 / 4, rel=0.02)
+
+
+@pytest.mark.parametrize(("dtype", "beta_1", "reason"), [(torch.half, 0.9, "float32"), (torch.float, 0.99, "beta_1")])
+def test_groups_that_are_added_later_are_checked(dtype, beta_1, reason):
+    learner = Learner()
+    learner.train(2)
+    learner.optimizer.add_param_group({"params": nn.Parameter(torch.ones(3, dtype=dtype)), "betas": (beta_1, 0.999)})
+    with pytest.raises(ValueError, match=reason):
+        learner.train(1)
+
+
 def test_the_momentum_fades_when_a_learner_is_left_alone():
     learner = Learner()
     learner.train(20)

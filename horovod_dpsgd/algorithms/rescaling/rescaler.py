@@ -95,6 +95,8 @@ class Rescaler:
     def traits(self) -> OptimizerTraits:
         """The description of the optimizer. It is renewed if the script has added or removed parameters."""
         if [len(group["params"]) for group in self._optimizer.param_groups] != self._traits.group_sizes:
+            if self._slow_momentum:
+                self._slow_momentum.check_groups()
             self._traits = OptimizerTraits(self._optimizer, self._is_enabled, self._traits.may_warn)
         return self._traits
 

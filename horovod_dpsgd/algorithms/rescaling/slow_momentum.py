@@ -13,16 +13,19 @@ slowly, so it is enough to compute u in every fourth step.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.rescaling.groups import Group
 from horovod_dpsgd.errors import ModelError
+from horovod_dpsgd.gossip.buckets import grouped
+from horovod_dpsgd.parameters import copy_by_dtype, scratch_elements
 from horovod_dpsgd.pytorch.combined import members_of
+from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.pytorch.dtensor import local
-from horovod_dpsgd.pytorch.optimizers import class_of_step
+from horovod_dpsgd.pytorch.optimizers import class_of_step, parameters_of
 
 STATE_KEY = "slow_momentum"
 HORIZON = 32  # v averages over G times this many steps
@@ -30,7 +33,16 @@ START_STEP = 100  # v stays 0 until then: the first updates all point one way, a
 MAX_GAIN = 8  # so that v never lags by more than 256 steps
 MAX_BETA_1 = 0.96  # if Adam's own momentum lasts longer than HORIZON, the two together oscillate
 INTERVAL, MIN_BETA_1 = 4, 0.85  # u is computed once in this many updates, or in each if beta_1 is smaller
-CPU_PIECE, GPU_PIECE = 2**17, 2**22  # elements: a CPU keeps them in its cache, and a GPU needs few kernel launches
+CPU_PIECE = 2**17  # elements, which a CPU keeps in its cache
+
+
+class _Updated(NamedTuple):
+    """A parameter that Adam has just updated, its position and state in the optimizer, and its rescaling."""
+
+    parameter: Tensor
+    position: int
+    state: dict[str, Any]
+    factor: float
 
 
 class SlowMomentum:
@@ -45,10 +57,15 @@ class SlowMomentum:
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
         self.updates: dict[int, int] = {}
+        self._last_steps: dict[Tensor, tuple[Readback, int]] = {}  # by Adam's count: a copy, and its index there
         for member in members_of(optimizer):
             if class_of_step(member) not in (torch.optim.Adam, torch.optim.AdamW):
                 raise ModelError(f"slow_momentum needs torch.optim.Adam or AdamW, not {type(member).__name__}")
-        for group in optimizer.param_groups:
+        self.check_groups()
+
+    def check_groups(self) -> None:
+        """Raise ModelError for a parameter group that it does not support."""
+        for group in self._optimizer.param_groups:
             if (beta_1 := float(group["betas"][0])) > MAX_BETA_1:
                 raise ModelError(f"slow_momentum is unstable with a beta_1 above {MAX_BETA_1}, such as {beta_1:g}")
             for p in group["params"]:
@@ -66,33 +83,74 @@ class SlowMomentum:
         """Call it after the optimizer's step. factors: the rescaling of each parameter, in the order of the groups."""
         if job_step < START_STEP:
             return
-        held = ((p, group) for group in self._optimizer.param_groups for p in group["params"])
-        states = self._optimizer.state
-        for i, ((p, group), factor) in enumerate(zip(held, factors, strict=False)):
-            if not (p.requires_grad and p.grad is not None and (state := states.get(p))):
-                continue
-            self.updates[i] = self.updates.get(i, 0) + 1
-            velocity, beta_1, lr = _velocity(p, state), group["betas"][0], group["lr"]
-            interval = INTERVAL if isinstance(beta_1, float) and beta_1 >= MIN_BETA_1 else 1
-            if self.updates[i] % interval == 0:
-                _follow_update(velocity, state, group, (1 - 1 / gain) * factor, rate=interval / (HORIZON * gain))
-            for weights, v in _pieces(p, velocity):
-                if isinstance(lr, Tensor):  # passing it as `alpha` would synchronize with the GPU
-                    weights.sub_(v.to(weights.dtype).mul_(lr.squeeze()))
-                else:
-                    weights.sub_(v, alpha=lr)
+        states, remaining = self._optimizer.state, enumerate(factors)
+        trained = (p for p in parameters_of(self._optimizer) if p.requires_grad)
+        # A little less than the exchange's, since the allocator rounds up each of a bucket's tensors
+        gpu_scratch = scratch_elements(sum(local(p).nbytes for p in trained), torch.float32) * 7 // 8
+        for group in self._optimizer.param_groups:
+            updated = [
+                _Updated(p, position, states[p], factor)
+                for p, (position, factor) in zip(group["params"], remaining, strict=False)
+                if p.requires_grad and p.grad is not None and states.get(p)
+            ]
+            # While weights stand still, all their updates point one way. v would sum them, and overshoot later
+            if updated and (_is_on_gpu(group["lr"]) or group["lr"] != 0):
+                self._step_group(group, updated, gain, gpu_scratch)
+
+    def _step_group(self, group: Group, updated: list[_Updated], gain: float, gpu_scratch: int) -> None:
+        beta_1, lr = group["betas"][0], group["lr"]
+        interval = INTERVAL if isinstance(beta_1, float) and beta_1 >= MIN_BETA_1 else 1
+        for each in updated:
+            self.updates[each.position] = self.updates.get(each.position, 0) + 1
+        if due := [each for each in updated if self.updates[each.position] % interval == 0]:
+            steps = [self._count_steps(each.state["step"]) for each in due]
+            _follow_updates(due, steps, group, 1 - 1 / gain, interval / (HORIZON * gain), gpu_scratch)
+        self._read_ahead([each.state["step"] for each in updated if (self.updates[each.position] + 1) % interval == 0])
+        pairs = [(each.parameter, _velocity(each.parameter, each.state)) for each in updated]
+        for _, weights, velocities in _buckets(pairs, gpu_scratch):
+            if isinstance(lr, Tensor):  # passing it as `alpha` would synchronize with the GPU
+                torch._foreach_sub_(weights, torch._foreach_mul(_widened(velocities, weights), lr.squeeze()))
+            else:
+                torch._foreach_sub_(weights, _widened(velocities, weights), alpha=lr)
+
+    def _read_ahead(self, counts: list[Tensor]) -> None:
+        """A fused optimizer counts its steps on the GPU. They are copied one update early, which saves a wait."""
+        for device in {count.device for count in counts if _is_on_gpu(count)}:
+            there = [count for count in counts if count.device == device]
+            copy = Readback(torch.stack([local(count) for count in there]))
+            self._last_steps |= {count: (copy, index) for index, count in enumerate(there)}
+
+    def _count_steps(self, count: Tensor) -> float:
+        if count not in self._last_steps:
+            return float(local(count))
+        copy, index = self._last_steps.pop(count)
+        return float(copy.result()[index]) + 1
 
 
-def _follow_update(velocity: Tensor, state: dict[str, Any], group: Group, factor: float, rate: float) -> None:
-    """Move v by the fraction `rate` towards `factor` times Adam's last update."""
-    # These stay tensors, because a fused optimizer counts its steps on the GPU
-    first_bias, second_bias = (1 - beta ** local(state["step"]) for beta in group["betas"])
-    root = second_bias.sqrt()
-    scale, eps = rate * factor * root / first_bias, group["eps"] * root
-    second_moment = state["max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"]
-    for v, exp_avg, exp_avg_sq in _pieces(velocity, state["exp_avg"], second_moment):
-        denominator = exp_avg_sq.sqrt().add_(eps)
-        v.copy_(torch.div(exp_avg, denominator, out=denominator).mul_(scale).add_(v, alpha=1 - rate))
+def _follow_updates(
+    due: list[_Updated], steps: list[float], group: Group, share: float, rate: float, gpu_scratch: int
+) -> None:
+    """Move each v by the fraction `rate` towards a `share` of the last rescaled update. steps: Adam's counts."""
+    beta_1, beta_2 = map(float, group["betas"])
+    roots = [(1 - beta_2**step) ** 0.5 for step in steps]
+    scales = [rate * share * each.factor * roots[i] / (1 - beta_1 ** steps[i]) for i, each in enumerate(due)]
+    second_moment = "max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"
+    rows = [(_velocity(each.parameter, each.state), each.state["exp_avg"], each.state[second_moment]) for each in due]
+    for indices, velocities, exp_avgs, exp_avg_sqs in _buckets(rows, gpu_scratch // 2):  # two temporaries at a time
+        denominators = torch._foreach_sqrt(exp_avg_sqs)
+        torch._foreach_add_(denominators, [group["eps"] * roots[i] for i in indices])
+        updates = torch._foreach_div(exp_avgs, denominators)
+        del denominators
+        torch._foreach_mul_(updates, [scales[i] for i in indices])
+        if _is_on_gpu(lr := group["lr"]):  # the host does not know whether it is 0
+            torch._foreach_mul_(updates, lr.squeeze().sign())
+        torch._foreach_add_(updates, _widened(velocities, updates), alpha=1 - rate)
+        torch._foreach_copy_(velocities, updates)
+        del updates
+
+
+def _is_on_gpu(value: float | Tensor) -> bool:
+    return isinstance(value, Tensor) and not value.is_cpu
 
 
 def _velocity(p: Tensor, state: dict[str, Any]) -> Tensor:
@@ -103,8 +161,22 @@ def _velocity(p: Tensor, state: dict[str, Any]) -> Tensor:
     return state[STATE_KEY]
 
 
-def _pieces(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
-    """Split the local shards of equally shaped tensors into matching chunks, so that temporary results stay small."""
-    parts = [local(t) for t in tensors]
-    count = parts[0].numel() // (CPU_PIECE if parts[0].is_cpu else GPU_PIECE) + 1
-    return zip(*(part.chunk(count) if count > 1 else [part] for part in parts), strict=True)
+def _widened(velocities: list[Tensor], like: Sequence[Tensor]) -> list[Tensor]:
+    """Return copies in the dtype of `like`. Other foreach operations launch a kernel per tensor if dtypes differ."""
+    copies = [torch.empty_like(t) for t in like]
+    copy_by_dtype(copies, velocities)
+    return copies
+
+
+def _buckets(rows: Sequence[tuple[Tensor, ...]], gpu_limit: int) -> Iterator[list[list[Any]]]:
+    """Cut rows of equally shaped tensors into buckets of their local shards, so that temporary results stay small.
+
+    A bucket has a list with the row of each of its pieces, and then a list of pieces for each column.
+    """
+    limit, pieces = CPU_PIECE if rows[0][0].is_cpu else gpu_limit, []
+    for index, row in enumerate(rows):
+        count = local(row[0]).numel() // limit + 1
+        chunks = (local(t).chunk(count) if count > 1 else [local(t)] for t in row)
+        pieces += [(index, *piece) for piece in zip(*chunks, strict=True)]
+    for bucket in grouped(pieces, [piece[1].numel() for piece in pieces], limit):
+        yield [list(column) for column in zip(*bucket, strict=True)]
