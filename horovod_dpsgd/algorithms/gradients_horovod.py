@@ -14,6 +14,7 @@ from torch import Tensor
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.algorithms.gradients import Gradients
 from horovod_dpsgd.gossip.buckets import grouped
+from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.system.processes import at_orderly_exit
 
 BUCKET_BYTES = 25 * 2**20  # the default of PyTorch's DistributedDataParallel
@@ -37,6 +38,7 @@ class ByHorovod(Gradients):
             backward_passes_per_step=algorithm.settings.accumulate,  # Horovod reduces their sum, during the last
         )
 
+    @timeline.section("waiting_for_partners")
     def average(self, has_own: bool) -> bool:
         start = time.perf_counter()
         self._send_unused()

@@ -31,6 +31,7 @@ from horovod_dpsgd.gossip.transports.staging import Staging
 from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, copy_by_dtype
+from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.pytorch.tensors import difference
 from horovod_dpsgd.topology import Topology
 
@@ -146,7 +147,8 @@ class Exchange(ABC):
         self.publish()
         start = time.perf_counter()
         if is_due := self.is_due(self.step):
-            self._wait_for_others()
+            with timeline.section("waiting_for_partners"):
+                self._wait_for_others()
             if not self.keeps_weights:
                 self._mix_arrived()
             self.keeps_weights = False

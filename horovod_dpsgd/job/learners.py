@@ -18,6 +18,7 @@ from horovod_dpsgd.job.groups.group import packed, unpacked
 from horovod_dpsgd.job.placement import Placement
 from horovod_dpsgd.job.waiting import CallError, PeerLost, wait_until
 from horovod_dpsgd.job.whereabouts import Whereabouts, in_calls
+from horovod_dpsgd.pytorch import timeline
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -115,6 +116,7 @@ class Learners(Placement):
         """
         return self.whereabouts.inside(call)
 
+    @timeline.section("waiting_for_partners")
     def wait_for(self, done: Callable[[], bool], describe: Callable[[], str]) -> None:
         """Poll `done`, without spinning, until other learners make it true. It is not called again after that.
 
