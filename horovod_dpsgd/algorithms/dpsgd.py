@@ -99,6 +99,7 @@ class DPSGD(Decentralized):
         if self.moments:
             self.moments.mix()
         self.replica.read()
+        self.exchange.is_unchanged |= self.settings.ahead  # or the host would wait for a GPU to compare the weights
         if self.exchange.mix():
             self.replica.write_back()
         self.exposed_seconds = sum(exchange.exposed_seconds for exchange in self._exchanges())

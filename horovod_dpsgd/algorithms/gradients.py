@@ -137,8 +137,9 @@ def average_gradients(
             dense.append((p, torch.zeros_like(p) if g is None else g.to_dense(), sparse == given))
     wide = torch.float64 if any(p.dtype == torch.float64 for p in parameters) else torch.float32
     limit = scratch_elements(sum(p.nbytes for p in parameters), wide)
-    for total in in_buckets([g for _, g, _ in dense], limit, wide, group.device):
-        wait(group.all_reduce(total))
-        total.div_(divisor)
+    with group.in_sequence(wait) as finish:
+        for total in in_buckets([g for _, g, _ in dense], limit, wide, group.device):
+            finish(group.all_reduce(total))
+            total.div_(divisor)
     for p, g, is_sparse in dense:
         p.grad = g.to_sparse(1) if is_sparse else g

@@ -22,7 +22,8 @@ from horovod_dpsgd.algorithms.gradients import average_gradients, gradient_kinds
 from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.job.groups.nccl import duplicate_for
 from horovod_dpsgd.job.learners import CallError, Learners
-from horovod_dpsgd.pytorch import backward, ddp, hooks
+from horovod_dpsgd.job.process_group import connect_gpus
+from horovod_dpsgd.pytorch import backward, ddp, hooks, timeline
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.system import processes
 
@@ -61,7 +62,10 @@ class LearnerGradients:
         self, ranks: Learners, on_host: Group, device: torch.device, process_group: distributed.ProcessGroup | None
     ) -> None:
         self.ranks, self._on_host, self._process_group = ranks, on_host, process_group
-        self.group = duplicate_for(ranks.group, device, otherwise=on_host)
+        if ranks.group.uses_mpi:
+            self.group = connect_gpus(ranks, device)
+        else:
+            self.group = duplicate_for(ranks.group, device, otherwise=on_host)
         self._has_joined = self._is_paused = False
         self._models: dict[Optimizer, nn.Module] = {}
         self._ddp: dict[ddp.InSubgroup, set[int]] = {}  # with the ids of the parameters in its buckets
@@ -190,6 +194,7 @@ class LearnerGradients:
         """Return the optimizer whose step the ranks take, or None."""
         return None if status.optimizer < 0 else list(self._models)[int(status.optimizer)]
 
+    @timeline.section("waiting_for_partners")
     def _sync(
         self, phase: Phase, local: set[int], optimizer: Optimizer | None = None, update: bool = True
     ) -> RankStatus:

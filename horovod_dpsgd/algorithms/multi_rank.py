@@ -25,7 +25,7 @@ from horovod_dpsgd.gossip.buckets import in_buckets
 from horovod_dpsgd.job.elastic.shared_memory import SharedMemoryGroup
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters, checksum, scratch_elements
-from horovod_dpsgd.pytorch import process_groups
+from horovod_dpsgd.pytorch import process_groups, timeline
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 
 _gradients: dict[object, LearnerGradients] = {}  # all optimizers of a learner share one
@@ -98,16 +98,18 @@ class Replicated(Replica):
 
     def write_back(self) -> None:
         """Give the model every rank's row. Call `read` before the row is changed."""
-        for root, row in enumerate(self._rows):
-            self._broadcast(row, root)
+        self._broadcast(dict(enumerate(self._rows)))
         for p, copy in self._moved():
             p.detach().copy_(copy)
 
-    def _broadcast(self, tensors: list[Tensor], root: int) -> None:
-        """Overwrite these parts of the weights with those of rank `root`."""
+    @timeline.section("waiting_for_partners")
+    def _broadcast(self, parts: dict[int, list[Tensor]]) -> None:
+        """Overwrite each part of the weights with that of the rank under which it is listed."""
         whole, group = self._parameters, self.gradients.group
-        for flat in in_buckets(tensors, scratch_elements(whole.nbytes, whole.dtype), whole.dtype, group.device):
-            self.gradients.wait(group.broadcast(flat, root))
+        with group.in_sequence(self.gradients.wait) as finish:
+            for root, tensors in parts.items():
+                for flat in in_buckets(tensors, scratch_elements(whole.nbytes, whole.dtype), whole.dtype, group.device):
+                    finish(group.broadcast(flat, root))
 
     def bytes_sent(self, has_exchanged: bool, between_nodes: bool) -> int:
         """A ring all-reduce of the gradients, and half that for the weights."""
@@ -150,7 +152,7 @@ class Replicated(Replica):
 
     def after_update(self, rescaler: Any) -> None:
         if self._root is not None:
-            self._broadcast(self._parameters.parameters, self._root)
+            self._broadcast({self._root: self._parameters.parameters})
             rescaler.load_state_dict(self.gradients.ranks.broadcast(rescaler.state_dict(), self._root))
             self.updated_by = self._root
 

@@ -1,35 +1,72 @@
-"""Start PyTorch's default process group in a job of mpirun, which names no rendezvous address."""
+"""Start PyTorch's process groups in a job of mpirun, which names no rendezvous address."""
 
+import logging
 import os
 import socket
 from contextlib import ExitStack
 
+import torch
 from torch import distributed
 
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.groups import Group
+from horovod_dpsgd.job.groups.nccl import NcclGroup
+from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import network, processes
+
+log = logging.getLogger(__name__)
 
 LOOPBACK = "127.0.0.1"
 CONNECT_TIMEOUT = 10.0  # seconds for each address
 
 
 def start(learners: Learners, backend: str) -> tuple[str, int]:
-    """Start the group, and return the host and port of its store. Collective."""
-    rank, size = learners.rank, learners.size
-    host = _reach_first_host(learners.patient()) if learners.nodes > 1 else LOOPBACK
-    own_store = distributed.TCPStore(host, 0, size, is_master=True, wait_for_workers=False) if rank == 0 else None
-    port = learners.broadcast(own_store and own_store.port)  # a free port, which TCPStore has chosen
-    store = own_store or distributed.TCPStore(host, port, size)
+    """Start the default group, and return the host and port of its store. Collective."""
+    store = _new_store(learners)
     os.environ["LOCAL_RANK"] = str(learners.local_rank)  # or PyTorch chooses the GPU for NCCL by the global rank
-    distributed.init_process_group(backend, store=store, rank=rank, world_size=size)
+    distributed.init_process_group(backend, store=store, rank=learners.rank, world_size=learners.size)
     processes.at_orderly_exit(end)
-    return host, port
+    return store.host, store.port
 
 
 def end() -> None:
     if distributed.is_initialized():  # a framework may have ended it already
         distributed.destroy_process_group()
+
+
+def connect_gpus(learners: Learners, device: torch.device) -> Group:
+    """Return these ranks as a group of NCCL's, or else their MPI group, which takes host memory. Collective."""
+    if device.type != "cuda" or not can_use_nccl(learners.group, device):
+        return learners.group
+    group = problem = None
+    try:  # Connecting may fail as late as in the first operation, for instance if Slurm hides the other ranks' GPUs
+        group = NcclGroup(learners.group, _new_store(learners), device)
+        learners.wait_until(group.all_reduce(torch.zeros(1, device=device)), "the start of NCCL")
+    except (MachineError, distributed.DistError) as error:
+        problem = " ".join(str(error).split())
+    problem = next(filter(None, learners.gather(problem)), None)
+    if group and not problem:
+        return group
+    if group:
+        group.end("abort")
+    if learners.rank == 0:
+        log.warning("a learner's gradients pass through host memory, because NCCL cannot connect its GPUs: %s", problem)
+    return learners.group
+
+
+def _new_store(learners: Learners) -> distributed.TCPStore:
+    """Return a store that rank 0 keeps, at a free port. Collective."""
+    host = _reach_first_host(learners.patient()) if learners.nodes > 1 else LOOPBACK
+    own = None
+    if learners.rank == 0:
+        port, descriptor = 0, None
+        if learners.nodes == 1:  # by itself the store would listen on all interfaces
+            listener = socket.create_server((LOOPBACK, 0))
+            port, descriptor = listener.getsockname()[1], listener.detach()
+        own = distributed.TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=descriptor)
+    port = learners.broadcast(own and own.port)
+    return own or distributed.TCPStore(host, port)
 
 
 def _reach_first_host(learners: Learners) -> str:

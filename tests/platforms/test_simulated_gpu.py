@@ -32,7 +32,7 @@ def check_ended_in_order(done, learners):
 @pytest.mark.parametrize(
     ("learners", "scene"),
     [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late"),
-     (3, "nan,capture"), (2, "mixed_dtypes,registered,coded"), (1, "moments,coding_thread")],
+     (3, "nan,capture"), (2, "mixed_dtypes,registered,coded"), (1, "moments,slow_momentum,coding_thread")],
 )  # fmt: skip
 def test_scripts_follow_the_equation(torchrun, learners, scene):
     check_ended_in_order(torchrun(learners, *SCENES, *scene.split()), learners)
@@ -69,6 +69,21 @@ def test_what_a_step_costs(torchrun):
     assert more["launches"] <= 10 and more["waits"] <= 0.101, more
     more = {name: costs["slow_momentum"][name] - costs["rescaled"][name] for name in ("peak", "waits")}
     assert more == {"peak": pytest.approx(0.5, abs=0.02), "waits": 0}  # the allocator rounds sizes up
+    assert costs["slow_momentum"]["launches"] < 100
+
+
+def test_under_mpirun_a_learners_ranks_use_nccl_and_learners_put(mpirun):
+    done = mpirun(4, GPU_PROGRAMS / "host_costs.py", "--nodes", "0011")
+    cost = json.loads(done.stdout)
+    assert cost["route"] == "one-sided MPI" and cost["nccl_kernels"] > 4, cost
+    assert cost["waits"] + cost["polls"] <= 4, cost
+    assert cost["to_host"] == pytest.approx(1, abs=0.01) and cost["sent"] == pytest.approx(1, abs=0.01), cost
+
+
+def test_under_mpirun_a_learners_ranks_follow_the_equation_with_and_without_nccl(mpirun):
+    done = mpirun(4, *SCENES, "pairs")
+    assert done.stdout.count("ended") == 4 and done.stderr.count("NCCL cannot connect") == 1
+    assert done.stderr.count("is aborted") <= 2, "the first learner's communicator ends in order"
 
 
 def test_an_asynchronous_learner_reserves_no_more_memory_than_a_synchronous_one(loaded_python):

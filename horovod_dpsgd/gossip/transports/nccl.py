@@ -27,7 +27,8 @@ class NcclExchange(PartnerExchange):
         self._engine = ProgressEngine(self.learners)
         self._rate = torch.zeros(HEADER_BYTES, dtype=torch.uint8, device="cpu")
         peers = self._peers()
-        self._gpus = NcclGroup(cast(TorchGroup, self.learners.group), self.parameters.device, len(peers))
+        group = cast(TorchGroup, self.learners.group)
+        self._gpus = NcclGroup(group, group.new_store(0), self.parameters.device, len(peers))
         self._sent = torch.zeros(self.codec.numel, dtype=self.codec.dtype, device=self._gpus.device)
         self._inboxes: list[Tensor] = []
         # NCCL connects two GPUs at their first message, and blocks the host until both are ready. PyTorch wants all

@@ -9,6 +9,7 @@ from __future__ import annotations
 import pickle
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NoReturn
 
 import torch
@@ -75,6 +76,13 @@ class Group(ABC):
     @abstractmethod
     def all_to_all(self, out: Tensor, own: Tensor) -> Done:
         """Send row k of `own` [size, ...] to learner k, and receive its row for this learner in row k of `out`."""
+
+    def in_sequence(self, wait: Callable[[Done], None]) -> AbstractContextManager[Callable[[Done], None]]:
+        """Yield the function to call after each of several operations, before computing with its result.
+
+        wait: returns when the operation that it is given is done.
+        """
+        return nullcontext(wait)
 
     def duplicate(self) -> Group:
         """Return a group of the same learners whose operations may be started in another order. Collective."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, distributed
 
 from horovod_dpsgd.job.groups.group import Done, Group
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup, can_use_nccl
@@ -16,17 +17,20 @@ from horovod_dpsgd.pytorch import process_groups
 if TYPE_CHECKING:
     from horovod_dpsgd.job.learners import Learners
 
+_open: list[NcclGroup] = []
+
 
 class NcclGroup(TorchGroup):
     """NCCL pairs operations by their order alone, and runs those of a communicator one after the other."""
 
-    def __init__(self, parent: TorchGroup, device: torch.device, peers: int = 0) -> None:
+    def __init__(self, parent: Group, store: distributed.Store, device: torch.device, peers: int = 0) -> None:
         """Connect the GPUs of a group's learners. Collective. peers: with how many this learner will swap tensors."""
-        super().__init__(parent.new_store(0), parent.rank, parent.size, device, parent.notices, peers)
+        notices = parent.notices if isinstance(parent, TorchGroup) else None
+        super().__init__(store, parent.rank, parent.size, device, notices, peers)
         self._parent = parent
         self._started: Counter[int] = Counter()  # operations, by each learner that takes part in them
-        self._last: Done = lambda: True
-        parent.on_gpus.append(self)
+        self._last: distributed.Work | None = None
+        _open.append(self)
 
     @property
     def on_host(self) -> Group:
@@ -34,15 +38,31 @@ class NcclGroup(TorchGroup):
 
     def all_reduce(self, out: Tensor, own: Tensor | None = None, largest: bool = False) -> Done:
         self._started.update(range(self.size))
-        self._last = super().all_reduce(out, own, largest)
-        return self._last
+        return super().all_reduce(out, own, largest)
 
     def swap(self, message: Tensor, inboxes: dict[int, Tensor]) -> Done:
         """Send `message` to all learners in `inboxes`, and receive theirs there, in one kernel."""
         self._started.update(inboxes.keys())
         with torch.cuda.device(self.device):
-            self._last = partial(self.completed, process_groups.swap(self.messages, message, inboxes))
-        return self._last
+            return self._track(process_groups.swap(self.messages, message, inboxes))
+
+    def _track(self, work: distributed.Work) -> Done:
+        self._last = work
+        return super()._track(work)
+
+    def _is_idle(self) -> bool:
+        return self._last is None or self.completed(self._last)
+
+    @contextmanager
+    def in_sequence(self, wait: Callable[[Done], None]) -> Iterator[Callable[[Done], None]]:
+        """Only the current stream waits for each operation. The host waits for the last, so that it notices a stall."""
+
+        def wait_on_stream(_done: Done) -> None:
+            cast("distributed.Work", self._last).wait()
+
+        yield wait_on_stream
+        wait(self._is_idle)
+        self._last = None  # it would keep its tensor alive
 
     def is_paired(self, learners: Learners, what: str) -> bool:
         """Return whether each operation that a learner has started has been started by its partners, too. Collective.
@@ -55,17 +75,18 @@ class NcclGroup(TorchGroup):
     def close(self, learners: Learners) -> None:
         """Like `free`, but learners may have sent weights for a step that never comes. Collective."""
         if self.is_paired(learners, "the end of the exchange"):
-            learners.wait_until(self._last, "the end of the exchange")
+            learners.wait_until(self._is_idle, "the end of the exchange")
             learners.barrier("the end of the exchange")  # in older releases of PyTorch a shutdown aborts
             self.free()
         else:
-            self._end("abort")
+            self.end("abort")
 
     def free(self) -> None:
-        self._end("shutdown")  # unlike an abort it lets partners receive all that was sent
+        self.end("shutdown")  # unlike an abort it lets partners receive all that was sent
 
-    def _end(self, how: str) -> None:
-        self._parent.on_gpus.remove(self)
+    def end(self, how: str) -> None:
+        """End the communicator by "shutdown" or "abort"."""
+        _open.remove(self)
         process_groups.end(self.messages, how)
         super().free()
 
@@ -80,7 +101,9 @@ def duplicate_for(group: Group, device: torch.device, otherwise: Group | None = 
 
     otherwise: the group to use for host memory, instead of a new one.
     """
-    return NcclGroup(cast(TorchGroup, group), device) if takes_nccl(group, device) else otherwise or group.duplicate()
+    if takes_nccl(group, device):
+        return NcclGroup(group, cast(TorchGroup, group).new_store(0), device)
+    return otherwise or group.duplicate()
 
 
 def borrow(learners: Learners, what: str) -> Group | None:
@@ -88,5 +111,5 @@ def borrow(learners: Learners, what: str) -> Group | None:
 
     Another communicator would take some 500 MB on each GPU.
     """
-    groups = cast("list[NcclGroup]", learners.group.on_gpus if isinstance(learners.group, TorchGroup) else [])
+    groups = (group for group in _open if group.on_host is learners.group)
     return next((group for group in groups if group.is_paired(learners, what)), None)

@@ -103,7 +103,7 @@ class TorchGroup(Group):
 
     messages: gloo's connections, or NCCL's. notices: the part of the store that all groups of the job share.
     numbers: for the names of mailboxes and groups, and for tags. All members must take them in the same order.
-    on_gpus: the open groups of the same learners that NCCL connects. peers: see `process_groups.backend`.
+    peers: see `process_groups.backend`.
     """
 
     def __init__(
@@ -118,7 +118,6 @@ class TorchGroup(Group):
         self.rank, self.size, self.device = rank, size, device
         self.messages = process_groups.backend(distributed.PrefixStore("addresses", store), rank, size, device, peers)
         self.numbers = count()
-        self.on_gpus: list[TorchGroup] = []
         self._store, self.notices = store, notices or store
         self._default = distributed.group.WORLD
         self.name = f"torch.distributed {torch.__version__}"
@@ -130,14 +129,17 @@ class TorchGroup(Group):
             out.copy_(own)
         operation = distributed.ReduceOp.MAX if largest else distributed.ReduceOp.SUM
         real = torch.view_as_real(out) if out.is_complex() else out
-        return partial(self.completed, self.messages.allreduce(real, operation))
+        return self._track(self.messages.allreduce(real, operation))
 
     def broadcast(self, tensor: Tensor, root: int) -> Done:
         as_bytes = tensor.view(-1).view(torch.uint8)  # gloo knows only some types
-        return partial(self.completed, self.messages.broadcast(as_bytes, root))
+        return self._track(self.messages.broadcast(as_bytes, root))
 
     def all_to_all(self, out: Tensor, own: Tensor) -> Done:
         work = self.messages.alltoall_base(out.view(torch.uint8), own.view(torch.uint8), [], [])
+        return self._track(work)
+
+    def _track(self, work: distributed.Work) -> Done:
         return partial(self.completed, work)
 
     def completed(self, work: distributed.Work) -> bool:

@@ -4,6 +4,7 @@ import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
 
@@ -15,14 +16,18 @@ from torch import nn
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import parameters, topology
+from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.gossip.async_pairs.pending import PendingWeights
 from horovod_dpsgd.gossip.codecs.codec import CopyCodec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
+from horovod_dpsgd.job.groups.nccl import NcclGroup
 from horovod_dpsgd.pytorch import process_groups
 from tests.script.programs import second_moments
 
-IS_ELASTIC = "DPSGD_MEET" in os.environ
-RANK, SIZE = (dpsgd.rank(), dpsgd.size()) if IS_ELASTIC else (int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
+if "OMPI_COMM_WORLD_RANK" in os.environ or "PMI_RANK" in os.environ:
+    os.environ["LOCAL_RANK"] = str(dpsgd.local_rank())
+HAS_RANK = "RANK" in os.environ and "DPSGD_MEET" not in os.environ
+RANK, SIZE = (int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])) if HAS_RANK else (dpsgd.rank(), dpsgd.size())
 FOLDER = Path(os.environ["SIMULATED_FOLDER"])
 RATE, STEPS = 0.125, 4
 parameters.MIN_SCRATCH = 16  # so that small models have several blocks
@@ -147,6 +152,35 @@ def hosts() -> None:
             check(inner.first, wanted.mean(0))
         check(inner.first, wanted[RANK // ranks])
     dist.destroy_process_group()  # and no close()
+
+
+def pairs() -> None:
+    """Two learners of two ranks under mpirun. NCCL fails in the second one."""
+    model = Product().cuda()
+    failing = mock.patch.object(NcclGroup, "all_reduce", side_effect=dist.DistBackendError("invalid device ordinal"))
+    with failing if RANK >= 2 else nullcontext():
+        optimizer = wrap(model, ranks_per_learner=2)
+    train(model, optimizer)
+    wanted = expected(size=2, batch=lambda step, k: (batch(step, 2 * k) + batch(step, 2 * k + 1)) / 2)
+    check_with_mean(model, optimizer, wanted.repeat_interleave(2, 0))
+    assert (count("nccl_kernels") > STEPS) == (RANK < 2)
+
+
+def slow_momentum() -> None:
+    """A fused Adam, whose steps and learning rate are on the GPU, moves as on the CPU. That rate begins at 0."""
+    weights = []
+    for device in ("cuda", "cpu"):
+        model, lr = Product().to(device), torch.zeros((), device=device)
+        optimizer = torch.optim.Adam(model.parameters(), lr, fused=True)
+        rescaler = Rescaler(optimizer, model, lambda: 4, step=lambda: 1000, slow_momentum=True)
+        for step in range(14):
+            lr.fill_(RATE * (step >= 4))
+            optimizer.zero_grad()
+            model(batch(step, 0).to(device)).backward()
+            with rescaler.applied():
+                optimizer.step()
+        weights.append(model.first.detach())
+    check(weights[0], weights[1].double())
 
 
 def plain() -> None:
