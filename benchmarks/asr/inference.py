@@ -53,7 +53,7 @@ class SpeechModel(TrainedModel):
     def _evaluate(self, task: SpeechTask, learners: Learners, part: str) -> Evaluation:
         if part == "train":
             task.levels = {}  # they are of held-out frames
-        data, summary, figures, _ = super().evaluate_task(task, learners, part)
+        data, summary, figures, *_ = super().evaluate_task(task, learners, part)
         if prepared := task.prepared:
             if unknown := int(prepared.counts(part)[self._targets.outputs_for(prepared) == UNKNOWN].sum()):
                 data += f"; loss and frame error leave out {unknown:,} frames in states that the model lacks"

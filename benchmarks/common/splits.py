@@ -2,9 +2,12 @@
 
 import re
 import zlib
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from pathlib import Path
+
+import numpy as np
 
 from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
@@ -55,5 +58,68 @@ def held_out(names: Sequence[bytes], fraction: float = FRACTION) -> list[int]:
 
     The choice depends on neither the seed, the host nor the order. Adding or removing a name moves at most one other.
     """
-    shuffled = sorted(range(len(names)), key=lambda index: (zlib.crc32(names[index]), names[index]))
-    return shuffled[: min(max(round(fraction * len(names)), 1), len(names) - 1)]
+    return _shuffled(names)[: _share(len(names), fraction)]
+
+
+def held_out_by_class(
+    names: np.ndarray, labels: np.ndarray, keys: Sequence[np.ndarray] = (), fraction: float = FRACTION
+) -> np.ndarray:
+    """Return a mask of the samples to hold out: about that fraction of each class, and never a whole class.
+
+    Args:
+        names: Bytes [N], which decide as in `held_out`.
+        labels: The class indices [N].
+        keys: Integer arrays [N], such as digests or patients. Samples with the same value in any of them stay on the
+            same side, unless the value is 0.
+        fraction: The share to hold out.
+    """
+    sizes, leaders = np.bincount(labels), _leaders(names, keys)
+    members: dict[int, Counter[int]] = defaultdict(Counter)  # of each group of several samples, by class
+    for sample in np.flatnonzero(np.bincount(leaders)[leaders] > 1):
+        members[leaders[sample]][labels[sample]] += 1
+    by_class = np.split(leaders[np.argsort(labels, kind="stable")], sizes.cumsum())
+    is_held, taken = np.zeros(len(names), bool), Counter[int]()
+
+    def take(leader: int, label: int, limit: int) -> None:
+        group = members.get(leader) or {label: 1}
+        leaves_some = all(taken[each] + count < sizes[each] for each, count in group.items())
+        if not is_held[leader] and group[label] <= limit and leaves_some:
+            is_held[leader] = True
+            taken.update(group)
+
+    for label in np.argsort(sizes, kind="stable"):  # rare classes have the fewest groups to choose from
+        groups, wanted = np.unique(by_class[label]), _share(int(sizes[label]), fraction)
+        groups = groups[_shuffled(names[groups].tolist())]
+        for leader in groups:
+            if taken[label] >= wanted:
+                break
+            take(leader, label, limit=2 * (wanted - taken[label]))  # a larger group would miss the share by more
+        if not taken[label]:
+            for leader in sorted(groups, key=lambda leader: members[leader].total()):
+                take(leader, label, limit=0 if taken[label] else sizes[label])
+    return is_held[leaders]
+
+
+def _leaders(names: np.ndarray, keys: Sequence[np.ndarray]) -> np.ndarray:
+    """Return for each sample the one with the first name among all that the keys link it to, directly or not."""
+    if not keys:
+        return np.arange(len(names))
+    by_name = np.argsort(names, kind="stable")
+    first, before = np.arange(len(names)), np.empty(0)  # both are in the order of the names
+    links = [(key != 0, np.unique(key[key != 0], return_inverse=True)[1]) for key in (key[by_name] for key in keys)]
+    while not np.array_equal(first, before):
+        before = first.copy()
+        for has_value, values in links:
+            lowest = np.full(len(names), len(names))
+            np.minimum.at(lowest, values, first[has_value])
+            first[has_value] = lowest[values]
+        first = first[first]
+    return by_name[first][np.argsort(by_name)]
+
+
+def _shuffled(names: Sequence[bytes]) -> list[int]:
+    return sorted(range(len(names)), key=lambda index: (zlib.crc32(names[index]), names[index]))
+
+
+def _share(samples: int, fraction: float) -> int:
+    return min(max(round(fraction * samples), 1), samples - 1)

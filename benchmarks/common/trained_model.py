@@ -1,17 +1,20 @@
 """What `evaluate` and `predict` need of a run. Each program has a subclass of `TrainedModel` in its `inference.py`."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
+from benchmarks.common import splits
+from benchmarks.common.data_record import DataRecord
 from horovod_dpsgd.errors import DataError, ModelError, UserError
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.terminal.progress import bar
-from horovod_dpsgd.training import Recipe, Task, frozen_base, model_folder, run_folder
+from horovod_dpsgd.terminal.progress import bar, say
+from horovod_dpsgd.training import Recipe, Task, frozen_base, model_folder, run_folder, saved_model
 from horovod_dpsgd.training.cli import TaskFactory, make_task
 from horovod_dpsgd.training.evaluation import Advance, evaluate_together
 from horovod_dpsgd.training.saved_model import SavedModel
@@ -23,12 +26,14 @@ class Evaluation(NamedTuple):
     data: what was scored, in words. summary: the task's own measures, in words.
     figures: the keys of `heldout` in `result.json`, and further ones.
     confusion: for a classifier, how often each class (row) was taken for each (column), in the order of "groups".
+    trained_on: how many of the samples the run has trained on, if that is known.
     """
 
     data: str
     summary: str
     figures: dict[str, Any]
     confusion: Tensor | None = None
+    trained_on: int | None = None
 
 
 class Prediction(NamedTuple):
@@ -72,6 +77,45 @@ class TrainedModel:
     def __init__(self, run: Path, recipe: Recipe, saved: SavedModel, factory: TaskFactory) -> None:
         self.run, self.recipe, self.saved, self._factory = run, recipe, saved, factory
         self.files = run / model_folder.FOLDER
+
+    @cached_property
+    def record(self) -> DataRecord | None:
+        return DataRecord.load(self.run)
+
+    def task_of_training(self, data_dir: Path | None, learners: Learners) -> Task:
+        """Return the run's task. Raises DataError for other data, which may give other tokens or states. Collective."""
+        task, trained_on = self.make_task(learners, data_dir=data_dir), saved_model.data_fingerprint(self.run)
+        if trained_on and not task.continues(trained_on):
+            raise DataError(
+                f"the run was trained on other data than {data_dir} holds now ({trained_on}, not {task.known_by()}): "
+                "name a --split if these have splits, or else give the data to score as --data-dir"
+            )
+        return task
+
+    def task_if_moved(self, data_dir: Path, learners: Learners) -> Task | None:
+        """Return the run's task if `data_dir` is a copy of its data, or their new place. Collective."""
+        if not self.may_have_moved_to(data_dir):
+            return None
+        with suppress(UserError):  # other data need not suit the task, and are read by `evaluate_data`
+            task = self.make_task(learners, data_dir=data_dir)
+            if self.was_trained_on(task):
+                return task
+        if learners.rank == 0:
+            say(f"{data_dir} holds other data than the run was trained on")
+        return None
+
+    def may_have_moved_to(self, data_dir: Path) -> bool:
+        """Return whether it is worth preparing `data_dir` for training, to compare it with the run's data."""
+        stored = self.recipe.data_dir
+        return stored is not None and (data_dir.name == stored.name or not stored.exists())
+
+    def was_trained_on(self, task: Task) -> bool:
+        trained_on = saved_model.data_fingerprint(self.run)
+        return not trained_on or trained_on == task.known_by()
+
+    def evaluate_split(self, data_dir: Path | None, name: str | None, learners: Learners) -> Evaluation:
+        """As `evaluate_data`, with the name that the user has typed. Override it to tell val from dev."""
+        return self.evaluate_data(data_dir, name and splits.SPLITS.get(name.lower(), name.lower()), learners)
 
     def evaluate_task(self, task: Task, learners: Learners, part: str = "heldout") -> Evaluation:
         """Score the model on a part of a task's data, as the training loop does. Collective."""

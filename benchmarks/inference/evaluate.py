@@ -21,6 +21,7 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal import installed
 from horovod_dpsgd.terminal.command_line import exit_on_user_error
+from horovod_dpsgd.terminal.progress import say
 
 if TYPE_CHECKING:
     from benchmarks.common.trained_model import Evaluation, TrainedModel
@@ -53,7 +54,7 @@ def _check_outputs(args: argparse.Namespace, inputs: list[Path]) -> None:
 
 
 def _evaluate(args: argparse.Namespace) -> None:
-    from benchmarks.inference import runs  # imports PyTorch
+    from benchmarks.inference import devices, runs  # imports PyTorch
     from horovod_dpsgd.job import connecting, hardware
     from horovod_dpsgd.job.shutdown import refuse
 
@@ -63,7 +64,7 @@ def _evaluate(args: argparse.Namespace) -> None:
         with learners.whereabouts.starting():
             model = learners.all_or_none(lambda: runs.open_run(args, args.task), "reading the run")
             learners.by_first(lambda: _check_outputs(args, model.sources()))
-            hardware.use_device(learners, model.recipe.device)
+            devices.choose(model, args.device, learners, args.data_dir)
             evaluation = runs.evaluate(model, args.data_dir, args.split, learners)
             learners.by_first(lambda: _report(model, evaluation, args))
     except UserError as error:
@@ -77,11 +78,14 @@ def _report(model: TrainedModel, evaluation: Evaluation, args: argparse.Namespac
     if classes := {name: group for name, group in groups.items() if group.get("samples")}:
         print(_table(classes))
     print(f"loss {figures['loss']:.4f}, {evaluation.summary}", flush=True)
+    if evaluation.trained_on:
+        say(f"warning: {evaluation.trained_on:,} of these samples are training samples of the run, or copies of them")
     if args.output and args.output.suffix.lower() == ".csv":
         overall = {"group": None} | {key: value for key, value in figures.items() if key != "groups"}
         output.write_rows(args.output, [overall, *({"group": name} | group for name, group in groups.items())])
     elif args.output:
         about = {"run": str(model.run), "step": model.saved.step, "data": evaluation.data}
+        about["training_samples"] = evaluation.trained_on
         output.write_object(args.output, about | figures | {"confusion": None if counts is None else counts.tolist()})
     if args.confusion:
         if counts is None:

@@ -7,14 +7,12 @@ from pathlib import Path
 import torch
 
 from benchmarks import tasks
-from benchmarks.common import splits
 from benchmarks.common.trained_model import Evaluation, TrainedModel
 from benchmarks.common.user_code import UserCode
 from horovod_dpsgd.errors import DataError, RecipeError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal import installed
-from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import Task, recipe_file, saved_model
+from horovod_dpsgd.training import recipe_file, saved_model
 from horovod_dpsgd.training.recipe import model_identity
 from horovod_dpsgd.training.run_log import CONFIG
 
@@ -62,23 +60,8 @@ def evaluate(model: TrainedModel, data_dir: Path | None, split: str | None, lear
     if data_dir and stored and data_dir.resolve() == stored.resolve():
         data_dir = None
     if split == HELD_OUT or not (data_dir or split):
-        return model.evaluate_task(_task_of_training(model, data_dir or stored, learners), learners)
-    if data_dir and stored and not split and (data_dir.name == stored.name or not stored.exists()):
-        # The data may have moved. Without a split of their own, all would be scored, the training samples too
-        try:
-            task = _task_of_training(model, data_dir, learners, is_exact=True)
-        except UserError:
-            if learners.rank == 0:
-                say(f"{data_dir} holds other data than the run was trained on")
-        else:
-            return model.evaluate_task(task, learners)
-    return model.evaluate_data(data_dir, split and splits.canonical(split), learners)
-
-
-def _task_of_training(model: TrainedModel, data_dir: Path | None, learners: Learners, is_exact: bool = False) -> Task:
-    """Return the run's task. Raises DataError for other data, from which it may derive other tokens or states."""
-    task, trained_on = model.make_task(learners, data_dir=data_dir), saved_model.data_fingerprint(model.run)
-    if trained_on and not (trained_on == task.known_by() if is_exact else task.continues(trained_on)):
-        problem = f"the run was trained on other data than {data_dir} holds now ({trained_on}, not {task.known_by()})"
-        raise DataError(f"{problem}: name a --split to score it on these")
-    return task
+        return model.evaluate_task(model.task_of_training(data_dir or stored, learners), learners)
+    # If the run's data have no split of their own, all of a copy would be scored, the training samples too
+    if data_dir and not split and (task := model.task_if_moved(data_dir, learners)):
+        return model.evaluate_task(task, learners)
+    return model.evaluate_split(data_dir, split, learners)
