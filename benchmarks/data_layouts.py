@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.cv import class_folders, layouts
+from benchmarks.cv import class_folders, layouts, recorded
 from benchmarks.cv.image_files import ImageFiles
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.terminal.command_line import RaisingParser, exit_on_user_error
@@ -73,7 +73,7 @@ def write_large(image: Path, root: Path, rows: int) -> None:
 
 
 def start(root: Path, rank: int) -> tuple[float, float]:
-    """Return the CPU seconds and the megabytes that finding the images adds to this process at its peak.
+    """Return the CPU seconds and the megabytes that finding and recording the images add to this process at its peak.
 
     The ranks share the pages of mapped files, so these count only for the first.
     """
@@ -84,7 +84,9 @@ def start(root: Path, rank: int) -> tuple[float, float]:
 
     layouts.find_parts(root.with_name(LAYOUTS[0]))  # loads the modules that any layout needs
     before = used()
-    _still_mapped = layouts.find_parts(root)
+    parts = layouts.find_parts(root)
+    if rank == 0:
+        recorded.make_record(root, *parts).save(root.parent)
     seconds, megabytes = used() - before
     return seconds, megabytes
 

@@ -3,7 +3,7 @@
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 
 from benchmarks.common.wording import abridged
@@ -33,6 +33,16 @@ def name_of(value: object, place: str, missing: Collection[str]) -> str:
     return name.lower() if name.lower() in ("true", "false") else name
 
 
+def class_name(cell: object, schema: Sequence[str], place: str, missing: Collection[str]) -> str:
+    """Return the class that a cell names, or "" for none. With a schema it is an index, and -1 means none."""
+    name = unicodedata.normalize("NFC", name_of(cell, place, missing))
+    if not schema or not name.removeprefix("-").isdecimal():
+        return name
+    if int(name) >= len(schema):
+        raise DataError(f"{place} has the label {name}, but its schema names only {len(schema)} classes")
+    return schema[int(name)] if int(name) >= 0 else ""
+
+
 def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
     """Return the classes of a training set with these label counts. Raises DataError if the labels are not classes.
 
@@ -43,7 +53,13 @@ def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
     if len(names) > FEW and _are_scores(names):
         kind = "lists of labels or real-valued scores" if "," in "".join(names) else "real-valued scores"
         raise DataError(f"{data}: the {some} are {kind}, but a sample must have exactly one class")
+    for name in names:
+        items = _items(name)
+        if len(items) > 1 and items <= counts.keys() and not NUMBER.fullmatch(name):
+            raise DataError(f"{data}: the label {name} is a list of labels, but a sample must have exactly one class")
     if len(names) < 2 or len(names) > max(FEW, counts.total() // 2):
+        if 2 * len({item for name in names for item in _items(name, ",;| ")}) < len(names):
+            raise DataError(f"{data}: the {some} are lists of labels, but a sample must have exactly one class")
         raise DataError(
             f"{data}: {counts.total():,} training samples have {some}, "
             "but two or more classes of several samples are needed"
@@ -55,9 +71,6 @@ def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
             if other.casefold() != name.casefold():
                 pair = f"{other!a} and {name!a} are two spellings of one label"
             raise DataError(f"{data}: the labels {pair}: use one")
-        items = _items(name)
-        if len(items) > 1 and items <= counts.keys() and not NUMBER.fullmatch(name):
-            raise DataError(f"{data}: the label {name} is a list of labels, but a sample must have exactly one class")
     return tuple(sorted(names, key=int) if all(name.removeprefix("-").isdecimal() for name in names) else names)
 
 

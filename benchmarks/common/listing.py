@@ -1,19 +1,21 @@
 """List the images or recordings below a folder, and find the one that a row of a table means."""
 
 import os
+import re
 import unicodedata
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from functools import cache, cached_property
 from pathlib import Path
 from typing import NoReturn
 
-from benchmarks.common import splits, tables
+from benchmarks.common import splits, strays, tables
 from benchmarks.common.litter import is_litter
 from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
 
 TABLES = (*tables.READERS, ".xlsx", ".xls", ".ods")  # spreadsheets are not read, but must not go unnoticed
+LIST = re.compile(rf"(({'|'.join(splits.SPLITS)}|labels?|metadata|manifest|list|files?)[-_]?)+\.txt", re.IGNORECASE)
 
 Entries = Iterator[os.DirEntry[str]]
 
@@ -21,13 +23,15 @@ Entries = Iterator[os.DirEntry[str]]
 class Listing:
     """The files below `root` that have one of `suffixes`. Paths are relative strings, as Path objects are too slow.
 
-    counts: how many each folder has, by its path with a final slash; tables: the tables below `root`.
+    counts: how many each folder has, by its path with a final slash; tables: the tables below `root`; lists: the text
+    files that may be tables, such as train.txt.
     """
 
     def __init__(self, root: Path, suffixes: tuple[str, ...]) -> None:
         self.root, self.suffixes = root, suffixes
         self.counts: dict[str, int] = defaultdict(int)
         self.tables: list[str] = []
+        self.lists: list[str] = []
         self._absolute = f"{root.absolute()}/"
         self._indexes: dict[int, dict[str, str]] = {}
         self._splits_share_names = False
@@ -36,7 +40,22 @@ class Listing:
                 self.counts[folder] += 1
             elif name.lower().endswith(TABLES) and not is_litter(name) and not name.startswith("~$"):  # Excel's lock
                 self.tables.append(folder + name)
+            elif LIST.fullmatch(name):
+                self.lists.append(folder + name)
         self._splits = set(map(splits.of_folder, self.counts))
+
+    def count_below(self, folder: Path) -> int:
+        """Return how many files a folder in `root` has, with those of its subfolders."""
+        return self._totals[folder.relative_to(self.root).parts]
+
+    @cached_property
+    def _totals(self) -> Counter[tuple[str, ...]]:
+        totals: Counter[tuple[str, ...]] = Counter()
+        for folder, count in self.counts.items():
+            names = tuple(folder.split("/"))
+            for depth in range(len(names)):
+                totals[names[:depth]] += count
+        return totals
 
     @cached_property
     def files(self) -> set[str]:
@@ -146,11 +165,11 @@ def subfolders(folder: Path) -> list[Path]:
 
 
 def is_left_out(folder: str) -> bool:
-    """Return whether a folder is litter, or a link back to a folder that it is in.
+    """Return whether a folder is litter, a run, or a link back to a folder that it is in.
 
     Running `ln -s DIR LINK` twice creates such a link in DIR. Its images would be found 40 times.
     """
-    if is_litter(os.path.basename(folder)):
+    if is_litter(os.path.basename(folder)) or strays.is_run(folder):
         return True
     return os.path.islink(folder) and any(map(Path(folder).samefile, Path(folder).absolute().parents))
 

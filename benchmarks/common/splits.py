@@ -18,10 +18,16 @@ SPELLINGS = {
     "test": ("test", "testing"),
 }
 SPLITS = {spelling: split for split, spellings in SPELLINGS.items() for spelling in spellings}
+FIRST_CHOICE = ("val", "valid", "validation")  # come before the other spellings of their split
 HELD_OUT = ("valid", "test")  # the first of these that has labels is the held-out part
 FRACTION = 0.1  # is held out if neither has
 WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")
 FOLDER = re.compile(rf"({'|'.join(SPLITS)})[-_ ]?(set|data|images?|imgs?|audio|wavs?|clips|\d+)?", re.IGNORECASE)
+LIKELY_GROUP = re.compile(
+    r"(patient|subject|person|user|author|lesion|case|study|series|slide|video|scene|session|group)"
+    r"([-_ ]?(id|name|number|no))?|.+([-_ ]u?id|(?-i:I[Dd]))",
+    re.IGNORECASE,
+)
 
 
 @lru_cache
@@ -35,6 +41,12 @@ def named_in(name: str) -> str:
 def of_folder(path: str) -> str:
     """Return the split of the first folder in a path with a name like train or test_images, but not test_tube."""
     return next((SPLITS[match[1].lower()] for name in path.split("/") if (match := FOLDER.fullmatch(name))), "")
+
+
+@lru_cache(maxsize=2**16)
+def spelling_in(name: str) -> str:
+    """Return how a name or path spells its split: "dev" for lists/DevSet.csv. Return "" if it names none."""
+    return next((match[1].lower() for word in reversed(WORD.findall(name)) if (match := FOLDER.fullmatch(word))), "")
 
 
 def canonical(name: str) -> str:
@@ -51,6 +63,11 @@ def folder_of(split: str, folders: Iterable[Path]) -> Path | None:
     if len(best) > 1:
         raise DataError(f"several folders could be the {split} split ({abridged(best)}): name one of them {split}")
     return best[0] if best else None
+
+
+def likely_groups(header: Sequence[str]) -> list[str]:
+    """Return the columns whose names suggest that they tell which samples belong together."""
+    return list(filter(LIKELY_GROUP.fullmatch, header))
 
 
 def held_out(names: Sequence[bytes], fraction: float = FRACTION) -> list[int]:

@@ -4,7 +4,7 @@ import os
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from pathlib import Path
 
@@ -26,16 +26,15 @@ ARCHIVE = re.compile(r"[^.].*\.(tar|tar\.\w+|tgz|zip)")
 ONE_CLASS = re.compile(r"n\d{8}\.tar")  # ImageNet's archives
 
 
-def unwrapped(root: Path, classes: Sequence[str]) -> Path:
+def unwrapped(root: Path, classes: Sequence[str], folders_in: Callable[[Path], list[Path]]) -> Path:
     """Return the folder of the splits or classes, which may be the only folder in `root`, as archives are unpacked."""
-    inner = subfolders(root)
+    inner = folders_in(root)
     is_wrapper = len(inner) == 1 and not splits.of_folder(inner[0].name) and inner[0].name not in classes
-    return unwrapped(inner[0], classes) if is_wrapper and subfolders(inner[0]) else root
+    return unwrapped(inner[0], classes, folders_in) if is_wrapper and subfolders(inner[0]) else root
 
 
-def split_folders(root: Path) -> list[Path]:
-    """Return the folders in `root` if they are splits, and none if they are classes, such as bus, car and train."""
-    folders = subfolders(root)
+def split_folders(folders: list[Path]) -> list[Path]:
+    """Return the folders if they are splits, and none if they are classes, such as bus, car and train."""
     named = [path for path in folders if splits.named_in(path.name)]
     return folders if 2 * len(named) > len(folders) or any(map(subfolders, named)) else []
 

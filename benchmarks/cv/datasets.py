@@ -18,8 +18,8 @@ from benchmarks.cv.augment import CropAndFlip
 from benchmarks.cv.decoding import to_decode
 from benchmarks.cv.image_files import ImageFiles
 from benchmarks.cv.in_memory import Decoded, Source
-from benchmarks.cv.layouts import LayoutOptions
 from benchmarks.cv.pixels import read_image
+from benchmarks.cv.recorded import Search, folder_of
 from horovod_dpsgd.errors import DataError
 
 Color = tuple[float, ...]  # one number for each channel
@@ -29,7 +29,8 @@ class DataSetFiles(NamedTuple):
     """A data set on this machine.
 
     title: its name for the result; train, heldout: the files of the two parts; remarks: lines to show the user before
-    training; classes: their names, if they are known and the parts are no `ImageFiles`.
+    training; classes: their names, if they are known and the parts are no `ImageFiles`; root: the folder that was
+    searched, if they are.
     """
 
     title: str
@@ -37,6 +38,7 @@ class DataSetFiles(NamedTuple):
     heldout: Source | ImageFiles
     remarks: tuple[str, ...] = ()
     classes: tuple[str, ...] = ()
+    root: Path = Path()
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,7 @@ class DataSet:
 
     samples, classes: of its synthetic form; size: pixels per side, unless data_options.image_size sets another; mean,
     std: of pixels in [0, 1]; find: returns the files, given --data-dir, whether a download is allowed and the
-    options, and raises DataError if they are missing.
+    `Search`, and raises DataError if they are missing.
     """
 
     title: str
@@ -56,7 +58,7 @@ class DataSet:
     mean: Color
     std: Color
     augmentation: CropAndFlip  # of images in memory; images read from disk are augmented as ImageNet is
-    find: Callable[[Path | None, bool, LayoutOptions], DataSetFiles]
+    find: Callable[[Path | None, bool, Search], DataSetFiles]
     any_size: bool = False  # images differ in size, and are resized and cropped to one
 
 
@@ -105,7 +107,7 @@ def holds_cifar10(data_dir: Path) -> bool:
     return False
 
 
-def find_cifar10(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
+def find_cifar10(data_dir: Path | None, may_fetch: bool, search: Search) -> DataSetFiles:
     data_dir = _given(data_dir, "cifar10", CIFAR_HELP)
     roots = _roots(data_dir, "cifar10", "cifar10-jpeg")
     for folder in [folder for root in roots for folder in (root / "cifar-10-batches-py", root)]:
@@ -151,7 +153,7 @@ FASHION_LABELS = {  # the first of each part: no checksums of the uncompressed f
 }
 
 
-def find_fashion_mnist(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
+def find_fashion_mnist(data_dir: Path | None, may_fetch: bool, search: Search) -> DataSetFiles:
     data_dir = _given(data_dir, "fashion-mnist", FASHION_HELP)
     parts = _idx_files(data_dir, "Fashion-MNIST", FASHION_HELP, "FashionMNIST/raw")
     for name, (_, labels) in parts.items():
@@ -166,7 +168,7 @@ def find_fashion_mnist(data_dir: Path | None, may_fetch: bool, options: LayoutOp
     return _idx_data_set("Fashion-MNIST", parts)._replace(classes=FASHION_CLASSES)
 
 
-def find_idx(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
+def find_idx(data_dir: Path | None, may_fetch: bool, search: Search) -> DataSetFiles:
     data_dir = _given(data_dir, "idx", IDX_HELP)
     parts = _idx_files(data_dir, "images as IDX files", IDX_HELP)
     folder = data_dir.resolve()
@@ -190,7 +192,7 @@ def _idx_data_set(title: str, parts: dict[str, list[Path]]) -> DataSetFiles:
     return DataSetFiles(title, train, heldout)
 
 
-def find_mnist(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
+def find_mnist(data_dir: Path | None, may_fetch: bool, search: Search) -> DataSetFiles:
     source = mnist.find_mnist(data_dir, allow_download=may_fetch)
 
     def read(part: int) -> Decoded:
@@ -211,30 +213,30 @@ IMAGENET_HELP = (
 FOLDER_HELP = "images are expected in DIR/CLASS/, in DIR/train/CLASS/ and DIR/val/CLASS/, or with a table of labels"
 
 
-def find_imagenet(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
+def find_imagenet(data_dir: Path | None, may_fetch: bool, search: Search) -> DataSetFiles:
     data_dir = _given(data_dir, "imagenet", IMAGENET_HELP)
     roots = _roots(data_dir, "imagenet", "ILSVRC/Data/CLS-LOC")
     root = next((root for root in roots if (root / "train").is_dir()), roots[0])
     if not (root / "train").is_dir() and not any(root.rglob("train*")):
         raise DataError(f"--data-dir {data_dir} does not hold ImageNet-1K: no train/ there; {IMAGENET_HELP}")
-    train, heldout = layouts.find_parts(root, ("valid",), options, may_hold_out=False)
+    train, heldout = search.parts(root, ("valid",), may_hold_out=False)
     if len(train.classes) != IMAGENET.classes:
         raise DataError(f"{train.root} has {len(train.classes)} class folders, not 1,000; task folder accepts any")
     _check_number(train, IMAGENET.title, IMAGENET.samples)
-    return DataSetFiles(IMAGENET.title, train, heldout, train.remarks + heldout.remarks)
+    return DataSetFiles(IMAGENET.title, train, heldout, train.remarks + heldout.remarks, root=root)
 
 
-def find_folder(data_dir: Path | None, may_fetch: bool, options: LayoutOptions) -> DataSetFiles:
+def find_folder(data_dir: Path | None, may_fetch: bool, search: Search) -> DataSetFiles:
     if not (data_dir and data_dir.is_file()):  # a file is a manifest
         data_dir = _given(data_dir, "folder", FOLDER_HELP)
         if not any(data_dir.glob("*")):
             raise DataError(f"--data-dir {data_dir} is empty; {FOLDER_HELP}")
-    train, heldout = layouts.find_parts(data_dir, options=options)
+    train, heldout = search.parts(data_dir)
     if len(train.classes) == 1:
         problem = f"{train.root} has a single class folder, {train.classes[0]}"
         raise DataError(f"{problem}, and training needs two or more: if the classes are folders in it, move them up")
     title = f"{data_dir.resolve().name} ({len(train.classes)} classes)"
-    return DataSetFiles(title, train, heldout, train.remarks + heldout.remarks)
+    return DataSetFiles(title, train, heldout, train.remarks + heldout.remarks, root=folder_of(data_dir))
 
 
 def _check_number(train: ImageFiles, title: str, most: int) -> None:

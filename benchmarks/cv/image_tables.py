@@ -2,7 +2,6 @@
 
 import json
 import os
-import unicodedata
 import uuid
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -13,6 +12,7 @@ import numpy as np
 from benchmarks.common import labels, splits, tables
 from benchmarks.common.cache import cache_folder, key_of, load_or_create
 from benchmarks.common.columns import FILE_NAMES, SPLIT_NAMES
+from benchmarks.common.data_record import UNKNOWN, digest
 from benchmarks.common.manifests import Rows
 from benchmarks.common.wording import abridged
 from benchmarks.cv.image_files import ARRAYS, ImageFiles
@@ -34,7 +34,8 @@ COLUMNS = {
     ),
     "split": SPLIT_NAMES,
 }
-FORMAT = 1  # of the cached lists: increase it when the same tables give other samples
+DESCRIBED = ("classes", "source", "remarks", "split", "tables")  # the fields of `ImageFiles` that are cached as JSON
+FORMAT = 2  # of the cached lists: increase it when the same tables give other samples
 
 
 def read(root: Path, parts: Sequence[Rows], missing: Collection[str], for_training: bool) -> ImageFiles | None:
@@ -48,9 +49,10 @@ def read(root: Path, parts: Sequence[Rows], missing: Collection[str], for_traini
     label_of: dict[str, str] = {}
     skipped: dict[str, list[str]] = defaultdict(list)
     for rows in parts:
-        schema = tables.class_names(rows.table.path, rows.table.columns["label"])
+        schema = [] if rows.table.one_hot else tables.class_names(rows.table.path, rows.table.columns["label"])
         declared |= dict.fromkeys(schema)
-        names = {cell: _class_name(cell, schema, rows.table.path, missing) for cell in set(rows.cells["label"])}
+        place = str(rows.table.path)
+        names = {cell: labels.class_name(cell, schema, place, missing) for cell in set(rows.cells["label"])}
         for row, (file, cell) in enumerate(zip(rows.files, rows.cells["label"], strict=True)):
             if not names[cell]:
                 skipped["without a label"].append(file)
@@ -77,17 +79,18 @@ def read(root: Path, parts: Sequence[Rows], missing: Collection[str], for_traini
         remarks += [*labels.class_warnings(counts), *_disagreement(label_of)]
     numbers = np.repeat(np.arange(len(classes)), [counts[name] for name in classes])
     remarks = [f"{source}: {line}" for line in remarks]
-    return ImageFiles(root, classes, _in_order(label_of, classes), numbers, source, tuple(remarks))
+    files = _in_order(label_of, classes)
+    return ImageFiles(root, classes, files, numbers, source, tuple(remarks), groups=_groups(parts, files))
 
 
-def _class_name(cell: str, schema: Sequence[str], table: Path, missing: Collection[str]) -> str:
-    """Return the class that a cell names, or "" for none. With a schema it is an index, and -1 means none."""
-    name = unicodedata.normalize("NFC", labels.name_of(cell, str(table), missing))
-    if not schema or not name.removeprefix("-").isdecimal():
-        return name
-    if int(name) >= len(schema):
-        raise DataError(f"{table} has the label {name}, but its schema names only {len(schema)} classes")
-    return schema[int(name)] if int(name) >= 0 else ""
+def _groups(parts: Sequence[Rows], files: np.ndarray) -> np.ndarray:
+    """Return a number for the group of each file, or 0 if its cell is empty. Without that column, return none."""
+    if not all("group" in rows.cells for rows in parts):
+        return np.empty(0, np.uint64)
+    cells = {file: cell for rows in parts for file, cell in zip(rows.files, rows.cells["group"], strict=True)}
+    names = {cell: labels.name_of(cell, "the group column", labels.MISSING) for cell in set(cells.values())}
+    numbers = {cell: digest(os.fsencode(name)) if name else 0 for cell, name in names.items()}
+    return np.fromiter((numbers[cells[os.fsdecode(file)]] for file in files), np.uint64)
 
 
 def _disagreement(label_of: dict[str, str]) -> Iterator[str]:
@@ -117,7 +120,7 @@ def _in_order(label_of: dict[str, str], classes: Sequence[str]) -> np.ndarray:
 def cached(state: object, make: Callable[[], list[ImageFiles]]) -> list[ImageFiles]:
     """Return what `make` does, mapped from the cache, so that one rank of a host reads the tables for all.
 
-    It is called again when `state` changes, or a folder of the images does.
+    It is called again when `state` changes, or a folder of the images does, or a file with a digest.
     """
     folder = cache_folder("manifests") / key_of((FORMAT, state))
 
@@ -129,22 +132,30 @@ def cached(state: object, make: Callable[[], list[ImageFiles]]) -> list[ImageFil
                     np.save(file, getattr(part, key))
             places = map(os.fsdecode, {name.rpartition(b"/")[0] for name in part.files})
             times = {place: (part.root / place).stat().st_mtime_ns for place in places}
-            descriptions.append((str(part.root), part.classes, part.source, part.remarks, times))
+            fields = {key: getattr(part, key) for key in DESCRIBED}
+            descriptions.append((str(part.root), fields, times, _state_of_digests(part)))
         with atomic_file(folder / "parts.json", uuid.uuid4().hex) as file:
             file.write(json.dumps(descriptions).encode())
 
     return load_or_create(folder, lambda: _load(folder), save, "the list of images to the cache")
 
 
+def _state_of_digests(part: ImageFiles) -> str:
+    return key_of(part.select(np.flatnonzero(part.digests != UNKNOWN)).state())
+
+
 def _load(folder: Path) -> list[ImageFiles] | None:
     """Return the cached parts, or None if they are missing, damaged or out of date."""
     parts: list[ImageFiles] = []
     try:
-        for root, classes, source, remarks, times in json.loads((folder / "parts.json").read_text()):
+        for root, fields, times, state in json.loads((folder / "parts.json").read_text()):
             if any(Path(root, place).stat().st_mtime_ns != time for place, time in times.items()):
                 return None
-            files, numbers = (np.load(folder / f"{len(parts)}-{key}.npy", mmap_mode="r") for key in ARRAYS)
-            parts.append(ImageFiles(Path(root), tuple(classes), files, numbers, source, tuple(remarks)))
+            fields = {key: tuple(value) if isinstance(value, list) else value for key, value in fields.items()}
+            fields |= {key: np.load(folder / f"{len(parts)}-{key}.npy", mmap_mode="r") for key in ARRAYS}
+            parts.append(ImageFiles(Path(root), **fields))
+            if _state_of_digests(parts[-1]) != state:
+                return None
     except (OSError, ValueError, EOFError):
         return None
     return parts

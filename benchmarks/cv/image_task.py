@@ -15,11 +15,11 @@ import numpy as np
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from benchmarks.common.listing import subfolders
+from benchmarks.common.data_record import DataRecord, count_among
 from benchmarks.common.own_network import OwnNetwork
 from benchmarks.common.wording import abridged
 from benchmarks.common.workers import default_workers
-from benchmarks.cv import class_folders, in_memory, models
+from benchmarks.cv import in_memory, models, recorded
 from benchmarks.cv.augment import CropAndFlip
 from benchmarks.cv.data_options import DataOptions, data_set_of
 from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles
@@ -29,7 +29,6 @@ from benchmarks.cv.image_files import ImageFiles
 from benchmarks.cv.images import BatchRequest, Images, first_of_each_class
 from benchmarks.cv.in_memory import InMemoryImages, RandomImages, Source
 from benchmarks.cv.pixels import USUAL, Range, Ranges
-from benchmarks.cv.preprocessing import FILE as PREPROCESSING
 from benchmarks.cv.preprocessing import CenterCrop, Preprocessing, draft_side, shorter_side
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import DataError, RecipeError
@@ -72,35 +71,11 @@ class ImageTask(Task):
     own_network: OwnNetwork | None = None
     saved_adapter: Path | None = None
     _class_checksums: Sequence[int | None] = ()
-    _uses_tables = False
-    _table_error: DataError | None = None
+    _unrecorded: DataSetFiles | None = None
+    heldout_files: ImageFiles | None = None
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
-        self.recipe, self.options = recipe, DataOptions.of(recipe)
-        try:
-            self._open(may_fetch)
-        except DataError as error:
-            # Only `load_config` can tell whether this is an older run, which needs no table
-            self._table_error = error
-            if not self._class_folders():
-                raise
-            try:
-                self._open_without_tables()
-            except DataError:
-                raise error from None
-
-    def _class_folders(self) -> list[str]:
-        """Return the classes by DIR/train/CLASS/, the only layout up to version 0.6.0."""
-        train = self.recipe.data_dir and self.recipe.data_dir / "train"
-        return [path.name for path in subfolders(train)] if train and train.is_dir() else []
-
-    def _open_without_tables(self) -> None:
-        self.options = self.options.model_copy(update={"manifests": []})
-        self._open(may_fetch=False)
-
-    def _open(self, may_fetch: bool) -> None:
-        """Find the data, and derive the model's shape and preprocessing from them."""
-        recipe, data_set = self.recipe, data_set_of(self.recipe)
+        self.recipe, self.options, data_set = recipe, DataOptions.of(recipe), data_set_of(recipe)
         self.reported_as = "folder" if data_set is DATA_SETS["folder"] else ""
         self.channels, self.size = data_set.channels, self.options.image_size or data_set.size
         self.pretrained = recipe.model_options.get("pretrained", False)
@@ -111,7 +86,9 @@ class ImageTask(Task):
         if recipe.synthetic:
             self._use_synthetic(data_set)
         else:
-            files = data_set.find(recipe.data_dir, may_fetch, self.options)
+            record = DataRecord.load(recipe.stored_run)
+            files = data_set.find(recipe.data_dir, may_fetch, recorded.Search(self.options, recipe.legacy, record))
+            self._unrecorded = None if record else files
             remarks = self._use_files(files, data_set)
             if may_fetch:  # only one learner of each node logs
                 self._log_what_was_found(files, remarks)
@@ -144,6 +121,8 @@ class ImageTask(Task):
         for name, images, part in (("train", self.train, files.train), ("held out", self.heldout, files.heldout)):
             source = part.source if isinstance(part, ImageFiles) else files.title
             log.info("%s: %s images from %s", name, f"{len(images):,}", source)
+        if not self._unrecorded:
+            log.info("the run keeps the images and labels that it began with; --init-from starts one on newer data")
         log.info("%d classes: %s", self.classes, abridged(self.class_names or range(self.classes), 10))
         for line in remarks:
             log.warning(line)
@@ -166,12 +145,14 @@ class ImageTask(Task):
     def _use_files(self, parts: DataSetFiles, data_set: DataSet) -> list[str]:
         """Open both parts. Return lines for the user about files that are left out and about assumed pixel ranges."""
         self.data = parts.title
-        listed = [part for part in (parts.train, parts.heldout) if isinstance(part, ImageFiles)]
-        self._uses_tables = any(class_folders.LAYOUT not in part.source for part in listed)
         self.class_names = parts.train.classes if isinstance(parts.train, ImageFiles) else parts.classes
         self._class_checksums = parts.train.checksums() if isinstance(parts.train, ImageFiles) else []
         self.classes = len(self.class_names) or data_set.classes
         remarks = [*parts.remarks]
+        if isinstance(parts.train, ImageFiles) and isinstance(parts.heldout, ImageFiles):
+            self.heldout_files = parts.heldout
+            if copies := count_among(parts.heldout.digests, parts.train.digests):
+                remarks.append(f"warning: {copies:,} held-out images are copies of training images")
         self.train, self.heldout = (
             self._images(part, name, data_set, remarks)
             for part, name in ((parts.train, "train"), (parts.heldout, "heldout"))
@@ -218,6 +199,10 @@ class ImageTask(Task):
         flips = self.options.flips
         return data_set.augmentation if flips is None else replace(data_set.augmentation, flips=flips)
 
+    def save_data_record(self, folder: Path) -> None:
+        if (found := self._unrecorded) and isinstance(found.train, ImageFiles) and self.heldout_files:
+            recorded.make_record(found.root, found.train, self.heldout_files).save(folder)
+
     def continues(self, data: dict[str, float]) -> bool:
         """Return whether a run on `data` may be resumed. A few images may have been added, or removed as damaged."""
         changed = abs(data["samples"] - self.samples)
@@ -240,37 +225,25 @@ class ImageTask(Task):
         return models.check(**self.model_arguments)
 
     def make_model(self) -> nn.Module:
-        if self._table_error:
-            raise self._table_error
         if self.own_network:
             return self.own_network.make()
         return models.build(models.specify(**self.model_arguments), self.saved_adapter)
 
     def load_config(self, folder: Path) -> None:
-        """Keep the adapters of a resumed run: earlier versions chose other layers for some models.
+        """Keep the adapters of a resumed run on the layers that it chose for them.
 
         Raises DataError if renaming has moved a class to another output, which the names alone may not show.
         """
         if (folder / ADAPTER_CONFIG).exists():
             self.saved_adapter = folder
-        trained = saved_classes(folder.parent)
-        self._keep_class_folders(trained, is_older=not (folder / PREPROCESSING).exists())
-        check_classes(trained, self)  # names explain a change better than checksums do
-        saved = json.loads(path.read_text()) if (path := folder / CLASS_CHECKSUMS).exists() else []
+        check_classes(saved_classes(folder.parent), self)  # names explain a change better than checksums do
+        saved = saved_checksums(folder)
         for index, (old, new) in enumerate(zip(saved, self._class_checksums, strict=False)):
             if new not in (old, None) and new in saved:
                 raise DataError(
                     f"the images of {self.class_names[index]!r} were trained as output {saved.index(new)}, and would "
                     f"now be output {index}: give the class folders names in their old order, or start a new run"
                 )
-
-    def _keep_class_folders(self, trained: list[str], is_older: bool) -> None:
-        """Ignore the tables if a run was trained on the class folders, as all runs up to version 0.6.0 were."""
-        folders = self._class_folders() if self._uses_tables or self._table_error else []
-        if folders and (is_older or list(self.class_names) != trained == folders):
-            log.warning("this run keeps the folders in train/ as its classes; a new run would read the tables")
-            self._table_error = None
-            self._open_without_tables()
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         if self._class_checksums:
@@ -329,6 +302,11 @@ class ImageTask(Task):
     def normalized(self, images: Tensor) -> Tensor:
         """Convert uint8 pixels to float32 of about mean 0 and variance 1, in the network's image size and layout."""
         return self.export.preprocessing.normalized(images, self.options.channels_last)
+
+
+def saved_checksums(folder: Path) -> list[int | None]:
+    """Return the `ImageFiles.checksums` that `save_config` has written, if any."""
+    return json.loads(path.read_text()) if (path := folder / CLASS_CHECKSUMS).exists() else []
 
 
 def _subset(images: Images, samples: int | None) -> np.ndarray:

@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from itertools import islice
@@ -12,14 +13,16 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from benchmarks.common import classification, inputs
+from benchmarks.common import classification, inputs, splits
+from benchmarks.common.data_record import count_among
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, describe_part
-from benchmarks.cv import layouts, models, preprocessing
+from benchmarks.cv import layouts, models, preprocessing, recorded
+from benchmarks.cv.data_options import data_set_of
 from benchmarks.cv.datasets import DATA_SETS
 from benchmarks.cv.decoding import decoded_ahead
-from benchmarks.cv.image_files import SUFFIXES
+from benchmarks.cv.image_files import SUFFIXES, ImageFiles
 from benchmarks.cv.image_tables import COLUMNS
-from benchmarks.cv.image_task import EVALUATION_PIXELS
+from benchmarks.cv.image_task import EVALUATION_PIXELS, saved_checksums
 from benchmarks.cv.layouts import LayoutOptions
 from benchmarks.cv.pixels import Range, Ranges
 from benchmarks.cv.preprocessing import Preprocessing
@@ -27,7 +30,7 @@ from benchmarks.cv.tasks import TASKS
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import model_folder, run_folder, saved_model
+from horovod_dpsgd.training import Task, model_folder, run_folder, saved_model
 from horovod_dpsgd.training.task import to_device
 
 Tag = TypeVar("Tag")
@@ -44,22 +47,60 @@ class ImageClassifier(TrainedModel):
         batches = ((task.logits(model, images), labels) for images, labels in shard)
         samples = task.samples if part == "train" else task.heldout_samples
         classes = task.class_names or _numbers(task.classes)
-        return classification.evaluate(batches, classes, describe_part(task, part), samples, learners)
+        evaluation = classification.evaluate(batches, classes, describe_part(task, part), samples, learners)
+        if part == "train":
+            return evaluation._replace(trained_on=samples)
+        if self.record and task.heldout_files:
+            data = f"{evaluation.data}, as the run has recorded it: {self.record.heldout.source}"
+            copies = count_among(task.heldout_files.digests[task.evaluated], self.record.train.digests)
+            return evaluation._replace(data=data, trained_on=copies)
+        return evaluation
 
-    def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
-        data, options = data_dir or self.recipe.data_dir, self.recipe.data_options
-        has_fixed_layout = self._preprocessing.shorter_side is None
-        if data is None or (has_fixed_layout and (data_dir is None or _holds_packed_files(data))):
+    def task_of_training(self, data_dir: Path | None, learners: Learners) -> Task:
+        if self.record:  # then lost training images cannot change the held-out part
+            return self.make_task(learners, data_dir=data_dir)
+        task = super().task_of_training(data_dir, learners)
+        if not self.was_trained_on(task) and learners.rank == 0:
+            say("warning: the data have changed, and the run has no record of them: it may have held out other images")
+        return task
+
+    def may_have_moved_to(self, data_dir: Path) -> bool:
+        is_likely, stored = super().may_have_moved_to(data_dir), self.recipe.data_dir
+        if not stored or (data_dir.is_file() and data_dir.name != stored.name):
+            return False
+        if self._has_fixed_layout or (is_likely and not self.record):
+            return is_likely
+        if self.record and self.record.heldout.split != "train" and not is_likely:
+            return False  # a copy has a held-out split of its own
+        search = recorded.Search(self._layout_options(), self.recipe.legacy, self.record)
+        try:
+            _, train, heldout, *_ = data_set_of(self.recipe).find(data_dir, False, search)
+        except DataError:  # other data need no training split
+            return False
+        assert isinstance(train, ImageFiles) and isinstance(heldout, ImageFiles)
+        if self.record:
+            return recorded.is_copy(self.record, train, heldout)
+        return train.checksums() == saved_checksums(self.files)
+
+    def was_trained_on(self, task: Task) -> bool:
+        return bool(self.record) or super().was_trained_on(task)
+
+    def evaluate_split(self, data_dir: Path | None, name: str | None, learners: Learners) -> Evaluation:
+        data, split = data_dir or self.recipe.data_dir, name and splits.SPLITS.get(name.lower(), name)
+        is_packed = data is None or (self._has_fixed_layout and _holds_packed_files(data))
+        if data is None or is_packed or (self._has_fixed_layout and not data_dir and not (data / "train").is_dir()):
             if split not in (None, "train", "valid", "test"):
-                raise DataError(f"task {self.recipe.task} has only the splits train and test, and no {split}")
+                raise DataError(f"task {self.recipe.task} has only the splits train and test, and no {name}")
+            if split == "valid" and learners.rank == 0:
+                say(f"task {self.recipe.task} validates on its test split, so that is scored")
+            options = self.recipe.data_options
             whole = {key: value for key, value in options.items() if key not in ("subset", "heldout_subset")}
             is_synthetic = self.recipe.synthetic and not data
             task = self.make_task(learners, data_dir=data, data_options=whole, synthetic=is_synthetic)
             return self.evaluate_task(task, learners, "train" if split == "train" else "heldout")
-        # The run's choice of tables is of its own folder. The names of columns may hold for others too
-        keys = LayoutOptions.model_fields.keys() - ({"manifests"} if data_dir else set())
-        layout = LayoutOptions.model_validate({key: options[key] for key in keys & options.keys()})
-        files = layouts.read_split(data, split, self._classes, layout)
+        if split == "train" and self.record and not data_dir:
+            return self.evaluate_task(self.task_of_training(data, learners), learners, "train")
+        files = self._read_split(data, name, is_own=not data_dir)
         for line in files.remarks if learners.rank == 0 else ():
             say(line)
         samples = len(files.labels)
@@ -67,7 +108,31 @@ class ImageClassifier(TrainedModel):
         classified = self._classify(own, lambda problem: say(f"warning: {problem}: it is left out"))
         batches = ((logits, torch.tensor(labels, device=logits.device)) for logits, labels in classified)
         data_name = f"{samples:,} images from {files.source}"
-        return classification.evaluate(batches, self._classes, data_name, samples, learners)
+        evaluation = classification.evaluate(batches, self._classes, data_name, samples, learners)
+        if record := self.record:
+            return evaluation._replace(trained_on=learners.by_first(lambda: recorded.count_trained_on(record, files)))
+        if data_dir and learners.rank == 0:
+            say("the run has no record of its training images, so some of them may be among these")
+        return evaluation
+
+    def _read_split(self, data: Path, name: str | None, is_own: bool) -> ImageFiles:
+        """Read a split as it is now. The run's own have their labels from where the run had, if it had the split."""
+        if is_own:
+            tables = list(self.record.tables) if self.record else [data.name] if data.is_file() else None
+            options = self._layout_options() if tables is None else self._layout_options(manifests=tables)
+            data = recorded.folder_of(data)
+            with suppress(layouts.MissingSplit):
+                return layouts.read_split(data, name, self._classes, options, self.recipe.legacy)
+        # The run's choice of tables is of its own splits. The names of columns may hold for others too
+        return layouts.read_split(data, name, self._classes, self._layout_options(manifests=None))
+
+    def _layout_options(self, **changes: object) -> LayoutOptions:
+        own = {key: value for key, value in self.recipe.data_options.items() if key in LayoutOptions.model_fields}
+        return LayoutOptions.model_validate(own | changes)
+
+    @property
+    def _has_fixed_layout(self) -> bool:
+        return self._preprocessing.shorter_side is None
 
     def predict(self, request: Request) -> Iterator[Prediction]:
         files = ((sample.path, sample) for sample in inputs.samples(request, SUFFIXES, {"file": COLUMNS["file"]}))
@@ -114,7 +179,7 @@ class ImageClassifier(TrainedModel):
     def _preprocessing(self) -> Preprocessing:
         if (path := self.files / preprocessing.FILE).exists():
             return Preprocessing.read(path)
-        # Up to version 0.6 all follows from the recipe, but for the levels of deep images, which the loading code has
+        # Without that file all follows from the recipe, but for the levels of deep images, which the loading code has
         view, options = self._synthetic_task().export.preprocessing, self.recipe.data_options
         if self.recipe.task in DATA_SETS and DATA_SETS[self.recipe.task].any_size:
             shorter_side = view.size if options.get("in_memory") else preprocessing.shorter_side(view.size)

@@ -10,147 +10,195 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
-from pydantic import Field
 
-from benchmarks.common import labels, splits
+from benchmarks.common import splits
 from benchmarks.common.cache import fingerprint
-from benchmarks.common.columns import Columns
-from benchmarks.common.listing import Listing, subfolders
-from benchmarks.common.manifests import Manifests, has_usual_name
-from benchmarks.common.options import Options
+from benchmarks.common.columns import are_predictions
+from benchmarks.common.data_record import count_among
+from benchmarks.common.listing import subfolders
 from benchmarks.common.wording import abridged
-from benchmarks.cv import class_folders, image_tables
-from benchmarks.cv.image_files import SUFFIXES, ImageFiles, with_ranges
+from benchmarks.cv import class_folders, folder_roles, holding_out, image_tables
+from benchmarks.cv.data_folder import CHOICE, DataFolder, LayoutOptions, classes_parent
+from benchmarks.cv.image_files import PROBES, ImageFiles, with_ranges
 from horovod_dpsgd.errors import DataError
 
-CHOICE = "--set 'data_options.manifests=[FILE,...]' selects tables, and [] the class folders"
+MAX_COMPARED = 100_000  # training images, up to which copies are looked for by default
+
+Fits = Callable[[str], bool]  # whether the name of a folder, the path of a table or a cell is of the wanted split
 
 
-class LayoutOptions(Options):
-    """The data_options that say how a folder is read.
-
-    manifests: the tables, relative to the folder (default: they are searched for).
-    file_column, label_column, split_column: their columns (default: by the usual names).
-    missing_labels: the labels that mean "no label".
-    heldout_fraction: hold out this much of each class of the training split (default: 0.1, if no other has labels).
-    """
-
-    manifests: list[str] | None = None
-    file_column: str | None = None
-    label_column: str | None = None
-    split_column: str | None = None
-    missing_labels: list[str] = Field(list(labels.MISSING))
-    heldout_fraction: float | None = Field(None, gt=0, lt=1)
+class MissingSplit(DataError):
+    """The data lack a split that was asked for."""
 
 
 DEFAULTS = LayoutOptions.model_validate({})
-FOLDERS_ONLY = LayoutOptions.model_validate({"manifests": []})
+FOLDERS_ONLY = LayoutOptions.model_validate({"manifests": [], "find_copies": False})
 
 
 def find_parts(
-    data: Path, heldout: Sequence[str] = splits.HELD_OUT, options: LayoutOptions = DEFAULTS, may_hold_out: bool = True
+    data: Path,
+    heldout: Sequence[str] = splits.HELD_OUT,
+    options: LayoutOptions = DEFAULTS,
+    may_hold_out: bool = True,
+    legacy: Sequence[str] = (),
 ) -> list[ImageFiles]:
     """Return the training part and the held-out part of a folder or manifest. Raises DataError for unusable data.
 
     The held-out part is the first split of `heldout` that has labels, or else, if `may_hold_out`, a fraction of each
-    class. A named data set must have its own split, or its results would not be comparable.
+    class. A named data set must have its own split, or its results would not be comparable. legacy: as in the recipe.
     """
-    layout = _Layout(data, options)
+    layout = _Layout(data, options, legacy)
     return layout.once((heldout, may_hold_out), lambda: layout.parts(heldout, may_hold_out))
 
 
-def read_split(data: Path, split: str | None, classes: Sequence[str], options: LayoutOptions = DEFAULTS) -> ImageFiles:
+def read_split(
+    data: Path, split: str | None, classes: Sequence[str], options: LayoutOptions = DEFAULTS, legacy: Sequence[str] = ()
+) -> ImageFiles:
     """Return the labelled images of a split; by default of valid, else of test, else all. No training split is needed.
 
     The labels are indices into `classes`, of which some may have no images. Raises DataError if the split is missing,
     or has another class.
     """
-    layout = _Layout(data, options, classes)
-    return layout.once((split, classes), lambda: [layout.only(split and splits.canonical(split), tuple(classes))])[0]
+    layout = _Layout(data, options.model_copy(update={"group_column": None}), legacy, classes)
+    return layout.once((split, classes), lambda: [layout.only(split, tuple(classes)).with_digests(PROBES)])[0]
 
 
-class _Layout:
-    """The manifests and the split folders of `data`. classes: their names, if they are known already."""
+class _Layout(DataFolder):
+    """Reads the splits of a data folder."""
 
-    def __init__(self, data: Path, options: LayoutOptions, classes: Sequence[str] = ()) -> None:
-        self.options, self.root = options, data.parent if data.is_file() else data
-        self.top = class_folders.unwrapped(self.root, classes)
-        self.folders = class_folders.split_folders(self.top)
-        self.listing = Listing(self.root, SUFFIXES)
-        self.remarks: list[str] = []
-        if data.is_dir() and options.manifests is None and not options.label_column:
-            self._ignore_unrelated_tables()
-        names = [data.name] if data.is_file() else options.manifests
-        self.given = None if names is None else [self.root / name for name in names]
-        chosen = {role: getattr(options, f"{role}_column") for role in image_tables.COLUMNS}
-        columns = Columns(image_tables.COLUMNS, "label", "--set data_options.{}_column=NAME", chosen)
-        self.manifests = Manifests(self.listing, columns, self.given, CHOICE)
-        self.remarks += [*self.manifests.remarks, *(f"not read: {line}" for line in self.manifests.problems[:3])]
+    def once(self, request: object, find: Callable[[], list[ImageFiles]]) -> list[ImageFiles]:
+        """Return the parts that `find` does, from the cache if it would have to read manifests again."""
 
-    def _ignore_unrelated_tables(self) -> None:
-        """Beside train/CLASS/, other folders may be other data sets, and tables with unusual names may be notes."""
-        if self.root / "train" not in self.folders or len(subfolders(self.root / "train")) < 2:
-            return
-        own = [path for path in self.listing.tables if "/" not in path or splits.named_in(path.partition("/")[0])]
-        self.listing.tables = [path for path in own if has_usual_name(os.path.basename(path))]
-        if others := sorted(path for path in set(own) - set(self.listing.tables) if not path.endswith(".json")):
-            self.remarks.append(f"not read: {abridged(others)}; {CHOICE}")
+        def make() -> list[ImageFiles]:
+            if self.manifests.are_optional:
+                self.manifests.keep_usable(self.check_usable)
+            first, *others = find()
+            used = tuple(os.path.relpath(table.path, self.root) for table in self.manifests.tables)
+            remarks = dict.fromkeys([*first.remarks, *self.all_remarks()])
+            return [replace(first, remarks=tuple(remarks), tables=used), *others]
 
-    def once(self, request: object, make: Callable[[], list[ImageFiles]]) -> list[ImageFiles]:
-        """Return the parts that `make` finds, from the cache if it would have to read manifests again."""
         if not (tables := self.manifests.tables):
             return with_ranges(make())
-        options = self.options.model_dump(include=set(LayoutOptions.model_fields))
-        files = fingerprint(table.path for table in tables), sorted(self.listing.counts.items())
-        return with_ranges(image_tables.cached((request, options, self.given, tables, files, self.remarks), make))
+        options = self.options.model_dump(include=set(LayoutOptions.model_fields)), self.takes_anything
+        files = self.data, fingerprint(table.path for table in tables), sorted(self.listing.counts.items())
+        return with_ranges(image_tables.cached((request, options, tables, files, self.all_remarks()), make))
 
     def parts(self, heldout: Sequence[str], may_hold_out: bool) -> list[ImageFiles]:
-        train = self._from_tables(["train", ""]) or self._from_folders("train") or self._unsplit("train")
-        for split in () if self.options.heldout_fraction else heldout:
-            if other := self._from_tables([split], train.classes) or self._from_folders(split, train.classes):
-                train = self._without(train, other)
-                break
+        train = self._from_tables(["train", ""])
+        if not train:
+            train = self._from_folders("train") or self._unsplit("train")
+            if self.given is None and not self.takes_anything:
+                self.remarks += folder_roles.check_classes(train.root, train.classes)
+        self.remarks += [f"warning: the labels in {path} are predictions" for path in self._given_predictions()]
+        compares = len(train.files) <= MAX_COMPARED if self.options.find_copies is None else self.options.find_copies
+        if other := self._first_of(() if self.options.heldout_fraction else heldout, train.classes):
+            train, other = (p.with_digests(None if compares else PROBES) for p in (self._without(train, other), other))
+        elif may_hold_out or self.options.heldout_fraction:
+            train, other = self._hold_out(train, compares)
         else:
-            if not may_hold_out and not self.options.heldout_fraction:
-                raise DataError(f"{self.root} has no {heldout[0]} split with labels; task folder holds out a tenth")
-            train, other = _hold_out(train, self.options.heldout_fraction or splits.FRACTION)
-        self._report_unused(train)
+            raise DataError(f"{self.root} has no {heldout[0]} split with labels; task folder holds out a tenth")
+        self._report_unused(train, other)
+        if count := count_among(other.groups, train.groups):
+            self.remarks.append(f"warning: {count:,} held-out images share a {self.options.group_column} with training")
         if missing := [train.classes[label] for label in np.setdiff1d(np.arange(len(train.classes)), other.labels)]:
             lacking = f"{other.source} has no images of {abridged(missing)}"
             self.remarks.append(f"{lacking}: the model is evaluated on the other classes")
-        return [replace(train, remarks=(*train.remarks, *self.remarks)), other]
+        return [train, other]
 
-    def only(self, split: str | None, classes: tuple[str, ...]) -> ImageFiles:
-        for name in [split] if split else splits.HELD_OUT:
-            if images := self._from_tables([name], classes) or self._from_folders(name, classes):
-                break
+    def _hold_out(self, images: ImageFiles, compares: bool) -> Sequence[ImageFiles]:
+        fraction = self.options.heldout_fraction or splits.FRACTION
+        if self.options.group_column is None and (rows := self.manifests.rows("train") or self.manifests.rows("")):
+            self.remarks += holding_out.group_advice(rows[0].table)
+        if compares:
+            return holding_out.split(images.with_digests(), fraction, joins_copies=not self.takes_anything)
+        if self.options.find_copies is None:
+            self.remarks.append("copies may be on both sides of the split: --set data_options.find_copies=true checks")
+        return [part.with_digests(PROBES) for part in holding_out.split(images, fraction, joins_copies=False)]
+
+    def _given_predictions(self) -> list[Path]:
+        """Return the tables that `predict` wrote, unless the user has named another column than its classes."""
+        named = [table.path for table in self.manifests.tables if table.columns["label"] == "class"]
+        return [path for path in named if are_predictions(self.manifests.columns.header(path))]
+
+    def _first_of(self, names: Sequence[str], classes: tuple[str, ...]) -> ImageFiles | None:
+        """Return the first of these splits that has labels. Names such as dev come after val, and after test/CLASS/."""
+        wanted: list[tuple[str, Fits | None]] = [(name, None) for name in names]
+        if names and names[0] == "valid" and not self.takes_anything:
+            has_test = "test" in names and self.top / "test" in self.folders and self.class_sizes("test")
+            wanted[:0] = [("valid", _is_first_choice), *[("test", None)] * bool(has_test)]
+        for name, fits in wanted:
+            if images := self._from_tables([name], classes, fits) or self._from_folders(name, classes, fits):
+                return replace(images, split=name)
+        return None
+
+    def only(self, name: str | None, classes: tuple[str, ...]) -> ImageFiles:
+        if predictions := self._given_predictions():
+            raise DataError(f"{predictions[0]} holds predictions: if its classes are true, rename that column to label")
+        is_whole_table = self.data.is_file() and "split" not in self.manifests.tables[0].columns
+        if self.data.is_file():
+            self.folders = []
+        if name:
+            images = self._named(name.lower(), classes)
         else:
-            named = self.manifests.split_names()
-            if not named or (self.given and len(named) == 1):
-                images = self._from_tables(["", *named], classes)
-            images = images or self._unsplit(split or "held-out", classes)
-            if split not in (None, splits.named_in(self.root.resolve().name)):  # these may be the training images
-                raise DataError(f"{self.root} has no {split} split: leave --split out")
-        return replace(images, remarks=(*images.remarks, *self.remarks))
+            images = None if is_whole_table else self._first_of(splits.HELD_OUT, classes)
+        if images:
+            return images
+        self.manifests.rows("")  # reads the tables whose splits are not known yet
+        named = sorted(self.manifests.split_names())
+        if name and splits.SPLITS.get(name.lower()) != splits.named_in(self.root.resolve().name):
+            others = abridged(sorted({*named, *(path.name for path in self.folders)})) or "none"
+            raise MissingSplit(
+                f"{self.data} has no {splits.SPLITS.get(name.lower(), name)} split with labels (its splits: {others}): "
+                "leave --split out, or give the split's table or folder as --data-dir"
+            )
+        if not named or (not name and (is_whole_table or (self.given and len(named) == 1))):
+            images = self._from_tables(["", *named], classes)
+        return images or self._unsplit(name or "held-out", classes)
 
-    def _from_tables(self, names: Sequence[str], classes: tuple[str, ...] | None = None) -> ImageFiles | None:
+    def _named(self, name: str, classes: tuple[str, ...]) -> ImageFiles | None:
+        """Return the split of this very name. Only if nothing has it, val also stands for dev, and so on."""
+
+        def is_exact(text: str) -> bool:
+            return name in text.lower().replace(".", "/").split("/")
+
+        def is_spelled_so(text: str) -> bool:
+            return is_exact(text) or splits.spelling_in(text) == name
+
+        split = splits.named_in(name) or name
+        images = self._from_tables(list(dict.fromkeys([split, name])), classes, is_exact)
+        images = images or self._from_tables([split], classes, is_spelled_so)
+        images = images or self._from_folders(split, classes, is_spelled_so)
+        if images or name not in splits.SPLITS or any(map(is_exact, self.listing.tables + self.unread)):
+            return images
+        if any(is_exact(path.name) for path in self.folders):  # it has no class folders, and a table may label it
+            images = self._from_tables([split], classes)
+            return images if images and is_exact(os.fsdecode(images.files[0])) else None
+        return self._first_of([split], classes)
+
+    def _from_tables(
+        self, names: Sequence[str], classes: tuple[str, ...] | None = None, fits: Fits | None = None
+    ) -> ImageFiles | None:
         rows = [some for split in names for some in self.manifests.rows(split)]
+        if fits:
+            rows = [kept for some in rows if (kept := some.where_split(fits, self.root)).files]
         images = image_tables.read(self.root, rows, self.options.missing_labels, for_training=not classes)
         if rows and not images:
             line = f"{rows[0].table.path}: the column {rows[0].table.columns['label']} has no labels"
             if not classes:
                 raise DataError(line)
             self.remarks.append(f"{line} for the {names[0]} split")
+        if images and classes and (cells := sorted({cell for some in rows for cell in some.split_cells} - {""})):
+            images = replace(images, source=f"{images.source} ({abridged(cells)})")
         return images.numbered_by(classes) if images and classes else images
 
-    def _from_folders(self, split: str, classes: tuple[str, ...] | None = None) -> ImageFiles | None:
-        if not (folder := splits.folder_of(split, self.folders)):
+    def _from_folders(
+        self, split: str, classes: tuple[str, ...] | None = None, fits: Fits | None = None
+    ) -> ImageFiles | None:
+        if not (folder := splits.folder_of(split, [path for path in self.folders if not fits or fits(path.name)])):
             return None
-        inner = subfolders(folder)
-        if [path.name for path in inner] == [folder.name]:  # an archive was unpacked into a folder of its name
-            folder, inner = inner[0], subfolders(inner[0])
+        inner = subfolders(folder := classes_parent(folder))
         is_unlabelled = classes and len(inner) < 2 and not any(path.name in classes for path in inner)
-        if is_unlabelled and (split == "test" or self.manifests.tables):
+        if is_unlabelled and (split == "test" or self.manifests.tables) and not self.has_plain_folders:
             self.remarks.append(f"{folder} has no class folders: it is left for prediction")
             return None
         if self.manifests.problems and not classes and len(inner) < 2:
@@ -159,15 +207,19 @@ class _Layout:
 
     def _unsplit(self, split: str, classes: tuple[str, ...] | None = None) -> ImageFiles:
         """Return the images of a folder of class folders. Raises DataError if it has splits or manifests instead."""
-        if self.manifests.problems:
+        if self.manifests.problems and not self.manifests.are_optional:
             raise DataError(f"{self.manifests.problems[0]}. To use class folders, --set 'data_options.manifests=[]'")
-        if self.folders or self.manifests.tables:
+        if self.folders or (self.manifests.tables and (classes or not self.manifests.are_optional)):
             others = abridged(sorted(self.manifests.split_names() | {path.name for path in self.folders}))
-            raise DataError(f"{self.root} has no {split} split with labels (its splits: {others or 'none'})")
-        tests = [path.name for path in subfolders(self.top) if splits.of_folder(path.name) == "test"]
-        tests = [name for name in tests if name not in (classes or ())]
-        self.remarks += [f"{self.top / name} is not taken for a class: it is left for prediction" for name in tests]
-        return class_folders.find(self.top, classes, without=tests)
+            advice = "name one with --split" if classes and others else folder_roles.MANIFEST
+            raise DataError(f"{self.data} has no {split} split with labels (its splits: {others or 'none'}): {advice}")
+        left_out = self.not_classes()
+        for path in left_out:
+            why = "it is left for prediction" if splits.of_folder(path.name) else "a manifest could make it one"
+            self.remarks.append(f"{path} is not taken for a class: {why}")
+        images = class_folders.find(self.top, classes, without=[path.name for path in left_out])
+        test = None if classes else self._from_tables(["test"], images.classes)
+        return self._without(images, test) if test else images
 
     def _without(self, train: ImageFiles, heldout: ImageFiles) -> ImageFiles:
         """Leave out the training images that a manifest also holds out."""
@@ -182,11 +234,12 @@ class _Layout:
             self.remarks.append(f"{train.source}: left out {common.sum():,} images that {heldout.source} has too")
         return train.select(~common)
 
-    def _report_unused(self, train: ImageFiles) -> None:
+    def _report_unused(self, train: ImageFiles, heldout: ImageFiles) -> None:
         if others := sorted(self.manifests.split_names() - splits.SPELLINGS.keys()):
             self.remarks.append(f"not used: the splits {abridged(others)}")
         if not self.manifests.rows("train") and not self.manifests.rows(""):
-            if folders := [path for path in self.folders if not splits.named_in(path.name)]:
+            used = [path for part in (train, heldout) for path in (part.root, *part.path(0).parents)]
+            if folders := [path for path in self.folders if path not in used and splits.of_folder(path.name) != "test"]:
                 self.remarks.append(f"not read: {abridged(folders)}")
         elif unlisted := self.manifests.unlisted():
             line = f"{len(unlisted):,} images are not in {train.source}, such as {min(unlisted)}"
@@ -197,13 +250,5 @@ class _Layout:
             self.remarks.append(f"{line}: they are left out")
 
 
-def _hold_out(images: ImageFiles, fraction: float) -> tuple[ImageFiles, ImageFiles]:
-    """Split each class by the names of its files, without folder and suffix, which differ between layouts."""
-    held = np.zeros(len(images.files), bool)
-    for first, count in zip(*np.unique(images.labels, return_index=True, return_counts=True)[1:], strict=True):
-        names = [path.rpartition(b"/")[2].rsplit(b".", 1)[0] for path in images.files[first : first + count].tolist()]
-        held[first:][splits.held_out(names, fraction)] = True
-    if not held.any():
-        raise DataError(f"{images.source}: no class has two images, so none can be held out")
-    source = f"{held.mean():.0%} of {images.source}, chosen by class"
-    return images.select(~held), replace(images.select(held), source=source, remarks=())
+def _is_first_choice(name: str) -> bool:
+    return splits.spelling_in(name) in splits.FIRST_CHOICE

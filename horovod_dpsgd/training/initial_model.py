@@ -1,6 +1,7 @@
 """The model that a run starts with: the task's, with the weights of an earlier run if `init_from` names one."""
 
 from functools import partial
+from itertools import dropwhile, takewhile
 from pathlib import Path
 
 from torch import Tensor, nn
@@ -33,7 +34,7 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
 
 
 def _load_earlier_run(model: nn.Module, task: Task, place: Path) -> None:
-    """Load the mean weights of a run. If it had another number of classes, the output layer stays as it is."""
+    """Load the mean weights of a run. The rows of its output layer follow the names of their classes."""
     saved, own = saved_model.load([place]), model.state_dict()
     if different := own.keys() ^ (saved.weights | saved.left_out).keys():
         raise ModelError(f"init_from: {place} is of another model, since only one of them has {min(different)}")
@@ -50,9 +51,33 @@ def _load_earlier_run(model: nn.Module, task: Task, place: Path) -> None:
         if not task.class_names or own[name].shape != (task.classes, *shapes[name][1:]):
             sizes = f"{shapes[name]} there and {tuple(own[name].shape)} here"
             raise ModelError(f"init_from: {place} is of another model, since {name} is {sizes}")
-    model.load_state_dict(own | {name: value for name, value in saved.weights.items() if name not in resized})
+    weights = own | {name: value for name, value in saved.weights.items() if name not in resized}
+    rows = {row: classes.index(name) for row, name in enumerate(task.class_names) if name in classes}
+    has_other_classes = bool(classes) and classes != list(task.class_names)
+    if has_other_classes and rows:
+        for name in shapes.keys() & (resized or _output_weights(model, len(classes))):
+            weights[name] = weights[name].clone()
+            if vacated := [] if resized else list(rows.values()):  # a class that was renamed in place keeps its row
+                weights[name][vacated] = own[name][vacated].to(weights[name])
+            weights[name][list(rows)] = saved.weights[name][list(rows.values())].to(weights[name])
+    model.load_state_dict(weights)
     say(f"initial weights from {place}: {saved.origin}")
-    if resized:
+    if has_other_classes and rows:
+        say(f"that run had {len(rows)} of these {task.classes} classes: their outputs were matched by name")
+    elif resized:
         say(f"that run had another number of classes, so these weights are new: {', '.join(resized)}")
-    elif classes and classes != list(task.class_names):
+    elif has_other_classes:
         say("that run had other classes, so its output layer has to be learned again")
+
+
+def _output_weights(model: nn.Module, classes: int) -> list[str]:
+    """Return the keys of the last layer with a row for each class, and of twins before it, such as DeiT's two heads.
+
+    A hidden layer may have as many rows by chance.
+    """
+    state = model.state_dict()
+    matrices = [(name, weight.shape) for name, weight in model.named_parameters() if weight.dim() > 1]
+    backwards = list(dropwhile(lambda matrix: matrix[1][0] != classes, reversed(matrices)))
+    twins = takewhile(lambda matrix: matrix[1] == backwards[0][1] and matrix[1][1] != classes, backwards[1:])
+    layers = {name.rpartition(".")[0] for name, _ in (*backwards[:1], *twins)}
+    return [key for key in state if key.rpartition(".")[0] in layers and state[key].shape[:1] == (classes,)]

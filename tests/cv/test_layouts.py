@@ -3,6 +3,7 @@
 import io
 import json
 import pickle
+import random
 from itertools import product
 from pathlib import Path
 
@@ -12,11 +13,11 @@ import pytest
 from conftest import error_line
 from PIL import Image
 
-from benchmarks.common import manifests, tables
+from benchmarks.common import manifests, splits, tables
 from benchmarks.cv import image_task, layouts
 from benchmarks.cv.datasets import DATA_SETS
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.training import Recipe, run_folder
+from horovod_dpsgd.training import Recipe
 
 pytestmark = pytest.mark.usefixtures("cache")
 CLASSES = ("car", "train")  # a class may have the name of a split
@@ -205,27 +206,134 @@ def test_a_pretrained_model_for_cifar_takes_other_images(data, size, name):
     assert image_task.data_set_of(recipe("cifar10", data, model_options={"pretrained": True})) is DATA_SETS[name]
 
 
-def test_a_run_on_class_folders_resumes_on_them(data, tmp_path):
-    write(data, "{split}/part{part}/{id}.png", "{split}/metadata.csv", "file_name,label", "{id}.png,{label}")
-    append(tmp_path / "run/export/classes.json", b'["part0", "part1", "part2"]')
-    task = image_task.ImageTask(recipe("folder", data, data_options={"image_size": 8}))
-    assert task.class_names == CLASSES
-    run_folder.resume_task(tmp_path / "run", task)
-    assert task.class_names == ("part0", "part1", "part2") and task.model_arguments["classes"] == 3
+@pytest.mark.parametrize(
+    ("legacy", "source"),
+    [(["class_folders_only", "unrecorded_splits"], "test/"), (["unrecorded_splits"], "val_few.csv"), ([], "Val/")],
+)
+def test_a_run_without_a_record_keeps_the_rules_that_it_began_with(data, legacy, source):
+    for split in ("train", "Val", "holdout", "test"):
+        write(data, split + "/{label}/{id}.png")
+    append(data / "val_few.csv", b"file,label\ntest/car/000.png,car\n")
+    assert f"{data}/{source}" in layouts.find_parts(data, legacy=legacy)[1].source
 
 
-@pytest.mark.parametrize("header", ["file_name,label,notes", "file_name,label,class"])
-def test_an_older_run_resumes_on_its_folders_beside_a_table_that_differs_or_is_ambiguous(tmp_path, header):
-    rows = [header]
-    for split, label, number in product(("train", "val"), "ab", range(3)):
-        (tmp_path / "data" / split / label).mkdir(parents=True, exist_ok=True)
-        Image.new("RGB", (8, 8)).save(tmp_path / "data" / (name := f"{split}/{label}/{number}.png"))
-        rows += [f"{name},{'b' if number else 'a'},a"] * (split == "train")
-    (tmp_path / "data/train.csv").write_text("\n".join(rows))
-    task = image_task.ImageTask(recipe("folder", tmp_path / "data", data_options={"image_size": 8}))
-    if header.endswith("class"):
-        assert "could be label or class" in error_line(DataError, task.make_model)
-    else:
-        assert task.train.labels.tolist() == [0, 0, 1, 1, 1, 1]
-    run_folder.resume_task(tmp_path / "run", task)
-    assert task.make_model() and task.train.labels.tolist() == [0, 0, 0, 1, 1, 1]
+def test_each_name_gives_its_own_split(data):
+    names = ["train", "holdout", "test", "test2"]
+    append(data / "table/labels.csv", b"file,label,split\n")
+    for number, (name, label) in enumerate(product(names, "ab")):
+        append(data / f"folders/{name}/{label}/0.png", png(number))
+        append(data / f"table/{number}.png", png(number))
+        append(data / "table/labels.csv", f"{number}.png,{label},{name}\n".encode())
+    for root, (index, name) in product(data.iterdir(), enumerate(names)):
+        assert contents(layouts.read_split(root, name, "ab")) == [("a", 2 * index), ("b", 2 * index + 1)]
+        assert "no test3 split" in error_line(DataError, layouts.read_split, root, "test3", "ab")
+    train, heldout = find(data / "folders")
+    assert heldout.root.name == "test" and "holdout" in train.remarks[0]
+
+
+def strays(files: list[str]) -> dict[str, bytes]:
+    """Return what people leave beside these images. Every label in it is "car"."""
+
+    def table(header: str, cells: str, count: int | None = None) -> bytes:
+        return "\n".join([header, *(f"{file},{cells}" for file in files[:count])]).encode()
+
+    predictions, errors = table("file,class,probability", "car,0.9"), table("file,label,predicted", "car,train", 3)
+    return {
+        **dict.fromkeys(["classes.csv", "eval.csv", "test.csv", "out/all.csv"], predictions),
+        **dict.fromkeys(["val_errors.csv", "train_check.csv", "results/val.csv"], errors),
+        **dict.fromkeys(["notes.csv", "test_results.csv", "to_review.csv"], table("file,label", "car", 2)),
+        **dict.fromkeys(["README.md", "notes/todo.txt", "labels.txt", "scripts/split.py"], b"car\ntrain\n"),
+        **dict.fromkeys(["confusion.png", "results/worst/1.png", "plots/loss.png", "val_errors/car/x.png"], png(255)),
+        "training_log.csv": b"epoch,loss\n1,0.5\n",
+        "eval_results.json": b'{"accuracy": 0.9}',
+        "sizes.tsv": b"file\twidth\n000.png\t4\n",
+        "budget.xlsx": b"PK\3\4\xff",
+    }
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        ["{label}/{id}.png"],
+        ["archive/{label}/{id}.png"],
+        ["train/{label}/{id}.png"],
+        ["{Split}/{label}/{id}.png"],
+        ["{split}/{label}/{id}.png"],
+        ["images/{id}.png", "labels.csv", "file,label", "{id},{label}"],
+        ["{split}_images/{id}.png", "{split}.csv", "file,label", "{id},{label}"],
+    ],
+)
+def test_what_people_leave_in_a_data_folder_changes_nothing(tmp_path, layout, soak):
+    for seed in range(40 if soak else 3):
+        data, rng = write(tmp_path / str(seed), *layout), random.Random(seed)
+        before = [(part.classes, contents(part)) for part in find(data)]
+        files = sorted(str(path.relative_to(data)) for path in data.rglob("*.png"))
+        left = list(strays(rng.sample(files, len(files))).items())
+        run = rng.choice(["first", "runs/first", "test1"])
+        for name, content in ("config.yaml", b""), ("metrics.jsonl", b"{}"), ("report/loss.png", png(254)):
+            append(data / run / name, content)
+        for name, content in rng.sample(left, 5 if seed else len(left)):
+            append(data / name, content)
+        assert [(part.classes, contents(part)) for part in find(data)] == before, seed
+
+
+@pytest.mark.parametrize("image", ["{label}/{id}.png", "{split}/{label}/{id}.png"])
+@pytest.mark.parametrize(
+    ("table", "header", "row", "counts"),
+    [
+        ("labels.csv", "file,label", "{id},kind{part}", True),
+        ("labels_old.csv", "file,label", "{id},kind{part}", False),
+        ("labels.csv", "ClassId,Name", "{part},kind{part}", False),
+        ("metadata.csv", "file,width", "{id},4", False),
+        ("train.csv", "file,label,class", "{id},a,b", False),
+        ("annotations.csv", "file,label", "{id},wheel\n{id},door", False),
+    ],
+)
+def test_beside_class_folders_a_table_must_be_usable_and_have_a_known_name(data, image, table, header, row, counts):
+    train, _ = find(write(data, image, table, header, row))
+    assert train.classes == (("kind0", "kind1", "kind2") if counts else CLASSES)
+    assert counts or len([line for line in train.remarks if table in line and "data_options.manifests" in line]) == 1
+
+
+def test_images_and_their_masks_are_no_classes(data):
+    write(write(data, "images/{id}.png"), "annotations/masks/{id}.png")
+    assert "metadata.csv" in error_line(DataError, find, data)
+    assert find(data, manifests=[])[0].classes == ("annotations", "images")
+
+
+def test_lists_without_a_header_are_read(data):
+    write(data, "images/{id}.png", "{split}.txt", "", "images/{id}.png {label}")
+    assert [contents(part) for part in find(data)] == [expected("train"), expected("val")]
+
+
+def test_one_hot_columns_are_labels(data):
+    rows = [f"{s['id']},{s['n'] % 2}.0,{1 - s['n'] % 2}.0,{s['n']},{s['split']}\n" for s in SAMPLES]
+    append(write(data, "images/{id}.png") / "truth.csv", "".join(["image,train,car,age,split\n", *rows]).encode())
+    assert [contents(part) for part in find(data)] == [expected("train"), expected("val")]
+    append(data / "truth.csv", b"000,1,1,7,train\n")
+    assert "000 has several labels (train, car)" in error_line(DataError, find, data)
+
+
+def test_copies_and_groups_stay_on_one_side(data):
+    """Images n and n + 100 are identical, and a patient has four images of two classes."""
+    append(data / "labels.csv", b"file,label,patient_id\n")
+    for n in range(200):
+        append(data / f"{n}.png", png(n % 100))
+        append(data / "labels.csv", f"{n}.png,{CLASSES[n % 2]},p{n // 4}\n".encode())
+
+    def on_both_sides(size: int, **options) -> set[int]:
+        train, heldout = ([level // size for _, level in contents(part)] for part in find(data, **options))
+        assert 16 <= len(heldout) <= 24
+        return set(train) & set(heldout)
+
+    assert on_both_sides(1, find_copies=False) and not on_both_sides(1)
+    assert on_both_sides(4) and not on_both_sides(4, group_column="patient_id")
+    assert "group_column=patient_id" in find(data)[0].remarks[0]
+
+
+def test_without_copies_the_names_alone_decide():
+    rng = np.random.default_rng(0)
+    names, labels = rng.integers(0, 400, 500).astype(bytes), np.sort(rng.integers(0, 7, 500))
+    held = splits.held_out_by_class(names, labels, [np.arange(500)])
+    for own in (labels == label for label in range(7)):
+        assert np.flatnonzero(held[own]).tolist() == sorted(splits.held_out(names[own].tolist()))

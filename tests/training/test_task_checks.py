@@ -29,8 +29,8 @@ def test_a_renamed_class_must_keep_its_output(loaded_python, tmp_path):
             (part / old).rename(part / new)
         return run([*train, "--resume", "--max-steps=2"], HUNG, status)
 
-    assert "output 0 was 'heron' and is now 'otter'" in resume_after_renaming(2, heron="stork").stderr
-    assert "images of 'mink' were trained as output 1" in resume_after_renaming(2, otter="mink").stderr
+    assert "training images of heron" in resume_after_renaming(2, heron="stork").stderr
+    assert "training images of heron, otter" in resume_after_renaming(2, otter="mink").stderr
     assert "warning: classes were renamed" in resume_after_renaming(0, stork="egret").stderr
     assert model_folder.saved_classes(tmp_path / "run") == ["egret", "mink", "wren"]
 
