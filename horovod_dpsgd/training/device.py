@@ -8,6 +8,7 @@ from typing import Literal, cast
 
 import torch
 
+from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
@@ -38,17 +39,24 @@ def select(wanted: str, learners: Learners, trial: Callable[[], str | None], may
 
 def failure_of(work: Callable[[], object], learners: Learners) -> str | None:
     """Return why `work` fails on the GPU of any rank: it may be too small, too old or busy. Collective."""
-    failure = None
-    try:
-        hardware.use_device(learners, "cuda")
-        work()
-        torch.cuda.synchronize()
-    except Exception as error:  # a task's own code may raise anything. If the GPU is not the cause, it will again
-        reason = str(error).strip().partition("\n")[0]
-        failure = f"a trial on {learners.hosts[learners.rank]} has failed ({type(error).__name__}: {reason})"
+
+    def attempt() -> str | None:
+        try:
+            hardware.use_device(learners, "cuda")
+            work()
+            torch.cuda.synchronize()
+        except UserError:  # the CPU would not help
+            raise
+        except Exception as error:  # a task's own code may raise anything. If the GPU is not the cause, it will again
+            reason = str(error).strip().partition("\n")[0]
+            return f"a trial on {learners.hosts[learners.rank]} has failed ({type(error).__name__}: {reason})"
+        return None
+
+    ranks = learners.fixed_group.patient()
+    failure = ranks.all_or_none(attempt, "trying the GPU")
     gc.collect()
     torch.cuda.empty_cache()
-    return next(filter(None, learners.fixed_group.patient().gather(failure)), None)
+    return next(filter(None, ranks.gather(failure)), None)
 
 
 def choose(recipe: Recipe, learners: Learners, make_task: Callable[[Recipe], Task]) -> tuple[Recipe, Task]:

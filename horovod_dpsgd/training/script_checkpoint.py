@@ -25,7 +25,7 @@ class ScriptCheckpoint:
     def mean_model(self) -> tuple[dict[str, Tensor], dict[str, int]]:
         """Return the mean model as a state dict, and the fingerprints of the weights that the files leave out."""
         state = local_files.decentralized_part(local_files.load_mean(self.files))
-        return (frozen_base.saved(self.run) if self.run else {}) | state["model"], state.get("left_out", {})
+        return (frozen_base.saved(self.run) if self.run else {}) | state["model"], state["left_out"]
 
 
 def find(places: list[Path], step: int | None, run: Path | None) -> ScriptCheckpoint | None:
@@ -55,6 +55,6 @@ def find(places: list[Path], step: int | None, run: Path | None) -> ScriptCheckp
 
 def _step(path: Path) -> int:
     try:
-        return int(local_files.decentralized_part(peek(path))["step"])
+        return int(local_files.decentralized_part(peek(path), str(path))["step"])
     except (KeyError, AttributeError, TypeError) as error:
         raise UserError(f"{path} is no checkpoint of a DecentralizedOptimizer: give the folder of a run") from error

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 import pytest
 import soundfile
 from conftest import HUNG, REPOSITORY, environment
+from support.hub import weights_or_skip
 from support.speech import RATE, spoken
 
 from benchmarks.harness import mpi
@@ -110,17 +111,21 @@ def section(title: str) -> str:
 
 @pytest.mark.mpi
 @pytest.mark.usefixtures("cache")
-def test_drawn_images_are_classified(loaded_python, tmp_path):
+def test_drawn_images_are_classified(loaded_python, tmp_path, soak):
     (script,) = re.findall(r"```python\n(.*?)```", section("Images"), re.DOTALL)
     (tmp_path / "draw.py").write_text(script)
     draw, (train, trained), evaluate, (predict, _) = commands_and_outputs(section("Images"))
     terminals = Terminals(tmp_path, loaded_python)
 
     terminals.run(*draw)
-    without_download = "--set task=folder --set model=timm/test_resnet --set model_options.pretrained=false"
-    terminals.run(f"{train} --max-steps 2 {without_download}", trained)
+    if soak:
+        weights_or_skip("timm/resnet18.a1_in1k")
+    else:
+        train += " --set model=timm/test_resnet --set model_options.pretrained=false --set task=folder --lr 0.01"
+    terminals.run(train, trained)
     terminals.run(*evaluate)
-    assert sorted(re.findall(r"(\w+) [\d.]+ %", terminals.run(predict))) == ["ellipse", "rectangle"]
+    predicted = re.findall(r"shapes/(\w+)/\d+.png: (\w+)", terminals.run(f"{predict} shapes"))
+    assert len(predicted) >= 400 and sum(drawn != found for drawn, found in predicted) < 40
 
 
 @pytest.mark.mpi
@@ -130,8 +135,10 @@ def test_a_prompt_is_continued(loaded_python, tmp_path):
     terminals = Terminals(tmp_path, loaded_python)
 
     terminals.run(*write)
-    terminals.run(f"{train} --max-steps 2", trained)
-    assert len(terminals.run(predict)) > 100
+    assert "A function" in (tmp_path / "help.txt").read_text()
+    (tmp_path / "help.txt").write_text("A function returns its value. A class makes new objects. " * 2000)
+    terminals.run(f"{train} --max-steps 40 --warmup 5", trained)
+    assert terminals.run(f"{predict} --temperature 0").startswith(" returns its value.")
 
 
 @pytest.mark.mpi

@@ -83,7 +83,7 @@ def test_every_kind_of_job_logs_evaluates_saves_and_resumes_alike(job, tmp_path)
 def test_every_kind_of_job_averages_learners_whose_data_differ(job, tmp_path, monkeypatch):
     """Alone they would end at 3 and 5. Together they cannot both fit their data."""
     monkeypatch.setenv("SPREAD", "1")
-    job("--max-steps=150", "--eval-every=0", "--output", tmp_path)
+    job("--max-steps=80", "--eval-every=0", "--output", tmp_path)
     metrics = map(json.loads, (tmp_path / "metrics.jsonl").read_text().splitlines())
     losses = [line["train_loss"] for line in metrics if "train_loss" in line]
     distance = read_result(tmp_path)["consensus_distance"]  # which an elastic job does not measure
