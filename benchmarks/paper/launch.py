@@ -133,6 +133,8 @@ def check_same_settings(run: Run, script: str, learners: int, argv: Sequence[str
     recipe.fit_batch(learners)
     # a recipe names a topology even where the algorithm has none
     free = UNCOMPARED if run.result["topology"] else UNCOMPARED | {"topology"}
+    if recipe.freeze_batch_norm == "auto":
+        free = free | {"freeze_batch_norm"}
     if run.config["auto_accumulate"] and recipe.auto_accumulate:
         free = free | {"accumulate"}
     settings = shaping(recipe.model_dump(mode="json"), free) | {"learners": learners}

@@ -11,6 +11,13 @@ from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.task import Task, to_device
 
 MIN_SAMPLES = 8  # with fewer, the statistics are so noisy that a model learns much worse
+FREEZE_BELOW = 16  # samples, for "auto"
+
+
+def settle(recipe: Recipe, task: Task, ranks: int) -> None:
+    """Decide `freeze_batch_norm: auto`. Only weights that were trained before have statistics to keep."""
+    if recipe.freeze_batch_norm == "auto":
+        recipe.freeze_batch_norm = task.pretrained and recipe.samples_at_once(ranks) < FREEZE_BELOW
 
 
 def freeze(model: nn.Module) -> None:
@@ -24,8 +31,10 @@ def _stay_in_eval_mode(layer: nn.Module, mode: bool = True) -> nn.Module:
     return layer
 
 
-def warning(model: nn.Module, recipe: Recipe, ranks: int) -> str | None:
-    """Return a warning if a layer of the model, which is in training mode, gets too few samples."""
+def remark(model: nn.Module, recipe: Recipe, ranks: int) -> str | None:
+    """Return a line if BatchNorm is frozen, or gets too few samples. The model must be in training mode."""
+    if recipe.freeze_batch_norm is True and any(isinstance(layer, _BatchNorm) for layer in model.modules()):
+        return "BatchNorm keeps the statistics of the initial weights (--set freeze_batch_norm=false updates them)"
     samples = recipe.samples_at_once(ranks)
     if samples >= MIN_SAMPLES or not _training_layers(model):
         return None

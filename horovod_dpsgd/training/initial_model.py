@@ -27,7 +27,7 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
     if recipe.init_from and not ranks.by_first(partial(run_folder.has_checkpoint, folder)):
         ranks.patient().by_first(partial(_load_earlier_run, model, task, recipe.init_from))
     model.to(recipe.device)
-    if recipe.freeze_batch_norm:
+    if recipe.freeze_batch_norm is True:
         batch_norm.freeze(model)
     batch_norm.check(model, task, recipe, learners.size)
     return model

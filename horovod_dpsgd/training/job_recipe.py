@@ -25,7 +25,7 @@ def adopt(leader: Leader, recipe: Recipe) -> Recipe:
     """Return the recipe with the `MEETING_KEYS` of the learners that came earlier, and share it. Collective."""
     own = _keys(recipe.text())
     offered = map(_keys, leader.call(_wait_for_offers))
-    free = MAY_DIFFER | {"batch_size", "min_rank_batch"}  # the others may have fitted their batch already
+    free = MAY_DIFFER | {"batch_size", "min_rank_batch", "freeze_batch_norm"}  # the others may have settled these
     job = next((keys for keys in offered if shaping(keys, free) == shaping(own, free)), own)
     changes = {key: job[key] for key in MEETING_KEYS if job[key] != own[key]}
     if changes and leader.ranks.is_leader:

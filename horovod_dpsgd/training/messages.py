@@ -32,8 +32,8 @@ def plan(state: RunState, coordinator: Coordinator) -> str:
             f"warning: the warm-up has {warmup} steps and the run only {state.total_steps}, so the learning rate ends "
             f"at {state.schedule(state.total_steps - 1):.3g} and never reaches {recipe.lr:g}: lower --warmup"
         )
-    if warning := batch_norm.warning(state.model, recipe, state.learners.size):
-        lines.append(warning)
+    if remark := batch_norm.remark(state.model, recipe, state.learners.size):
+        lines.append(remark)
     if recipe.device == "cuda" and not recipe.amp and not state.step and kernels.gains_from_amp():
         lines.append("this GPU has tensor cores for bfloat16: --amp makes most models faster, and saves memory")
     if recipe.compile:

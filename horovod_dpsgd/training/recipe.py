@@ -71,7 +71,7 @@ class Recipe(BaseModel):
     data_dir: Path | None = None
     synthetic: bool = False  # random data of the task's shapes, to measure speed
     init_from: Path | None = None  # an earlier run, whose mean weights this one starts from
-    freeze_batch_norm: bool = False  # train with the running statistics of pretrained weights
+    freeze_batch_norm: bool | Literal["auto"] = False  # train with the running statistics; see `batch_norm.settle`
 
     # Algorithm
     algo: str = "dpsgd"

@@ -99,6 +99,8 @@ def read(path: Path, text: str = "") -> tuple[dict[str, Any], dict[str, int]]:
 def _keep_settled(keys: dict[str, Any], stored: Recipe) -> None:
     if keys.get("min_rank_batch"):
         keys.update(batch_size=stored.batch_size, min_rank_batch=stored.min_rank_batch)
+    if keys.get("freeze_batch_norm") == "auto":
+        keys["freeze_batch_norm"] = stored.freeze_batch_norm
     if "accumulate" not in keys:
         keys.setdefault("auto_accumulate", stored.auto_accumulate)
     for key in SETTLED:

@@ -16,7 +16,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.terminal.installed import explaining_broken_imports
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import checkpoint, device, job_recipe, run_folder
+from horovod_dpsgd.training import batch_norm, checkpoint, device, job_recipe, run_folder
 from horovod_dpsgd.training.consistency import check_consistency
 from horovod_dpsgd.training.from_recipe import members
 from horovod_dpsgd.training.loop import Trainer
@@ -89,6 +89,7 @@ def _build_task(recipe: Recipe, make: TaskFactory, learners: Learners, folder: P
             ranks.all_or_none(partial(run_folder.resume_task, folder, task), "resuming")
     recipe.steps_per_epoch(task.samples)  # which raises if the data do not fill the batch that suits the learning rate
     recipe.fit_batch(learners.size, task.samples)
+    batch_norm.settle(recipe, task, learners.size)
     return task
 
 

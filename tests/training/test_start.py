@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -66,8 +67,16 @@ def test_a_newer_format_is_refused_and_not_taken_for_damage(tmp_path):
 def test_batch_norm_gets_eight_samples_or_is_frozen_or_warns():
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(1))
     recipe = settled("--recipe mnist --batch-size 32 --set accumulate=2", 2)
-    assert batch_norm.warning(model, recipe, 2) is None and "--batch-size 64" in batch_norm.warning(model, recipe, 4)
+    assert batch_norm.remark(model, recipe, 2) is None and "--batch-size 64" in batch_norm.remark(model, recipe, 4)
     batch_norm.freeze(model)
     model.train()(torch.tensor([[1.0], [2.0]])).sum().backward()
     assert model[0].running_mean == 0 and model[0].weight.grad == pytest.approx(3, rel=1e-4)
-    assert batch_norm.warning(model, recipe, 4) is None
+    assert batch_norm.remark(model, recipe, 4) is None
+
+
+@pytest.mark.parametrize(("ranks", "pretrained", "is_frozen"), [(2, True, False), (16, True, True), (16, False, False)])
+def test_few_photos_on_a_rank_freeze_pretrained_statistics_for_the_whole_run(tmp_path, ranks, pretrained, is_frozen):
+    recipe = settled("--recipe fine-tune-photos", ranks)
+    batch_norm.settle(recipe, SimpleNamespace(pretrained=pretrained), ranks)
+    (tmp_path / "config.yaml").write_text(recipe.text())
+    assert settled(f"--recipe fine-tune-photos --output {tmp_path} --resume", 4).freeze_batch_norm is is_frozen

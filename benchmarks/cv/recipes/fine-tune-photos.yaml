@@ -6,10 +6,10 @@ task: folder
 model: timm/resnet50.a1_in1k
 model_options:
   pretrained: true
+freeze_batch_norm: auto     # if a rank has fewer than 16 images
 data_options:
   pretrained_size: true     # 224 pixels for this model
   augment: true             # random crops and horizontal flips
-  workers: 2                # for each learner
   channels_last: true
 
 algo: dpsgd

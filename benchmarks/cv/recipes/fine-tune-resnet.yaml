@@ -6,6 +6,7 @@ task: cifar10
 model: timm/resnet18.a1_in1k
 model_options:
   pretrained: true
+freeze_batch_norm: auto     # if a rank has fewer than 16 images
 data_options:
   image_size: 64
   augment: false            # no image is seen twice
@@ -21,7 +22,7 @@ warmup: 8
 decay: cosine
 clip_norm: 1.0
 batch_size: 64
-min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
+min_rank_batch: 8           # so batch_size grows beyond 8 ranks (results/recipes.md)
 max_steps: 80
 
 log_every: 10

@@ -4,8 +4,6 @@
 # with model alexnet, vgg11.
 task: imagenet
 model: alexnet
-data_options:
-  workers: 8                # for each learner; our choice: as many as it has cores
 
 algo: dpsgd
 topology: matching          # a random partner in each iteration (Section 4)

@@ -6,8 +6,6 @@
 # as in the paper's Table 3: --lr-scale 16x, 8x, 4x (times base_lr).
 task: imagenet
 model: resnet50
-data_options:
-  workers: 8                # for each learner; our choice: as many as it has cores
 
 algo: dpsgd
 topology: matching          # a random partner in each iteration (Section 4)

@@ -7,7 +7,6 @@
 # To train a tokenizer on the text instead of using the tutorial's:
 #   --set data_options.tokenizer=null --set data_options.vocabulary=28996
 # GPT-2 of transformers: --set model=gpt2. LayerNorm gains that start at 1: --set model_options.layer_norm_init=ones
-# If 16 sequences a learner do not fit in memory: --set accumulate=4
 task: wikitext103
 model: transformer
 model_options:
