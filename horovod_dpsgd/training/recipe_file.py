@@ -31,7 +31,7 @@ def load(
     """Read the recipe `folder`/NAME.yaml, or a file, and apply `overrides` (mappings key by key).
 
     * If epochs or max_steps is overridden, the file's other one is dropped. The same holds for warmup and
-      warmup_epochs, and for lr and lr_scale.
+      warmup_epochs, and for lr and lr_scale. A decay without milestones drops the file's decay_epochs.
     * lr_scale and synthetic_lr are not Recipe fields: one multiplies base_lr, the other is lr for synthetic data.
     * The device "auto" leaves that key unset. A resumed run then keeps its device.
     * If the file's lr is base_lr by linear scaling, another batch size changes it.
@@ -65,6 +65,8 @@ def load(
     for alternatives in (LENGTHS, WARMUPS, RATES):
         if alternatives & overrides.keys():
             keys = {key: value for key, value in keys.items() if key not in alternatives}
+    if overrides.get("decay") in ("constant", "cosine"):
+        keys.pop("decay_epochs", None)
     for key, value in overrides.items():
         keys[key] = _merged(keys.get(key), value)
     if keys.get("device") == "auto":

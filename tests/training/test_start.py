@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import yaml
-from conftest import REPOSITORY, error_line
+from conftest import HUNG, REPOSITORY, error_line, find_program, run
 
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.formats import FORMAT
@@ -80,3 +80,16 @@ def test_few_photos_on_a_rank_freeze_pretrained_statistics_for_the_whole_run(tmp
     batch_norm.settle(recipe, SimpleNamespace(pretrained=pretrained), ranks)
     (tmp_path / "config.yaml").write_text(recipe.text())
     assert settled(f"--recipe fine-tune-photos --output {tmp_path} --resume", 4).freeze_batch_norm is is_frozen
+
+
+@pytest.mark.parametrize("options", ["--set decay=cosine", "--set decay=constant", "--warmup 9", "--diagnostics"])
+def test_the_default_recipe_takes_the_options_of_the_papers(options):
+    default, papers = (settled(f"--recipe {name} {options}", 5) for name in ("mnist-default", "mnist"))
+    different = {key for key, value in default if value != getattr(papers, key)}
+    assert different <= {"lr", "topology", "decay", "decay_epochs", "decay_gamma"} and not papers.decay_epochs
+
+
+@pytest.mark.slow
+def test_the_default_recipe_learns_mnist(loaded_python):
+    lines = run([loaded_python, str(find_program("default_recipe.py")), "1,16", "2"], HUNG, 0).stdout.splitlines()
+    assert [float(line.split()[-1]) <= 3.5 for line in lines] == [True] * 4

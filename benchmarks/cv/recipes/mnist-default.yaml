@@ -15,6 +15,9 @@ lr: 0.5                     # half of the paper's, at which some runs collapse
 synthetic_lr: 0.05          # for --synthetic, whose random images are brighter than digits
 batch_size: 2000
 min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
-max_steps: 1500
+max_steps: 1500             # 50 epochs
+decay: steps                # or a run may end in a spike of the loss. Unlike a cosine, it lets a run be extended
+decay_epochs: [45]
+decay_gamma: 0.5
 
 log_every: 10
