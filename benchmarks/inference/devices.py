@@ -19,7 +19,7 @@ def choose(model: TrainedModel, wanted: str, learners: Learners | None = None, d
 
     def trial() -> str | None:
         if type(model) is not TrainedModel:
-            return device.failure_of(partial(_fill_memory, model), ranks)
+            return device.failure_of(partial(_allocate_weights_and_batch, model), ranks)
         # A user's own task may work on CPUs only
         task = model.make_task(ranks, device="cuda", data_dir=data_dir or model.recipe.data_dir)
         return device.failure_of(lambda: trial_step.evaluate(task.make_model().to("cuda"), task, ranks.size), ranks)
@@ -29,7 +29,6 @@ def choose(model: TrainedModel, wanted: str, learners: Learners | None = None, d
         kernels.configure(model.recipe.fast_kernels)  # so that the scores are those of the run
 
 
-def _fill_memory(model: TrainedModel) -> None:
-    """Take the memory of the weights and a batch, and launch a kernel, which fails if PyTorch has none for this GPU."""
+def _allocate_weights_and_batch(model: TrainedModel) -> None:
     nbytes = sum(tensor.nbytes for tensor in model.saved.weights.values() if torch.is_tensor(tensor))
-    torch.empty(nbytes + BATCH_BYTES, dtype=torch.uint8, device="cuda")[:1].fill_(1)
+    torch.empty(nbytes + BATCH_BYTES, dtype=torch.uint8, device="cuda")

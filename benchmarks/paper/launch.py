@@ -29,7 +29,7 @@ from horovod_dpsgd.training.recipe import shaping
 from horovod_dpsgd.training.run_log import METRICS, RESULT
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-UNCOMPARED = runs.INDIFFERENT - {"seed"}  # keys of a recipe that do not change results
+UNCOMPARED = runs.UNCOMPARED - {"seed"}  # keys in which a finished run may differ from the command
 SEVERAL = Path(__file__).resolve().parent / "several.py"
 # Starts a learner as torchrun does, under mpirun, which reaches the other hosts
 AS_TORCHRUN = (

@@ -56,8 +56,8 @@ class BestModel:
             for path in _places(self._run):
                 if path.is_file() and (problem := damage(path)):
                     say(f"warning: {path} is damaged, or no file of PyTorch ({problem}): the run does not use it")
-                if step == 0 and record_in(path):  # without a checkpoint nothing shows that it is of this run
-                    own_files.set_aside(path)
+                if step == 0 and record_in(path):  # without a checkpoint nothing shows that the data are the same
+                    path.unlink()
             if saved := record_in(_place(self._run)):
                 self.note(saved)
                 self._saved_loss = saved["loss"]
@@ -99,6 +99,12 @@ class BestModel:
                     write_state(path, state)
         except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
             say(f"warning: the best model, of step {state['record']['step']}, is not saved: {error}")
+
+
+def set_aside_foreign(run: Path) -> None:
+    """Call it before a new run starts. A best model in its folder is another run's, which the user has put there."""
+    if record_in(run / FILE):
+        own_files.set_aside(run / FILE)
 
 
 def _places(run: Path) -> tuple[Path, Path]:

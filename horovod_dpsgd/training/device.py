@@ -43,6 +43,7 @@ def failure_of(work: Callable[[], object], learners: Learners) -> str | None:
     def attempt() -> str | None:
         try:
             hardware.use_device(learners, "cuda")
+            torch.ones(1, device="cuda")  # fails if PyTorch has no kernels for this GPU
             work()
             torch.cuda.synchronize()
         except UserError:  # the CPU would not help

@@ -16,7 +16,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.terminal.installed import explaining_broken_imports
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import batch_norm, checkpoint, device, job_recipe, run_folder
+from horovod_dpsgd.training import batch_norm, best_model, checkpoint, device, job_recipe, run_folder
 from horovod_dpsgd.training.consistency import check_consistency
 from horovod_dpsgd.training.from_recipe import members
 from horovod_dpsgd.training.loop import Trainer
@@ -131,6 +131,8 @@ def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool, j
     try:
         with run_folder.writing(folder) if job else nullcontext():
             run_folder.claim(folder, resume, job)
+            if not os.path.exists(folder / CONFIG):
+                best_model.set_aside_foreign(folder)
         marker.touch()
     except OSError as error:
         raise RecipeError(f"cannot write to {folder}: {error.strerror}") from error
