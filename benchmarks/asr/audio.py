@@ -26,7 +26,7 @@ from zipfile import BadZipFile
 import numpy as np
 import torch
 
-from benchmarks.asr import alignment, features
+from benchmarks.asr import alignment, features, pauses
 from benchmarks.asr.alignment import Aligner
 from benchmarks.asr.commands import WHOLE
 from benchmarks.asr.features import MELS
@@ -44,7 +44,7 @@ MAX_MISMATCH = 2  # frames between the lengths of features and alignment, which 
 UNREADABLE = "audio that cannot be read"  # retried on resume: a program or a permission may have been missing
 MIN_VARIANCE = 1e-6  # so that a constant feature is not divided by about 0
 STREAMS = {"logmel": MELS, "logmel-delta": MELS, "logmel-delta-delta": MELS}
-Parts = dict[str, list[RecordedUtterance]]  # "train" and "heldout"
+Parts = dict[str, list[RecordedUtterance]]  # "train", "heldout" and maybe "test"
 
 
 @dataclass(frozen=True)
@@ -191,7 +191,7 @@ def _work(missing: list[tuple[Path, list[RecordedUtterance]]], settings: Setting
 
 
 def prepare(output: Path, parts: Parts, settings: Settings, processes: int, title: str, frame_type: str) -> Manifest:
-    """Prepare both parts, and return the manifest. An interrupted call is continued if files and settings are the same.
+    """Prepare the parts, and return the manifest. An interrupted call is continued if files and settings are the same.
 
     Raises DataError if the folder holds pieces of other files or settings, or if no utterance can be used.
     """
@@ -202,10 +202,12 @@ def prepare(output: Path, parts: Parts, settings: Settings, processes: int, titl
         _check_same(folder, parts, settings)
         files = make_pieces(folder, parts, settings, processes)
     say(f"normalizing the features and writing them to {output}")
-    writer = PreparedWriter(output, STREAMS, frame_type)
-    senones, silence = _write({"train": writer.train, "heldout": writer.heldout}, files, settings.keep_silence)
+    writer, heldout_split = PreparedWriter(output, STREAMS, frame_type, list(parts)), parts["heldout"][0].split
+    senones, silence = _write(writer.parts, files, settings.keep_silence, drops_copies=heldout_split == "train")
     np.save(output / SENONES, senones)
     made_by = {
+        "heldout_split": heldout_split,
+        "has_digital_silence": _has_digital_silence(files["train"], settings.keep_silence),
         **{key: str(value) if isinstance(value, Path) else value for key, value in asdict(settings).items()},
         **{name: version(name) for name in ("pocketsphinx", "soundfile", "torchaudio")},
     }
@@ -215,30 +217,52 @@ def prepare(output: Path, parts: Parts, settings: Settings, processes: int, titl
 
 
 def _write(
-    writers: dict[str, PartWriter], files: dict[str, list[Path]], keep_silence: int | None
+    writers: dict[str, PartWriter], files: dict[str, list[Path]], keep_silence: int | None, drops_copies: bool
 ) -> tuple[np.ndarray, list[int]]:
-    """Write the pieces of both parts. Return the senone of each state, and the states that are silence."""
+    """Write the pieces of all parts. Return the senone of each state, and the states that are silence.
+
+    drops_copies: whether to leave copies of held-out utterances out of training.
+    """
     pieces = [(part, path) for part, paths in files.items() for path in paths]
     speakers: dict[tuple[str, str], np.ndarray] = defaultdict(lambda: np.zeros((2, sum(STREAMS.values()) + 1)))
-    senones = silent = np.empty(0, np.int32)
+    occurring, silent = {part: np.empty(0, np.int32) for part in files}, np.empty(0, np.int32)
+    held_out: set[bytes] = set()
     with bar("writing", 2 * len(pieces), "file") as progress:
         for part, path in pieces:  # the statistics of all utterances are needed before the first can be written
             piece = Piece.load(path)
             silent = np.union1d(silent, piece.states[piece.silence])
             for utterance in piece.utterances(keep_silence):
                 speakers[part, utterance.speaker] += features.statistics(utterance.frames)
-                senones = np.union1d(senones, utterance.states)
+                occurring[part] = np.union1d(occurring[part], utterance.states)
+                if part == "heldout" and drops_copies:
+                    held_out.add(utterance.inputs)
             progress.update()
+        senones = np.union1d(occurring["train"], occurring["heldout"])
+        with_test = np.concatenate([senones, np.setdiff1d(occurring.get("test", senones), senones)])
+        if "test" in writers:
+            np.save(writers["test"].folder / SENONES, with_test)
+        order = with_test.argsort()
         for part, path in pieces:
             piece = Piece.load(path)
             for utterance in piece.utterances(keep_silence):
+                if part == "train" and utterance.inputs in held_out:
+                    writers[part].skip(utterance.name, "a copy of a held-out utterance")
+                    continue
                 sums = speakers[part, utterance.speaker]
                 frames = features.normalized(utterance.frames, sums, MIN_VARIANCE).astype(np.float32)
-                writers[part].add(utterance._replace(frames=frames, states=np.searchsorted(senones, utterance.states)))
+                states = order[with_test.searchsorted(utterance.states, sorter=order)]
+                writers[part].add(utterance._replace(frames=frames, states=states))
             for skipped in piece.skipped:
                 writers[part].skip(*skipped)
             progress.update()
     return senones, np.flatnonzero(np.isin(senones, silent)).tolist()
+
+
+def _has_digital_silence(pieces: list[Path], keep_silence: int | None) -> bool:
+    """Return whether most utterances keep some, as synthesized ones do. A model of these expects it in its inputs."""
+    some = (each for path in pieces[:: 1 + len(pieces) // 10] for each in Piece.load(path).utterances(keep_silence))
+    found = [bool(pauses.digital_silence(utterance.frames[:, :MELS]).any()) for utterance in some]
+    return 2 * sum(found) > len(found)
 
 
 def without_silent_ends(silence: np.ndarray, frames: int | None) -> slice:

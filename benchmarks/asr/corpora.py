@@ -3,6 +3,7 @@
 import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import median_low
 
@@ -44,7 +45,7 @@ Chosen = Mapping[str, str | None]
 def find(
     train: Path, heldout: Path | None, fraction: float | None, columns: Chosen | None = None
 ) -> dict[str, list[RecordedUtterance]]:
-    """Return the utterances of the parts "train" and "heldout". Raises DataError for unusable data.
+    """Return the utterances of the parts "train", "heldout" and maybe "test". Raises DataError for unusable data.
 
     Held out is the corpus `heldout`, or a `fraction` of the speakers. Without either, it is the validation or test
     split of `train`, or else a tenth of the speakers. columns: of manifests, by their roles in `COLUMNS`.
@@ -55,11 +56,25 @@ def find(
     training = corpus.first_of(["train"])
     if heldout:
         held = _Corpus(heldout, columns, whole=True).first_of(splits.HELD_OUT)
+        if held[0].split not in splits.HELD_OUT:
+            held = [replace(spoken, split=split_of_heldout(heldout)) for spoken in held]
     else:
         held = [] if fraction else next(filter(None, map(corpus.split, splits.HELD_OUT)), [])
     if not held:
         training, held = _hold_out(training, fraction or splits.FRACTION, train)
-    return {"train": training, "heldout": held}
+    parts = {"train": training, "heldout": held}
+    try:
+        if held[0].split != "test" and (test := corpus.split("test")) and test != training:
+            check_audio({"test": test})
+            parts["test"] = test
+    except DataError as problem:  # training does not need it
+        say(f"warning: the test split is not prepared: {problem}")
+    return parts
+
+
+def split_of_heldout(heldout: Path) -> str:
+    """Return the split that --heldout stands for, by its name."""
+    return "test" if splits.named_in(heldout.absolute().name) == "test" else "valid"
 
 
 def read(folder: Path) -> list[RecordedUtterance]:
@@ -93,6 +108,9 @@ class _Corpus:
 
     def split(self, name: str) -> list[RecordedUtterance]:
         """Return the utterances of a split, or none if it is missing or has no transcripts."""
+        return [spoken if spoken.split == name else replace(spoken, split=name) for spoken in self._read(name)]
+
+    def _read(self, name: str) -> list[RecordedUtterance]:
         if self.has_lists:
             return _reported(speech_commands(self.data).get(name, []), f"{self.data} (Speech Commands, {name})")
         if found := self._from_tables([name, ""] if name == "train" else [name]):

@@ -26,6 +26,7 @@ from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets
 from benchmarks.asr.tasks import TASKS
 from benchmarks.asr.writing import UnusableUtterance
 from benchmarks.common import inputs
+from benchmarks.common.data_record import count_among
 from benchmarks.common.options import parse
 from benchmarks.common.tables import as_text
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, progress
@@ -38,32 +39,42 @@ from horovod_dpsgd.training import saved_model
 class SpeechModel(TrainedModel):
     own_formats = (".ark",)
 
+    def was_trained_on(self, task: Any) -> bool:
+        return super().was_trained_on(task) and not task.heldout_has_changed
+
     def evaluate_task(self, task: Any, learners: Learners, part: str = "heldout") -> Evaluation:
+        if task.heldout_has_changed:
+            raise DataError(f"{task.recipe.data_dir} lacks the run's held-out part: give the data that it began with")
         self.recipe.data_dir = task.recipe.data_dir  # the training data may have moved
         return self._evaluate(task, learners, part)
 
     def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
-        if split not in (None, "train", "valid", "test"):
-            raise DataError(f"prepared speech has only the splits train and heldout, and no {split}")
         options = self.recipe.data_options | {"heldout": None}
         recipe = self.recipe.model_copy(update={"data_dir": data_dir or self.recipe.data_dir, "data_options": options})
-        task = learners.all_or_none(lambda: SpeechTask(recipe, targets=self._targets), "reading the data")
+        scored = split if split and split != "train" else "heldout"
+        task = learners.all_or_none(lambda: SpeechTask(recipe, False, self._targets, scored), "reading the data")
         return self._evaluate(task, learners, "train" if split == "train" else "heldout")
 
     def _evaluate(self, task: SpeechTask, learners: Learners, part: str) -> Evaluation:
         if part == "train":
             task.levels = {}  # they are of held-out frames
         data, summary, figures, *_ = super().evaluate_task(task, learners, part)
+        trained_on = 0
         if prepared := task.prepared:
-            if unknown := int(prepared.counts(part)[self._targets.outputs_for(prepared) == UNKNOWN].sum()):
+            name = part if part == "train" else prepared.scored
+            if name == "test":
+                data = f"the test part of {task.data}"
+            if self.record:
+                trained_on = count_among(prepared.digests(name), self.record.train.digests)
+            if unknown := int(prepared.counts(name)[self._targets.outputs_for(prepared) == UNKNOWN].sum()):
                 data += f"; loss and frame error leave out {unknown:,} frames in states that the model lacks"
-            if skipped := sum(prepared.manifest.parts[part].skipped.values()):
-                data += f"; {skipped:,} utterances could not be prepared, and are not scored ({part}/skipped.tsv)"
+            if skipped := sum(prepared.manifest.parts[name].skipped.values()):
+                data += f"; {skipped:,} utterances could not be prepared, and are not scored ({name}/skipped.tsv)"
             figures |= {"unknown_frames": unknown, "skipped_utterances": skipped}
             if prepared.manifest.is_from_audio:
                 figures |= self._phone_errors(prepared, part, learners)
                 summary += f", phone error rate {figures['phone_error_percent']:.2f} % of {figures['phones']:,} phones"
-        return Evaluation(data, summary, figures)
+        return Evaluation(data, summary, figures, trained_on=trained_on)
 
     def _phone_errors(self, prepared: Prepared, name: str, learners: Learners) -> dict[str, float]:
         """Decode every utterance of a part, and compare with the phones of its alignment. Collective."""
@@ -153,12 +164,12 @@ class SpeechModel(TrainedModel):
         return Targets.read(self.files) if (self.files / COUNTS).exists() else self._training_task("its states").targets
 
     def _training_task(self, lacking: str) -> Any:
-        """Return the task on the training data, which have what earlier versions did not store in the run."""
+        """Return the task on the training data, which have what the run has not stored."""
         if self.recipe.synthetic:
             raise DataError(f"{self.run} was trained on synthetic data, so its outputs stand for no states")
         problem = f"{self.run} has not stored {lacking}, and so needs its training data in {self.recipe.data_dir}"
         try:
-            task = SpeechTask(self.recipe)
+            task = SpeechTask(self.recipe, may_fetch=False)
         except UserError as error:
             raise DataError(f"{problem}: {error}") from error
         if (trained_on := saved_model.data_fingerprint(self.run)) and not task.continues(trained_on):

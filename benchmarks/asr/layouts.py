@@ -41,13 +41,17 @@ SECONDS = re.compile(r"\d*[.,]?\d+(e[-+]?\d\d?)?", re.IGNORECASE)
 
 @dataclass(frozen=True)
 class RecordedUtterance:
-    """A recorded utterance: speaker, words, the audio file (None: there is none), and the excerpt of it."""
+    """A recorded utterance: speaker, words, the audio file (None: there is none), and the excerpt of it.
+
+    split: the split of the corpus that it is from.
+    """
 
     name: str
     speaker: str
     words: tuple[str, ...]
     audio: Path | None
     excerpt: Excerpt = field(default=WHOLE, repr=False)
+    split: str = field(default="train", repr=False, compare=False)
 
 
 def kaldi_style(folder: Path) -> list[RecordedUtterance]:

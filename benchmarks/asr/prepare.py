@@ -17,7 +17,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.asr import corpora
-from benchmarks.asr.prepared import FRAME_TYPES, Manifest
+from benchmarks.asr.prepared import FRAME_TYPES, PARTS, Manifest
 from benchmarks.asr.writing import PreparedWriter, summary
 from horovod_dpsgd.errors import RecipeError, UserError
 from horovod_dpsgd.system import cgroups
@@ -37,7 +37,7 @@ def parser() -> RaisingParser:
         help="hold out this fraction of the speakers (default: the validation or test split, or else 0.1)",
     )
     for role in corpora.COLUMNS:
-        audio.add_argument(f"--{role}-column", metavar="NAME", help="of a manifest (default: by its usual names)")
+        audio.add_argument(f"--{role}-column", metavar="NAME", help="or its number (default: by the usual names)")
     audio.add_argument(
         "--rate", type=int, choices=[16_000, 8_000], default=16_000, help="sample rate for features (default: 16000)"
     )
@@ -94,11 +94,12 @@ def from_audio(args: argparse.Namespace) -> Manifest:
     with bar("looking for the recordings", unit=""):
         columns = {role: getattr(args, f"{role}_column") for role in corpora.COLUMNS}
         parts = corpora.find(args.train, args.heldout, args.heldout_fraction, columns)
-        if args.heldout_fraction and (args.output / audio.MADE_FOR).exists():
-            earlier = corpora.earlier_split(args.train, args.heldout_fraction)
-            if audio.was_begun(args.output, earlier, settings):
+        if (args.output / audio.MADE_FOR).exists():
+            candidates = [{name: parts[name] for name in PARTS}] if "test" in parts else []
+            candidates += [corpora.earlier_split(args.train, args.heldout_fraction)] if args.heldout_fraction else []
+            if begun := next((each for each in candidates if audio.was_begun(args.output, each, settings)), None):
                 say(f"{args.output} keeps the split that it was begun with")
-                parts = earlier
+                parts = begun
         corpora.check_audio(parts)
     return audio.prepare(args.output, parts, settings, args.processes, _title(args), args.frame_type)
 
@@ -118,6 +119,7 @@ def from_kaldi(args: argparse.Namespace) -> Manifest:
     train.write(writer.train, dimensions)
     heldout.write(writer.heldout, dimensions)
     made_by = {"streams": args.stream, "ivectors": args.ivectors, "alignments": args.alignments}
+    made_by["heldout_split"] = corpora.split_of_heldout(args.heldout)
     return writer.finish(_title(args), made_by, silence, args.states)
 
 

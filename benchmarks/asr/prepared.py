@@ -2,16 +2,19 @@
 
     PREPARED/
       manifest.json           describes the data (`Manifest`); written last: a folder without it is incomplete
-      train/  heldout/        the two parts
+      train/ heldout/ test/   the parts; test exists if the corpus has such a split beside the held-out one
         frames-0000.bin ...   [frames, dimension], float32 or float16, utterance after utterance, little-endian
         states-0000.bin ...   [frames], int32: the tied state of each of these frames
         lengths.npy           int32 [utterances]: frames of each, in order; no utterance is split between files
         counts.npy            int64 [states]: how many frames of the part are in each state
         utterances.tsv        name and speaker of each, in the same order
+        digests.npy           uint64 [utterances]: of what each was made from, to recognize it in other data
         skipped.tsv           name and reason of each utterance that was left out
 
 The features of a frame are those of all streams, in the manifest's order. The files are mapped into memory and never
 read as a whole, so a training set may be larger than memory.
+
+The test part must not change the model. So senones that occur only there follow the K states, in test/senones.npy.
 """
 
 from __future__ import annotations
@@ -30,7 +33,8 @@ from horovod_dpsgd.errors import DataError
 FORMAT = 1
 MANIFEST = "manifest.json"
 SENONES = "senones.npy"  # of prepared audio: the senone of each state in the aligner's model
-PARTS = ("train", "heldout")
+DIGESTS = "digests.npy"
+PARTS = ("train", "heldout")  # that every folder has
 FRAME_TYPES = ("float32", "float16")
 
 
@@ -72,6 +76,17 @@ class Manifest:
     @property
     def is_from_audio(self) -> bool:
         return "rate" in self.made_by
+
+    @property
+    def heldout_split(self) -> str:
+        """The split of the corpus that was held out, or "train" for some of its speakers."""
+        return self.made_by.get("heldout_split", "valid")
+
+    def part_of(self, split: str) -> str | None:
+        """Return the part that holds a split of the corpus, if any does."""
+        if split in self.parts and self.parts[split].utterances:
+            return split
+        return "heldout" if split == self.heldout_split else None
 
     @property
     def kaldi_streams(self) -> list[str]:
@@ -213,11 +228,25 @@ class SubSequences:
 
 
 class Prepared:
-    """An opened folder of prepared speech. Raises DataError if it is damaged or is something else."""
+    """An opened folder of prepared speech. Raises DataError if it is damaged or is something else.
 
-    def __init__(self, folder: Path) -> None:
+    split: the split of the corpus that `heldout` is to stand for. scored: the name of the part that holds it.
+    """
+
+    def __init__(self, folder: Path, split: str = "heldout") -> None:
         self.folder, self.manifest = folder, Manifest.read(folder)
-        self.train, self.heldout = (Part(folder, self.manifest, name) for name in PARTS)
+        if not (scored := self.manifest.part_of(split)):
+            raise DataError(
+                f"no part of {folder} is known to be the {split} split. Without --split, its held-out part is scored. "
+                "For other data, repeat prepare with --heldout DATA --output OTHER, and give only --data-dir OTHER"
+            )
+        self.scored = scored
+        self.train, self.heldout = (Part(folder, self.manifest, name) for name in ("train", scored))
+
+    def digests(self, part: str) -> np.ndarray:
+        """Return the digests of a part's utterances, or none if they were not stored."""
+        path = self.folder / part / DIGESTS
+        return load_array(path) if path.exists() else np.empty(0, np.uint64)
 
     def counts(self, part: str) -> np.ndarray:
         """Return how many frames of the part are in each state, int64 [states]."""
@@ -225,7 +254,7 @@ class Prepared:
 
     def senones(self) -> np.ndarray:
         """Return the senone of each state, if the speech was prepared from audio."""
-        return load_array(self.folder / SENONES)
+        return load_array((self.folder / "test" if self.scored == "test" else self.folder) / SENONES)
 
 
 def load_array(path: Path) -> np.ndarray:

@@ -1,12 +1,13 @@
 """Recognize the phones of recordings and of prepared utterances."""
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from benchmarks.asr import audio, decoding, features
+from benchmarks.asr import audio, decoding, features, pauses
 from benchmarks.asr.commands import WHOLE, Excerpt
 from benchmarks.asr.phones import PHONE_STATES, POSITIONS, SILENCE, phone_states_of_senones, phones_of
 from benchmarks.asr.targets import Targets, merge_counts
@@ -33,13 +34,24 @@ class PhoneRecognizer:
         mels = features.log_mel(features.read_audio(path, rate, excerpt), rate)
         if not len(mels):
             raise DataError(f"{path} is shorter than one frame")
-        if not np.ptp(mels, axis=0).any():  # digital silence, which normalization would turn into average speech
+        if (zeros := pauses.digital_silence(mels)).all():  # normalization would turn it into average speech
             return []
-        frames = features.with_deltas(mels)
-        # The training data were normalized without their silent ends. A first pass finds those of this recording.
-        silence = self._best_path(_normalized(frames)) // POSITIONS == SILENCE
-        spoken = frames[audio.without_silent_ends(silence, self._settings["keep_silence"])]
-        return self.recognize(_normalized(spoken))
+        if not self._settings.get("has_digital_silence"):
+            mels = mels[~zeros]
+        kept = self._settings["keep_silence"]
+        margin = pauses.SHORTEST if kept is None else kept
+        # The model finds silence only in frames that are roughly normalized, so plain pauses are removed first
+        stretches = [
+            features.with_deltas(piece)
+            for stretch in pauses.between(pauses.by_level(mels), margin)
+            for piece in pauses.at_most(mels[stretch], decoding.MAX_FRAMES)
+        ]
+        spoken = [
+            frames[stretch]
+            for frames, normalized in zip(stretches, _normalized(stretches), strict=True)
+            for stretch in pauses.between(self._best_path(normalized) // POSITIONS == SILENCE, margin)
+        ]
+        return [phone for frames in _normalized(spoken) for phone in self.recognize(frames)]
 
     def _best_path(self, frames: np.ndarray) -> np.ndarray:
         posteriors = torch.cat([self._by_phone_state(each) for each in decoding.log_posteriors(self._model, frames)])
@@ -52,5 +64,6 @@ class PhoneRecognizer:
         return used.new_zeros(len(used), PHONE_STATES).index_add_(1, self._phone_states, used).log()
 
 
-def _normalized(frames: np.ndarray) -> np.ndarray:
-    return features.normalized(frames, features.statistics(frames), audio.MIN_VARIANCE)
+def _normalized(utterances: list[np.ndarray]) -> Iterator[np.ndarray]:
+    sums = np.sum([features.statistics(frames) for frames in utterances], axis=0)
+    return (features.normalized(frames, sums, audio.MIN_VARIANCE) for frames in utterances)

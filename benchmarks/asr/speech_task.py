@@ -16,9 +16,12 @@ from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.phones import PHONE_STATES
 from benchmarks.asr.prepared import Prepared, SubSequences
 from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets, merge_counts
+from benchmarks.common import interim
+from benchmarks.common.data_record import DataRecord, Part
 from benchmarks.common.options import Options, parse
 from benchmarks.common.own_network import OwnNetwork
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 
 EVALUATION_LOGITS = {"cpu": 2**23, "cuda": 2**27}  # in a held-out batch: 32 MB, 512 MB
@@ -34,10 +37,12 @@ class DataOptions(Options):
     unroll: frames in a sub-sequence; heldout: evaluate on this many held-out ones, evenly spread (default: all);
     targets: classify frames by tied state, or by phone state (phones.py); frequency_mask: in training, hide two bands
     of up to this many mel bins, as SpecAugment does. Phone states and masks need speech that was prepared from audio.
+    interim_samples: the held-out sub-sequences in an evaluation during training (null: as in the final one).
     """
 
     unroll: int = Field(21, gt=0)
     heldout: int | None = Field(None, gt=0)
+    interim_samples: int | None = Field(20_000, gt=0)
     targets: Literal["tied-states", "phone-states"] = "tied-states"
     frequency_mask: int = Field(0, ge=0, le=20)
 
@@ -69,9 +74,12 @@ class SpeechTask(Task):
 
     model: "bilstm". model_options: the arguments of `AcousticModel`. The defaults of states and input are those of the
     data. targets: those of a trained model, to score it on other data. Frames in states that it lacks are left out.
+    split: the split of these data to score.
     """
 
-    def __init__(self, recipe: Recipe, may_fetch: bool = True, targets: Targets | None = None) -> None:
+    def __init__(
+        self, recipe: Recipe, may_fetch: bool = True, targets: Targets | None = None, split: str = "heldout"
+    ) -> None:
         self.options = parse(DataOptions, "data_options", recipe.data_options)
         if recipe.model != "bilstm" and not recipe.has_model_file:
             raise RecipeError(f"task {recipe.task} supports only the model bilstm, or your own as FILE.py:NAME")
@@ -85,8 +93,25 @@ class SpeechTask(Task):
         if recipe.synthetic:
             self._use_synthetic()
         else:
-            self._use_prepared()
+            self._use_prepared(split)
         self.samples = len(self.train)
+        remark = say if may_fetch else lambda _line: None
+        if "unbounded_evaluations" not in recipe.legacy:
+            limit, heldout = self.options.interim_samples, len(self.chosen_heldout)
+            self.interim_samples = interim.size(recipe, limit, heldout, "sub-sequences", remark)
+        self.record, self.heldout_has_changed = DataRecord.load(recipe.stored_run), False
+        if self.record and self.prepared and self.record.heldout.digests.size:
+            self.heldout_has_changed = not np.array_equal(self.record.heldout.digests, self.prepared.digests("heldout"))
+        if self.heldout_has_changed:
+            remark(f"warning: {recipe.data_dir} holds out other utterances than the run began with")
+
+    def save_data_record(self, folder: Path) -> None:
+        if (prepared := self.prepared) and not self.record:
+            train, heldout = (
+                Part(split, prepared.manifest.data, np.empty(0, bytes), np.empty(0, np.int64), prepared.digests(part))
+                for part, split in (("train", "train"), ("heldout", prepared.manifest.heldout_split))
+            )
+            DataRecord((), train, heldout).save(folder)
 
     def _use_synthetic(self) -> None:
         states = PHONE_STATES if self.options.targets == "phone-states" else SYNTHETIC_STATES
@@ -98,13 +123,13 @@ class SpeechTask(Task):
         self._outputs: np.ndarray = np.arange(self.classes)  # the model's output for each state of the data
         self._choose_heldout()
 
-    def _use_prepared(self) -> None:
+    def _use_prepared(self, split: str) -> None:
         if self.recipe.data_dir is None:
             raise DataError(
                 f"task {self.recipe.task} needs --data-dir DIR, made by benchmarks/asr/prepare.py (or --synthetic)"
             )
         folder = self.recipe.data_dir / self.recipe.task  # if the folder holds several data sets
-        self.prepared = prepared = Prepared(folder if folder.is_dir() else self.recipe.data_dir)
+        self.prepared = prepared = Prepared(folder if folder.is_dir() else self.recipe.data_dir, split)
         manifest = prepared.manifest
         hours, expected = manifest.parts["train"].hours, HOURS.get(self.recipe.task, 0)
         if hours < expected / 2 and not self.targets:  # so that results on other speech are not reported under its name
@@ -134,7 +159,7 @@ class SpeechTask(Task):
         self.data = f"{manifest.data}, {len(train):,} x {self.options.unroll} frames, {used:,} {kind}"
         self.train, self.heldout = train, heldout
         self._choose_heldout()
-        evaluated = merge_counts(heldout.counts(self.chosen_heldout, manifest.states), self._outputs, used)
+        evaluated = merge_counts(heldout.counts(self.chosen_heldout, len(self._outputs)), self._outputs, used)
         if not evaluated.any():
             raise DataError(f"the model has none of the held-out states of {prepared.folder}")
         self.levels = levels(targets.counts, evaluated, targets.silence)
@@ -147,8 +172,8 @@ class SpeechTask(Task):
 
     def _choose_heldout(self) -> None:
         available = len(self.heldout)
-        self.heldout_samples = wanted = min(self.options.heldout or available, available)
-        self.chosen_heldout = np.arange(wanted) * available // wanted
+        self.chosen_heldout = interim.evenly_spread(self.options.heldout, available)
+        self.heldout_samples = wanted = len(self.chosen_heldout)
         if wanted < available:
             self.data += f"; {wanted:,} of {available:,} held out"
 
@@ -184,6 +209,8 @@ class SpeechTask(Task):
             batch = min(batch, self.recipe.samples_at_once(shards))  # for gradients, which need more memory
         else:
             source, chosen = self.heldout, self.chosen_heldout
+        if part == "interim":
+            chosen = chosen[interim.evenly_spread(self.interim_samples, len(chosen))]
         local = chosen[shard::shards]
         for at in range(0, len(local), batch):
             yield self._batch(*source.take(local[at : at + batch]))

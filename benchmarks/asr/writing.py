@@ -4,12 +4,14 @@ import csv
 import hashlib
 import re
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 
-from benchmarks.asr.prepared import FRAME_TYPES, MANIFEST, PARTS, Manifest, PartSummary, shard_files
+from benchmarks.asr.prepared import DIGESTS, FRAME_TYPES, MANIFEST, PARTS, Manifest, PartSummary, shard_files
+from benchmarks.common.data_record import digest
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.system.text_files import spreadsheet_text
@@ -48,6 +50,7 @@ class PartWriter:
         self._reasons: Counter[str] = Counter()
         self._utterances: list[tuple[str, str]] = []
         self._lengths: list[int] = []
+        self._digests: list[int] = []
         self._shards: list[int] = []
         self._files: list[BinaryIO] = []  # the frames and the states of the last shard
         self._inputs = hashlib.sha256()
@@ -68,6 +71,7 @@ class PartWriter:
         states.astype("<i4").tofile(self._files[1])
         self._shards[-1] += len(states)
         self._lengths.append(len(states))
+        self._digests.append(digest(inputs))
         self._utterances.append((name, speaker))
         counts = np.bincount(states, minlength=len(self.counts))
         counts[: len(self.counts)] += self.counts
@@ -89,10 +93,11 @@ class PartWriter:
         return f"most often as {name}: {why.removeprefix(f'{reason}: ')} ({self.folder}/skipped.tsv lists all)"
 
     def finish(self, states: int) -> PartSummary:
-        """Write the tables of this part. Its states are 0 to `states` - 1."""
+        """Write the tables of this part. Its counts cover at least the states 0 to `states` - 1."""
         self._close()
         np.save(self.folder / "lengths.npy", np.array(self._lengths, np.int32))
-        self.counts = np.pad(self.counts, (0, states - len(self.counts)))
+        np.save(self.folder / DIGESTS, np.array(self._digests, np.uint64))
+        self.counts = np.pad(self.counts, (0, max(states - len(self.counts), 0)))
         np.save(self.folder / "counts.npy", self.counts)
         skipped = [tuple(map(spreadsheet_text, row)) for row in self.skipped]
         for name, rows in (("utterances.tsv", self._utterances), ("skipped.tsv", skipped)):
@@ -118,17 +123,20 @@ class PartWriter:
 
 
 class PreparedWriter:
-    """Writes a folder of prepared speech: add utterances to `train` and `heldout`, then call `finish`.
+    """Writes a folder of prepared speech: add utterances to each of `parts`, then call `finish`.
 
     Raises DataError if the folder already holds prepared speech, or cannot be written.
     """
 
-    def __init__(self, folder: Path, streams: dict[str, int], frame_type: str = "float32") -> None:
+    def __init__(
+        self, folder: Path, streams: dict[str, int], frame_type: str = "float32", parts: Sequence[str] = PARTS
+    ) -> None:
         assert frame_type in FRAME_TYPES
         self.folder, self.streams, self.frame_type = folder, streams, frame_type
         check_free(folder)
         dimension = sum(streams.values())
-        self.train, self.heldout = (PartWriter(folder / name, dimension, frame_type) for name in PARTS)
+        self.parts = {name: PartWriter(folder / name, dimension, frame_type) for name in parts}
+        self.train, self.heldout = (self.parts[name] for name in PARTS)
 
     def finish(
         self, data: str, made_by: dict[str, Any], silence: list[int] | None, states: int | None = None
@@ -137,22 +145,21 @@ class PreparedWriter:
 
         Raises DataError if a part is empty, if the parts have common utterances, or if a state is not below K.
         """
-        writers = dict(zip(PARTS, (self.train, self.heldout), strict=True))
-        highest = max(len(writer.counts) for writer in writers.values())
+        highest = max(len(self.train.counts), len(self.heldout.counts))
         if states is not None and highest > states:
             raise DataError(f"state {highest - 1} occurs, but there should be {states}: 0 to {states - 1}")
-        if common := [name for digest, name in self.heldout.made_from.items() if digest in self.train.made_from]:
+        if common := [name for key, name in self.heldout.made_from.items() if key in self.train.made_from]:
             raise DataError(f"{len(common):,} held-out utterances are in the training part too, as {common[0]}")
         states = states or highest
         if silence and not 0 <= min(silence) <= max(silence) < states:
             raise DataError(f"silence states {', '.join(map(str, silence))}: there are only states 0 to {states - 1}")
         manifest = Manifest(
             data, states, silence, self.streams, self.frame_type,
-            {name: writer.finish(states) for name, writer in writers.items()}, made_by=made_by,
+            {name: writer.finish(states) for name, writer in self.parts.items()}, made_by=made_by,
         )  # fmt: skip
         for name, part in manifest.parts.items():
-            if not part.utterances:
-                why = f"{_reasons(part)}; {writers[name].main_cause()}" if part.skipped else "there was none"
+            if not part.utterances and name in PARTS:
+                why = f"{_reasons(part)}; {self.parts[name].main_cause()}" if part.skipped else "there was none"
                 raise DataError(f"no utterance of the {name} part is left: {why}")
         write_whole(self.folder / MANIFEST, manifest.text())
         return manifest

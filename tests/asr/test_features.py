@@ -116,3 +116,11 @@ def test_32_bit_recordings_are_read_as_they_are(tmp_path):
     for peak in (0.5, 2**-15):
         soundfile.write(tmp_path / "tone.wav", np.array([0, peak, -peak]), RATE, "PCM_32")
         assert features.read_audio(tmp_path / "tone.wav", RATE).tolist() == [0, peak, -peak]
+
+
+def test_blocks_leave_no_trace_in_the_features(tmp_path, monkeypatch):
+    soundfile.write(tmp_path / "a.wav", np.random.default_rng(0).normal(0, 0.1, (140_001, 2)), 44_100)
+    whole = features.log_mel(features.read_audio(tmp_path / "a.wav", 16_000), 16_000)
+    monkeypatch.setattr(features, "BLOCK_SECONDS", 1)
+    in_blocks = features.log_mel(features.read_audio(tmp_path / "a.wav", 16_000), 16_000)
+    np.testing.assert_allclose(in_blocks, whole, atol=1e-3)

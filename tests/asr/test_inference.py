@@ -3,6 +3,7 @@
 import re
 import shutil
 import subprocess
+from dataclasses import replace
 
 import kaldiio
 import numpy as np
@@ -14,6 +15,7 @@ from export.speech import from_kaldi, prepared
 from support.inference_commands import evaluate, predict, refusal, train
 from support.speech import RATE, spoken, write
 
+from benchmarks.asr import audio, corpora
 from benchmarks.asr.phones import PHONES, phone_states_of_senones
 from benchmarks.asr.speech_task import SpeechTask, mask_frequencies
 from horovod_dpsgd.errors import DataError
@@ -75,6 +77,38 @@ def test_vowels_are_recognized_also_without_the_training_data(make_run, vowels, 
     assert [row["phones"] for row in rows] == ["OW IY", "IY OW IY", ""]
     assert "damaged.wav" in capsys.readouterr().err
     assert "gives phones" in refusal(predict, run, vowels / "heldout", "--output", tmp_path / "scores.ark")
+
+
+def test_pauses_change_no_phone_and_a_table_selects_parts_of_a_recording(make_run, tmp_path):
+    run, sound = make_run(targets="phone-states")[0], spoken("oh", "e")
+    for name, level in (("zeros", 0), ("noise", sound[:800].std())):
+        pause = np.random.default_rng(0).normal(0, level, 3 * RATE)
+        soundfile.write(tmp_path / f"{name}.wav", np.concatenate([sound, pause] * 3), RATE)
+    rows = predict(run, write(tmp_path / "new.csv", "id,path,offset,end\n7,zeros,,\n8,noise,,\n9,noise,0,2\n"))
+    thrice = "OW IY OW IY OW IY"
+    assert {row["id"]: row["phones"] for row in rows} == {"7": thrice, "8": thrice, "9": "OW IY"}
+
+
+def test_a_split_is_scored_only_if_it_was_prepared(make_run, vowels, tmp_path):
+    run, _ = make_run()
+    assert "is known to be the test split" in refusal(evaluate, run, "--split=test")
+    corpus = shutil.copytree(vowels, tmp_path / "corpus", ignore=shutil.ignore_patterns("prepared"))
+    (corpus / "heldout").rename(corpus / "dev")
+    write(corpus / "test/text", "new a\ncopy e oh\n")
+    soundfile.write(corpus / "test/new.wav", spoken("a"), RATE)
+    shutil.copy(corpus / "train/train2.wav", corpus / "test/copy.wav")
+    audio.prepare(tmp_path / "all", corpora.find(corpus, None, None), audio.Settings(), 1, "all", "float32")
+    assert evaluate(run, "--data-dir", tmp_path / "all", "--split=dev")["phones"] == 5
+    scores = evaluate(run, "--data-dir", tmp_path / "all", "--split=test")
+    assert (scores["phones"], scores["training_samples"]) == (3, 1) and scores["unknown_frames"]
+    assert np.array_equal(*(np.load(folder / "senones.npy") for folder in (tmp_path / "all", vowels / "prepared")))
+
+
+def test_a_copy_of_a_held_out_recording_is_not_trained_on(vowels, tmp_path):
+    first, second = corpora.read(vowels / "train")[1:3]
+    parts = {"train": [first, second], "heldout": [replace(first, name="copy", speaker="other")]}
+    manifest = audio.prepare(tmp_path, parts, audio.Settings(), 1, "vowels", "float32")
+    assert manifest.parts["train"].skipped == {"a copy of a held-out utterance": 1}
 
 
 def test_states_of_other_data_are_matched_by_senone(make_run, tmp_path):

@@ -81,6 +81,14 @@ def test_offsets_select_parts_of_a_recording(tmp_path):
     assert "two transcripts for a.wav" in error_line(DataError, read_all, tmp_path, {"offset": ""})
 
 
+def test_of_two_spellings_in_a_table_without_a_header_that_without_digits_is_read(tmp_path):
+    write(tmp_path, {"metadata.csv": 'a|"Go to gate 2|"Go to gate two\nb|Stop, now|Stop, now\n'}, "w/a.wav w/b.wav")
+    assert contents(read_all(tmp_path)) == [("a", '"go to gate two'), ("b", "stop, now")]
+    write(tmp_path, {"metadata.csv": "a|Ann|Go\nb|Ben|Stop\n"})
+    assert "--text-column NUMBER" in error_line(DataError, read_all, tmp_path)
+    assert contents(read_all(tmp_path, {"text": "3"})) == [("a", "go"), ("b", "stop")]
+
+
 def test_an_unusual_column_is_named_by_an_option(tmp_path):
     write(tmp_path, {"list.csv": "path,said\na.wav,Go\n"}, "a.wav")
     assert "--text-column" in error_line(DataError, read_all, tmp_path)
