@@ -1,5 +1,6 @@
 """Decide which columns of a manifest hold the file, the label and so on: by name, by number or by content."""
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from difflib import SequenceMatcher
@@ -116,11 +117,12 @@ def are_predictions(header: Sequence[str]) -> bool:
 
 
 def holds_predictions(path: Path) -> bool:
-    """Like `are_predictions`, for a file of any kind."""
-    try:
-        return bool(tables.reader_of(path)) and are_predictions(tables.column_names(path, ()))
-    except DataError:  # ours can be read
+    """Like `are_predictions`, for any file. Only its beginning is read, since a corpus may have thousands."""
+    if path.suffix.lower() not in (".csv", ".json", ".jsonl") or not os.access(path, os.R_OK):
         return False
+    with path.open(encoding="utf-8", errors="replace") as file:
+        first = file.read(2**18).removeprefix("[\n").partition("\n")[0]
+    return are_predictions(first.split(",") if path.suffix.lower() == ".csv" else re.findall(r'"(\w+)": ', first))
 
 
 def _name_files(cells: Sequence[str], table: Path, listing: Listing) -> bool:

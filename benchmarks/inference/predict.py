@@ -63,7 +63,7 @@ def main() -> None:
 
 def _predict(args: argparse.Namespace) -> None:
     from benchmarks.common.trained_model import Request  # imports PyTorch
-    from benchmarks.inference import runs
+    from benchmarks.inference import devices, runs
 
     model, tally = runs.open_run(args), Tally()
     output.check(args.output, (*output.FORMATS, *model.own_formats), [*args.paths, *model.sources()])
@@ -71,6 +71,7 @@ def _predict(args: argparse.Namespace) -> None:
     for name in options.keys() - set(model.options):
         option = "prompt" if name == "prompts" else name.replace("_", "-")
         raise UserError(f"--{option} does not apply to a model of task {model.recipe.task}")
+    devices.choose(model, args.device)
     stream = (lambda _text: None) if args.output else _show
     request = Request(args.paths, options.pop("prompts", ()), stream, tally.skip, args.output, args.column, **options)
     # On a screen the results themselves show the progress

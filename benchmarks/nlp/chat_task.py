@@ -40,8 +40,11 @@ class ChatTask(LanguageTask):
         checksums = np.array([zlib.crc32(sample) for sample in self.train])
         if heldout:
             self.heldout = self._samples(heldout, self.options.heldout)
-        else:  # unlike the end of a sorted file, this is a fair sample, and it keeps duplicates together
+        else:  # unlike the end of a sorted file, this is a fair sample
             chosen = checksums.argsort(kind="stable")[: math.ceil(HELD_OUT * len(checksums))]
+            with_copies = np.flatnonzero(np.isin(checksums, checksums[chosen]))
+            if "unrecorded_splits" not in self.recipe.legacy and len(chosen) < len(with_copies) < len(checksums):
+                chosen = with_copies
             self.train, self.heldout = np.delete(self.train, chosen), self.train[chosen]
         self.samples, self.checksum = len(self.train), int(key_of(checksums.tolist())[:8], 16)
         self.recipe.steps_per_epoch(self.samples)  # raises if they do not fill a batch
@@ -83,6 +86,10 @@ class ChatTask(LanguageTask):
 
     def known_by(self) -> dict[str, float]:
         return {"samples": self.samples, "checksum": self.checksum}
+
+    def largest_batch(self, samples: int) -> Batch:
+        lengths = np.fromiter(map(len, self.train), np.int64)
+        return self._batch(self.train[np.resize(np.argsort(-lengths), samples)])
 
     def _batch(self, samples: np.ndarray) -> Batch:
         padded = [np.pad(sample, (0, self.options.block_size - len(sample))) for sample in samples]

@@ -16,8 +16,11 @@ where the Hugging Face hub's download or cache puts them.
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.common import splits
 from benchmarks.common.cache import cache_folder, locked
+from benchmarks.common.data_record import DataRecord
 from benchmarks.nlp import dialogues, layouts
+from benchmarks.nlp.split_files import SplitFiles
 from benchmarks.nlp.texts import Text
 from benchmarks.nlp.tokenizing import ExistingTokenizer
 from horovod_dpsgd.errors import DataError
@@ -64,6 +67,7 @@ class CorpusFiles:
     title: str
     train: Text
     heldout: Text | None
+    files: SplitFiles
 
 
 def find(
@@ -73,9 +77,12 @@ def find(
     may_fetch: bool,
     columns: tuple[str, ...] | None = None,
     tokenizing: ExistingTokenizer | None = None,
+    record: DataRecord | None = None,
+    usual_names_only: bool = False,
 ) -> CorpusFiles:
     """Return the corpus of a task. heldout: "valid" or "test"; columns, tokenizing: as in `dialogues.select`.
 
+    record: that of the run, whose files are then used. usual_names_only: only `layouts.NAMES` are splits.
     If the corpus is missing, raise DataError, which says where to get it.
     """
     if task not in CORPORA:
@@ -85,20 +92,28 @@ def find(
         data_dir = fetched_wikitext(may_fetch)
     if data_dir is None:
         raise DataError(f"task {task} needs --data-dir DIR (or --synthetic): {corpus.help}")
-    folder, train = layouts.training_part(data_dir, corpus.folders, corpus.help)
-    if not train.reader and layouts.is_url_list(train.paths[0]):
-        raise DataError(f"{train.paths[0]} is a list of addresses, not a text to train on: {corpus.help}")
-    kept = layouts.find(folder, heldout)
-    if not kept and (other := next((part for part in ("valid", "test") if layouts.find(folder, part)), None)):
-        advice = f"--set data_options.heldout={other} uses its {other} part"
-        raise DataError(f"{folder} holds no {heldout} part to evaluate on, but {layouts.contents(folder)}: {advice}")
+    files = SplitFiles.recorded(record, data_dir) or _search(corpus, data_dir, heldout, usual_names_only)
+    train, kept = files.train, files.heldout
     train, kept = dialogues.select(train, columns, tokenizing), kept and dialogues.select(kept, columns, tokenizing)
     for text in filter(None, (train, kept)) if may_fetch else ():
         for line in text.remarks:
             say(line)
         if not isinstance(text, dialogues.Dialogues) and (code := layouts.encoded_as(text)):
             say(f"warning: {text.paths[0]} holds {code}, which are tokenized as text: if they encode a text, give that")
-    return CorpusFiles(corpus.title or layouts.title(folder, data_dir), train, kept)
+    return CorpusFiles(corpus.title or layouts.title(files.folder, data_dir), train, kept, files)
+
+
+def _search(corpus: Corpus, data_dir: Path, heldout: str, usual_names_only: bool) -> SplitFiles:
+    folder, train = layouts.training_part(data_dir, corpus.folders, corpus.help)
+    if not train.reader and layouts.is_url_list(train.paths[0]):
+        raise DataError(f"{train.paths[0]} is a list of addresses, not a text to train on: {corpus.help}")
+    kept = layouts.find(folder, heldout)
+    if not kept and not usual_names_only:
+        kept = layouts.named(folder, splits.SPELLINGS[heldout], like=train)
+    if not kept and (other := next((part for part in ("valid", "test") if layouts.find(folder, part)), None)):
+        advice = f"--set data_options.heldout={other} uses its {other} part"
+        raise DataError(f"{folder} holds no {heldout} part to evaluate on, but {layouts.contents(folder)}: {advice}")
+    return SplitFiles(data_dir, folder, train, kept, heldout)
 
 
 def fetched_wikitext(may_fetch: bool) -> Path | None:

@@ -11,12 +11,15 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common import lora
+from benchmarks.common.columns import Column
+from benchmarks.common.data_record import DataRecord
 from benchmarks.common.labels import MISSING
 from benchmarks.common.options import Options, parse
 from benchmarks.nlp import exporting
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.tokenizing import SavedTokenizer
 from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 
 EVALUATION_BATCH = 64
@@ -35,8 +38,9 @@ class DataOptions(Options):
     heldout_blocks: int | None = Field(None, gt=0)  # at most this many of each class
     # For labelled texts
     max_length: int | None = Field(None, ge=4)  # tokens; default: what the model takes, up to 512
-    text_column: str = "text"
-    label_column: str = "label"
+    text_column: Column = "text"
+    label_column: Column = "label"
+    group_column: Column | None = None  # its rows stay together if a part of the training split is held out
     missing_labels: list[str] = Field(list(MISSING))
     heldout: Literal["valid", "test"] = "valid"
     interim_samples: int | None = Field(2_000, gt=0)  # held-out texts in an evaluation during training; null: all
@@ -52,6 +56,7 @@ class EncoderTask(Task):
     pretrained = True
     heldout_samples: int
     tokenizer: Any
+    heldout_has_changed = False  # whether a new run would hold out other samples
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.options = parse(DataOptions, "data_options", recipe.data_options)
@@ -60,7 +65,8 @@ class EncoderTask(Task):
             raise RecipeError("task passages needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
         self.encoder = recipe.model.removeprefix(hugging_face.PREFIX)
         self.by_lines = recipe.data_version == 1  # whether running text is tokenized line by line
-        self.evaluates_in_training = recipe.eval_every > 0
+        self.recipe, self.data_record = recipe, DataRecord.load(recipe.stored_run)
+        self.say = say if may_fetch else lambda _line: None
         self.read(recipe.data_dir, may_fetch)
         self.classes = len(self.class_names)
         if may_fetch:

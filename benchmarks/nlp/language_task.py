@@ -13,11 +13,15 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from benchmarks.common import interim
+from benchmarks.common.columns import Column
+from benchmarks.common.data_record import DataRecord, digest
 from benchmarks.common.options import Options, parse
 from benchmarks.common.own_network import load_code
 from benchmarks.nlp import corpora, dialogues, exporting, layouts, models, token_files, unigram
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.models.own import OwnLanguageModel
+from benchmarks.nlp.split_files import SplitFiles
 from benchmarks.nlp.texts import Text, WholeText
 from benchmarks.nlp.token_files import Tokens
 from benchmarks.nlp.tokenizing import (
@@ -37,6 +41,7 @@ SYNTHETIC_VOCABULARY = 28_996  # if the recipe does not set data_options.vocabul
 SYNTHETIC_BLOCKS = 20_000
 DISTINCT = 500  # distinct ones among them
 SYNTHETIC_HELDOUT = 64
+RECORDED = 200_000  # samples at the start of each part, by which `evaluate` recognizes it
 HELD_OUT = 0.05  # share of the training text that is held out if there is no validation file
 
 
@@ -52,18 +57,20 @@ class DataOptions(Options):
         each learner reads its own stretches.
     heldout: the part of the text to evaluate on.
     heldout_blocks: evaluate on this many of its blocks, evenly spread (default: all).
-    equal_token_weights: whether a chat's token weighs the same in every batch. Runs up to version 0.6 resume without.
+    interim_samples: the held-out samples in an evaluation during training (null: as in the final one).
+    equal_token_weights: whether a chat's token weighs the same in every batch.
     """
 
     block_size: int = Field(256, ge=4)
     vocabulary: int | None = Field(None, ge=300, le=2**31)
     tokenizer: str | None = None
-    text_column: str | None = None
-    prompt_column: str | None = None
-    answer_column: str | None = None
+    text_column: Column | None = None
+    prompt_column: Column | None = None
+    answer_column: Column | None = None
     order: Order = "random"
     heldout: Literal["valid", "test"] = "valid"
     heldout_blocks: int | None = Field(None, gt=0)
+    interim_samples: int | None = Field(2_000, gt=0)
     equal_token_weights: bool = False
 
     def columns(self) -> tuple[str, ...]:
@@ -87,6 +94,8 @@ class LanguageTask(Task):
     answers_only = False
     records: dialogues.Dialogues | None = None  # the training text, if it consists of conversations
     tokenizing: TokenizerSource | None = None  # None for synthetic text
+    files: SplitFiles | None = None
+    heldout_has_changed = False  # since the run began
     tokenizer_file: Path | None = None  # the copy in the cache, beside the tokens
     own_network: OwnLanguageModel | None = None
     maker: models.Maker
@@ -103,7 +112,14 @@ class LanguageTask(Task):
             return
         if recipe.has_model_file:
             load_code(recipe)  # tokenizing may take hours, so report a wrong name first
+        self.data_record = DataRecord.load(recipe.stored_run)
         self._read(may_fetch)
+        if "unbounded_evaluations" not in recipe.legacy:
+            limit, heldout = self.options.interim_samples, len(self.evaluated)
+            self.interim_samples = interim.size(recipe, limit, heldout, "samples", self.say)
+        if self.data_record and not np.array_equal(self.data_record.heldout.digests, digests(self.heldout)):
+            self.heldout_has_changed = True
+            self.say("warning: the held-out text has changed since the run began, so its losses cannot be compared")
         self._choose_model(may_fetch)
 
     def _read(self, may_fetch: bool) -> None:
@@ -113,14 +129,15 @@ class LanguageTask(Task):
             at, last_block = round((1 - HELD_OUT) * len(train.numbers)), len(train.numbers) - self.options.block_size
             heldout_part = f"the last {HELD_OUT:.0%} of the text" if at <= last_block else "the end of the text"
             train, heldout = train.split(last_block if 0 < last_block < at else at)
-        self.classes = train.vocabulary
+        self.classes, self.tokens_per_sample = train.vocabulary, self.options.block_size
         self.train, self.heldout = self._samples(train, title), self._samples(heldout, f"{title}, {heldout_part}")
         self.entropy = unigram.entropy(train.counts)
         self.tokens_per_word = heldout.per_word
         self.samples = SYNTHETIC_BLOCKS if recipe.synthetic else len(self.train)
         self._choose_evaluated()
         used, available = len(self.evaluated), len(self.heldout)
-        predicted = np.bincount(self.heldout[self.evaluated, 1:].ravel(), minlength=self.classes)
+        pieces = np.array_split(self.evaluated, 1 + used * self.options.block_size // unigram.AT_ONCE)
+        predicted = unigram.count((self.heldout[piece, 1:] for piece in pieces), self.classes)
         self.unigram_loss = unigram.cross_entropy(predicted, train.counts)
         blocks = f"{available:,}" if used == available else f"{used:,} of {available:,}"
         self.data = (
@@ -137,13 +154,16 @@ class LanguageTask(Task):
         self._choose_evaluated()
 
     def _choose_evaluated(self) -> None:
-        available = len(self.heldout)
-        self.heldout_samples = used = min(self.options.heldout_blocks or available, available)
-        self.evaluated = np.arange(used) * available // used  # indices of held-out samples, evenly spread
+        self.evaluated = interim.evenly_spread(self.options.heldout_blocks, len(self.heldout))
+        self.heldout_samples = len(self.evaluated)
 
     def _text(self, may_fetch: bool) -> tuple[Tokens, Tokens | None, str]:
         recipe, options, existing = self.recipe, self.options, self._existing_tokenizer(may_fetch)
-        texts = corpora.find(recipe.task, recipe.data_dir, options.heldout, may_fetch, options.columns(), existing)
+        texts = corpora.find(
+            recipe.task, recipe.data_dir, options.heldout, may_fetch, options.columns(), existing,
+            self.data_record, usual_names_only="unrecorded_splits" in recipe.legacy,
+        )  # fmt: skip
+        self.files = texts.files
         self.records = texts.train if isinstance(texts.train, dialogues.Dialogues) else None
         self.tokenizing = tokenizing = existing or self._trained_tokenizer(texts.train, may_fetch)
 
@@ -207,6 +227,11 @@ class LanguageTask(Task):
             advice = "lower data_options.block_size, or for conversations use --set task=chat"
             raise DataError(f"{part}: {len(tokens.numbers)} tokens are not enough for a block of {size}: {advice}")
         return tokens.numbers[: blocks * size].reshape(blocks, size)
+
+    def save_data_record(self, folder: Path) -> None:
+        if self.files and not self.data_record:
+            train, heldout = (self.files.part(name, digests(getattr(self, name))) for name in ("train", "heldout"))
+            DataRecord((), train, heldout).save(folder)
 
     def known_by(self) -> dict[str, float]:
         return super().known_by() | ({"format": dialogues.FORMAT} if self.records else {})
@@ -284,6 +309,8 @@ class LanguageTask(Task):
         batch = max(1, EVALUATION_LOGITS[self.recipe.device] // (self.options.block_size * self.classes))
         if part == "train":  # these batches are for gradients, which need more memory
             batch = min(batch, self.recipe.samples_at_once(shards))
+        elif part == "interim":
+            numbers = numbers[interim.evenly_spread(self.interim_samples, len(numbers))]
         local = numbers[shard::shards] % len(blocks)
         for at in range(0, len(local), batch):
             yield self._batch(blocks[local[at : at + batch]])
@@ -321,6 +348,10 @@ class LanguageTask(Task):
 
     def describe_heldout(self, figures: dict[str, Any]) -> str:
         return f"perplexity {figures['perplexity']:.5g}"
+
+
+def digests(samples: np.ndarray) -> np.ndarray:
+    return np.fromiter((digest(sample.tobytes()) for sample in np.asarray(samples[:RECORDED])), np.uint64)
 
 
 def _exp(number: float) -> float:

@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice, product
 from pathlib import Path
 
+from benchmarks.common import splits
+from benchmarks.common.columns import holds_predictions
 from benchmarks.common.labels import DOCUMENTATION
 from benchmarks.common.litter import is_litter
 from benchmarks.common.tables import READERS, Reader, csv_rows, missing_shards
@@ -17,7 +19,7 @@ from benchmarks.nlp.texts import Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 
-# Not `splits.SPELLINGS`: with more names, or in another order, a stored run could resume on other files
+# These names come first, also inside longer ones. The others of `splits.SPELLINGS` count only as a whole name
 NAMES = {"train": ("train",), "valid": ("valid", "validation", "val", "dev"), "test": ("test",)}
 HELD_OUT_NAME = re.compile(rf"(?<![a-z])({'|'.join(NAMES['valid'])}|test)(?![a-z])", re.IGNORECASE)
 SINGLE = ("wiki.{}.tokens", "wiki.{}.raw", "{}.txt", "{}.txt.gz")
@@ -59,7 +61,11 @@ def training_part(
     files = [path for path in _entries(data) or [data] if path.is_file() and path not in held_out]
     texts = each_file(files, preferred) or [Text((path,)) for path in files]
     texts = [text for text in texts if data.is_file() or text.reader or not DOCUMENTATION.match(text.paths[0].name)]
+    if len(texts) > 1:
+        texts = [text for text in texts if not _is_result(text.paths[0])]
     if len(texts) != 1:
+        if train := named(data, splits.SPELLINGS["train"], about):
+            return data, train
         choice = "Of several files, name one train (as train.csv or train.txt), or pass it as --data-dir"
         raise DataError(f"--data-dir {data} holds no text to train on, but {contents(data)}: {expected}. {choice}")
     return data, texts[0]
@@ -72,11 +78,21 @@ def scored_part(
 
     The default is the first of valid, test and train that exists, or else all files, whose name is "".
     """
-    for part in ("valid", "test", "train"):
-        if split in (None, part) and (home := _home(data, names, about, part)):
+    training = _home(data, names, about)  # folders below that of the training split may hold other data sets
+    folder = training[0] if training else data
+    for name in [split] if split else ("valid", "test", "train"):
+        part = splits.SPLITS.get(name, name)
+        usual = find(folder, part, about) if part in NAMES else None
+        # As typed, since a folder may have both val and dev
+        if split and (text := named(folder, [split], about)) and not (usual and _is_called(usual, folder, split)):
+            return folder, part, text
+        if text := usual or named(folder, splits.SPELLINGS.get(part, ()), about, like=training and training[1]):
+            return folder, part, text
+        if not training and part in NAMES and (home := _home(data, names, about, part)):
             return home[0], part, home[1]
-    if split:
-        raise DataError(f"{data} has no {split} split: without --split, a held-out part or else all of it is scored")
+    if split and splits.named_in(data.name) != splits.SPLITS.get(split):
+        advice = "give the file to score as --data-dir. Without either option, the run's held-out part is scored"
+        raise DataError(f"{data} has no {split} split: leave --split out, and {advice}")
     if data.is_file():
         return data, "", (each_file([data], KINDS) or [Text((data,))])[0]
     kinds = [text for end, paths in _by_suffix(_below(data)).items() if (text := _checked(paths, KINDS[end], about))]
@@ -84,6 +100,10 @@ def scored_part(
         found = abridged([text.paths[0].name for text in kinds]) or contents(data)
         raise DataError(f"{data} must hold text files or tables of one format, but has {found}: name a single file")
     return data, "", kinds[0]
+
+
+def _is_called(text: Text, folder: Path, name: str) -> bool:
+    return name in re.findall("[a-z]+", os.path.relpath(text.paths[0], folder).lower())
 
 
 def _home(
@@ -98,9 +118,9 @@ def _home(
     """
     level = [data_dir]
     for _ in range(LEVELS):
-        for named in (folder / name for name in names for folder in level):
-            if named.is_dir() and (part := find(named, split, about)):
-                return named, part
+        for inner in (folder / name for name in names for folder in level):
+            if inner.is_dir() and (part := find(inner, split, about)):
+                return inner, part
         texts = [(folder, part) for folder in level if (part := find(folder, split, about))]
         if len(texts) > 1:
             inside = abridged([folder.relative_to(data_dir) for folder, _ in texts])
@@ -141,12 +161,30 @@ def find(folder: Path, part: str, about: re.Pattern[str] = DOCUMENTATION) -> Tex
         beside = _by_suffix(path for path in files[base] if path.name.startswith(name))
         below = _by_suffix(_below(base / name))
         for end, reader in KINDS.items():
-            named = beside[end] if end in ANY_NAME else ()
-            if text := _checked(named, reader, about) or _checked(below[end], reader, about):
+            prefixed = beside[end] if end in ANY_NAME else ()
+            if text := _checked(prefixed, reader, about) or _checked(below[end], reader, about):
                 return text
     for base, name in places:
         for end, paths in _by_suffix(files[base]).items():
-            if text := _checked(_named(base, paths, name, end), KINDS[end], about):
+            if text := _checked(_containing(base, paths, name, end), KINDS[end], about):
+                return text
+    return None
+
+
+def named(
+    folder: Path, names: Sequence[str], about: re.Pattern[str] = DOCUMENTATION, like: Text | None = None
+) -> Text | None:
+    """Like `find`, for the file, shards or folder with the first of these names, in any case.
+
+    like: the training text. A file of another kind, such as eval.txt beside train.csv, is then not a split.
+    """
+    for base, name in product((folder, folder / "data"), names):
+        form = re.compile(rf"{re.escape(name)}(-\d+-of-[-\w]+)?", re.IGNORECASE)
+        places = [path for path in _entries(base) if form.fullmatch(END.sub("", path.name))]
+        files = [file for place in places for file in (_below(place) if place.is_dir() else [place])]
+        for end, paths in _by_suffix(files).items():
+            is_alike = not like or (like.paths[0].name.lower().endswith(end) and like.paths[0] not in paths)
+            if is_alike and (text := _checked(paths, KINDS[end], about)):
                 return text
     return None
 
@@ -189,7 +227,7 @@ def _by_suffix(files: Iterable[Path]) -> dict[str, list[Path]]:
     return by_suffix
 
 
-def _named(folder: Path, files: Iterable[Path], name: str, end: str) -> list[Path]:
+def _containing(folder: Path, files: Iterable[Path], name: str, end: str) -> list[Path]:
     """Return the files with the part in the middle of their names: ptb.train.txt, c4-train.00000-of-01024.json.gz."""
     form = re.compile(rf"(|.*[^a-z\d]){name}{NUMBERED}{re.escape(end)}", re.IGNORECASE)
     texts: dict[str, list[Path]] = defaultdict(list)
@@ -209,6 +247,8 @@ def _checked(paths: Iterable[Path], reader: Reader | None, about: re.Pattern[str
     for path in sorted(paths, key=lambda path: path.parts):  # comparing paths themselves takes ten times as long
         if not reader and (about.match(path.name) or is_url_list(path)):
             left_out["which are not part of the text"].append(path)
+        elif reader and _is_result(path):
+            left_out["which hold predictions"].append(path)
         elif _is_copy(path):
             left_out["copies of others"].append(path)
         else:
@@ -219,6 +259,11 @@ def _checked(paths: Iterable[Path], reader: Reader | None, about: re.Pattern[str
         f"{some[0].parent}: left out {abridged([path.name for path in some])}, {why}" for why, some in left_out.items()
     ]
     return Text(tuple(map(_resolve_link, kept)), reader, (*remarks, *missing_shards(kept)))
+
+
+def _is_result(path: Path) -> bool:
+    """Return whether `predict` wrote this file. Under the plain name of a split, it is meant as data."""
+    return END.sub("", path.name).lower() not in splits.SPLITS and holds_predictions(path)
 
 
 def _is_copy(path: Path) -> bool:

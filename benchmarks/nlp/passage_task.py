@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from benchmarks.common import interim, splits
 from benchmarks.nlp import layouts, token_files
 from benchmarks.nlp.encoder_task import EncoderTask
 from benchmarks.nlp.models import hugging_face
@@ -40,6 +41,12 @@ class PassageTask(EncoderTask):
             "heldout": self._passages(valid, self.options.heldout_blocks, may_fetch),
         }
         self.samples, self.heldout_samples = (len(labels) for _, labels in self.parts.values())
+        self.tokens_per_sample = self.options.block_size
+        if "unbounded_evaluations" not in self.recipe.legacy:
+            limit = self.options.interim_samples
+            self.interim_samples = interim.size(self.recipe, limit, self.heldout_samples, "passages", self.say)
+            chosen = interim.evenly_spread(limit, self.heldout_samples)
+            self.parts["interim"] = self.batch("heldout", torch.from_numpy(chosen))
         self.data = (
             f"{self.samples:,} passages of {self.options.block_size} tokens in {len(train)} classes; "
             f"held out: {self.heldout_samples:,}"
@@ -75,5 +82,6 @@ def cut(file: Path, source: TokenizerSource, size: int, by_lines: bool, verify: 
 def class_files(data_dir: Path) -> tuple[Path, list[Path], list[Path]]:
     """Return the folder of the passages, its training texts and its held-out texts."""
     folder = data_dir / "passages" if (data_dir / "passages").is_dir() else data_dir
-    train, *valid = (sorted(folder.glob(f"{name}/[!.]*.txt")) for name in ("train", *layouts.NAMES["valid"]))
+    names = "train", *layouts.NAMES["valid"], *splits.SPELLINGS["valid"]
+    train, *valid = (sorted(folder.glob(f"{name}/[!.]*.txt")) for name in names)
     return folder, train, next(filter(None, valid), [])

@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from benchmarks.common.cache import cache_folder, key_of, load_or_create
+from benchmarks.nlp import unigram
 from benchmarks.nlp.texts import Part, Text
 from benchmarks.nlp.tokenizing import FILE, TOKEN, ChatEncoder, Encoder, TokenizerSource
 from horovod_dpsgd.errors import DataError
@@ -55,7 +56,8 @@ class Tokens:
 
     def split(self, at: int) -> tuple[Tokens, Tokens]:
         """Return the tokens before `at` and the rest. Words and lines are divided in proportion."""
-        counts, share = np.bincount(self.numbers[at:], minlength=self.vocabulary), at / max(len(self.numbers), 1)
+        pieces = np.array_split(self.numbers[at:], 1 + (len(self.numbers) - at) // unigram.AT_ONCE)
+        counts, share = unigram.count(pieces, self.vocabulary), at / max(len(self.numbers), 1)
         words, lines = int(share * self.words), int(share * self.lines)
         return (
             Tokens(self.numbers[:at], self.counts - counts, words, lines, self.tokenizer),

@@ -3,7 +3,16 @@
 (In the paper's Table 5 it is 7.26, far below ln 28996 = 10.27.) All losses are in nats per token.
 """
 
+from collections.abc import Iterable
+
 import numpy as np
+
+AT_ONCE = 2**22  # tokens that are counted together: np.bincount copies them to 64 bits
+
+
+def count(pieces: Iterable[np.ndarray], vocabulary: int) -> np.ndarray:
+    """Return how often each token occurs in these arrays."""
+    return sum((np.bincount(piece.ravel(), minlength=vocabulary) for piece in pieces), np.zeros(vocabulary, np.int64))
 
 
 def entropy(counts: np.ndarray) -> float:

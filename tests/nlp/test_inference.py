@@ -107,6 +107,25 @@ def test_a_chat_model_answers_and_stops_as_it_was_trained(make_run, tmp_path, ca
     assert "c.jsonl, line 2 has no text" in capsys.readouterr().err
 
 
+def test_a_language_model_is_scored_on_exactly_the_text_that_was_named(make_run, tmp_path):
+    data = write_files(tmp_path / "data", {"train.txt": VERSE * 99})
+    run = make_run("text", data, "transformer", {"block_size": 6, "vocabulary": 300}, max_steps=1)
+    assert_figures_of_result(run, "--data-dir", shutil.copytree(data, tmp_path / "copy"))
+    write_files(data, {"val.txt": VERSE * 2, "dev.txt": VERSE * 3, "other/test.txt": VERSE})
+    assert_figures_of_result(run)
+    assert [evaluate(run, f"--split={name}")["training_samples"] for name in ("val", "dev")] == [2, 3]
+    assert "no test split" in refusal(evaluate, run, "--split=test")
+
+
+@pytest.mark.parametrize(("legacy", "blocks"), [([], 4), (["unbounded_evaluations"], 9)])
+def test_evaluations_during_a_new_run_are_bounded(tmp_path, legacy, blocks):
+    data = write_files(tmp_path, {"train.txt": VERSE * 99, "eval.txt": VERSE * 9})
+    options = {"block_size": 6, "vocabulary": 300, "interim_samples": 4}
+    recipe = Recipe(task="text", data_dir=data, model="transformer", data_options=options, legacy=legacy, **TRAINING)
+    task = TASKS["text"](recipe, True)
+    assert [len(next(task.shard_batches(part, 0, 1))[0]) for part in ("interim", "heldout")] == [blocks, 9]
+
+
 def test_an_adapter_finds_its_base_from_another_folder(make_run, tmp_path, monkeypatch):
     pytest.importorskip("peft")
     monkeypatch.chdir(tmp_path)

@@ -14,6 +14,7 @@ from horovod_dpsgd import export
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.training import Recipe, model_folder
 from horovod_dpsgd.training.loop import Trainer
+from horovod_dpsgd.training.run_folder import RECORDS
 
 transformers = pytest.importorskip("transformers")
 ROWS = [('calm, "flat"; sea', "2"), ("calm\ncalm", "2"), ("gale", "10"), ("gale gale gale", "10"), ("sea gale", "10")]
@@ -25,13 +26,14 @@ def as_csv(rows=ROWS, header=("text", "label"), **dialect):
     return file.getvalue()
 
 
-def load(folder, files, columns=("text", "label"), **options):
+def load(folder, files, columns=("text", "label"), group=None, **options):
     """Writes the files, and returns the training samples, the held-out ones, the classes and the remarks."""
     for name, content in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(content.encode() if isinstance(content, str) else content)
     remarks = []
-    return *labelled.load(folder, "valid", columns, remarks.append, **options), remarks
+    reader = labelled.Reader(columns, remarks.append, **options)
+    return *labelled.load(labelled.find(folder, "valid", reader), reader, group), remarks
 
 
 FORMS = {
@@ -63,6 +65,37 @@ def test_parquet_with_columns_of_other_names(tmp_path):
     assert sorted(train + heldout) == sorted(ROWS)
 
 
+def test_classes_have_the_names_of_each_file_s_schema(tmp_path):
+    pyarrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    for part, names in {"train": ["gale", "calm"], "dev": ["calm", "gale"]}.items():
+        about = {"huggingface": json.dumps({"info": {"features": {"label": {"names": names}}}})}
+        table = pyarrow.table({"text": [*names, "fog"], "label": [0, 1, -1]}, metadata=about)
+        parquet.write_table(table, tmp_path / f"{part}.parquet")
+    train, heldout, classes, _ = load(tmp_path, {})
+    assert train == heldout[::-1] == [("gale", "gale"), ("calm", "calm")] and classes == ("gale", "calm")
+    assert load(tmp_path, {}, uses_schemas=False)[2] == ("-1", "0", "1")
+
+
+@pytest.mark.parametrize("header", [[], [("report", "force")]])
+def test_columns_are_selected_by_number_with_or_without_a_header(tmp_path, header):
+    first, *others = header + days("1", "2")
+    train, heldout, *_ = load(tmp_path, {"a.csv": as_csv(others, first)}, ("1", "2"))
+    assert sorted(train + heldout) == sorted(days("1", "2"))
+
+
+def test_a_group_is_pointed_out_and_stays_on_one_side_if_it_is_named(tmp_path):
+    rows = [(f"{user} {day}", "ab"[day % 2], user) for user in range(20) for day in range(6)]
+    assert "group_column=user_id" in load(tmp_path, {"a.csv": as_csv(rows, ("text", "label", "user_id"))})[3][-1]
+    parts = load(tmp_path, {}, group="user_id")[:2]
+    assert [len({text.split()[0] for text, _ in part}) for part in parts] == [18, 2]
+
+
+def test_the_splits_have_the_names_of_those_of_images(tmp_path):
+    files = {"Training.csv": as_csv(), "eval.csv": as_csv(ROWS[:1]), "eval_results.csv": "loss\n1"}
+    assert load(tmp_path, files)[:2] == (ROWS, ROWS[:1])
+    assert load(tmp_path, {"dev.csv": as_csv(ROWS[1:])})[1] == ROWS[1:]
+
+
 def test_quotation_marks_in_an_unquoted_tsv_file_are_text(tmp_path):
     content = 'text\tlabel\n"calm\ta\nsea"\tb\n'
     assert load(tmp_path, {"train.tsv": content, "dev.tsv": content})[0] == [('"calm', "a"), ('sea"', "b")]
@@ -89,9 +122,9 @@ def test_the_files_that_are_read_are_listed_with_their_rows_and_the_others_are_n
     files = {"train-0.csv": as_csv(ROWS[:2]), "train-1.csv": as_csv(ROWS[2:]), "all.csv": as_csv()}
     remarks = load(tmp_path, files | {"dev/2/a.txt": "calm", "dev/2/b.txt": "sea", "dev/10/a.txt": "gale"})[3]
     assert [remark.replace(f"{tmp_path}/", "") for remark in remarks] == [
+        "not read: all.csv",
         "train: read train-0.csv (2 rows), train-1.csv (3 rows)",
         "valid: read dev/10 (1 files), dev/2 (2 files)",
-        "not read: all.csv",
     ]
 
 
@@ -122,7 +155,7 @@ def test_the_lines_of_fasttext_are_read(tmp_path, name):
     rows = [("flat, sea", "calm"), ("high waves", "gale"), ("no wind", "calm"), ("rain", "gale")]
     train, heldout, *_ = load(tmp_path, {name: content, "README.md": "Winds"})
     assert sorted(train + heldout) == rows
-    assert labelled.load(tmp_path / name, "valid", ("text", "label"), print)[:2] == (train, heldout)
+    assert load(tmp_path / name, {})[:2] == (train, heldout)
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -246,6 +279,16 @@ def test_evaluations_during_training_read_a_subset_and_the_last_one_reads_all(ta
     trainer.train()
     trainer.close()
     assert seen == [[3, 3], [3, 3], [3, 3], [12, 12]], "the last model is also compared with the best on the subset"
+
+
+def test_a_run_keeps_its_samples_after_the_table_has_moved_and_grown(task, tmp_path):
+    load(tmp_path / "old", {"a.csv": as_csv(days("calm", "gale"))})
+    first = task(data_dir=tmp_path / "old")
+    (tmp_path / RECORDS).mkdir()
+    first.save_data_record(tmp_path / RECORDS)
+    load(tmp_path / "new", {"a.csv": as_csv(rows := days("calm", "gale", each=40)[::-1]), "dev.csv": as_csv(rows)})
+    first.recipe.data_dir, first.recipe.stored_run = tmp_path / "new", tmp_path
+    assert classification(first.recipe).parts == first.parts
 
 
 def test_each_line_is_a_sample_and_padding_changes_nothing(task, tmp_path, capsys):

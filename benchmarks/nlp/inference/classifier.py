@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.common import classification
+from benchmarks.common.data_record import count_among
 from benchmarks.common.inputs import with_cells
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
@@ -43,7 +44,8 @@ class TextClassifier(TextModel):
             learners.by_first(lambda: self.check_tokenizer(task.tokenizer.backend_tokenizer))
         batches = self._logits(self.loaded(task.make_model()), task.shard_batches(part, learners.rank, learners.size))
         samples = task.samples if part == "train" else task.heldout_samples
-        return classification.evaluate(batches, task.class_names, describe_part(task, part), samples, learners)
+        evaluation = classification.evaluate(batches, task.class_names, describe_part(task, part), samples, learners)
+        return evaluation._replace(trained_on=self._trained_on(task.parts[part]))
 
     def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
         data = data_dir or self.recipe.data_dir
@@ -56,7 +58,12 @@ class TextClassifier(TextModel):
         own = samples[learners.rank :: learners.size]
         batches = (self._batch(own[at : at + EVALUATION_BATCH]) for at in range(0, len(own), EVALUATION_BATCH))
         logits, name = self._logits(self._make_model(), batches), f"{len(samples):,} samples from {data}"
-        return classification.evaluate(logits, self._classes, name, len(samples), learners)
+        evaluation = classification.evaluate(logits, self._classes, name, len(samples), learners)
+        return evaluation._replace(trained_on=self._trained_on(samples))
+
+    def _trained_on(self, samples: Sequence[Sample]) -> int:
+        texts = (text for text, _ in samples)
+        return count_among(labelled.digests(texts), self.record.train.digests) if self.record else 0
 
     def _read(self, data: Path, split: str | None, speaks: bool) -> Sequence[Sample]:
         options, remark = self._options, say if speaks else lambda _line: None
@@ -64,7 +71,8 @@ class TextClassifier(TextModel):
         names = {path: layouts.END.sub("", path.name) for path in text.paths}
         if text.reader or not (self._is_of_passages and set(names.values()) & set(self._classes)):
             columns = options.text_column, options.label_column
-            return labelled.read_part(text, folder, part, columns, remark, options.missing_labels)
+            reader = labelled.Reader(columns, remark, options.missing_labels, not labelled.are_numbers(self._classes))
+            return reader.part(text, folder, part)
         remark(f"read {layouts.listed(text.paths)} as running text: all passages are used")
         how = self.saved_tokenizer(), options.block_size - 2, self.recipe.data_version == 1, speaks
         return [(passage, name) for path, name in names.items() for passage in passage_task.cut(path, *how)]
@@ -111,6 +119,6 @@ class TextClassifier(TextModel):
     @cached_property
     def _tokenizer(self) -> Any:
         tokenizer = for_transformers(self.saved_tokenizer())
-        if self._is_of_passages:  # older runs saved the model's limit
+        if self._is_of_passages:  # the saved limit may be that of the model
             tokenizer.model_max_length = self._options.block_size
         return tokenizer

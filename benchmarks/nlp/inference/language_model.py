@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from benchmarks.common.data_record import count_among
 from benchmarks.common.inputs import with_cells
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part, progress
@@ -17,9 +18,10 @@ from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.generation import Continuation
 from benchmarks.nlp.inference.spelling import Spelling
 from benchmarks.nlp.inference.text_model import TextModel
-from benchmarks.nlp.language_task import DataOptions, LanguageTask
+from benchmarks.nlp.language_task import RECORDED, DataOptions, LanguageTask, digests
 from benchmarks.nlp.models import hugging_face, output_layer
 from benchmarks.nlp.models.own import OwnLanguageModel
+from benchmarks.nlp.split_files import paths_of
 from benchmarks.nlp.texts import Part, WholeText, line_parts
 from benchmarks.nlp.tokenizing import (
     END_OF_TEXT,
@@ -52,6 +54,8 @@ class LanguageModel(TextModel):
         encoder = task.tokenizer_file and Encoder(read_tokenizer(task.tokenizer_file))
         if encoder:
             learners.by_first(lambda: self.check_tokenizer(encoder.tokenizer))
+        if task.heldout_has_changed and part == "heldout":
+            raise DataError("the run's held-out text has changed: to score the new one, give its file as --data-dir")
         return self._score(self.loaded(task.make_model()), task, part, encoder, describe_part(task, part), learners)
 
     def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
@@ -64,6 +68,10 @@ class LanguageModel(TextModel):
         data = data_dir or self.recipe.data_dir or corpora.fetched_wikitext(may_fetch=True)
         assert data, "only WikiText-103 is trained without --data-dir"
         *_, text = layouts.scored_part(data, corpora.CORPORA[self.recipe.task].folders, split)
+        if speaks and self.record and self.recipe.data_dir:  # cut at other places, their blocks are not recognized
+            own = {path.resolve() for path in paths_of(self.record.train, self.recipe.data_dir)}
+            if common := [path for path in text.paths if path.resolve() in own]:
+                say(f"warning: the run was trained on {layouts.listed(common)}")
         if text.reader or self._is_chat or (self._options.columns() and not data_dir):
             # As in training, where a tokenizer that was yet to be trained could not add its end token to records
             tokenizing = None if self._options.vocabulary else self._tokenizing
@@ -96,7 +104,9 @@ class LanguageModel(TextModel):
         bits = figures["loss"] / math.log(2) * tokens / size if size else None
         summary = task.describe_heldout(figures) + (f", {bits:.4f} bits per byte" if size else "")
         figures |= {"bits_per_byte": bits, "tokens": tokens, "bytes": size or None}
-        return Evaluation(data, f"{summary} ({tokens:,} tokens scored)", figures)
+        samples = task.train if part == "train" else task.heldout[task.evaluated[:RECORDED]]
+        trained_on = count_among(digests(samples), self.record.train.digests) if self.record else 0
+        return Evaluation(data, f"{summary} ({tokens:,} tokens scored)", figures, trained_on=trained_on)
 
     # ---- predict ----
 
@@ -173,7 +183,7 @@ class LanguageModel(TextModel):
 
     @cached_property
     def _tokenizing(self) -> SavedTokenizer | ExistingTokenizer:
-        """Where the chat template and the end token are. Up to version 0.6 our own model was saved without them."""
+        """Where the chat template and the end token are. A run may have saved its tokenizer without them."""
         saved, given = self.saved_tokenizer(self._is_chat), self._options.tokenizer
         if given and self._is_chat and not for_transformers(saved).special_tokens_map:
             return ExistingTokenizer(given, may_fetch=True, marks_answers=True)

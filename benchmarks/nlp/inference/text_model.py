@@ -1,13 +1,15 @@
 """What language models and text classifiers read of a run alike."""
 
+import filecmp
 import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
 from benchmarks.common.tables import MissingColumn
-from benchmarks.common.trained_model import TrainedModel
+from benchmarks.common.trained_model import Evaluation, TrainedModel
 from benchmarks.nlp.models import hugging_face
+from benchmarks.nlp.split_files import paths_of
 from benchmarks.nlp.tokenizing import FILE, SavedTokenizer
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
@@ -29,6 +31,20 @@ class TextModel(TrainedModel):
                 raise DataError(f"cannot read {adapter}: {error}") from error
             if Path(base).is_dir():  # the recipe's path may be relative to where the run was started
                 self.recipe.model = hugging_face.PREFIX + base
+
+    def may_have_moved_to(self, data_dir: Path) -> bool:
+        stored = self.recipe.data_dir
+        if not (self.record and stored and stored.exists()):
+            return super().may_have_moved_to(data_dir)
+        pairs = zip(*(paths_of(self.record.train, place) for place in (stored, data_dir)), strict=True)
+        return all(old.is_file() and new.is_file() and filecmp.cmp(old, new, shallow=False) for old, new in pairs)
+
+    def was_trained_on(self, task: Any) -> bool:
+        return super().was_trained_on(task) and not task.heldout_has_changed
+
+    def evaluate_split(self, data_dir: Path | None, name: str | None, learners: Learners) -> Evaluation:
+        name = name and name.lower()
+        return self.evaluate_data(data_dir, "train" if name == "training" else name, learners)
 
     def saved_tokenizer(self, marks_answers: bool = False) -> SavedTokenizer:
         return SavedTokenizer(self.file(FILE, "its tokenizer").parent, marks_answers)
