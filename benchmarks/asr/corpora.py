@@ -188,7 +188,7 @@ def _hold_out(
 
 
 def earlier_split(folder: Path, fraction: float) -> dict[str, list[RecordedUtterance]]:
-    """Return the parts as versions up to 0.6.0 chose them, to finish a preparation that one of them began."""
+    """Return the parts by a threshold on the speakers' checksums, to finish a preparation that began with these."""
     parts: dict[str, list[RecordedUtterance]] = {"train": [], "heldout": []}
     for spoken in _without_manifest(folder):
         parts["heldout" if zlib.crc32(spoken.speaker.encode()) < fraction * 2**32 else "train"].append(spoken)

@@ -11,7 +11,6 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from benchmarks.asr.prepared import DIGESTS, FRAME_TYPES, MANIFEST, PARTS, Manifest, PartSummary, shard_files
-from benchmarks.common.data_record import digest
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.system.text_files import spreadsheet_text
@@ -71,7 +70,7 @@ class PartWriter:
         states.astype("<i4").tofile(self._files[1])
         self._shards[-1] += len(states)
         self._lengths.append(len(states))
-        self._digests.append(digest(inputs))
+        self._digests.append(int.from_bytes(hashlib.sha256(inputs).digest()[:8], "little"))
         self._utterances.append((name, speaker))
         counts = np.bincount(states, minlength=len(self.counts))
         counts[: len(self.counts)] += self.counts

@@ -49,8 +49,7 @@ def without_header(path: Path) -> tuple[Layout, list[list[str]]]:
     """Return the layout in which the first line is a row too, and the first rows."""
     lines = list(islice(filter(str.strip, text_files.lines(path)), INSPECTED)) or [""]
     for separator in f"{RARE_IN_TEXTS};, ":
-        # An unclosed quotation mark must not hide the separators after it
-        first = [line.split(separator) if _has_stray_quote([line]) else _split(line, separator) for line in lines]
+        first = [_split(line, separator, strict=True) for line in lines]
         ((width, count),) = Counter(map(len, first)).most_common(1)
         if width > 1 and 2 * count > len(lines):
             break
@@ -97,12 +96,16 @@ def _with_header(path: Path, columns: Sequence[str]) -> Layout:
     return Layout(top, separator, header)
 
 
-def _split(line: str, separator: str) -> list[str]:
+def _split(line: str, separator: str, strict: bool = False) -> list[str]:
+    """Return the fields of a single line. strict: quotation marks that do not enclose a field are text."""
     if separator == " ":
         first, rest = SPACED.findall(line.strip())[0]
         return [first, *(rest.split() if all(map(str.isdecimal, rest.split())) else [rest])]
     csv.field_size_limit(2**31 - 1)
-    return next(csv.reader([line], delimiter=separator))
+    try:
+        return next(csv.reader([line], delimiter=separator, strict=strict))
+    except csv.Error:
+        return line.split(separator)
 
 
 def rows(path: Path, layout: Layout, skip: Skip) -> Iterator[tuple[int, list[str]]]:
@@ -124,6 +127,8 @@ def rows(path: Path, layout: Layout, skip: Skip) -> Iterator[tuple[int, list[str
             continue
         if row != names and "".join(row).strip():  # files that were concatenated repeat the header
             yield number, row
+        elif len(row) == len(names) == 1 and skip is not refuse:  # pandas writes "" for a missing value
+            skip(f"{path}, line {number} is empty, or repeats the header")
 
 
 class _Lines(Iterator[str]):
