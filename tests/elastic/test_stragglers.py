@@ -120,15 +120,14 @@ def logged_steps(folder):
 
 
 SIGNALS_ITSELF = """
-import os, signal, sys, time, torch
+import os, signal, sys, torch
 import horovod_dpsgd as dpsgd
 model = torch.nn.Linear(1, 1)
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, asynchronous=True)
 with optimizer.checkpointing(sys.argv[1], every=1000):
     for batch in range(15):
         if batch in (1, 8):
-            os.kill(os.getpid(), signal.SIGUSR1)
-        time.sleep(0.05)  # another thread receives the signal
+            signal.getsignal(signal.SIGUSR1)(signal.SIGUSR1, None)  # a real one reaches the handler at no known batch
         model(torch.ones(1)).backward()
         optimizer.step()
     print(*sorted(os.listdir(sys.argv[1])), optimizer.steps_taken)
@@ -139,7 +138,7 @@ def test_signals_save_within_a_step_that_lasts_for_many_batches(loaded_python, t
     (tmp_path / "train.py").write_text(SIGNALS_ITSELF)
     done = elastic(loaded_python, 1, 16, tmp_path / "train.py", tmp_path / "run")
     first, second, step = (int(word.removeprefix("checkpoint-").removesuffix(".pt")) for word in done.stdout.split())
-    assert 1 <= first <= 4 and 8 <= second <= 11 and step == 0
+    assert (first, second, step) == (1, 8, 0)
 
 
 NEEDS_A_CODEC_IN_A_STEP = """

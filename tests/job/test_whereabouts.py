@@ -156,12 +156,23 @@ def test_a_learner_that_waits_for_one_whose_script_has_ended_ends_the_job(mpirun
 
 
 VALIDATING = """
-import time, torch, horovod_dpsgd as dpsgd
+import pathlib, sys, time, types, torch, horovod_dpsgd as dpsgd
+from horovod_dpsgd.job import waiting
+whereabouts, has_waited, notices = dpsgd.init().whereabouts, pathlib.Path(sys.argv[1]), set()
+
+def clock():  # that of the stall timeout advances only with a notice, so a busy machine cannot make it expire
+    notices.add(whereabouts._busy_at)
+    if len(notices) > 7:  # four are sent in one timeout
+        has_waited.touch()
+    return whereabouts._busy_at
+
+waiting.time, waiting.FIRST_WARNING = types.SimpleNamespace(perf_counter=clock, sleep=time.sleep), float("inf")
 model = torch.nn.Linear(2, 2)
-optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters()), model, stall_timeout=4)
+optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters()), model, stall_timeout=1)
 optimizer.step()
 with optimizer.averaged():
-    time.sleep(6 * (dpsgd.rank() == 0))
+    while dpsgd.rank() == 0 and not has_waited.exists():
+        time.sleep(0.05)
 for step in range(9):
     optimizer.step()
     if step == 4 and dpsgd.rank() == 0:
@@ -173,8 +184,8 @@ for step in range(9):
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("launcher", ["mpirun", "torchrun"])
-def test_averaged_may_take_any_time_but_all_have_to_enter_it(request, launcher):
-    done = request.getfixturevalue(launcher)(2, "-c", VALIDATING, status=1)
+def test_averaged_may_take_any_time_but_all_have_to_enter_it(request, launcher, tmp_path):
+    done = request.getfixturevalue(launcher)(2, "-c", VALIDATING, tmp_path / "has-waited", status=1)
     assert "went on" in done.stdout, done.stderr
     assert "every learner has to enter averaged() after the same step; learner 1 is in step()" in done.stderr
 
